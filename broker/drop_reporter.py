@@ -30,7 +30,8 @@ def drop_explanations(config: Config) -> dict[str, str]:
 
     queue = settings("limits", "maximum_queued_messages", "maximum_queued_bytes", "queue_full")
     stored_bytes = maximum_stored_bytes(config.limits)
-    if config.store.path not in ("", ":memory:") and stored_bytes != config.limits.maximum_queued_bytes:
+    is_stored = config.store.path not in ("", ":memory:") or config.cluster.enabled
+    if is_stored and stored_bytes != config.limits.maximum_queued_bytes:
         queue = f"a persistent session holds {stored_bytes} bytes by default; otherwise {queue}"
     outbound = settings("limits", "maximum_outbound_packets", "maximum_outbound_bytes")
     retained = settings("capacity", "maximum_retained_messages", "maximum_retained_bytes")

@@ -98,6 +98,11 @@ class Members:
         """Return True on one node, which does the cleaning up. Two may briefly do so at once."""
         return self.live()[:1] == [self._lease.node_id]
 
+    def all_read(self, state_format: int) -> bool:
+        """Return True if every live node can read this format of the cluster's state."""
+        live = (peer for peer in self._peers.values() if peer.state == "live")
+        return all(peer.fields.get("format", 1) >= state_format for peer in live)
+
     def name_of(self, node_id: str) -> str:
         peer = self._peers.get(node_id)
         return node_id if peer is None else str(peer.fields["name"])

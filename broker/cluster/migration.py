@@ -24,7 +24,8 @@ from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 
-FORMAT = 2  # of the whole state; each node's record names it, except in release 0.2.0
+# Of the whole state; each node's record names it, except in release 0.2.0. State 3 only adds to state 2.
+FORMAT = 3
 RETAINED_KIND = "retained"
 POLL_SECONDS = 0.25
 

@@ -85,7 +85,7 @@ class Node(ClusterNode):
         self._started_at = 0.0
         self._last_log_record = 0
         self._fence_reason = ""
-        self._missing_copies: dict[str, str] = {}  # the warnings, by server
+        self._servers_behind: set[str] = set()  # as last logged
         self._supervisor: asyncio.Task[None] | None = None
         self.on_command("sync", self._answer_sync)
         self.on_event(HOLD_EVENT, lambda sender, data: nats.hold_writes(bool(data)))
@@ -119,15 +119,15 @@ class Node(ClusterNode):
         return f"this node is not connected to its NATS cluster: it is {self.state} (cluster.servers)"
 
     def warnings(self) -> list[str]:
-        return list(self._missing_copies.values())
+        return list(describe_missing(stream.copies for stream in self.streams.all).values())
 
     def _check_copies(self) -> None:
         missing = describe_missing(stream.copies for stream in self.streams.all)
-        for server in missing.keys() - self._missing_copies.keys():
+        for server in missing.keys() - self._servers_behind:
             log.warning("%s; start, repair or replace the server", missing[server])
-        if self._missing_copies and not missing:
+        if self._servers_behind and not missing:
             log.info("all copies of the streams in NATS are current again")
-        self._missing_copies = missing
+        self._servers_behind = set(missing)
 
     def describe_nodes(self) -> list[dict[str, Any]]:
         return self.members.describe()

@@ -63,6 +63,7 @@ class Sequencer:
         self.sieve = Sieve(lambda key: False)
         core.tree.on_filter_change = self.sieve.count
         self.deliver_to_member: Callable[[Addressee, Message, int], None] = lambda *_: None
+        self.must_wait: Callable[[], bool] = lambda: False  # for writes that the routed messages have caused
         self.applied = 0  # the entries up to this position have been routed, and no others
         self.appends = 0
         self.append_seconds = 0.0  # a moving average
@@ -160,6 +161,8 @@ class Sequencer:
             self._lease.fence("batches left the log before this node had routed them (cluster.log_bytes)")
             raise Fenced()
         self.trimmer.count(stored.sequence, len(stored.data))
+        while self.must_wait():
+            await sleep(TIME_SLICE_SECONDS)
         self._remember(stored)
         async with self._routing:
             await self.route_batch(stored.data, stored.sequence)

@@ -38,7 +38,7 @@ class Backlog:
     def __init__(self, session: BacklogOwner) -> None:
         self.session = session
         self.entries: deque[Delivery | QueuedRun] = NO_DELIVERIES  # those in memory
-        self.disk: DiskQueue | None = None  # for use within this package only
+        self.disk: DiskQueue | None = None  # for this package and for a cluster's pager only
         self.qos_0_count = 0  # including those on disk; later QoS 0 messages must not overtake them [B12]
         self.shared_filters: set[str] | None = None  # the shared subscriptions that may have entries
         self.expires_at = NEVER  # the time of the next scan for expired messages
@@ -80,7 +80,7 @@ class Backlog:
         if not message.qos:
             # Cached encodings must not stay in the queue. The router clears them only at QoS 1 and 2.
             delivery.message = message.bare()
-        self._store_and_enqueue(delivery)
+        self.store_and_enqueue(delivery)
         return True
 
     def append_without_memory(self, delivery: Delivery) -> bool:
@@ -100,7 +100,7 @@ class Backlog:
         if self.disk is not None and pager is not None:
             pager.append_delivery(self.session, delivery)
         else:
-            self._store_and_enqueue(delivery)
+            self.store_and_enqueue(delivery)
 
     def append_run(self, run: QueuedRun, stored: Any, is_shared: bool) -> Any:
         """Keep a run that is within `Session.capacity`, and return its StoredRun or else *stored*.
@@ -123,7 +123,8 @@ class Backlog:
         session = self.session
         return session.uses_disk and session.message_bytes + cost > queue_limits.window_bytes(session)
 
-    def _store_and_enqueue(self, delivery: Delivery) -> None:
+    def store_and_enqueue(self, delivery: Delivery) -> None:
+        """Reserve and store a delivery, and add it to the entries in memory."""
         session = self.session
         session.reserve_delivery(delivery)
         if session.state_recorder is not None:

@@ -158,11 +158,13 @@ class SessionContext:
     maximum_queued_messages: int = 1000
     maximum_queued_bytes: int = 1 << 26  # for one session's queued, in-flight and held messages
     maximum_stored_bytes: int = 1 << 26  # the same, for a session whose queue continues on disk
-    pager: SessionPager | None = None  # None without a store
+    pager: SessionPager | None = None  # None without a store or a cluster
     may_postpone: bool = False  # as in the journal
     # In a cluster: called with a session's recorder, whether it is connected, and a new message or None.
     # Returns the largest backlog that the cluster's store allows.
     cluster_limit: Callable[[object, bool, Message | None], int] | None = None
+    # In a cluster: returns True for a session whose backlog must continue in the cluster's store.
+    must_spill: Callable[[Any], bool] | None = None
     maximum_qos2_3x: int = 65535  # unfinished QoS 2 messages to an MQTT 3 client, which cannot set a limit
     maximum_outbound_bytes: int = 1 << 22  # the backlog behind which a connected client loses QoS 0
     queue_full: str = "drop_newest"

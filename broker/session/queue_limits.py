@@ -29,6 +29,8 @@ def congestion_bytes(session: BacklogOwner) -> int:
     context = session.context
     if session.client is not None and not session.uses_disk:
         return _within_cluster_limit(session, context.flow.limit_bytes)
+    if context.cluster_limit is not None and session.uses_disk:
+        return _within_cluster_limit(session, maximum_bytes(session))
     allowed_bytes = context.shortage.backlog_limit(session.uses_disk, session.client is not None)
     return _within_cluster_limit(session, min(maximum_bytes(session), allowed_bytes))
 
@@ -69,6 +71,8 @@ def current_limit(session: BacklogOwner, message: Message) -> int:
 def fits_disk(session: BacklogOwner, message: Message) -> bool:
     """Return True if the session's part of the disk may grow by *message*."""
     context = session.context
+    if context.cluster_limit is not None:
+        return session.backlog_bytes <= _within_cluster_limit(session, session.backlog_bytes, message)
     if context.pager is not None and context.pager.must_postpone(message):
         return False
     stored_bytes = session.backlog_bytes - session.postponed_bytes
@@ -151,7 +155,7 @@ def describe_full_limit(session: BacklogOwner, cost: int) -> str:
         return f"limits.maximum_queued_messages = {context.maximum_queued_messages}"
     if session.backlog_bytes + cost > maximum_bytes(session):
         return f"limits.maximum_queued_bytes = {maximum_bytes(session)}"
-    if session.uses_disk:
+    if session.uses_disk and context.cluster_limit is None:
         return "the disk of store.path is nearly full"
     if is_limited_by_disk(session):
         return "the store of NATS is nearly full"

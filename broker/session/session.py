@@ -150,7 +150,10 @@ class Session:
         """True if messages beyond the window wait on disk."""
         if self.state_recorder is None:  # the client may have ended the persistence of a long queue
             return self.backlog is not None and self.backlog.disk is not None
-        return self.context.pager is not None
+        must_spill = self.context.must_spill
+        if must_spill is None:
+            return self.context.pager is not None
+        return (self.backlog is not None and self.backlog.disk is not None) or must_spill(self)
 
     @property
     def backlog_bytes(self) -> int:

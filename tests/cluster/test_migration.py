@@ -1,4 +1,4 @@
-"""State that release 0.2.0 wrote; see data/make_release_state.py."""
+"""State that releases 0.2.0 and 0.3.0 wrote; see data/make_release_state.py."""
 
 import asyncio
 import json
@@ -31,11 +31,11 @@ STEPS = {
 }
 
 
-def restore_release(cluster, monkeypatch):
+def restore_release(cluster, monkeypatch, version="0.2.0"):
     """Give the server the release's data, and embedded nodes a wall clock that is ten seconds later."""
     cluster.server.kill()
     shutil.rmtree(cluster.folder / cluster.server.name)
-    with tarfile.open(Path(__file__).with_name("data") / "release-0.2.0.tar.xz") as archive:
+    with tarfile.open(Path(__file__).with_name("data") / f"release-{version}.tar.xz") as archive:
         archive.extractall(cluster.folder)
     cluster.server.start()
     cluster.settings |= {"cable.enabled": True, "http.listen": "127.0.0.1:0", "cluster.log_bytes": 1 << 20}
@@ -164,3 +164,7 @@ def test_running_node_of_the_release_is_named_and_nothing_changes(cluster, monke
     with pytest.raises(ClusterError, match=r"host7 runs pybroker 0\.2\.0.*stop all nodes"):
         cluster.thread.run(start_beside_it(), WAIT_SECONDS)
     assert cluster.server.api("STREAM.INFO.MQ_LOG")["config"]["discard"] == "old"
+
+
+def test_state_of_the_second_release_opens_whole(cluster, monkeypatch):
+    check_state(cluster, restore_release(cluster, monkeypatch, "0.3.0"))

@@ -11,6 +11,7 @@ import json
 import struct
 from dataclasses import dataclass, field
 from enum import IntEnum
+from typing import Any
 
 from broker.packet.message import Message
 from broker.session.context import NEVER
@@ -20,8 +21,11 @@ from broker.store.rows import message_of, message_row
 from broker.topic.subscription import Subscription
 
 RECORD_KIND = "session"
-FORMAT_VERSION = 2
-PLAIN_VERSION = 1  # a head without `payloads`, which release 0.2.0 can read too
+# A head has the lowest version that fits it, so that the nodes of earlier releases can read it.
+PLAIN_VERSION = 1
+PAYLOADS_VERSION = 2
+FORMAT_VERSION = 3  # with a spill
+SPILLS_FROM_STATE = 3  # the cluster state of the nodes that read that version
 HEAD = struct.Struct(">BI")  # format version, size of the JSON
 CHANGE = struct.Struct(">BHI")  # kind, size of the key, size of the value (0 deletes the item)
 MESSAGE = struct.Struct(">B?dHHI")  # QoS, RETAIN, expiry, sizes of the topic, ClientID and properties
@@ -64,21 +68,25 @@ class Head:
     pages: dict[str, int] = field(default_factory=dict)  # the number of pages in each series, oldest first
     paged_bytes: int = 0
     payloads: dict[str, str] = field(default_factory=dict)  # digests by delivery; see payloads.py
+    spill: dict[str, Any] | None = None  # the end of a long backlog; see spill.py
     tail: bytes = b""
 
     def encode(self) -> bytes:
         fields = {name: getattr(self, name) for name in self.__dataclass_fields__ if name != "tail"}
         if not self.payloads:
             del fields["payloads"]
+        if not self.spill:
+            del fields["spill"]
+        version = FORMAT_VERSION if self.spill else PAYLOADS_VERSION if self.payloads else PLAIN_VERSION
         text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
-        return HEAD.pack(FORMAT_VERSION if self.payloads else PLAIN_VERSION, len(text)) + text + self.tail
+        return HEAD.pack(version, len(text)) + text + self.tail
 
     @classmethod
     def decode(cls, data: bytes) -> Head:
         """Raise ValueError if *data* is damaged or has another format."""
         try:
             version, size = HEAD.unpack_from(data)
-            if version not in (PLAIN_VERSION, FORMAT_VERSION):
+            if not PLAIN_VERSION <= version <= FORMAT_VERSION:
                 raise ValueError(f"the record has format {version}, but this node reads {FORMAT_VERSION}")
             end = HEAD.size + size
             return cls(**json.loads(data[HEAD.size : end]), tail=data[end:])

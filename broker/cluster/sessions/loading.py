@@ -202,6 +202,8 @@ class Loader:
             recorder.held_ids[int(packet_id)] = unique_id
             session.ensure_inflight().hold(int(packet_id), message)
             session.reserve_bytes(message.size + session.context.overhead)
+        if head.spill:
+            self._writer.pager.open(session, head.spill)
         if source := items[Kind.SOURCE].get(""):
             recorder.encode_source = lambda: source
         recorder.attach(session)

@@ -55,6 +55,8 @@ class Saver(Protocol):
 
     def save_now(self, recorder: Recorder) -> int: ...
 
+    async def wait_saved(self, recorder: Recorder) -> None: ...
+
 
 class Recorder:
     """This node's ownership of one ClientID. Implements SessionRecorder and DeliveryRecorder.
@@ -67,9 +69,9 @@ class Recorder:
     """
 
     __slots__ = (
-        "_changes", "_deliveries", "_last_delivery", "_saver", "_source_bytes", "encode_source", "head",
-        "held_ids", "id", "is_persistent", "needs_flush", "needs_rewrite", "prerequisites", "sequence",
-        "session", "token", "unsaved_bytes", "unstored_payloads", "will",
+        "_changes", "_deliveries", "_is_spill_changed", "_last_delivery", "_saver", "_source_bytes",
+        "encode_source", "head", "held_ids", "id", "is_persistent", "needs_flush", "needs_rewrite",
+        "prerequisites", "sequence", "session", "token", "unsaved_bytes", "unstored_payloads", "will",
     )  # fmt: skip
 
     is_committed = True
@@ -93,6 +95,7 @@ class Recorder:
         self.unsaved_bytes = 0  # about the room that the new deliveries need
         self._last_delivery = head.last_delivery
         self._source_bytes = 0
+        self._is_spill_changed = False
         # The unsaved changes. None deletes an item.
         self._deliveries: dict[int, Delivery | None] = {}
         self._changes: dict[tuple[Kind, str], Subscription | Message | None] = {}
@@ -120,7 +123,7 @@ class Recorder:
 
     @property
     def has_changes(self) -> bool:
-        return bool(self._deliveries or self._changes or self.head.loading)
+        return bool(self._deliveries or self._changes or self.head.loading or self._is_spill_changed)
 
     def _change(self, kind: Kind, key: str, value: Subscription | Message | None) -> None:
         self._changes.pop((kind, key), None)
@@ -128,6 +131,11 @@ class Recorder:
         if isinstance(value, Message):
             self._saver.quota.count(value.size)
         self._saver.save_now(self)
+
+    async def confirm(self) -> None:
+        """Save the session. If another node has claimed it, it is discarded here."""
+        self._saver.save_now(self)
+        await self._saver.wait_saved(self)
 
     # ---- room in NATS
 
@@ -159,7 +167,7 @@ class Recorder:
         """True if a save would only leave the new deliveries out again."""
         if not self.head.loading or self._changes or self.unsaved_bytes <= self._saver.quota.writable_bytes:
             return False
-        return min(self._deliveries, default=0) > self.head.last_delivery
+        return all(number > self.head.last_delivery for number in self._deliveries)
 
     def backlog_limit(self, is_connected: bool, message: Message | None) -> int:
         """Return the largest backlog for which NATS has room, or to which *message* may be added."""
@@ -216,6 +224,12 @@ class Recorder:
             if delivery.from_subscribe:  # a replay would not find it
                 self._saver.save_now(self)
 
+    def note_spill(self, size: int) -> None:
+        """Note that the session's spill has been read, or has grown by *size* bytes."""
+        self._is_spill_changed = True
+        self._count_unsaved(size)
+        self._saver.dirty.add(self)
+
     def add_sent_delivery(self, delivery: Delivery) -> int:
         self.add_delivery(delivery)
         return 0 if delivery.record is None else self.update_delivery(delivery)
@@ -237,7 +251,7 @@ class Recorder:
         if delivery.row_id > self.head.last_delivery:
             self._deliveries.pop(delivery.row_id, None)
             size = delivery.message.size + DELIVERY_OVERHEAD_BYTES
-            self._count_unsaved(-size if self._deliveries else -self.unsaved_bytes)
+            self._count_unsaved(-size if self._deliveries or self._is_spill_changed else -self.unsaved_bytes)
             return 0
         self._deliveries[delivery.row_id] = None
         self._saver.dirty.add(self)
@@ -283,6 +297,7 @@ class Recorder:
             size = 0
         else:
             head.seen = applied
+            self._is_spill_changed = False
             self._count_unsaved(-size)
         head.loading = postpones
         if session is None or self.needs_rewrite or (not postpones and self._should_compact(session)):

@@ -91,6 +91,4 @@ class Replay:
             retain = allowed.retain and options.retain_as_published
             shared_filter = subscription.topic_filter if options.share_name else ""
             delivery = Delivery(allowed, min(qos, allowed.qos), retain, options.identifiers, shared_filter)
-            session.reserve_delivery(delivery)
-            recorder.add_delivery(delivery)
-            session.ensure_backlog().enqueue(delivery)
+            session.ensure_backlog().append_accepted(delivery)

@@ -50,6 +50,9 @@ class ClusterSessions(Service, SessionDirectory):
         self._late_announcement: asyncio.Future[Any] | None = None
         core.sessions.directory = self
         core.sessions.context.cluster_limit = _backlog_limit
+        core.sessions.context.pager = self._writer.pager
+        core.sessions.context.must_spill = self._writer.pager.is_due
+        node.log.must_wait = self._writer.pager.is_behind
         node.members.on_dead.append(lambda _: self._node_died.set())
         node.on_fence.append(lambda: self._forget_all(Fenced()))
         node.on_rejoin.append(self.start)
@@ -185,8 +188,7 @@ class ClusterSessions(Service, SessionDirectory):
         recorder = session.recorder
         is_just_claimed = session.client_id in self._writer.connecting
         if isinstance(recorder, Recorder) and not is_just_claimed:
-            self._writer.save_now(recorder)
-            await self._writer.wait_saved(recorder)
+            await recorder.confirm()
 
     def will_id(self, session: Session) -> str:
         recorder = session.recorder

@@ -12,6 +12,7 @@ from broker.cluster.node import Node
 from broker.cluster.quota import FULL
 from broker.cluster.sessions.batches import Batches
 from broker.cluster.sessions.format import RECORD_KIND, Head
+from broker.cluster.sessions.pager import SpillPager, SpillSave
 from broker.cluster.sessions.pages import CONCURRENT_PAGES, delete_pages, write_changes
 from broker.cluster.sessions.payloads import Payloads
 from broker.cluster.sessions.recorder import Recorder
@@ -46,6 +47,7 @@ class RecordWriter:
         self.quota = node.quota
         self.batches = Batches(core.journal)
         self.payloads = Payloads(node, self._payloads_being_saved)
+        self.pager = SpillPager(node, self.owns, self._save_soon)
         self.owned: dict[str, Recorder] = {}  # by ClientID
         self.loading: dict[str, Recorder] = {}  # claimed, but not yet complete enough to be saved
         self.connecting: set[str] = set()  # these ClientIDs stay claimed even without a session
@@ -73,6 +75,11 @@ class RecordWriter:
             save.batch = self.batches.add(save.done)
         self.core.journal.change_count += 1
         return save.batch
+
+    def _save_soon(self, recorder: Recorder) -> None:
+        """Begin saving, if NATS has room. No output waits for that."""
+        if self.owns(recorder) and not recorder.waits_for_room:
+            self._request(recorder)
 
     async def wait_saved(self, recorder: Recorder) -> None:
         """Wait for the saves that have been requested so far."""
@@ -147,13 +154,20 @@ class RecordWriter:
         had_pages = bool(head.pages)
         former_payloads = set(head.payloads.values())
         changes, size = recorder.update_head(self._node.log.applied, self._checkpoint)
+        had_spill = head.spill is not None
+        spill = None if head.loading else self.pager.update_head(recorder.session, head)
         if head.loading:
             self.dirty.add(recorder)
             text = "%s, so the newest messages of session %s are stored only in the log"
             self._error_log.log(logging.WARNING, "room", "", text, FULL, quote(head.client_id))
         self.quota.writing_bytes += size
         try:
-            return await self._write_head(recorder, changes, replaces_pages=had_pages and not head.pages)
+            is_saved = await self._write_head(recorder, changes, spill, had_pages and not head.pages)
+            if is_saved and had_spill and head.spill is None:
+                self.pager.delete_pages(head.client_id, recorder.sequence)
+            elif is_saved and spill is not None and spill.read_sequence:
+                self.pager.delete_pages(head.client_id, spill.read_sequence)
+            return is_saved
         finally:
             self.quota.writing_bytes -= size
             self.quota.count(size)
@@ -161,7 +175,9 @@ class RecordWriter:
             if not former_payloads.issubset(head.payloads.values()):
                 self.payloads.needs_sweep = True
 
-    async def _write_head(self, recorder: Recorder, changes: Iterator[bytes], replaces_pages: bool) -> bool:
+    async def _write_head(
+        self, recorder: Recorder, changes: Iterator[bytes], spill: SpillSave | None, replaces_pages: bool
+    ) -> bool:
         node = self._node
         head = recorder.head
         previous = recorder.sequence
@@ -184,6 +200,8 @@ class RecordWriter:
         else:
             for digest, payload in (recorder.unstored_payloads or {}).items():
                 await self.payloads.store(digest, payload)
+            if spill is not None:
+                await self.pager.write_pages(head.client_id, spill)
             await write_changes(node, head, changes, recorder.token, previous, self._page_slots)
             await self._put(recorder, head.encode())
         if replaces_pages:

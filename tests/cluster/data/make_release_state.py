@@ -1,4 +1,4 @@
-"""Write release-0.2.0.tar.xz: the store of a NATS server after a cluster of that release has used it.
+"""Write release-VERSION.tar.xz: the store of a NATS server after a cluster of that release has used it.
 
 Run in an empty folder, with a checkout of the release as PYTHONPATH and nats-server 2.9 installed. One node
 stops, and the other is cut off before it can save the messages for its client. The log is full.
@@ -11,6 +11,7 @@ import tarfile
 import time
 from pathlib import Path
 
+from broker.config import VERSION
 from tests.cluster.harness import KEPT, Cluster
 from tests.cluster.test_cable import LISTEN, serving
 from tests.cluster.test_sessions import doomed_node, subscriber
@@ -91,6 +92,6 @@ with Cluster(Path.cwd()) as cluster:
     assert cluster.server.api("STREAM.INFO.MQ_LOG")["state"]["first_seq"] > 1
     cluster.server.stop()
     Path("facts.json").write_text(json.dumps(facts | {"time": time.time()}))
-    with tarfile.open("release-0.2.0.tar.xz", "w:xz") as archive:
+    with tarfile.open(f"release-{VERSION}.tar.xz", "w:xz") as archive:
         for name in ("facts.json", cluster.server.name):
             archive.add(name)

@@ -1,0 +1,270 @@
+"""Continues long backlogs in NATS, and reads them back as they drain.
+
+A backlog begins to spill when its client is offline and memory would turn its next message away. From then on
+all its new messages go there, until the spill is empty. Only the oldest can be reached, so a message expires
+or is dropped when its turn to be read has come.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from math import inf
+from typing import Any, NamedTuple
+
+from broker.cluster.node import Node
+from broker.cluster.sessions.format import SPILLS_FROM_STATE, Head
+from broker.cluster.sessions.pages import MAX_PAGE_BYTES
+from broker.cluster.sessions.recorder import Recorder
+from broker.cluster.sessions.spill import PAGE, Spill, decode_entries, spill_subject
+from broker.core.revocation import check_paged_messages
+from broker.diagnostics import quote
+from broker.packet.message import Message
+from broker.session import queue_limits
+from broker.session.delivery import Delivery
+from broker.session.disk_queue import NO_LIMIT, DiskQueue
+from broker.session.optional import Recheck
+from broker.session.runs import QueuedRun
+from broker.session.session import Session
+from broker.slots import Slots
+from broker.store.budget import CLIENT_RESERVE_BYTES
+from broker.timing import sleep
+
+log = logging.getLogger("broker.cluster")
+
+MAX_MEMORY_BYTES = 64 << 20  # of one offline backlog
+WINDOW_BYTES = 2 << 20  # read ahead for a connected client; each save writes what is left of it again
+MAX_UNWRITTEN_BYTES = 16 << 20  # of all spills; the log waits above this
+CONCURRENT_READS = 4
+
+
+class SpillSave(NamedTuple):
+    """What one save of a session has to do for its spill."""
+
+    spill: Spill
+    page_names: list[str]  # to store before the head
+    pages: list[bytes]
+    read_sequence: int  # the pages up to here can be purged after the head
+
+
+class SpillPager:
+    """Implements SessionPager. *owns* tells if a session may be saved, and *save_soon* begins that."""
+
+    def __init__(
+        self, node: Node, owns: Callable[[Recorder], bool], save_soon: Callable[[Recorder], None]
+    ) -> None:
+        self._node = node
+        self._core = node.core
+        self._stream = node.streams.state
+        self._owns = owns
+        self._save_soon = save_soon
+        self._spills: dict[Session, Spill] = {}
+        self._refilling: set[Session] = set()
+        self._read_slots = Slots(CONCURRENT_READS)
+        self._memory_bytes = 0
+        self._max_memory_bytes = min(MAX_UNWRITTEN_BYTES, node.core.budget.maximum // 16)
+        self._writes = 0  # under way
+
+    @property
+    def _clock_offset(self) -> float:
+        return self._core.store_time.now() - self._core.clock()
+
+    def is_due(self, session: Session) -> bool:
+        """Return True if the session's backlog should begin to spill with its next message."""
+        size = session.message_bytes
+        if size <= CLIENT_RESERVE_BYTES or session.client is not None:
+            return False
+        is_long = size > max(MAX_MEMORY_BYTES // 2, MAX_MEMORY_BYTES - 2 * self._node.nats.max_bytes)
+        if not is_long and 2 * size <= session.context.shortage.backlog_limit(False, False):
+            return False
+        recorder = session.recorder
+        if not (isinstance(recorder, Recorder) and recorder.is_persistent):
+            return False
+        # Other members could not take shared messages out of a spill.
+        return not recorder.is_group_member and self._node.members.all_read(SPILLS_FROM_STATE)
+
+    def is_behind(self) -> bool:
+        """Return True if messages are spilled faster than NATS stores them."""
+        return self._writes > 0 and self._memory_bytes > self._max_memory_bytes
+
+    def _account(self, spill: Spill) -> None:
+        growth = spill.memory_bytes - spill.reserved_bytes
+        spill.reserved_bytes += growth
+        self._memory_bytes += growth
+        self._core.budget.reserve(growth)
+
+    # ---- beginning and ending
+
+    def open(self, session: Session, stored: dict[str, Any] | None = None) -> Spill:
+        """Give the session a new spill, or the one that its head describes."""
+        spill = self._spills[session] = Spill(min(MAX_PAGE_BYTES, self._node.nats.max_bytes), stored)
+        self._account(spill)
+        backlog = session.ensure_backlog()
+        disk = backlog.disk = DiskQueue(0, 0)
+        disk.expires_at = -inf  # unknown, so every scan for expired messages wakes the pager
+        if stored:
+            disk.count, disk.cost, disk.qos_0_count, disk.qos_0_cost = stored["totals"]
+            backlog.qos_0_count += disk.qos_0_count
+        return spill
+
+    def discard(self, session: Session) -> None:
+        """Forget the spill. The session's next save, if there is one, deletes its pages."""
+        spill = self._spills.pop(session)
+        self._refilling.discard(session)
+        spill.unwritten.clear()
+        spill.memory_bytes = 0
+        self._account(spill)
+        session.ensure_backlog().disk = None
+
+    def _close(self, session: Session, disk: DiskQueue) -> None:
+        if disk.count:
+            text = "session %s has lost %d queued messages, which are missing from NATS stream %s"
+            log.error(text, quote(session.client_id), disk.count, self._stream.name)
+            self._core.dropped(session.client_id, None, "store_failed")
+        session.ensure_backlog().qos_0_count -= disk.qos_0_count
+        self.discard(session)
+        session.context.flow.drained(session, 0)
+
+    # ---- appending
+
+    def append_delivery(self, session: Session, delivery: Delivery, is_postponed: bool = False) -> None:
+        recorder = session.recorder
+        assert isinstance(recorder, Recorder)
+        if self._memory_bytes > self._max_memory_bytes and not self._core.budget.has_reserve(delivery.size):
+            self._core.dropped(session.client_id, delivery.message, "memory")
+            return
+        spill = self._spills.get(session) or self.open(session)
+        cost = delivery.size + session.context.overhead
+        spill.add(delivery, cost, self._clock_offset)
+        self._account(spill)
+        session.ensure_backlog().count_on_disk(1, cost, delivery.qos)
+        recorder.note_spill(delivery.size)
+        if spill.unwritten or delivery.from_subscribe or self._memory_bytes > self._max_memory_bytes:
+            self._save_soon(recorder)
+        self.refill(session)
+
+    def must_postpone(self, message: Message) -> bool:
+        return False
+
+    def append_run(self, session: Session, run: QueuedRun, stored: Any) -> Any:
+        raise AssertionError("a cluster stores no runs; check supports_runs first")
+
+    # ---- saving
+
+    def update_head(self, session: Session | None, head: Head) -> SpillSave | None:
+        """Make *head* describe the spill as it is now."""
+        spill = None if session is None else self._spills.get(session)
+        head.spill = None
+        if session is None or spill is None:
+            return None
+        disk = session.ensure_backlog().disk
+        assert disk is not None
+        head.spill = spill.describe() | {"totals": (disk.count, disk.cost, disk.qos_0_count, disk.qos_0_cost)}
+        self._account(spill)
+        read_sequence, spill.read_sequence = spill.read_sequence, 0
+        return SpillSave(spill, list(spill.unwritten), list(spill.unwritten.values()), read_sequence)
+
+    async def write_pages(self, client_id: str, save: SpillSave) -> None:
+        """Store the pages one after the other, so that their sequences are in the order of reading."""
+        self._writes += 1
+        try:
+            save.pages.reverse()
+            for name in save.page_names:
+                await self._stream.append(spill_subject(self._stream, client_id, name), save.pages.pop())
+                save.spill.forget_page(name)
+                self._account(save.spill)
+        finally:
+            self._writes -= 1
+
+    def delete_pages(self, client_id: str, last_sequence: int) -> None:
+        self._node.spawn(self._stream.purge(spill_subject(self._stream, client_id, ">"), last_sequence + 1))
+
+    # ---- reading
+
+    def refill(self, session: Session) -> None:
+        if session not in self._refilling and self._wants_more(session):
+            self._refilling.add(session)
+            self._node.spawn(self._refill(session, self._spills[session]))
+
+    def wake(self, session: Session) -> None:
+        self.refill(session)
+
+    def _wants_more(self, session: Session) -> bool:
+        recorder = session.recorder
+        if session not in self._spills or not (isinstance(recorder, Recorder) and self._owns(recorder)):
+            return False
+        if not session.queue:  # offline too: the messages in front may have expired or been dropped
+            return True
+        return session.connected and session.message_bytes < min(
+            WINDOW_BYTES, queue_limits.window_bytes(session)
+        )
+
+    async def _refill(self, session: Session, spill: Spill) -> None:
+        """Read until the session has enough, or this spill has ended."""
+        while self._spills.get(session) is spill:
+            if not self._wants_more(session):
+                self._refilling.remove(session)
+                return
+            recorder = session.recorder
+            assert isinstance(recorder, Recorder)
+            async with self._read_slots:
+                page_count, data, sequence = await self._read_bundle(recorder, spill)
+            if self._spills.get(session) is not spill:
+                return
+            if page_count:
+                spill.drop_first_pages(page_count)
+                spill.read_sequence = max(spill.read_sequence, sequence)
+            elif not spill.first_pages(1):
+                data = spill.take_newest()
+            self._account(spill)
+            recorder.note_spill(0)
+            self._enqueue(session, spill, data)
+            await sleep(0)
+
+    async def _read_bundle(self, recorder: Recorder, spill: Spill) -> tuple[int, bytes, int]:
+        """Return the number of pages to pass, their entries unless one is missing, and the last sequence."""
+        parts: list[bytes] = []
+        sequence = 0
+        count = 1
+        while len(parts) < count and (names := spill.first_pages(count)[len(parts) :]):
+            page = spill.unwritten.get(names[0])
+            if page is None:
+                subject = spill_subject(self._stream, recorder.head.client_id, names[0])
+                stored = await self._stream.last(subject)
+                if stored is None:
+                    stored = await self._stream.last(subject, known=recorder.sequence)
+                if stored is None:
+                    await recorder.confirm()  # a later owner may have read and purged it
+                    return len(parts) + 1, b"", sequence
+                _, sequence, page = stored
+            index, count = PAGE.unpack_from(page)
+            if index != len(parts):  # the rest of a bundle whose beginning is missing
+                return len(parts) + 1, b"", sequence
+            parts.append(page[PAGE.size :])
+        return len(parts), b"".join(parts), sequence
+
+    def _enqueue(self, session: Session, spill: Spill, data: bytes) -> None:
+        backlog = session.ensure_backlog()
+        disk = backlog.disk
+        assert disk is not None
+        now = self._core.clock()
+        for delivery, cost in decode_entries(data, self._clock_offset):
+            backlog.count_on_disk(-1, -cost, delivery.qos)
+            if (delivery.message.expires_at or inf) <= now:
+                self._core.dropped(session.client_id, delivery.message, "expired")
+                session.context.flow.drained(session, cost)
+            else:
+                backlog.store_and_enqueue(delivery)
+        if session.context.queue_full == "drop_oldest":
+            while backlog.entries and queue_limits.exceeds(session, disk.trim_to_bytes):
+                session.drop(backlog.take(), queue_limits.drop_reason(session, disk.trim_to_bytes))
+        if backlog.entries:
+            disk.trim_to_bytes = NO_LIMIT
+        if disk.recheck and session.connected:
+            check_paged_messages(self._core, session, disk.recheck)
+        elif disk.recheck > session.optional.recheck:
+            session.ensure_optional().recheck = Recheck(disk.recheck)
+        if spill.is_empty:
+            self._close(session, disk)
+        if session.connected:
+            session.send_pending()

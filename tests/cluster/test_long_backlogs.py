@@ -1,0 +1,145 @@
+"""Offline backlogs that do not fit a node's memory continue in NATS."""
+
+import re
+import time
+
+import pytest
+
+from tests.cluster.commands import leave_subscribed, run
+from tests.cluster.test_sessions import expect_only, resume
+from tests.conformance import wire
+from tests.support.effort import case
+from tests.support.nats import WAIT_SECONDS, wait_for
+
+SMALL = {"capacity.maximum_bytes": "4MiB", "http.listen": "127.0.0.1:0", "cluster.checkpoint_interval": 0.1}
+SIZES = [10, 3000, 700_000, 200, 50_000, 50_000, 255_000, 0]  # many in a page, and one in several
+
+
+def payload_of(number, sizes=SIZES):
+    return b"%d " % number + bytes([number % 251]) * sizes[number % len(sizes)]
+
+
+def publish(node, numbers, sizes=SIZES, qos=1, **properties):
+    publisher = node.connect("publisher")
+    for number in numbers:
+        publisher.send(wire.publish("t", payload_of(number, sizes), qos=qos, properties=properties))
+        if qos == 2:
+            publisher.expect("PUBREC", reason_code=0, timeout=WAIT_SECONDS)
+            publisher.release(1)
+        else:
+            publisher.expect("PUBACK", reason_code=0, timeout=WAIT_SECONDS)
+    return publisher
+
+
+def spilled_pages(cluster):
+    state = cluster.server.api("STREAM.INFO.MQ_STATE", subjects_filter="mq.s.spill.>").get("state", {})
+    return len(state.get("subjects") or ())
+
+
+def metric(node, name):
+    return float(re.search(rf"(?m)^pybroker_{re.escape(name)} (\S+)", node.get("/metrics")[1])[1])
+
+
+def receive_until(client, last, sizes=SIZES):
+    """Acknowledge messages up to the number *last*, and return their numbers."""
+    client.auto_ack = True
+    numbers = []
+    while last not in numbers[-1:]:
+        payload = client.expect("PUBLISH", timeout=WAIT_SECONDS).payload
+        numbers.append(int(payload.split(b" ", 1)[0]))
+        assert payload == payload_of(numbers[-1], sizes)
+    return numbers
+
+
+@pytest.mark.parametrize("qos", [1, case(2, quick=False)])
+def test_backlog_of_twice_the_memory_moves_drains_and_is_deleted(cluster, qos):
+    first, second = (cluster.node(SMALL | {"capacity.maximum_bytes": "8MiB"}) for _ in range(2))
+    idle_bytes = metric(second, "memory_used_bytes")
+    leave_subscribed(first, "device", "t", qos=qos)
+    publish(first, range(64), qos=qos)
+    first.stop()
+    publish(second, range(64, 128), qos=qos)
+    wait_for(lambda: metric(second, "backlogs_bytes") > 16 << 20, "the adoption")
+    assert metric(second, "memory_used_bytes") < 6 << 20
+
+    client = resume(second)
+    assert receive_until(client, 63) == list(range(64))
+    publish(second, range(128, 130), qos=qos)
+    assert receive_until(client, 129) == list(range(64, 130))
+    expect_only(client, second.connect("publisher"))
+    wait_for(lambda: not spilled_pages(cluster), "the pages to be purged")
+    wait_for(lambda: metric(second, "memory_used_bytes") < idle_bytes + 100_000, "the memory to be free")
+
+
+@pytest.mark.parametrize("end", ["clean start", "expiry"])
+def test_spill_ends_with_its_session_or_its_messages(cluster, end):
+    node = cluster.node(SMALL | {"capacity.sweep_interval": 0.1})
+    leave_subscribed(node, "device", "t")
+    publish(node, range(32), message_expiry_interval=2 if end == "expiry" else 3600)
+    if end == "clean start":
+        wait_for(lambda: spilled_pages(cluster), "pages")
+        node.connect("device")
+    else:
+        wait_for(lambda: metric(node, 'messages_dropped_total{reason="expired"}') == 32, "the expiry")
+    wait_for(lambda: not spilled_pages(cluster) and not metric(node, "backlogs_bytes"), "the end")
+
+
+@pytest.mark.parametrize(("policy", "kept"), [("drop_newest", range(39)), ("drop_oldest", range(41, 80))])
+def test_limit_of_a_backlog_counts_its_spill(cluster, policy, kept):
+    node = cluster.node(SMALL | {"limits.maximum_queued_bytes": 8_000_000, "limits.queue_full": policy})
+    leave_subscribed(node, "device", "t")
+    publisher = publish(node, range(80), [200_000])
+    wait_for(lambda: metric(node, 'messages_dropped_total{reason="queue_full"}') == 41, "the drops")
+    expect_only(resume(node), publisher, *(payload_of(number, [200_000]) for number in kept))
+
+
+def test_missing_page_costs_only_its_own_messages_and_is_reported(cluster, caplog):
+    node = cluster.node(SMALL)
+    leave_subscribed(node, "device", "t")
+    publish(node, range(12), [600_000])
+    node.stop()
+    pages = cluster.server.api("STREAM.INFO.MQ_STATE", subjects_filter="mq.s.spill.*.*.4")["state"][
+        "subjects"
+    ]
+    assert cluster.server.api("STREAM.PURGE.MQ_STATE", filter=next(iter(pages)))["purged"] == 1
+    assert len(receive_until(resume(cluster.node(SMALL)), 11, [600_000])) == 11
+    wait_for(lambda: "session 'device' has lost 1 queued messages" in caplog.text)
+
+
+@pytest.mark.full
+def test_kills_while_a_backlog_grows_and_drains_lose_nothing(each_cluster):
+    source, *nodes = each_cluster.start_daemons(4, SMALL | {"capacity.maximum_bytes": "16MiB"})
+    leave_subscribed(nodes[0], "device", "t")
+    publish(source, range(300))
+    nodes[0].kill()
+    publish(source, range(300, 320))
+    numbers = []
+    for node, last in zip([*nodes[1:], source], [100, 200, 319], strict=True):
+        numbers += receive_until(resume(node), last)
+        if node is not source:
+            node.kill()
+    assert list(dict.fromkeys(numbers)) == list(range(320))
+
+
+@pytest.mark.full
+def test_spill_is_in_a_backup_of_the_running_cluster(cluster, make_cluster, tmp_path):
+    node = cluster.node(SMALL, lease=3)
+    leave_subscribed(node, "device", "t")
+    publish(node, range(64))
+    run(cluster, "backup", tmp_path / "backup")
+    target = make_cluster()
+    run(target, "restore", tmp_path / "backup")
+    assert receive_until(resume(target.node(SMALL)), 63) == list(range(64))
+    wait_for(lambda: not spilled_pages(target), "the pages to be purged")
+
+
+@pytest.mark.full
+def test_default_backlog_holds_a_gibibyte_in_little_memory(cluster):
+    node = cluster.daemon({"http.listen": "127.0.0.1:0"})
+    leave_subscribed(node, "device", "t")
+    publish(node, range(5400), [200_000])
+    dropped = int(metric(node, 'messages_dropped_total{reason="queue_full"}'))
+    assert 0 < dropped < 100
+    time.sleep(2)  # for a checkpoint
+    assert metric(node, "memory_used_bytes") < 100 << 20
+    assert receive_until(resume(node), 5399 - dropped, [200_000]) == list(range(5400 - dropped))
