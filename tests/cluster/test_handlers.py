@@ -1,10 +1,14 @@
 """Handlers on a cluster get the messages of every node, whether they run in a node or in a worker."""
 
+import asyncio
 import queue
 
 import pytest
 
 from broker import BackgroundRemoteBroker
+from broker.cluster.queue_storage import clients
+from broker.cluster.queue_storage.client_record import decode_client
+from tests.support.nats import wait_for
 
 
 @pytest.mark.parametrize("form", ["embedded", "remote"])
@@ -28,3 +32,36 @@ def test_handler_gets_the_messages_of_every_node_and_answers_requests(cluster, f
         assert caller.request("far/n", 21, timeout=60).json() == 42
         caller.publish("state", "on", qos=1, retain=True)
         assert worker.get_retained("state").text == "on"
+
+
+def test_handler_on_every_node_keeps_the_order_of_a_topic_and_outlasts_its_nodes(cluster):
+    nodes = [cluster.node() for _ in range(3)]
+    seen = []
+
+    def add_handler(node, seconds):
+        @node.broker.on("{name}/n")
+        async def record(name: str, number: int):
+            await asyncio.sleep(seconds)
+            seen.append((name, number))
+
+    for node, seconds in zip(nodes, (0.02, 0.01, 0), strict=True):
+        add_handler(node, seconds)
+
+    def in_order(name):
+        return list(dict.fromkeys(number for each, number in seen if each == name))
+
+    wait_for(lambda: cluster_readers(nodes[0]) == 3, "the handlers of all nodes")
+    for stage, leaving in enumerate(nodes):
+        publishers = [node.connect(f"publisher{index}") for index, node in enumerate(nodes[stage:])]
+        for number in range(30 * stage, 30 * stage + 30):
+            for name in "ab":
+                publishers[number % len(publishers)].publish(f"{name}/n", str(number), 1)
+        wait_for(lambda stage=stage: len(set(seen)) == 60 * stage + 60, "the handlers")
+        leaving.stop()
+    assert in_order("a") == in_order("b") == list(range(90))
+
+
+def cluster_readers(node):
+    """Return the number of nodes that read the only group's queue."""
+    records = node.broker._core.cluster.shared.copy(clients.KIND).values()
+    return sum(len(decode_client(record.value).holders) for record in tuple(records))

@@ -11,6 +11,7 @@ from broker.cluster.queue_storage.client_record import CursorRecord, Outstanding
 from broker.queue_storage import Cursor, Lease, Log
 from broker.queues.consumer import Consumer
 from broker.queues.feed import Feed
+from broker.queues.handler_names import handler_filter
 from broker.timing import monotonic
 
 TURN_SECONDS = 0.005  # the head start that each less recently served node gets for a claim
@@ -66,6 +67,8 @@ class GroupCursor(OpenCursor):
 
     A node claims when a member has nothing to do. It claims twice as many each time while its members
     are fast, so that fast ones need few writes and slow ones do not keep work from other nodes.
+
+    A handler must get the messages of a topic in order, so only one node at a time has claims on its queue.
     """
 
     def __init__(
@@ -81,6 +84,8 @@ class GroupCursor(OpenCursor):
         self._first_unclaimed = 1
         self._next_unclaimed = 1  # the first that no node has ever claimed
         self.node_count = 1  # of those that have members
+        self._is_ordered = handler_filter(log.name) is not None
+        self._must_wait = False  # for another node to finish its claims
         self._rank = 0
         self._claim_size = 1
         self._claimed_at = -math.inf
@@ -124,7 +129,8 @@ class GroupCursor(OpenCursor):
         self._schedule_claim()
 
     def _schedule_claim(self) -> None:
-        if self._wants_records and max(self._first_unclaimed, self.log.oldest) <= self.log.newest:
+        has_unclaimed = max(self._first_unclaimed, self.log.oldest) <= self.log.newest
+        if self._wants_records and has_unclaimed and not self._must_wait:
             self._save(self._rank * TURN_SECONDS)
 
     def _reset(self, stored: CursorRecord) -> None:
@@ -151,6 +157,8 @@ class GroupCursor(OpenCursor):
             if self.consumer is not None:
                 self.consumer.wake()
         self._first_unclaimed = min(self._unclaimed(stored), default=stored.next_offset)
+        claimants = (state.node_id for state in stored.outstanding.values())
+        self._must_wait = self._is_ordered and any(each not in ("", self._node_id) for each in claimants)
         self._rank = stored.turns.index(self._node_id) if self._node_id in stored.turns else 0
         self._schedule_claim()
         if self.ready:
@@ -176,7 +184,7 @@ class GroupCursor(OpenCursor):
                 stored.outstanding[offset] = Outstanding(self._returned[offset])
             elif offset in self.outstanding:
                 stored.outstanding[offset] = Outstanding(self.outstanding[offset], self._node_id)
-        if self._wants_records:
+        if self._wants_records and not self._must_wait:
             self._claim(stored)
 
     def _claim(self, stored: CursorRecord) -> None:
@@ -188,7 +196,7 @@ class GroupCursor(OpenCursor):
         log = self.log
         returned = [offset for offset in self._unclaimed(stored) if offset <= log.newest]
         new = range(max(stored.next_offset, log.oldest), log.newest + 1)
-        share = math.ceil((len(returned) + len(new)) / max(1, len(stored.turns)))
+        share = math.ceil((len(returned) + len(new)) / (1 if self._is_ordered else max(1, len(stored.turns))))
         count = min(room, share, self._claim_size)
         for offset in returned[:count]:
             stored.outstanding[offset] = stored.outstanding[offset]._replace(node_id=self._node_id)
