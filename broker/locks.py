@@ -17,6 +17,9 @@ class KeyedLocks:
         """Return True if the lock is not held. Code that never suspends can then go ahead without it."""
         return key not in self._waiting
 
+    def has_waiters(self, key: Hashable) -> bool:
+        return any(not waiter.done() for waiter in self._waiting.get(key, ()))
+
     def lock(self, key: Hashable, *, first: bool = False) -> KeyedLock:
         """Return the lock for use with `async with`. Waiters get it in order of arrival, unless *first*."""
         return KeyedLock(self._waiting, key, first)

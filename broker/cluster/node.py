@@ -215,14 +215,18 @@ class Node(ClusterNode):
         log.info("node %s has joined the cluster through %s as %s", self.name, self.nats.url, self.id)
 
     async def _supervise(self) -> None:
+        stored_at = self.nats.stored_at
+        silent_seconds = 0.0  # counted in rounds, so that a slow event loop is not held against NATS
         while self.state != "stopped":
             await sleep(RETRY_SECONDS)
             if not self._lease.is_held():
                 await self._rejoin()
                 continue
             self._check_copies()
-            due_at = max(self._lease.renewed_at, self.nats.stored_at) + self.members.renewal_seconds
-            is_silent = monotonic() - due_at > UNAVAILABLE_AFTER_SECONDS or self._lease.has_lapsed
+            silent_seconds = silent_seconds + RETRY_SECONDS if stored_at == self.nats.stored_at else 0.0
+            stored_at = self.nats.stored_at
+            is_overdue = silent_seconds > self.members.renewal_seconds + UNAVAILABLE_AFTER_SECONDS
+            is_silent = is_overdue or self._lease.has_lapsed
             if is_silent and self.state == "ready":
                 log.warning("NATS is not answering, so new clients are refused: %s", self.nats.last_problem)
             elif not is_silent and self.state == "unavailable":

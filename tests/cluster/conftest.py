@@ -27,10 +27,16 @@ def make_cluster(tmp_path_factory):
         yield make
 
 
+def pytest_generate_tests(metafunc):
+    if "cluster" in metafunc.fixturenames and metafunc.definition.get_closest_marker("full"):
+        metafunc.parametrize("cluster", ["oldest", "newest"], indirect=True)
+
+
 @pytest.fixture
-def cluster(make_cluster):
-    """One server of the oldest installed version, and no node yet."""
-    return make_cluster()
+def cluster(make_cluster, request):
+    """One server of the oldest installed version, and no node yet. A `full` test also gets the newest."""
+    is_newest = getattr(request, "param", None) == "newest"
+    return make_cluster(program=find_server(*VERSIONS["newest"]) if is_newest else None)
 
 
 @pytest.fixture(params=REPLICATED_VERSIONS)

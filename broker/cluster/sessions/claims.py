@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -37,9 +38,11 @@ log = logging.getLogger("broker.cluster")
 CLOSE = "close_session"
 LOSE = "lose_session"
 OFFER = "offer_session"
+SUPERSEDED = "the client has connected again while it waited for its CONNACK"
 OFFER_SECONDS = 5.0
 POLL_SECONDS = 0.5
 LONG_QUEUE_CLAIMS = 1000
+REFUSALS_PER_POLL = 256
 CONCURRENT_REMINDERS = 32  # for each former owner, which may be dead and have had any number of sessions
 CONCURRENT_ADOPTIONS = 32  # also bounds the wills that live messages have to queue behind
 
@@ -68,7 +71,7 @@ class Claims:
         task = self._start(client_id, self._claim(client_id, user_name))
         await self._wait_for_claim(client_id)
         if task.cancelled():
-            raise Fenced()
+            raise Fenced(SUPERSEDED) if self._core.turns.has_waiters(client_id) else Fenced()
         task.result()
 
     async def adopt(self, client_ids: Sequence[str]) -> None:
@@ -112,13 +115,19 @@ class Claims:
                 self._waiters.discard(waiter)
 
     async def refuse_during_outages(self) -> None:
-        """Wake the waiting clients whenever the node is unavailable, and report a long queue."""
+        """Wake the waiting clients whenever the node is unavailable, and report a long queue.
+
+        Also end the long wait of a client that has tried again, or its new attempt would inherit the wait.
+        """
         warnings = LogLimiter(log)
         while True:
             await sleep(POLL_SECONDS)
             if self._pace.waiting > LONG_QUEUE_CLAIMS:
                 text = "%d clients are waiting for CONNACK, because more connect than this node can serve"
                 warnings.log(logging.WARNING, "queue", None, text, self._pace.waiting)
+            superseded = filter(self._core.turns.has_waiters, self._pace.stale())
+            for client_id in islice(superseded, REFUSALS_PER_POLL):
+                self._tasks[client_id].cancel()
             if not self._node.is_available:
                 for waiter in self._waiters:
                     resolve(waiter)
@@ -132,7 +141,7 @@ class Claims:
         answered: dict[str, bool] = {}  # by the owners that were asked to close
         recorder = None
         while recorder is None:
-            async with self._pace.slot():
+            async with self._pace.slot(client_id):
                 if client_id not in self._writer.connecting:  # the client has given up
                     return
                 head, sequence = await self._read(client_id)

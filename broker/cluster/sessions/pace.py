@@ -12,25 +12,37 @@ from contextlib import asynccontextmanager
 from broker.slots import Slots, mostly_newest
 from broker.timing import monotonic
 
-MIN_CLAIMS = 4
+MIN_CLAIMS = 16
 MAX_CLAIMS = 128
-SLOW_SECONDS = 0.5
+SLOW_SECONDS = 2.0
+STALE_SECONDS = 10.0  # a client that has waited this long may well have given up
 
 
 class Pace:
     """Each slow claim takes a slot away, and each quick one brings one back."""
 
     def __init__(self) -> None:
-        self._slots = Slots(MAX_CLAIMS, mostly_newest())
+        serves_newest = mostly_newest()
+        self._slots = Slots(MAX_CLAIMS, lambda seconds: seconds > STALE_SECONDS or serves_newest(seconds))
+        self._waiting_since: dict[str, float] = {}  # by ClientID
         self._count = MAX_CLAIMS
 
     @property
     def waiting(self) -> int:
         return self._slots.waiting
 
+    def stale(self) -> list[str]:
+        """Return the ClientIDs that have waited so long that they are served last."""
+        deadline = monotonic() - STALE_SECONDS
+        return [client_id for client_id, since in self._waiting_since.items() if since < deadline]
+
     @asynccontextmanager
-    async def slot(self) -> AsyncIterator[None]:
-        await self._slots.acquire()
+    async def slot(self, client_id: str) -> AsyncIterator[None]:
+        self._waiting_since[client_id] = monotonic()
+        try:
+            await self._slots.acquire()
+        finally:
+            del self._waiting_since[client_id]
         started_at = monotonic()
         try:
             yield

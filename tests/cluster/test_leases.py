@@ -1,0 +1,161 @@
+"""A node keeps its clients while NATS is only slow, or is electing a leader."""
+
+import asyncio
+import threading
+import time
+from contextlib import contextmanager
+
+import pytest
+
+from broker.cluster.errors import NoAnswer
+from tests.cluster.devices import Devices
+from tests.cluster.test_faults import receive, watch, watch_for_death
+from tests.cluster.test_operations import gauge
+from tests.cluster.traffic import Traffic
+from tests.conformance import wire
+from tests.support.nats import WAIT_SECONDS, wait_for
+
+HTTP = {"http.listen": "127.0.0.1:0"}
+
+
+def lose_renewals(monkeypatch, *nodes):
+    """Leave the writes of these nodes' own records unanswered, until the result is set."""
+    is_over = threading.Event()
+    for node in nodes:
+        nats = node.broker._core.cluster.nats
+
+        async def request(subject, *args, request=nats.request, **options):
+            if subject.startswith("mq.k.node.") and not is_over.is_set():
+                raise NoAnswer(subject)
+            return await request(subject, *args, **options)
+
+        monkeypatch.setattr(nats, "request", request)
+    return is_over
+
+
+def has_lapsed(node):
+    return node.broker._core.cluster.nats.lease.has_lapsed
+
+
+def test_nodes_that_hear_each_other_outlast_their_leases_and_write_nothing_meanwhile(cluster, monkeypatch):
+    nodes = [cluster.node(HTTP, lease=3) for _ in range(3)]
+    watcher = watch_for_death(nodes[0], nodes[1])
+    publisher = nodes[0].connect("publisher")
+    is_over = lose_renewals(monkeypatch, *nodes)
+    wait_for(lambda: all(gauge(node, "state") == "unavailable" and has_lapsed(node) for node in nodes))
+    assert [nodes[0].get(path)[0] for path in ("/health", "/ready", "/accepting")] == [200, 503, 404]
+    publisher.send(wire.publish("death", b"nobody", qos=1))
+    time.sleep(1)
+    assert not cluster.server.api("STREAM.INFO.MQ_LOG")["state"]["messages"]
+
+    is_over.set()
+    publisher.expect("PUBACK", reason_code=0, timeout=WAIT_SECONDS)
+    assert receive(watcher) == b"nobody"
+    wait_for(lambda: nodes[0].get("/accepting")[0] == 200)
+    assert not any(gauge(node, "fences") for node in nodes)
+
+
+@pytest.mark.full
+def test_patience_has_an_end(cluster, monkeypatch):
+    stuck, healthy = cluster.node(lease=2), cluster.node()
+    watcher = watch_for_death(stuck, healthy)
+    lose_renewals(monkeypatch, stuck)
+    assert receive(watcher) == b"dead"
+    assert gauge(stuck, "fences") == 1
+
+
+def test_node_that_was_declared_dead_cannot_renew(cluster):
+    node, other = cluster.node(), cluster.node()
+    client = node.connect()
+    members = other.broker._core.cluster.members
+    node_id = node.broker._core.cluster.id
+    wait_for(lambda: members.is_live(node_id))
+    while members.is_live(node_id):
+        other.run(members._declare_dead(node_id, members._peers[node_id]))
+    client.expect_close(0x89, timeout=WAIT_SECONDS)
+
+
+def test_answers_that_all_come_late_still_count(cluster, monkeypatch):
+    node = cluster.node()
+    nats = node.broker._core.cluster.nats
+    send = nats.send
+
+    async def send_late(subject, *args):
+        if subject != "mq.log":
+            return await send(subject, *args)
+        asyncio.get_running_loop().call_later(2.05, lambda: nats.lease.spawn(send(subject, *args)))
+        return True
+
+    publisher = node.connect()
+    monkeypatch.setattr(nats, "send", send_late)
+    publisher.send(wire.publish("t", b"late", qos=1))
+    publisher.expect("PUBACK", reason_code=0, timeout=WAIT_SECONDS)
+
+
+@pytest.mark.full
+def test_long_election_disconnects_no_client(replicated):
+    nodes = replicated.start_daemons(3, servers=replicated.server.url)
+    watcher = watch_for_death(nodes[2], nodes[1])
+    traffic = Traffic(*nodes[:2])
+    for server in replicated.servers[1:]:
+        server.pause()
+    time.sleep(20)
+    for server in replicated.servers[1:]:
+        server.resume()
+    traffic.flow()
+    traffic.verify()
+    watcher.publish("death", b"nobody", 1)
+    assert receive(watcher) == b"nobody"
+    assert not any("fenced" in node.log for node in nodes)
+
+
+@contextmanager
+def starved(processes, share):
+    """Let the processes take turns, in which they run for this share of the time."""
+    is_done = threading.Event()
+
+    def throttle(process, delay):
+        time.sleep(delay)
+        while not is_done.is_set():
+            process.pause()
+            time.sleep(0.3 * (1 - share))
+            process.resume()
+            time.sleep(0.3 * share)
+
+    delays = [0.3 * index / len(processes) for index in range(len(processes))]
+    threads = [threading.Thread(target=throttle, args=pair) for pair in zip(processes, delays, strict=True)]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        is_done.set()
+        for thread in threads:
+            thread.join()
+
+
+@pytest.mark.full
+@pytest.mark.timeout(900)
+def test_reconnect_storm_makes_progress_on_a_node_that_is_short_of_cpu(cluster):
+    resource = pytest.importorskip("resource")
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 8192), limits[1]))
+    cluster.cleanup.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+    doomed, survivor = cluster.start_daemons(2)
+    devices = Devices(doomed, 3000, retry_seconds=3)
+    wait_for(lambda: devices.count_connected() == 3000, "the devices", 3 * WAIT_SECONDS)
+    watcher = watch(survivor, "news")
+    devices.port = survivor.port()
+    doomed.kill()
+    wait_for(lambda: not devices.count_connected(), "the devices to notice")
+    highest = 0
+    deadline = time.monotonic() + 600
+    with starved([survivor], 0.05):
+        while highest < 3000 and time.monotonic() < deadline:
+            count = devices.count_connected()
+            assert count >= highest
+            highest = count
+            time.sleep(2)
+    assert highest == 3000
+    watcher.publish("news", b"still here", 1)
+    assert "fenced" not in survivor.log

@@ -1,0 +1,115 @@
+"""Nodes and servers are restarted or upgraded one at a time, under load."""
+
+import io
+import subprocess
+import tarfile
+
+import pytest
+
+from tests.cluster.commands import leave_subscribed
+from tests.cluster.devices import QUEUE, Devices
+from tests.cluster.harness import ROOT
+from tests.cluster.test_faults import receive, watch
+from tests.cluster.test_long_backlogs import SMALL, metric, publish, receive_until, spilled_pages
+from tests.cluster.test_sessions import resume
+from tests.cluster.traffic import Traffic
+from tests.support.nats import wait_for
+from tests.support.tools import require, require_tool
+
+RELEASE_COMMIT = "4fcafdd"  # 0.3.0
+STREAMS = ("MQ_LOG", "MQ_SHARED", "MQ_STATE", "MQ_STREAMS")
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    """The source tree of 0.3.0."""
+    folder = tmp_path_factory.mktemp("release")
+    archived = subprocess.run([require_tool("git"), "archive", RELEASE_COMMIT], cwd=ROOT, capture_output=True)
+    require(archived.returncode == 0, "a clone with the history of release 0.3.0")
+    with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as archive:
+        archive.extractall(folder)
+    return folder
+
+
+def serve(cluster, root, settings=None):
+    flags = [f"--set={item}" for item in cluster._sets(settings, {})]
+    return cluster.serve(*flags, "--listen=tcp://127.0.0.1:0", root=root).wait_ready()
+
+
+def check_devices(devices, node):
+    devices.is_publishing = False
+    wait_for(lambda: devices.count_connected() and not devices.count_undelivered(), "the devices' messages")
+    missing = devices.queued_payloads()
+    worker = watch(node, QUEUE, "worker")
+    while missing:
+        missing.discard(receive(worker))
+
+
+@pytest.mark.parametrize("first", ["this version", "0.3.0"])
+def test_nodes_are_replaced_one_at_a_time(replicated, release, first):
+    nodes = [serve(replicated, release if first == "0.3.0" else ROOT) for _ in range(3)]
+    traffic = Traffic(nodes[0], nodes[1])
+    devices = Devices(nodes[0], 20, retry_seconds=0.2)
+    wait_for(lambda: devices.count_connected() == 20, "the devices")
+    devices.is_publishing = True
+    for index in range(3):
+        successor = nodes[(index + 1) % 3]
+        devices.port = successor.port()
+        leaving = [client for client in traffic.clients if client.port == nodes[index].port()]
+        assert nodes[index].stop() == 0
+        traffic.move(leaving, successor)
+        traffic.flow()
+        nodes[index] = serve(replicated, ROOT)
+        traffic.move(traffic.publishers, nodes[index])
+        traffic.flow()
+    traffic.verify()
+    check_devices(devices, nodes[0])
+    assert not any(" ERROR " in node.log for node in replicated.daemons)
+
+
+@pytest.mark.parametrize("killed", ["this version", "0.3.0"])
+def test_either_version_takes_over_from_the_other(cluster, release, killed):
+    cluster.settings["cluster.lease"] = 4
+    nodes = [serve(cluster, ROOT), serve(cluster, release)]
+    doomed, survivor = nodes if killed == "this version" else reversed(nodes)
+    traffic = Traffic(survivor, doomed)
+    traffic.move(traffic.subscribers, None)
+    doomed.kill()
+    survivor.wait_for_log("is dead")
+    traffic.flow()
+    traffic.move(traffic.subscribers, survivor)
+    traffic.verify()
+
+
+def test_backlogs_spill_only_when_no_older_node_is_left(cluster, release):
+    old, new = (
+        serve(cluster, release, SMALL),
+        serve(cluster, ROOT, SMALL | {"capacity.maximum_bytes": "8MiB"}),
+    )
+    leave_subscribed(new, "device", "t")
+    publish(new, range(40), [200_000])
+    assert not spilled_pages(cluster)
+    kept = int(40 - sum(metric(each, 'messages_dropped_total{reason="memory"}') for each in (old, new)))
+    assert kept < 40
+    old.stop()
+    wait_for(lambda: metric(new, "cluster_nodes") == 1, "the old node to leave")
+    publish(new, range(40, 80), [200_000])
+    assert receive_until(resume(new), 79, [200_000]) == [*range(kept), *range(40, 80)]
+
+
+def test_servers_are_restarted_one_at_a_time(replicated):
+    nodes = replicated.start_daemons(2)
+    traffic = Traffic(*nodes)
+
+    def is_current(name):
+        group = replicated.server.api(f"STREAM.INFO.{name}").get("cluster", {})
+        return [each["current"] for each in group.get("replicas", ())] == [True, True]
+
+    for server in replicated.servers:
+        server.stop()
+        traffic.flow()
+        server.start()
+        wait_for(lambda: all(map(is_current, STREAMS)), "the server to catch up")
+    traffic.verify()
+    assert not any(client.disconnect_codes for client in traffic.clients)
