@@ -2,9 +2,9 @@
 
     joining -> ready <-> unavailable -> fenced -> joining
 
-A node is *unavailable* when NATS has not answered for two seconds, and then refuses new clients. Before its
-lease runs out it *fences* itself: it closes its clients, forgets their state and joins again under a new ID.
-The other nodes can therefore take over the sessions of a silent node without asking it.
+A node is *unavailable* when NATS has stored nothing for two seconds, and then refuses new clients. One that
+is cut off *fences* itself before its lease runs out: it closes its clients, forgets their state and joins
+again under a new ID. The others can therefore take over the sessions of a silent node without asking it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from typing import Any, TypeVar
 
 from broker.cluster.commands import Commands, EventCallback
 from broker.cluster.congestion import Congestion
-from broker.cluster.connection import RETRY_SECONDS, Msg, NatsConnection, Stored
+from broker.cluster.connection import HOLD_EVENT, RETRY_SECONDS, Msg, NatsConnection, Stored
+from broker.cluster.copies import describe_missing
 from broker.cluster.entries import Codec
 from broker.cluster.errors import ClusterError, Fenced, NoAnswer
 from broker.cluster.groups import Groups
@@ -54,7 +55,9 @@ class Node(ClusterNode):
         self.settings = core.config.cluster
         self.name = core.config.node_name
         self.state = "stopped"
-        self.counters = Counter(claims=0, adopted_sessions=0, fences=0, diverged_logs=0)
+        self.counters = Counter(
+            claims=0, adopted_sessions=0, fences=0, diverged_logs=0, lost_queue_messages=0
+        )
         self.on_fence: list[Callable[[], None]] = []  # close clients and forget state, without writing
         self.on_rejoin: list[Callable[[], Awaitable[None]]] = []  # run under the new ID, before "ready"
         self.on_sync: list[Callable[[], Awaitable[None]]] = []  # finish the writes begun so far
@@ -69,9 +72,9 @@ class Node(ClusterNode):
         self.quota = Quota(core, self.streams, self._snapshots, lambda: len(self.members.live()))
         self.records = Records(self.streams.state)
         self.shared = SharedRecords(self.streams.shared)
-        self.members = Members(self.shared, lease, self._describe)
-        self.codec = codec = Codec(core.clock, core.store_time.now)
         self._commands = Commands(nats, self.settings.prefix)
+        self.members = Members(self.shared, nats, self._commands, self._describe)
+        self.codec = codec = Codec(core.clock, core.store_time.now)
         self._congestion = congestion = Congestion(core, lease, self._commands)
         self.log = Sequencer(core, self.streams.log, codec, congestion, self.members, self._snapshots)
         self.groups = Groups(core, nats, self.shared, self.members, codec, self.log, congestion, self.sync)
@@ -82,8 +85,10 @@ class Node(ClusterNode):
         self._started_at = 0.0
         self._last_log_record = 0
         self._fence_reason = ""
+        self._servers_behind: set[str] = set()  # as last logged
         self._supervisor: asyncio.Task[None] | None = None
         self.on_command("sync", self._answer_sync)
+        self.on_event(HOLD_EVENT, lambda sender, data: nats.hold_writes(bool(data)))
         core.router.directory = self.groups
 
     # ---- status
@@ -112,6 +117,17 @@ class Node(ClusterNode):
         if self.state == "unavailable":
             return "NATS is not answering (cluster.servers)"
         return f"this node is not connected to its NATS cluster: it is {self.state} (cluster.servers)"
+
+    def warnings(self) -> list[str]:
+        return list(describe_missing(stream.copies for stream in self.streams.all).values())
+
+    def _check_copies(self) -> None:
+        missing = describe_missing(stream.copies for stream in self.streams.all)
+        for server in missing.keys() - self._servers_behind:
+            log.warning("%s; start, repair or replace the server", missing[server])
+        if self._servers_behind and not missing:
+            log.info("all copies of the streams in NATS are current again")
+        self._servers_behind = set(missing)
 
     def describe_nodes(self) -> list[dict[str, Any]]:
         return self.members.describe()
@@ -145,6 +161,7 @@ class Node(ClusterNode):
             "gaps": follower.gaps + self.shared.follower.gaps,
             "qos0_dropped": self.distributor.dropped,
             "store_full": int(self.quota.is_full),
+            "missing_copies": max(len(stream.copies.missing) for stream in self.streams.all),
             **self.counters,
         }
         return {f"cluster/{name}": value for name, value in values.items()}
@@ -198,13 +215,18 @@ class Node(ClusterNode):
         log.info("node %s has joined the cluster through %s as %s", self.name, self.nats.url, self.id)
 
     async def _supervise(self) -> None:
+        stored_at = self.nats.stored_at
+        silent_seconds = 0.0  # counted in rounds, so that a slow event loop is not held against NATS
         while self.state != "stopped":
             await sleep(RETRY_SECONDS)
             if not self._lease.is_held():
                 await self._rejoin()
                 continue
-            due_at = self._lease.renewed_at + self.members.renewal_seconds
-            is_silent = monotonic() - due_at > UNAVAILABLE_AFTER_SECONDS
+            self._check_copies()
+            silent_seconds = silent_seconds + RETRY_SECONDS if stored_at == self.nats.stored_at else 0.0
+            stored_at = self.nats.stored_at
+            is_overdue = silent_seconds > self.members.renewal_seconds + UNAVAILABLE_AFTER_SECONDS
+            is_silent = is_overdue or self._lease.has_lapsed
             if is_silent and self.state == "ready":
                 log.warning("NATS is not answering, so new clients are refused: %s", self.nats.last_problem)
             elif not is_silent and self.state == "unavailable":
@@ -335,6 +357,11 @@ class Node(ClusterNode):
         await self.shared.catch_up()
         await asyncio.gather(*map(sync_with, self.members.live()))
         self._lease.check(own_id)
+
+    async def try_sync(self) -> bool:
+        """Like `sync`, for the other nodes. Return False if one of them does not answer at once."""
+        others = set(self.members.live()) - {self.id}
+        return others <= (await self.ask_all("sync")).keys()
 
     def sync_in_background(self, client_id: str) -> None:
         """Begin a `sync` for which the client's next SUBACK waits."""

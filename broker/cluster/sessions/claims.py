@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -21,14 +22,14 @@ from broker.cluster.errors import Fenced, NoAnswer, WriteConflict
 from broker.cluster.node import Node
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.loading import Loader, RestoreSource
-from broker.cluster.sessions.recorder import Recorder
+from broker.cluster.sessions.pace import Pace
+from broker.cluster.sessions.recorder import Recorder, routed_shared_subscriptions
 from broker.cluster.sessions.writer import RecordWriter
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
 from broker.futures import resolve
 from broker.mqtt.session_lifecycle import check_session_owner, detach_session, end_or_keep_session
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
-from broker.slots import Slots, mostly_newest
 from broker.store.order import Action
 from broker.timing import sleep
 
@@ -37,10 +38,11 @@ log = logging.getLogger("broker.cluster")
 CLOSE = "close_session"
 LOSE = "lose_session"
 OFFER = "offer_session"
+SUPERSEDED = "the client has connected again while it waited for its CONNACK"
 OFFER_SECONDS = 5.0
 POLL_SECONDS = 0.5
-CONCURRENT_CLAIMS = 128  # the renewal of the lease queues behind their requests
 LONG_QUEUE_CLAIMS = 1000
+REFUSALS_PER_POLL = 256
 CONCURRENT_REMINDERS = 32  # for each former owner, which may be dead and have had any number of sessions
 CONCURRENT_ADOPTIONS = 32  # also bounds the wills that live messages have to queue behind
 
@@ -54,7 +56,7 @@ class Claims:
         self._writer = writer
         self._loader = Loader(node, writer, restore_source)
         self._tasks: dict[str, asyncio.Task[Any]] = {}  # by ClientID
-        self._slots = Slots(CONCURRENT_CLAIMS, mostly_newest())
+        self._pace = Pace()
         self._reminder_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by owner
         self.takes_offers = True  # until the node begins to stop
         self._waiters: set[asyncio.Future[None]] = set()  # one for each client that waits for a claim
@@ -69,7 +71,7 @@ class Claims:
         task = self._start(client_id, self._claim(client_id, user_name))
         await self._wait_for_claim(client_id)
         if task.cancelled():
-            raise Fenced()
+            raise Fenced(SUPERSEDED) if self._core.turns.has_waiters(client_id) else Fenced()
         task.result()
 
     async def adopt(self, client_ids: Sequence[str]) -> None:
@@ -113,13 +115,19 @@ class Claims:
                 self._waiters.discard(waiter)
 
     async def refuse_during_outages(self) -> None:
-        """Wake the waiting clients whenever the node is unavailable, and report a long queue."""
+        """Wake the waiting clients whenever the node is unavailable, and report a long queue.
+
+        Also end the long wait of a client that has tried again, or its new attempt would inherit the wait.
+        """
         warnings = LogLimiter(log)
         while True:
             await sleep(POLL_SECONDS)
-            if self._slots.waiting > LONG_QUEUE_CLAIMS:
+            if self._pace.waiting > LONG_QUEUE_CLAIMS:
                 text = "%d clients are waiting for CONNACK, because more connect than this node can serve"
-                warnings.log(logging.WARNING, "queue", None, text, self._slots.waiting)
+                warnings.log(logging.WARNING, "queue", None, text, self._pace.waiting)
+            superseded = filter(self._core.turns.has_waiters, self._pace.stale())
+            for client_id in islice(superseded, REFUSALS_PER_POLL):
+                self._tasks[client_id].cancel()
             if not self._node.is_available:
                 for waiter in self._waiters:
                     resolve(waiter)
@@ -133,7 +141,7 @@ class Claims:
         answered: dict[str, bool] = {}  # by the owners that were asked to close
         recorder = None
         while recorder is None:
-            async with self._slots:
+            async with self._pace.slot(client_id):
                 if client_id not in self._writer.connecting:  # the client has given up
                     return
                 head, sequence = await self._read(client_id)
@@ -313,7 +321,7 @@ class Claims:
 
     async def _drain_groups(self, session: Session) -> None:
         """Pass on the shared messages still on their way to the session, or both owners would take them."""
-        shared = [each for each in session.subscriptions.values() if each.share_name]
+        shared = routed_shared_subscriptions(self._core, session)
         for subscription in shared:
             self._node.groups.join(session, subscription)  # announces that the member is offline
         if shared:
