@@ -125,6 +125,10 @@ class Accounts:
         found = self._acls[0].rule_set.rules_of(subject) if self._acls else ()
         return [f"{rule.access} {rule.topic_filter}" for rule in found]
 
+    def versions(self) -> list[object]:
+        """Return objects that are replaced whenever a file is read again."""
+        return [*(each.hashes for each in self._readers), *(each.rule_set for each in self._acls)]
+
     def fingerprints(self) -> dict[str, str]:
         """Return a digest of the users and one of the rules, whatever their order. Call it in a thread."""
         users = self._readers[0].hashes.items() if self._readers else ()
@@ -140,7 +144,7 @@ class Accounts:
         if normalized:
             self._require_acl()
         await self._edit_passwords(lambda: None)  # another program may have added the user
-        if user_name in self._readers[0].hashes:
+        if self._readers[0].hashes.get(user_name, encoded_hash) != encoded_hash:
             raise AlreadyExists(f"{path} has a user {quote(user_name)} already")
         if self._acls:
             await self._edit_rules(user_name, normalized)
@@ -158,11 +162,12 @@ class Accounts:
         has_rules = bool(self.rules_of(user_name))
         if self._readers or not has_rules:
             path = self._require_passwords()
+            was_known = has_rules or user_name in self._readers[0].hashes
             try:
                 await self._edit_passwords(partial(update_user, path, user_name, None))
             except NotFound:
                 await self._edit_passwords(lambda: None)  # it may have been removed from the file only
-                if not has_rules:
+                if not was_known:
                     raise
         log.info("removed the user %s", quote(user_name))
         if self._acls:

@@ -82,21 +82,25 @@ def build_services(core: MqttState) -> list[Service]:
     services: list[Service] = []
     node = None
     if config.cluster.enabled:
+        from broker.cluster.bans import SharedBanService
+        from broker.cluster.device_events import SharedDeviceEvents
         from broker.cluster.node import Node
         from broker.cluster.queue_storage.service import SharedQueueService
 
         node = Node(core)
         core.publishing.distributor = node.distributor
-        services.append(node)
+        events = core.access.devices.events = SharedDeviceEvents(node)
+        services += [node, events, SharedBanService(node)]
         queues: QueueService = SharedQueueService(node)
     else:
+        services.append(BanService(core))
         queues = QueueService(core)
     mqtt_server = MqttServer(core)
     if config.log.packets:
         from broker.mqtt.activity_log import PacketLog
 
         mqtt_server.tracer.add(PacketLog())
-    services += [queues, BanService(core), BroadcastService(core, queues)]
+    services += [queues, BroadcastService(core, queues)]
     if config.bridges:
         from broker.bridge.service import BridgeService
 

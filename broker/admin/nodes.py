@@ -126,7 +126,7 @@ class Forwarder:
 
         async def call(node: Json) -> None:
             try:
-                result.update(await self._call_node(node, route, arguments))
+                _merge(result, await self._call_node(node, route, arguments))
                 done.append(node["name"])
             except BrokerError as error:
                 where = "" if isinstance(error, NodeUnreachable) else f"node {quote(node['name'])}: "
@@ -169,6 +169,13 @@ class Forwarder:
         except BrokerError as error:
             return _encode([error_status(error), str(error)])
         return answer
+
+
+def _merge(result: Json, answer: Json) -> None:
+    """Add one node's answer. Lists, such as the settings that need a restart, are joined."""
+    for key, value in answer.items():
+        is_list = isinstance(value, list)
+        result[key] = list(dict.fromkeys([*result.get(key, ()), *value])) if is_list else value
 
 
 def _encode(value: list[Any]) -> bytes:

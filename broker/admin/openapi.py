@@ -34,7 +34,7 @@ def _with_nodes(schema: Json, scope: Scope) -> Json:
         item = in_cluster(schema["properties"]["items"]["items"], node=STRING)
         return in_cluster(schema, items=array(item), unreachable=array(STRING))
     if scope == "all":
-        return in_cluster(schema, nodes=array(STRING))
+        return in_cluster(schema, nodes=array(STRING), warnings=array(STRING))
     return in_cluster(schema, node=STRING) if scope == "owner" else schema
 
 

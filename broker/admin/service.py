@@ -5,11 +5,13 @@ from __future__ import annotations
 import errno
 import logging
 import ssl
+from collections.abc import Iterable
 from dataclasses import replace
 from importlib import resources
 from math import inf
 
 from broker import system
+from broker.admin.access_files import AccessFileCheck
 from broker.admin.bridges import BridgeRoutes
 from broker.admin.capacity import CapacityRoutes
 from broker.admin.clients import ClientRoutes
@@ -37,6 +39,7 @@ from broker.admin.users import BanRoutes, UserRoutes
 from broker.config import Config
 from broker.config.http import parse_http_address
 from broker.core.service import Service, SettingsChange
+from broker.core.slices import Step
 from broker.core.state import Core
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import BrokerError
@@ -80,6 +83,7 @@ class AdminService(Service):
         self._drops = DropHistory(core.clock)
         self._traces = TraceRoutes(core)
         self._rates = RateHistory(core)
+        self._access_files: AccessFileCheck | None = None
         self._files = _load_dashboard() if core.config.http.listen else {}
         self._control: ControlListener | None = None
         self._refusal_log = LogLimiter(log, core.clock)
@@ -106,7 +110,10 @@ class AdminService(Service):
         queues = next(each for each in core.services if isinstance(each, QueueService))
         mqtt_server = next(each for each in core.services if isinstance(each, MqttServer))
         capacity = CapacityRoutes(core, mqtt_server)
-        self._status = StatusRoutes(core, self._broker, mqtt_server, queues.logs, capacity)
+        self._access_files = None if core.cluster is None else AccessFileCheck(core.cluster, self._broker)
+        self._status = StatusRoutes(
+            core, self._broker, mqtt_server, queues.logs, capacity, self._access_files
+        )
         self._routes = RouteTable(
             [
                 self._status,
@@ -180,10 +187,10 @@ class AdminService(Service):
 
         return SettingsChange(apply)
 
-    def sweep(self, now: float) -> tuple[()]:
+    def sweep(self, now: float) -> Iterable[Step]:
         self._rates.sweep(now)
         self._expire(now)
-        return ()
+        return () if self._access_files is None else self._access_files.sweep(now)
 
     def _expire(self, now: float) -> None:
         self._pager.sweep(now)
@@ -260,6 +267,8 @@ class AdminService(Service):
         if not is_read:
             level = logging.DEBUG if request.path == f"{API}/publish" else logging.INFO
             log.log(level, "%s %s from %s", request.method, quote(request.path), call.peer.address)
+        if found.scope == "all" and self._access_files is not None:
+            result["warnings"] = [*result.get("warnings", ()), *await self._access_files.compare()]
         if result is None:
             return Response(204)
         return result if isinstance(result, Response) else json_response(result)

@@ -6,6 +6,7 @@ import math
 from operator import itemgetter
 
 from broker.admin import metrics
+from broker.admin.access_files import AccessFileCheck
 from broker.admin.capacity import CapacityRoutes
 from broker.admin.controls import Controls
 from broker.admin.drops import drop_causes
@@ -17,6 +18,7 @@ from broker.admin.routing import API, Json, route
 from broker.config import VERSION
 from broker.core.service import Problem
 from broker.core.state import Core
+from broker.listeners import Listeners
 from broker.mqtt.server import MqttServer
 from broker.queue_storage import Logs
 from broker.stats import SYS_PREFIX
@@ -50,7 +52,13 @@ READINESS = in_cluster(record(status=STRING), nodes=INTEGER, warnings=array(STRI
 
 class StatusRoutes:
     def __init__(
-        self, core: Core, broker: Controls, mqtt_server: MqttServer, logs: Logs, capacity: CapacityRoutes
+        self,
+        core: Core,
+        broker: Controls,
+        mqtt_server: MqttServer,
+        logs: Logs,
+        capacity: CapacityRoutes,
+        access_files: AccessFileCheck | None,
     ) -> None:
         self._core = core
         self._cluster = core.cluster
@@ -58,6 +66,8 @@ class StatusRoutes:
         self._mqtt_server = mqtt_server
         self._logs = logs
         self._capacity = capacity
+        self._access_files = access_files
+        self._listeners = next(each for each in core.services if isinstance(each, Listeners))
         self._drop_causes = drop_causes(core.config)
         self._problem_finder = ProblemFinder(core)
 
@@ -93,6 +103,8 @@ class StatusRoutes:
     async def list_nodes(self) -> Json:
         """List the nodes of the cluster. The list is empty for a single broker."""
         result: Json = {"items": self._nodes()}
+        if self._access_files is not None:
+            await self._access_files.compare()
         if warnings := self._cluster_warnings():
             result["warnings"] = warnings
         return result
@@ -135,7 +147,7 @@ class StatusRoutes:
         """Return a description if the broker is starting or stopping."""
         if not self._mqtt_server.accepting:
             return "the broker is stopping"
-        if len(self._broker.addresses) < len(self._core.config.addresses):
+        if not self._listeners.is_started:
             return "the broker is starting"
         return None
 
@@ -156,7 +168,9 @@ class StatusRoutes:
         return nodes
 
     def _cluster_warnings(self) -> list[str]:
-        return [] if self._cluster is None else self._cluster.warnings()
+        if self._cluster is None or self._access_files is None:
+            return []
+        return [*self._cluster.warnings(), *self._access_files.warnings]
 
     def _warnings(self) -> list[str]:
         return [*self._capacity.warnings(), *self._cluster_warnings()]

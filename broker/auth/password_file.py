@@ -77,7 +77,8 @@ def update_user(path: str, user_name: str, encoded_hash: str | None, *, is_new: 
             for position, line in enumerate(in_steps(items))
             if user_name in line and _split(line)[0] == user_name
         )
-        if positions and is_new:
+        # Nodes that share one file each write the same line.
+        if positions and is_new and _split(items[positions[0]])[1] != encoded_hash:
             raise AlreadyExists(f"{path} has a user {quote(user_name)} already")
         if not positions and (encoded_hash is None or is_new is False):
             raise NotFound(f"{path} has no user {quote(user_name)}")

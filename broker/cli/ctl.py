@@ -125,6 +125,8 @@ def run(args: argparse.Namespace) -> int:
             ctl_trace.follow(_escape, broker, args)
             return 0
         value, lines = args.perform(broker, args)
+    if args.action in ("reload", "user", "rules") and isinstance(value, dict):
+        lines += (f"warning: {text}" for text in value.get("warnings", ()))
     print(json.dumps(value, indent=2) if args.json else "\n".join(map(_escape, lines)))
     for name in broker.unreachable:
         print(f"pybroker: the list is incomplete, because node {name!r} does not answer", file=sys.stderr)
@@ -211,7 +213,7 @@ def _reload(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     for key, label in (("applied", "applied"), ("needs_restart", "waiting for a restart")):
         if result.get(key):
             lines.append(f"{label}: {', '.join(result[key])}")
-    return result, [*lines, *(f"warning: {text}" for text in result.get("warnings", ()))]
+    return result, lines
 
 
 # ---- tables

@@ -28,6 +28,7 @@ from broker.config.cluster import Cluster
 from broker.diagnostics import LogLimiter
 from broker.errors import ConfigError, QuotaExceeded
 from broker.futures import fail, resolve
+from broker.outgoing.tls import tls_context
 from broker.timing import monotonic, sleep
 from broker.transport.tls import load_chain
 
@@ -503,18 +504,20 @@ def _client_options(settings: Cluster, name: str) -> dict[str, Any]:
 
 
 def _tls_context(settings: Cluster) -> ssl.SSLContext | None:
-    if not (settings.tls_ca or settings.tls_certificate):
+    """Return None unless the settings ask for TLS, because nats-py insists on it if it has a context."""
+    has_tls_urls = all(url.startswith("tls://") for url in settings.servers)
+    if not (settings.tls_ca or settings.tls_certificate or has_tls_urls):
         return None
     try:
-        context = ssl.create_default_context(cafile=settings.tls_ca or None)
-    except OSError as error:
-        raise ConfigError(f"cluster.tls_ca: cannot load {settings.tls_ca}: {error.strerror}") from None
+        context = tls_context(settings.tls_ca)
+    except ConfigError as error:
+        raise ConfigError(f"cluster.tls_ca: {error}") from None
     if settings.tls_certificate:
         certfile = Path(settings.tls_certificate)
         try:
             load_chain(context, certfile, Path(settings.tls_key or certfile), None)
         except ConfigError as error:
-            problem = str(error).removeprefix("TLS: ").removesuffix("; set its password")
+            problem = str(error).removeprefix("TLS: ")
             raise ConfigError(f"cluster.tls_certificate: {problem}") from None
     return context
 

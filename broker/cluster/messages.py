@@ -19,9 +19,10 @@ from broker.cluster.quota import Quota
 from broker.cluster.retained import LOCAL_PREFIX
 from broker.cluster.sequencer import Sequencer
 from broker.cluster.tick import Tick
+from broker.core.device_events import EVENT_PREFIX
 from broker.core.distribution import LocalDistributor
 from broker.core.receipt import MATCHED, Receipt
-from broker.core.source import Source
+from broker.core.source import SYS, Source
 from broker.core.state import Core
 from broker.errors import MqttError
 from broker.futures import fail
@@ -94,7 +95,8 @@ class ClusterDistributor:
         self, source: Source, message: Message, retain: bool, may_defer: bool = False, append_id: str = "",
         is_final: bool = False,
     ) -> Receipt:  # fmt: skip
-        if source.origin == "sys" or message.topic_name.startswith(LOCAL_PREFIX):
+        is_event = source is SYS and message.topic_name.startswith(EVENT_PREFIX)
+        if not is_event and (source.origin == "sys" or message.topic_name.startswith(LOCAL_PREFIX)):
             return self._local.distribute(source, message, retain)
         hold = self._submit(message, retain, append_id)
         return MATCHED if hold is None else Receipt(hold=hold, message=message)

@@ -10,6 +10,7 @@ from broker.core.devices import MAX_TEXT_CHARACTERS, Visit
 from broker.core.publishing import PublishPipeline
 from broker.core.sink import SinkRegistry
 from broker.core.source import SYS
+from broker.extension import replaceable
 from broker.packet.message import Message
 from broker.topic.tree import SubscriptionTree
 
@@ -33,13 +34,20 @@ class DeviceEvents:
         self._wall = wall
 
     @property
+    @replaceable
     def are_wanted(self) -> bool:
+        """Return False if no event can have a reader. This runs for every connection."""
         return self._tree.system_count > 0 or self._sinks.watch_system_topics
+
+    @replaceable
+    def has_reader(self, topic_name: str) -> bool:
+        """Return True if the event with this topic has to be published."""
+        return bool(self._tree.match_uncached(topic_name).size or self._sinks.find(topic_name))
 
     def publish(self, state: str, client_id: str, visit: Visit, **details: object) -> None:
         level = client_id[:MAX_TEXT_CHARACTERS].translate(LEVEL_ESCAPES)
         topic_name = f"{EVENT_PREFIX}{level}/{state}"
-        if not (self._tree.match_uncached(topic_name).size or self._sinks.find(topic_name)):
+        if not self.has_reader(topic_name):
             return
         event = {
             "client_id": client_id,

@@ -22,8 +22,8 @@ class Admin:
 
     request, get, column = Site.request, Site.get, Site.column
 
-    def __init__(self, cluster, **options):
-        self.node = cluster.node({"http.listen": "127.0.0.1:0"}, name="a", **options)
+    def __init__(self, cluster, settings=None, **options):
+        self.node = cluster.node({"http.listen": "127.0.0.1:0", **(settings or {})}, name="a", **options)
         self.http_port = urlsplit(self.node.http_address).port
 
     def ctl(self, capsys, *words, status=0):
@@ -127,7 +127,7 @@ def test_reload_runs_on_every_node(cluster, tmp_path, capsys):
     admin = Admin(cluster)
     rules.write_text("topic readwrite other\n")
     assert admin.get("explain", client="far", topic="t")["verdict"] == "yes"
-    assert admin.ctl(capsys, "reload").out == "reloaded a\nreloaded b\n"
+    assert admin.ctl(capsys, "reload").out.startswith("reloaded a\nreloaded b\n")
     assert admin.get("explain", client="far", topic="t")["verdict"] == "no"
     rules.write_text("nonsense\n")
     status, body = admin.request("POST", "reload")

@@ -32,10 +32,14 @@ from tests.support.nats import (
 from tests.support.tools import require, require_tool
 
 GUIDE = ROOT / "docs" / "cluster.md"
-ENVIRONMENT = os.environ | {"PYTHONPATH": str(ROOT), "PATH": f"{os.environ['PATH']}:/usr/sbin"}
+TOKEN = os.urandom(24).hex()
+ENVIRONMENT = os.environ | {
+    "PYTHONPATH": str(ROOT),
+    "PATH": f"{os.environ['PATH']}:/usr/sbin",
+    "PYBROKER_HTTP_TOKEN": TOKEN,
+}
 PYBROKER = [sys.executable, "-m", "broker"]
 NATS_LOGIN = {"user": "pybroker", "pass": "node-secret"}
-TOKEN = "PUT-YOUR-TOKEN-HERE"
 
 
 def isolate(module, folder, version, *arguments) -> int:
