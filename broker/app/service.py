@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
@@ -11,11 +12,12 @@ from broker.core.service import Service
 from broker.queues.handler_names import EMBEDDED, HANDLER_GROUP, SHARED, handler_log_name
 from broker.queues.names import ReadOptions
 from broker.queues.service import QueueService
-from broker.threads import block_on_loop, runs_in_other_thread
+from broker.threads import runs_in_other_thread, submit, wait_for_result
 from broker.timing import monotonic, sleep
 
 if TYPE_CHECKING:
     from broker.app.handler import Handler
+    from broker.app.runner import Runner
     from broker.app.runners import Runners
     from broker.queues.local import QueueSession
 
@@ -64,10 +66,19 @@ class HandlerService(Service):
     def _add(self, handler: Handler) -> None:
         loop = self._queues.loop
         if loop is not None and runs_in_other_thread(loop):
-            block_on_loop(loop, lambda: self._add(handler))
-            return
+            wait_for_result(loop, submit(loop, self._add_and_wait(handler)))
+        else:
+            self._run(handler)
+
+    async def _add_and_wait(self, handler: Handler) -> None:
+        """In a cluster, the other nodes feed the handler's queue only once it has subscribed."""
+        runner = self._run(handler)
+        if self._core.config.cluster.enabled:
+            await asyncio.wait([runner.subscribed], timeout=2 * self._core.config.cluster.lease)
+
+    def _run(self, handler: Handler) -> Runner:
         self._queues.feed_handler(self._log_name(handler))
-        self._ensure_runners().add(handler)
+        return self._ensure_runners().add(handler)
 
     def _subscribe(self, handler: Handler) -> QueueSession:
         from broker.queues.local import LocalFeed, QueueSession

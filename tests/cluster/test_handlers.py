@@ -6,8 +6,6 @@ import queue
 import pytest
 
 from broker import BackgroundRemoteBroker
-from broker.cluster.queue_storage import clients
-from broker.cluster.queue_storage.client_record import decode_client
 from tests.support.nats import wait_for
 
 
@@ -50,7 +48,6 @@ def test_handler_on_every_node_keeps_the_order_of_a_topic_and_outlasts_its_nodes
     def in_order(name):
         return list(dict.fromkeys(number for each, number in seen if each == name))
 
-    wait_for(lambda: cluster_readers(nodes[0]) == 3, "the handlers of all nodes")
     for stage, leaving in enumerate(nodes):
         publishers = [node.connect(f"publisher{index}") for index, node in enumerate(nodes[stage:])]
         for number in range(30 * stage, 30 * stage + 30):
@@ -59,9 +56,3 @@ def test_handler_on_every_node_keeps_the_order_of_a_topic_and_outlasts_its_nodes
         wait_for(lambda stage=stage: len(set(seen)) == 60 * stage + 60, "the handlers")
         leaving.stop()
     assert in_order("a") == in_order("b") == list(range(90))
-
-
-def cluster_readers(node):
-    """Return the number of nodes that read the only group's queue."""
-    records = node.broker._core.cluster.shared.copy(clients.KIND).values()
-    return sum(len(decode_client(record.value).holders) for record in tuple(records))

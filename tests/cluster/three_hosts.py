@@ -183,6 +183,9 @@ def check_loss_of_a_host(hosts, balancer):
     wait_for(lambda: survivors[0].api("sessions/sleeper").get("node"), "an adoption", 2 * WAIT_SECONDS)
     traffic.flow()
     traffic.verify()
+    for client in traffic.clients:
+        client.close()
+        survivors[0].connect(client.name).disconnect()  # ends its session
     watcher = survivors[1].connect("watcher")
     watcher.subscribe("status")
     watcher.expect("PUBLISH", payload=b"offline", timeout=WAIT_SECONDS)
@@ -197,6 +200,33 @@ def check_loss_of_a_host(hosts, balancer):
     lost.node.wait_for_log("try: ")
     wait_for(lambda: len(lost.live_nodes()) == 3, "the host to return")
     check_messages_across_nodes(hosts)
+
+
+def check_full_disk(hosts, balancer):
+    """Another program fills a host's disk for a while. Then the operator follows the guide."""
+    full, other, _ = hosts
+
+    def count_missing():
+        return float(re.search(r"(?m)^pybroker_cluster_missing_copies (\S+)", other.get("/metrics")[1])[1])
+
+    full.server.stop()
+    script = f"mount -t tmpfs -o size=256m disk /var/lib && cp -a {full.folder}/lib/. /var/lib"
+    run(*full.prefix, "sh", "-c", script)
+    full.server = HostServer(full.program, full)
+    traffic = Traffic(balancer, balancer)
+    wait_for(lambda: not count_missing(), "all copies")
+    subprocess.run([*full.prefix, "sh", "-c", "cat /dev/zero > /var/lib/filler"], stderr=subprocess.DEVNULL)
+    wait_for(lambda: f"NATS server '{full.name}' has no current" in other.get("/ready")[1], "a warning")
+    run(*full.prefix, "rm", "/var/lib/filler")
+    traffic.flow()
+
+    full.server.kill()
+    full.server = HostServer(full.program, full)
+    wait_for(lambda: not count_missing(), "the server to catch up")
+    other.server.stop()
+    traffic.flow()
+    traffic.verify()
+    assert not any(client.disconnect_codes for client in traffic.clients)
 
 
 def start_hosts(folder, program, haproxy, cleanup):
@@ -229,6 +259,7 @@ def main(folder, program, haproxy):
         check_messages_across_nodes(hosts)
         check_monitoring(hosts)
         check_loss_of_a_host(hosts, balancer)
+        check_full_disk(hosts, balancer)
         assert not any("Traceback" in host.node.log or "storage limit" in host.node.log for host in hosts)
 
 
