@@ -4,12 +4,14 @@ import json
 import re
 import shutil
 import subprocess
+import time
 
 import pytest
 
 from broker.cli.main import main
 from broker.cluster import copies
 from tests.cluster.harness import ROOT
+from tests.cluster.test_faults import receive, watch
 from tests.cluster.test_long_backlogs import metric
 from tests.cluster.traffic import Traffic
 from tests.support.nats import wait_for
@@ -73,3 +75,30 @@ def test_lost_server_is_reported_until_its_replacement_has_caught_up(replicated,
     traffic.flow()
     traffic.verify()
     assert not any(client.disconnect_codes for client in traffic.clients)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("damaged", "error"), [(7, "messages 8 to 8 of"), (29, "from 30 on are missing")])
+def test_flipped_bit_in_a_queue_is_reported_and_costs_one_message(replicated, damaged, error):
+    node = replicated.daemon()
+    payloads = [b"payload-%02d" % number for number in range(30)]
+    publisher = node.connect()
+    for payload in payloads:
+        publisher.publish("$queue/q", payload, 1)
+    node.stop()
+    server = replicated.leader("MQ_STREAMS")
+    server.stop()
+    [path] = (replicated.folder / server.name).glob("**/MQ_STREAMS/msgs/*.blk")
+    data = bytearray(path.read_bytes())
+    data[data.index(payloads.pop(damaged))] ^= 1
+    path.write_bytes(data)
+    server.start()
+    while replicated.leader("MQ_STREAMS") is not server:
+        server.api("STREAM.LEADER.STEPDOWN.MQ_STREAMS")
+        time.sleep(1)
+
+    node = replicated.daemon(HTTP)
+    worker = watch(node, "$queue/q")
+    assert [receive(worker) for _ in payloads] == payloads
+    assert error in node.log
+    assert metric(node, "cluster_lost_queue_messages_total") == 1
