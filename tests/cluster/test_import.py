@@ -106,6 +106,16 @@ def test_store_of_each_format_is_imported_unchanged(cluster, store, version):
             receive(vier, payload=payload)
 
 
+def test_bans_are_imported(cluster, store):
+    async def ban():
+        async with Broker(listen=(), store=store) as broker:
+            await broker.ban(client_id="plug", seconds=3600)
+
+    asyncio.run(ban())
+    assert "bans: 1" in run(cluster, "import", store)
+    cluster.node().connect("plug", reason=0x8A)
+
+
 def test_trimmed_stream_keeps_its_offsets(cluster, store):
     settings = ("streams.topics=t", "streams.maximum_messages=600")
     broker = single_broker(cluster, store, *settings)

@@ -33,11 +33,7 @@ from tests.support.tools import require, require_tool
 
 GUIDE = ROOT / "docs" / "cluster.md"
 TOKEN = os.urandom(24).hex()
-ENVIRONMENT = os.environ | {
-    "PYTHONPATH": str(ROOT),
-    "PATH": f"{os.environ['PATH']}:/usr/sbin",
-    "PYBROKER_HTTP_TOKEN": TOKEN,
-}
+ENVIRONMENT = os.environ | {"PYTHONPATH": str(ROOT), "PATH": f"{os.environ['PATH']}:/usr/sbin"}
 PYBROKER = [sys.executable, "-m", "broker"]
 NATS_LOGIN = {"user": "pybroker", "pass": "node-secret"}
 
@@ -89,7 +85,8 @@ class Host(Endpoint):
         (self.folder / "lib").mkdir(parents=True)
         for language, name in [("text", "nats.conf"), ("toml", "broker.toml")]:
             text = re.sub(r"(listen.*)10\.0\.0\.1", rf"\g<1>{self.address}", guide_file(language, name))
-            (self.folder / name).write_text(text.replace("host1", self.name))
+            text = text.replace("host1", self.name)
+            (self.folder / name).write_text(text.replace("PUT YOUR TOKEN HERE", TOKEN))
         script = "mount --bind lib /var/lib && echo mounted && exec sleep infinity"
         command = ["unshare", "--net", "--mount", "sh", "-c", script]
         holder = Process(command, self.folder / "holder.log", cwd=self.folder)

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 
 from broker.cable.sessions import NOTES_OWNER as CABLE_NOTES
-from broker.cluster import members
+from broker.cluster import bans, members
 from broker.cluster.cable import sessions as cable_sessions
 from broker.cluster.capacity import Capacity
 from broker.cluster.entries import Codec
@@ -26,6 +26,7 @@ from broker.cluster.tools.maintenance import Maintenance
 from broker.cluster.tools.progress import Progress, format_size
 from broker.cluster.tools.store_reader import StoreReader, open_store
 from broker.config import Config
+from broker.core.ban_service import NOTE_PREFIX as BAN_NOTES
 from broker.diagnostics import quote
 from broker.store.base import Row, Table
 
@@ -173,26 +174,33 @@ def _retained_entries(store: StoreReader, target: Target) -> Iterator[bytes]:
         yield codec.encode(store.message(row.values[0]))  # of any size, because a snapshot is cut into pages
 
 
-def _in_unix_time(cable_session: bytes, lead_ms: int) -> bytes:
-    with suppress(ValueError, TypeError, KeyError):  # it has not ended, or a node deletes it as unreadable
-        fields = json.loads(cable_session)
-        fields["ended_at"] += lead_ms / 1000
+def _in_unix_time(note: bytes, field: str, lead_ms: int) -> bytes:
+    with suppress(ValueError, TypeError, KeyError):  # it has no such time, or a node deletes it as unreadable
+        fields = json.loads(note)
+        fields[field] += lead_ms / 1000
         return json.dumps(fields, separators=(",", ":")).encode()
-    return cable_session
+    return note
 
 
 async def _copy_notes(store: StoreReader, target: Target) -> None:
-    """Copy the cable sessions. A node keeps other notes only in its own memory."""
+    """Copy the cable sessions and the bans. A node keeps other notes only in its own memory."""
     others: Counter[str] = Counter()
 
     async def copy(row_id: int, row: Row) -> None:
         owner, _, name = row.values[0].partition("/")
         if owner == CABLE_NOTES:
-            value = b"%b 0 %b" % (target.node_id.encode(), _in_unix_time(row.blobs[0], store.lead_ms))
+            value = b"%b 0 %b" % (
+                target.node_id.encode(),
+                _in_unix_time(row.blobs[0], "ended_at", store.lead_ms),
+            )
             if await target.put_if_fits(
                 target.streams.state, cable_sessions.KIND, name, value, "a cable session"
             ):
                 target.counts["cable sessions"] += 1
+        elif f"{owner}/" == BAN_NOTES:
+            value = _in_unix_time(row.blobs[0], "expires_at", store.lead_ms)
+            await target.put(target.streams.shared, bans.KIND, name, value)
+            target.counts["bans"] += 1
         elif owner not in UNNEEDED_NOTES:
             others[owner] += 1
 
