@@ -16,8 +16,7 @@ from operator import attrgetter
 from typing import Any
 
 from broker.config import Config, every_setting
-from broker.config.limits import Default
-from broker.config.schema import with_absolute_paths
+from broker.config.schema import Default, with_absolute_paths
 from broker.core.absent_members import RemovedMembers
 from broker.core.reload import prepare_all
 from broker.core.revocation import forget_permissions, recheck_sessions

@@ -34,8 +34,9 @@ def run(args: argparse.Namespace) -> int:
             blocks.append(f"{header}\n{_comment(group.description)}")
         for entry in entries:
             assignment = f"# {entry.key.rpartition('.')[2]} = {entry.default or '(required)'}"
+            description = "Advanced. " * entry.is_advanced + entry.description
             blocks.append(
-                "\n".join((_comment(entry.description), _comment(f"Allowed: {entry.allowed}"), assignment))
+                "\n".join((_comment(description), _comment(f"Allowed: {entry.allowed}"), assignment))
             )
     if not blocks:
         raise ConfigError(f"no setting has {args.text!r} in its name; `pybroker settings` lists them all")

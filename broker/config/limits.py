@@ -10,6 +10,7 @@ from broker.config.schema import (
     SECONDS,
     Between,
     Count,
+    Default,
     Interval,
     Positive,
     PositiveUInt16,
@@ -21,12 +22,6 @@ from broker.config.schema import (
 )
 
 QueuePolicy = Literal["slow_publishers", "refuse", "drop_newest", "drop_oldest", "disconnect"]
-
-
-class Default(int):
-    """A default that has exceptions. The same number, given explicitly, has none."""
-
-    __slots__ = ()
 
 
 DEFAULT_QUEUED_BYTES = Default(64 * MIB)
@@ -96,7 +91,7 @@ class Limits(Section):
 
     outbound_receive_maximum: PositiveUInt16 = DEFAULT_SEND_WINDOW
     """Unacknowledged QoS 1 and 2 messages that the broker sends to a client, unless it asks for fewer.
-    Unless you set this, an MQTT 3 client gets at most 20 unfinished QoS 2 messages."""
+    `auto` is 10,000, but at most 20 unfinished QoS 2 messages for an MQTT 3 client."""
     outbound_topic_alias_maximum: UInt16 = 64
     """Number of Topic Aliases that the broker uses for a client that allows them."""
     maximum_outbound_packets: Count = 0
@@ -108,9 +103,8 @@ class Limits(Section):
     """Hard limit on the number of messages in a session's queue. Reaching it drops or refuses messages
     without slowing publishers. 0 means no limit."""
     maximum_queued_bytes: Size = DEFAULT_QUEUED_BYTES
-    """Size at which a session's queue is full. Unless you set this, a persistent session in a store holds
-    1 GiB; setting it, even to the default shown here, applies to those too. Each queued or unacknowledged
-    message counts as its size plus 300 bytes."""
+    """Size at which a session's queue is full. `auto` is 1 GiB for a persistent session in a store, and
+    64 MiB for any other. Each queued or unacknowledged message counts as its size plus 300 bytes."""
     queue_full: QueuePolicy = "slow_publishers"
     """What happens when a session's queue is full. See [overload.md](overload.md#full-queues)."""
     stall_timeout: Timeout = 30.0

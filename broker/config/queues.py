@@ -5,7 +5,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Literal, NamedTuple
 
-from broker.config.limits import Default
 from broker.config.schema import (
     BYTES,
     DAY,
@@ -13,6 +12,7 @@ from broker.config.schema import (
     SECONDS,
     Between,
     Count,
+    Default,
     Interval,
     Like,
     PositiveUInt16,
@@ -112,14 +112,14 @@ class Queues(Section):
     """Which messages a full queue may delete: all that no group still needs, any, or only those that every
     consumer has acknowledged. If that leaves no room, the publish is refused."""
     in_flight: PositiveUInt16 = DEFAULT_IN_FLIGHT
-    """Unacknowledged messages per subscription, unless the subscriber asks for another number. Unless this is
-    set, an MQTT member of a group gets fewer while the backlog is short."""
+    """Unacknowledged messages per subscription, unless the subscriber asks for another number. `auto` is 100,
+    but an MQTT member of a group gets fewer while the backlog is short."""
     ack_wait: Interval = 30
     """Redeliver a message that a Python subscriber or a member of a group has not answered. 0 never does."""
     reject_delay: Interval = 1
     """Delay before a rejected message is delivered again."""
     maximum_deliveries: Count = DEFAULT_MAXIMUM_DELIVERIES
-    """Move a message to the queue `<name>.dead` after this many attempts. Unless this is set, it applies only
+    """Move a message to the queue `<name>.dead` after this many attempts. `auto` is 5, applies only
     to groups, and counts only the attempts that a worker never answered."""
     cursor_interval: Interval = 0.1
     """How often acknowledgements are written to the store. 0 writes each one."""

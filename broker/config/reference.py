@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import ast
 import inspect
+import re
 import textwrap
 from collections.abc import Iterator
 from dataclasses import MISSING
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from broker.config.root import Config
-from broker.config.schema import Between, Section, Setting, settings_of, to_toml
+from broker.config.schema import AUTO, Between, Section, Setting, settings_of, to_toml
 
 MARKER = "<!-- Generated from here on by: python -m broker.config.reference docs/configuration.md -->"
 COMMON_SETTINGS = (
@@ -42,6 +43,21 @@ COMMON_SETTINGS = (
     "limits.queue_qos_0",
     "capacity.maximum_bytes",
 )
+# Settings for tuning, and for compatibility with unusual clients.
+ADVANCED_SETTINGS = re.compile(
+    r"""uvloop | transport\..* | websocket\.(require_subprotocol|maximum_header_size)
+    | limits\.(.*_available|.*_3x|.*_timeout|.*alias.*|.*outbound.*|.*takeover.*|receive_maximum
+        |maximum_(client_id_bytes|topic_.*|user_properties|filters)|zero_length_client_id)
+    | capacity\.(hook_timeout|fast_lane|stay_awake|wakeup_interval|sweep_interval)
+    | protocol\.(?!anonymous|takeover|sys_format).*
+    | auth\.(failure_delay|hash_threads|jwt\.leeway|http\.(timeout|cache_time))
+    | tls\.(ciphers|handshake_timeout|psk_hint) | store\.(fsync_for|import_.*)
+    | cluster\.(lease|.*_interval|join_timeout)
+    | cable\.(.*_ttl|restore_hold|ping_interval|pong_timeout|rpc_(timeout|concurrency|queue_size))
+    | queues\.(cursor_interval|transient_retention|reject_delay) | dedup\.maximum_producers
+    | message_log\.(fsync_interval|segment_.*|maximum_.*)""",
+    re.VERBOSE,
+)
 
 
 class SettingEntry(NamedTuple):
@@ -51,6 +67,10 @@ class SettingEntry(NamedTuple):
     default: str  # in TOML syntax; empty if the setting is required
     allowed: str
     description: str
+
+    @property
+    def is_advanced(self) -> bool:
+        return bool(ADVANCED_SETTINGS.fullmatch(self.key))
 
 
 class Group(NamedTuple):
@@ -100,7 +120,7 @@ def _field_docstrings(section: type) -> dict[str, str]:
 def _default(setting: Setting) -> str:
     if setting.default is MISSING:
         return ""
-    with_unit = setting.unit.format(setting.default) if setting.unit else None
+    with_unit = setting.unit.format(setting.default) if setting.unit and not setting.has_auto else None
     return to_toml(with_unit or setting.default)
 
 
@@ -109,6 +129,8 @@ def _allowed(setting: Setting) -> str:
         return setting.allowed().removeprefix("one of ")
     low, high = setting.rule
     span = f"{low} or more" if high == inf else f"{low} to {high}"
+    if setting.has_auto:
+        span = f"{to_toml(AUTO)}, or {span}"
     return f"{span} {setting.unit.name}" if setting.unit else span
 
 
@@ -116,20 +138,28 @@ def regenerate(document: str) -> str:
     """Return *document* with everything after MARKER replaced by the current reference."""
     groups = list(describe())
     entries = {entry.key: entry for group in groups for entry in group.entries}
-    introduction = "The sections after this one list every setting, including these."
+    introduction = (
+        "Most installations need only these. The sections after this one list every setting. Those marked "
+        "*advanced* are for tuning and for unusual clients, and rarely need a change."
+    )
     common = Group("Common settings", introduction, [entries[key] for key in COMMON_SETTINGS])
     lines = [document.partition(MARKER)[0] + MARKER]
     for group in (common, *groups):
         lines += ["", f"### {group.header or 'Top level'}"]
         if group.description:
             lines += ["", group.description]
-        if group.entries:
-            lines += ["", "| Setting | Default | Allowed | Description |", "| --- | --- | --- | --- |"]
-        for entry in group.entries:
-            default = f"`{entry.default}`" if entry.default else "required"
-            cells = (f"`{entry.key}`", default, entry.allowed.replace('"', "`"), entry.description)
-            lines.append("| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |")
+        lines += _table([entry for entry in group.entries if not entry.is_advanced], "Setting")
+        lines += _table([entry for entry in group.entries if entry.is_advanced], "Advanced setting")
     return "\n".join(lines) + "\n"
+
+
+def _table(entries: list[SettingEntry], heading: str) -> Iterator[str]:
+    if entries:
+        yield from ("", f"| {heading} | Default | Allowed | Description |", "| --- | --- | --- | --- |")
+    for entry in entries:
+        default = f"`{entry.default}`" if entry.default else "required"
+        cells = (f"`{entry.key}`", default, entry.allowed.replace('"', "`"), entry.description)
+        yield "| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |"
 
 
 def main() -> None:

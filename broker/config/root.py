@@ -26,7 +26,6 @@ from broker.config.cluster import Cluster as Cluster
 from broker.config.dedup import Dedup as Dedup
 from broker.config.http import Http as Http
 from broker.config.limits import Capacity as Capacity
-from broker.config.limits import Default
 from broker.config.limits import Limits as Limits
 from broker.config.log import Log as Log
 from broker.config.message_log import MessageLog as MessageLog
@@ -41,7 +40,16 @@ from broker.config.paths import IN_MEMORY
 from broker.config.protocol import Protocol as Protocol
 from broker.config.queues import Queues as Queues
 from broker.config.queues import Streams as Streams
-from broker.config.schema import BadSetting, Like, Resolver, Section, Setting, settings_below, settings_of
+from broker.config.schema import (
+    BadSetting,
+    Default,
+    Like,
+    Resolver,
+    Section,
+    Setting,
+    settings_below,
+    settings_of,
+)
 from broker.config.store import Store as Store
 from broker.transport.listen import parse_address
 

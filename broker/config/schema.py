@@ -47,6 +47,13 @@ DAY = 24 * 3600
 NOUNS = {bool: "true or false", int: "a whole number", float: "a number", str: "a string", tuple: "a list of"}
 SWITCH = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 HIDDEN = "<hidden>"
+AUTO = "auto"
+
+
+class Default(int):
+    """A default that has exceptions, written as "auto". The same number, given explicitly, has none."""
+
+    __slots__ = ()
 
 
 class Between(NamedTuple):
@@ -158,11 +165,17 @@ class Setting(NamedTuple):
     default: Any = MISSING
     secret: bool = False
 
+    @property
+    def has_auto(self) -> bool:
+        return isinstance(self.default, Default)
+
     def accept(self, value: Any, folder: str = "") -> Any:
         """Validate *value* and return it as it is stored. Raises BadSetting.
 
         Relative paths are resolved against *folder*.
         """
+        if self.has_auto and isinstance(value, str) and value.strip().lower() == AUTO:
+            return self.default
         if type(value) is list and self.type is tuple:
             value = tuple(value)
         if isinstance(value, tuple) and self.resolver:
@@ -205,6 +218,8 @@ class Setting(NamedTuple):
         noun = "a path" if self.resolver is PATH and self.type is str else NOUNS[self.type]
         if self.rule is None:
             return noun
+        if self.has_auto:
+            noun = f"{to_toml(AUTO)} or {noun}"
         return str(self.rule) if self.type is str else f"{noun} {self.rule}"
 
     def error(self, value: Any, allowed: str, source: str = "argument") -> BadSetting:
@@ -385,6 +400,8 @@ def to_toml(value: Any) -> str:
         return "{" + ", ".join(pairs) + "}"
     if isinstance(value, tuple):
         return "[" + ", ".join(map(to_toml, value)) + "]"
+    if isinstance(value, Default):
+        value = AUTO
     return json.dumps(value, ensure_ascii=False, default=str, skipkeys=True)
 
 

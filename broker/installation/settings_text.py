@@ -6,8 +6,7 @@ from collections.abc import Iterator
 from dataclasses import MISSING
 
 from broker.config import Config
-from broker.config.limits import Default
-from broker.config.schema import Section, settings_of, to_toml
+from broker.config.schema import Default, Section, settings_of, to_toml
 
 
 def format_settings(config: Config) -> str:

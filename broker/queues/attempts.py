@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass
 
-from broker.config.limits import Default
+from broker.config.schema import Default
 from broker.extension import replaceable
 from broker.queue_storage import Cursor
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
 
-from broker.config.limits import Default
+from broker.config.schema import Default
 from broker.core.state import Core
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError

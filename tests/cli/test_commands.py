@@ -16,7 +16,7 @@ from broker.__main__ import main
 from broker.cli.banner import describe_listener, example_command
 from broker.cli.main import COMMANDS, parse_arguments
 from broker.cli.options import default_store_path
-from broker.config import Protocol, every_setting, load
+from broker.config import Protocol, changed_settings, every_setting, load
 from tests.store.contents import write_fixed
 
 LOCAL = "clients of this machine, without authentication"
@@ -186,6 +186,22 @@ def test_settings_prints_a_template_of_the_defaults(run):
     Path("b.toml").write_text(uncommented)
     assert count == sum(not setting.table for setting in every_setting().values())
     assert load("b.toml", {}) == load(None, {}, ["capacity.fast_lane=true"])
+    assert changed_settings(load("b.toml", {})).keys() <= {"capacity.fast_lane"}
+
+
+@pytest.mark.parametrize(
+    ("key", "number"),
+    [
+        ("limits.maximum_queued_bytes", "64MiB"),
+        ("limits.outbound_receive_maximum", 10_000),
+        ("queues.in_flight", 100),
+        ("queues.maximum_deliveries", 5),
+    ],
+)
+def test_auto_is_the_default_and_its_number_is_not(run, key, number):
+    assert key in run(f"check --set {key}={number}")[1]
+    assert run(f"check --set {key}=Auto") == run("check")
+    assert '"auto" or a whole number' in run(f"check --set {key}=automatic")[2]
 
 
 @pytest.mark.parametrize("command", ["", *COMMANDS])
