@@ -68,7 +68,7 @@ def build(folder: Path) -> int:
     write_sources(folder / "pages")
     shutil.copy(ROOT / "mkdocs.yml", folder)
     command = [sys.executable, "-m", "zensical", "build", "--strict", "--clean"]
-    return subprocess.call(command, cwd=folder, env={**os.environ, "PYTHONPATH": str(ROOT)})
+    return subprocess.call(command, cwd=folder)
 
 
 if __name__ == "__main__":

@@ -11,9 +11,11 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 import broker.testing
+from docs.api_reference import regenerate
 from tests.project.test_docs import ROOT
 
 pytestmark = pytest.mark.xdist_group("site")  # build only once
+API_PAGES = sorted((ROOT / "docs").glob("api*.md"))
 
 
 class Page(HTMLParser):
@@ -52,16 +54,24 @@ def test_links_resolve_and_nothing_loads_from_other_hosts(pages):
             assert not url.fragment or url.fragment in pages[target].anchors, where
 
 
-def test_api_reference_has_every_export(pages):
-    anchors = {
-        anchor.replace("broker.errors.", "broker.") for page in pages.values() for anchor in page.anchors
-    }
+@pytest.mark.parametrize("path", API_PAGES, ids=lambda path: path.name)
+def test_api_reference_is_current(path):
+    assert path.read_text() == regenerate(path.read_text()), "run: python docs/api_reference.py"
+
+
+def test_api_reference_has_every_export():
+    described = set()
+    for path in API_PAGES:
+        for section in re.split(r"(?m)^## ", path.read_text())[1:]:
+            name = section.split("`")[1]
+            members = re.findall(r"(?m)^(?:### `\w+\.|- `)(\w+)", section)
+            described |= {name, *(f"{name}.{member}" for member in members)}
     names = set(broker.__all__) - {"__version__"}
-    names |= {f"testing.{name}" for name in broker.testing.__all__}
+    names |= set(broker.testing.__all__)
     for kind in (broker.Broker, broker.HookBase, broker.BroadcastQueue):
         members = (name for name, value in vars(kind).items() if hasattr(value, "__get__"))
         names |= {f"{kind.__name__}.{name}" for name in members if not name.startswith("_")}
-    assert {f"broker.{name}" for name in names} - anchors == set()
+    assert names - described == set()
 
 
 def test_readme_lists_every_guide():

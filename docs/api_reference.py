@@ -1,0 +1,142 @@
+"""Write the API pages from the docstrings: `python docs/api_reference.py`.
+
+A page has an introduction, and then a comment for each class, function or module that it describes:
+
+    <!-- api: broker.BackgroundBroker, members start stop -->
+
+The text up to the next such comment is generated. The options after the name are:
+
+- `members NAME ...`: only these members, which may be none. The default is every public member.
+- `except NAME ...`: every public member but these.
+- `inherited`: also the members of the base classes.
+- `returned`: the broker creates the instances, so leave out the constructor.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import griffe
+
+DOCS = Path(__file__).absolute().parent
+DIRECTIVE = re.compile(r"^<!-- api: (.*) -->$", re.MULTILINE)
+SECTION = re.compile(r"^(Args|Attributes|Raises):((?:\n {4}.*)+)", re.MULTILINE)
+LINE_LENGTH = 90
+
+
+@cache
+def package() -> Any:
+    return griffe.load("broker", search_paths=[DOCS.parent], allow_inspection=False)
+
+
+def parameters(function: Any) -> Iterator[str]:
+    has_star = False
+    for each in function.parameters:
+        if each.name in ("self", "cls") or each.name.startswith("_"):
+            continue
+        stars = {"variadic positional": "*", "variadic keyword": "**"}.get(each.kind.value, "")
+        if each.kind.value == "keyword-only" and not has_star:
+            yield "*"
+        has_star = has_star or stars == "*" or each.kind.value == "keyword-only"
+        annotation = f": {each.annotation}" if each.annotation else ""
+        default = f" = {each.default}" if each.default is not None and not stars else ""
+        yield f"{stars}{each.name}{annotation}{default}"
+
+
+def signature(start: str, arguments: list[str], end: str = "") -> str:
+    text = f"{start}({', '.join(arguments)}){end}"
+    if len(text) > LINE_LENGTH:
+        text = f"{start}(\n" + "".join(f"    {each},\n" for each in arguments) + f"){end}"
+    return f"```py\n{text}\n```"  # `python` marks the examples that tests run
+
+
+def docstring(item: Any) -> str:
+    """Return the docstring, with its sections of arguments and errors as lists."""
+
+    def as_list(section: re.Match[str]) -> str:
+        entries = re.sub(r"\n {8}", " ", section[2])
+        return f"{section[1]}:\n" + re.sub(r"\n {4}([^:]+):", r"\n- `\1`:", entries)
+
+    return SECTION.sub(as_list, item.docstring.value) if item.docstring else ""
+
+
+def describe_function(function: Any, title: str) -> Iterator[str]:
+    yield title
+    start = f"{'async ' * ('async' in function.labels)}def {function.name}"
+    yield signature(start, list(parameters(function)), f" -> {function.returns}" if function.returns else "")
+    yield docstring(function)
+
+
+def describe_attribute(attribute: Any) -> str:
+    if attribute.annotation:
+        text = f"- `{attribute.name}: {attribute.annotation}`"
+    elif re.fullmatch(r"\d+", str(attribute.value)):
+        form = "0x{:02X}" if attribute.parent.name == "ReasonCode" else "{}"
+        text = f"- `{attribute.name} = {form.format(int(str(attribute.value)))}`"
+    else:
+        text = f"- `{attribute.name}`"
+    return " ".join([f"{text}:", *docstring(attribute).split()]) if attribute.docstring else text
+
+
+def is_public_attribute(member: Any) -> bool:
+    """An attribute that only the constructor assigns is internal, unless it has a docstring."""
+    if not member.is_attribute:
+        return False
+    constructor = member.parent.members.get("__init__")
+    if member.docstring or not (constructor and constructor.lineno):
+        return True
+    return not constructor.lineno < member.lineno <= constructor.endlineno
+
+
+def select_members(item: Any, options: dict[str, list[str]]) -> list[Any]:
+    members = item.all_members if "inherited" in options else item.members
+    if "members" in options:
+        return [item.all_members[name] for name in options["members"]]
+    names = [name for name in members if not name.startswith("_") and name not in options.get("except", ())]
+    return [members[name] for name in names if not members[name].is_imported]
+
+
+def describe_class(cls: Any, options: dict[str, list[str]]) -> Iterator[str]:
+    yield f"## `{cls.name}`"
+    constructor = cls.all_members.get("__init__")
+    if constructor is not None and "returned" not in options:
+        yield signature(f"class {cls.name}", list(parameters(constructor)))
+    elif cls.bases and "returned" not in options:
+        yield f"Derives from {', '.join(f'`{base}`' for base in cls.bases)}."
+    yield docstring(cls)
+    if "__init__" in cls.members and "returned" not in options:
+        yield docstring(constructor)
+    members = select_members(cls, options)
+    yield "\n".join(describe_attribute(each) for each in members if is_public_attribute(each))
+    for member in members:
+        if member.is_function:
+            yield from describe_function(member, f"### `{cls.name}.{member.name}`")
+
+
+def describe(item: Any, options: dict[str, list[str]]) -> Iterator[str]:
+    if item.is_class:
+        yield from describe_class(item, options)
+    elif item.is_function:
+        yield from describe_function(item, f"## `{item.name}`")
+    elif item.is_module:
+        for member in select_members(item, options):
+            yield from describe(member, {})
+
+
+def regenerate(page: str) -> str:
+    """Return *page* with the text below each comment replaced by the current reference."""
+    paragraphs = [DIRECTIVE.split(page)[0].rstrip()]
+    for match in DIRECTIVE.finditer(page):
+        path, *phrases = match[1].split(", ")
+        options = {option: names for option, *names in map(str.split, phrases)}
+        paragraphs += [match[0], *describe(package()[path.removeprefix("broker.")], options)]
+    return "\n\n".join(filter(None, paragraphs)) + "\n"
+
+
+if __name__ == "__main__":
+    for file in DOCS.glob("api*.md"):
+        file.write_text(regenerate(file.read_text(encoding="utf-8")), encoding="utf-8", newline="\n")
