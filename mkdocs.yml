@@ -22,6 +22,11 @@ nav:
   - Home: index.md
   - Getting started:
       - getting-started.md
+      - home-assistant.md
+      - factory.md
+      - fastapi.md
+      - django.md
+      - sensor-data.md
       - Overview and comparison: repository/README.md
       - Migration: migration.md
       - upgrading.md

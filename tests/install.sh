@@ -25,6 +25,7 @@ missing_packages() {
     has npm || echo npm
     has cc || printf '%s\n' gcc libc6-dev
     has openssl || echo openssl
+    has curl || echo curl
     has git || echo git
     [ -e /usr/include/openssl/ssl.h ] || echo libssl-dev
     has ip || echo iproute2

@@ -22,23 +22,9 @@ from tests.support.ports import free_port
 
 GUIDE = (ROOT / "docs" / "embedding.md").read_text()
 PROGRAMS = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
-APPLICATION, SCRIPT, ASYNCIO, BLOCKING, FLASK, DJANGO_MQTT, DJANGO_WSGI, *OTHERS = PROGRAMS
+APPLICATION, SCRIPT, ASYNCIO, BLOCKING, FLASK, *OTHERS = PROGRAMS
 *NOTEBOOK, FASTAPI, MANAGEMENT, CLOCK = OTHERS
 ENVIRONMENT = os.environ | NATIVE.environ
-
-DJANGO_URLS = """
-from django.http import HttpResponse
-from django.urls import path
-from django.views.decorators.csrf import csrf_exempt
-from mysite.mqtt import broker
-
-@csrf_exempt
-def publish(request, topic):
-    broker.publish(topic, request.body, retain=True)
-    return HttpResponse(status=204)
-
-urlpatterns = [path("topics/<path:topic>", publish)]
-"""
 
 FROZEN = """
 import urllib.request
@@ -158,20 +144,6 @@ def test_preloaded_flask_names_the_other_process(tmp_path):
     with web_server("-m gunicorn --preload -b 127.0.0.1:{port} app:app", tmp_path) as port:
         assert put(port, "house/lamp") == 500
     assert "BrokerError: the broker runs in another process" in (tmp_path / "log.txt").read_text()
-
-
-def test_django(tmp_path):
-    mqtt_port = free_port()
-    subprocess.run([sys.executable, "-m", "django", "startproject", "mysite", tmp_path], check=True)
-    save(DJANGO_MQTT, tmp_path / "mysite/mqtt.py", mqtt_port)
-    save(DJANGO_WSGI, tmp_path / "mysite/wsgi.py", mqtt_port)
-    (tmp_path / "mysite/urls.py").write_text(DJANGO_URLS)
-    with web_server("manage.py runserver {port}", tmp_path) as port:
-        assert put(port, "house/lamp") == 204
-        options = {"cwd": tmp_path, "env": ENVIRONMENT | {"DJANGO_SUPERUSER_PASSWORD": "secret"}}
-        for command in ("migrate", "createsuperuser --noinput --username ann --email ann@example.com"):
-            subprocess.run([sys.executable, "manage.py", *command.split()], check=True, **options)
-        assert retained(mqtt_port, {"username": "ann", "password": "secret"}) == b"on"
 
 
 def test_jupyter(tmp_path):

@@ -11,12 +11,13 @@ import pytest
 
 from broker import BackgroundRemoteBroker, Broker
 from tests.end_to_end.process import daemon
-from tests.project.test_docs import ROOT, blocks
+from tests.project.test_docs import JOURNEYS, ROOT, blocks
 from tests.support.tools import require_tool
 
 DOCS = ROOT / "docs"
 # These pages need a server, a client or data, which the named tests provide.
 TESTED_ELSEWHERE = {
+    **dict.fromkeys(JOURNEYS, "tests/examples/test_journeys.py"),
     "broadcast-queue": "tests/broadcast/test_embedded.py",
     "cable": "tests/cable/test_controllers.py",
     "channels": "test_channels_client, below",
@@ -70,7 +71,7 @@ def test_channels_client(capsys):
 def test_getting_started(tmp_path):
     require_tool("mosquitto_pub", install="mosquitto-clients")
     page = DOCS / "getting-started.md"
-    _install, start, greet, leave, come_back, _extra, set_up, add_user, back_up = blocks(page, "sh")
+    _install, start, greet, leave, come_back, set_up, add_user, back_up = blocks(page, "sh")
 
     def serve(command):
         command = command.replace("9883", "0").replace("broker.toml", str(tmp_path / "broker.toml"))

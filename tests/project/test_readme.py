@@ -21,7 +21,7 @@ def test_server_checks_logins_and_stops_quietly(tmp_path):
         port = probe.getsockname()[1]
 
     def run_clients(password):
-        script = CLIENTS.replace(" -t ", f" -h 127.0.0.1 -p {port} -u sensor -P {password} -t ")
+        script = CLIENTS.replace(" -P secret ", f" -h 127.0.0.1 -p {port} -P {password} ")
         return subprocess.run(["sh", "-ec", script], capture_output=True, text=True, timeout=60)
 
     source = SERVER.replace("Broker(", f"Broker(listen='tcp://127.0.0.1:{port}', ")

@@ -17,7 +17,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 PYRIGHT = HERE / "node_modules" / "pyright" / "index.js"
 ONE_FILE = {"pytest"}  # pages whose examples continue each other
-PYSPARK = "spark"  # the prefix of pages whose examples are fragments for packages without types
+UNTYPED = ("spark", "sensor-data", "django")  # pages whose examples are fragments for packages without types
 
 BLOCK = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 FILE_NAME = re.compile(r"# (\S+\.py)\n")  # an example that others import begins with its path
@@ -27,7 +27,7 @@ def write_examples(folder):
     """Write each example to a file, with the line numbers of its page. Return the page of each file."""
     pages = {}
     for page in [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]:
-        if page.stem.startswith(PYSPARK):
+        if page.stem.startswith(UNTYPED):
             continue
         text = page.read_text()
         for number, block in enumerate(BLOCK.finditer(text)):
@@ -68,7 +68,7 @@ def main():
         folder = Path(name).resolve()
         pages = write_examples(folder)
         (folder / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
-        (folder / "mypy.ini").write_text("[mypy]\n[mypy-django.*]\nignore_missing_imports = true\n")
+        (folder / "mypy.ini").write_text("[mypy]\n")
         environment = os.environ | {"MYPYPATH": str(ROOT)}
         processes = {
             tool: subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True)

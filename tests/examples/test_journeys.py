@@ -1,0 +1,115 @@
+"""Follow the journeys of the manual from their own text, on free loopback ports.
+
+A Python or TOML block names its file in its first line. A shell block is run, with `secret` as the answer to
+any prompt. A text block is part of the output of the block before it, and `...` stands for anything.
+"""
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from tests.project.test_docs import JOURNEYS, ROOT
+from tests.support.ports import free_port
+from tests.support.tools import require_tool
+
+WAIT_SECONDS = 300
+
+
+class Reader:
+    def __init__(self, folder, cleanup):
+        self.folder = folder
+        self.cleanup = cleanup
+        self.ports = {port: str(free_port()) for port in ("1883", "1884", "8000", "8883", "9883")}
+        self.environment = os.environ | {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PYTHONPATH": str(ROOT),
+            "STATE_DIRECTORY": str(folder),
+        }
+        self.output = ""
+        self.last_command = ""
+
+    def localize(self, text):
+        text = re.sub(r"mosquitto_[ps]ub(?!.* -p )", r"\g<0> -p 1883", text)
+        text = re.sub(r"//(\*|0\.0\.0\.0):", "//127.0.0.1:", text)
+        return re.sub(r"\b\d{4}\b", lambda match: self.ports.get(match[0], match[0]), text)
+
+    def write(self, text):
+        is_addition, name = re.match(r"# (add to )?(\S+)\n", text).groups()
+        with open(self.folder / name, "a" if is_addition else "w") as file:
+            file.write(self.localize(text))
+
+    def run(self, command):
+        options = {"cwd": self.folder, "env": self.environment, "stderr": subprocess.STDOUT, "shell": True}
+        if command.endswith("# keeps running"):
+            self.start(command, options)
+            return
+        done = subprocess.run(
+            command, input="secret\n", stdout=subprocess.PIPE, text=True, timeout=WAIT_SECONDS, **options
+        )
+        assert done.returncode == 0, f"{command}\n{done.stdout}"
+        if command.startswith("pybroker init"):
+            settings = self.folder / "broker.toml"
+            settings.write_text(self.localize(settings.read_text()))
+        self.output += done.stdout
+        self.last_command = command
+
+    def start(self, command, options):
+        """Start a server, and wait for the port in its command or else for that of `pybroker init`."""
+        port = next((each for each in self.ports.values() if each in command), self.ports["8883"])
+        log = self.folder / f"{port}.log"
+        with open(log, "w") as file:
+            server = subprocess.Popen(command, stdout=file, start_new_session=True, **options)
+        self.cleanup.callback(server.wait)
+        self.cleanup.callback(os.killpg, server.pid, signal.SIGKILL)
+        deadline = time.monotonic() + WAIT_SECONDS
+        while server.poll() is None and time.monotonic() < deadline:
+            with suppress(OSError):
+                return socket.create_connection(("127.0.0.1", int(port))).close()
+            time.sleep(0.1)
+        pytest.fail(f"{command}\n{log.read_text()}")
+
+    def expect(self, text):
+        """Repeat the last command if necessary, since a reader is slower than this test."""
+        patterns = [".*".join(map(re.escape, line.split(" ... "))) for line in text.splitlines()]
+        deadline = time.monotonic() + 30
+        while not all(re.search(pattern, self.output) for pattern in patterns):
+            assert time.monotonic() < deadline, self.output
+            time.sleep(0.2)
+            self.run(self.last_command)
+
+    def follow(self, page):
+        steps = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", page.read_text())
+        assert "text" in dict(steps)
+        for language, text in steps:
+            if language == "sh":
+                self.output = ""
+                for command in self.localize(text.replace("\\\n", "")).splitlines():
+                    self.run(command)
+            elif language == "text":
+                self.expect(text)
+            else:
+                self.write(text)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "name", [pytest.param(each, marks=[pytest.mark.full] * (each == "sensor-data")) for each in JOURNEYS]
+)
+def test_journey(name, tmp_path):
+    require_tool("mosquitto_pub", install="mosquitto-clients")
+    require_tool("curl")
+    with ExitStack() as cleanup:
+        reader = Reader(tmp_path, cleanup)
+        if name == "sensor-data":
+            from tests.spark import jvm
+
+            reader.environment |= jvm.environment(tmp_path)
+        reader.follow(ROOT / "docs" / f"{name}.md")
