@@ -2,7 +2,7 @@
 
     python benchmarks/acl.py [rounds]
 
-docs/acl.md describes the method.
+docs/performance.md describes the method.
 """
 
 from __future__ import annotations

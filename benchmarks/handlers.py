@@ -2,7 +2,7 @@
 
     python -m benchmarks.handlers [cpu | bystander]
 
-docs/applications.md describes the method.
+docs/performance.md describes the method.
 """
 
 from __future__ import annotations
