@@ -1,4 +1,4 @@
-"""Write the memory levels of broker/store/order.py to overload.md.
+"""Write the memory levels of broker/store/order.py to design-storage.md.
 
 python docs/overload_table.py
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from broker.store.order import ORDER, Level
 
-PAGE = Path(__file__).with_name("overload.md")
+PAGE = Path(__file__).with_name("design-storage.md")
 TABLE = re.compile(r"(?<=<!-- levels: begin -->\n).*?(?=<!-- levels: end -->)", re.DOTALL)
 
 
