@@ -1,4 +1,4 @@
-"""The public hook interface. docs/hooks.md has examples and the full contract."""
+"""The public hook interface. docs/hooks.md has examples, and docs/design-hooks.md the exact rules."""
 
 from __future__ import annotations
 

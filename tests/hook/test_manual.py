@@ -1,7 +1,9 @@
-"""The examples and the table of events in docs/hooks.md match the broker."""
+"""The examples in docs/hooks.md and the tables of events match the broker."""
 
 import inspect
 import re
+import sqlite3
+from contextlib import closing
 
 from broker import HookBase
 from broker.hook.base import EVENTS
@@ -11,7 +13,8 @@ from tests.support.peer import Clock, Peer, memory_broker, run_async
 
 
 def test_table_lists_every_event_with_its_signature():
-    rows = re.findall(r"^\| `(\w+)\((.*?)\)` \|.*\| (yes|no) \|", CONTRACT.read_text(), re.MULTILINE)
+    page = CONTRACT.with_name("design-hooks.md").read_text()
+    rows = re.findall(r"^\| `(\w+)\((.*?)\)` \|.*\| (yes|no) \|", page, re.MULTILINE)
     assert {row[0] for row in rows} == {"init", "stop", *EVENTS}
     for event, parameters, is_async in rows:
         method = getattr(HookBase(), event)
@@ -19,8 +22,18 @@ def test_table_lists_every_event_with_its_signature():
         assert (is_async == "yes") == inspect.iscoroutinefunction(method)
 
 
+def test_guide_says_which_events_can_be_async():
+    section = CONTRACT.read_text().partition("## Events")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\|[^|]*\|([^|]*)\|([^|]*)\|$", section, re.MULTILINE)[2:]
+    coroutines, plain = (set(re.findall(r"`(\w+)`", "".join(column))) for column in zip(*rows, strict=True))
+    events = {"init", "stop", *EVENTS}
+    assert coroutines == {event for event in events if inspect.iscoroutinefunction(getattr(HookBase, event))}
+    assert plain == events - coroutines
+
+
 @run_async
-async def test_examples_work_together():
+async def test_examples_work_together(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     hooks = []
     for block in re.findall(r"```python\n(.*?)```", CONTRACT.read_text(), re.DOTALL):
         names = {"__name__": "example"}
@@ -39,3 +52,5 @@ async def test_examples_work_together():
         ann.drop()
         for state in ("online", "offline"):
             assert (await anext(presence)).topic_name == f"presence/{state}"
+    with closing(sqlite3.connect("visits.db")) as database:
+        assert database.execute("SELECT client_id FROM visits").fetchall() == [("c",)]
