@@ -1,4 +1,4 @@
-"""The version table of docs/spark.md: a standalone cluster, Spark Connect, older Sparks and their jars."""
+"""The version table of docs/design-spark.md: a standalone cluster, Spark Connect, older Sparks and jars."""
 
 import json
 import os
