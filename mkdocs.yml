@@ -77,6 +77,11 @@ nav:
           - repository/CONTRIBUTING.md
           - repository/ARCHITECTURE.md
           - fast-lane.md
+          - design-storage.md
+          - design-cluster.md
+          - design-hooks.md
+          - design-web.md
+          - design-spark.md
           - testing.md
           - repository/tests/fuzz/README.md
           - repository/benchmarks/README.md
