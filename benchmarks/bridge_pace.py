@@ -21,6 +21,7 @@ ANSWERS = {
     "discards": ("3.1.1", "ignore"),
     "answers 0x97": ("5", 0x97),
     "disconnects": ("5", Disconnect(0x96)),
+    "closes": ("3.1.1", "close"),
 }
 LIMITS: dict[str, Callable[[], object]] = {
     "burst of 100": Bucket,
@@ -40,7 +41,8 @@ async def measure(count: int, answer: str, limit: str, topics: int) -> str:
         started_at = time.monotonic()
         for number in range(count):
             await broker.publish(f"t/{number % topics}", b"%d" % number, qos=1)
-        deadline = started_at + 10 + 2 * count / RATE
+            await asyncio.sleep(0)  # the bridges share this loop
+        deadline = started_at + 10 + 3 * count / RATE
         while (len(set(cloud.accepted)) < count or cloud.last != newest) and time.monotonic() < deadline:
             await asyncio.sleep(0.1)
         seconds = time.monotonic() - started_at

@@ -124,7 +124,7 @@ class HttpCallback:
             raise _refused(status)
         # A bare 200 is not enough: a wrong URL often leads to a page that answers every request with it.
         if status != 204 and answer.get("result") != "allow":
-            raise ValueError(f'got status {status}; expected 204, 4xx, or 200 with a "result"')
+            raise ValueError(f'got status {status}; expected 204, 4xx, or 200 with JSON that has a "result"')
         return Login(user_name, read_expiry(answer, SOURCE), read_rules(answer.get("acl"), SOURCE))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 from collections.abc import Iterator
 from functools import partial
 from typing import Final
@@ -163,6 +164,10 @@ class Link:
             reason_code = error.reason_code if isinstance(error, ConnectRefused) else None
             if reason_code == ReasonCode.UNSUPPORTED_PROTOCOL_VERSION and context.is_v5:
                 cause += '; try version = "3.1.1"'
+            elif isinstance(error, ssl.SSLCertVerificationError):
+                cause += "; check the host name and bridges.ca"
+            elif self.connections == 0 and isinstance(error, ConnectionResetError):
+                cause += "; check whether that port uses TLS"
             context.warn("connection", f"{what} {dialer.address}: {cause:.300}")
         except* Exception:
             log.exception("bridge %s: unexpected error", self._settings.name)

@@ -21,6 +21,7 @@ from broker.bridge.context import BridgeContext
 from broker.bridge.progress import Flight
 
 MEASURE_SECONDS: Final = 1.0  # services state their limits for each second
+RECENT_SECONDS: Final = 2.0
 SAMPLE_SECONDS: Final = 0.05
 OUTAGE_SECONDS: Final = 15.0  # without an accepted message for this long, there is no rate to measure
 MIN_REFUSALS: Final = 3  # within MEASURE_SECONDS
@@ -47,11 +48,12 @@ class Pace:
         self.is_limited = self.rate < inf
         self.may_slow_down = True  # False while the last slowdown is unconfirmed
         self.failed_topics: set[str] = set()
+        self.closes_at_limit = False  # a message that kept ending connections was accepted after all
         self._tokens = 1.0
         self._filled_at = -inf
         self._accepted = 0
         self._accepted_at = -inf
-        self._samples: deque[tuple[float, int]] = deque(maxlen=round(MEASURE_SECONDS / SAMPLE_SECONDS) + 1)
+        self._samples: deque[tuple[float, int]] = deque(maxlen=round(RECENT_SECONDS / SAMPLE_SECONDS) + 1)
         self._refusals: deque[float] = deque(maxlen=MIN_REFUSALS)
         self._recovered_at = -inf
         self._slowed_at = -inf
@@ -111,6 +113,11 @@ class Pace:
             )
             self._context.warn("pace", text)
 
+    def record_innocent(self, now: float) -> None:
+        """Record that a message was accepted which had been blamed for the end of a connection."""
+        self.closes_at_limit = True
+        self._recovered_at = now
+
     def record_refusal(self, flight: Flight, now: float) -> None:
         if not self._blames_link([flight]) or now - self._slowed_at < MEASURE_SECONDS:
             return
@@ -140,9 +147,7 @@ class Pace:
     def _slow_down(self, now: float, is_costly: bool) -> bool:
         if not self.may_slow_down or now - self._accepted_at > OUTAGE_SECONDS:
             return False
-        start = self._accepted_at - MEASURE_SECONDS
-        earlier = next(count for time, count in self._samples if time >= start)
-        measured = (self._accepted - earlier) / MEASURE_SECONDS
+        measured = self._measure(MEASURE_SECONDS if is_costly else RECENT_SECONDS)
         is_first = self._measured == inf
         is_similar = 1 / SIMILAR_RATIO < measured / self._measured < SIMILAR_RATIO
         if self._is_rough and is_similar:  # a rate that is doubling gives the worse measurement
@@ -160,6 +165,15 @@ class Pace:
         self._set_rate((1 - MARGIN) * self._measured)
         return True
 
+    def _measure(self, seconds: float) -> float:
+        """Return the best recent rate, since a refusal holds its topic up and so lowers the latest."""
+
+        def count_before(moment: float) -> int:
+            return next((count for time, count in self._samples if time >= moment), self._accepted)
+
+        recent = [sample for sample in self._samples if sample[0] >= self._accepted_at - seconds]
+        return max(count_before(time + MEASURE_SECONDS) - count for time, count in recent) / MEASURE_SECONDS
+
     # ---- recovering
 
     def tick(self, now: float) -> None:
@@ -172,6 +186,7 @@ class Pace:
             self._undo_rate = None
         elif now - max(self._slowed_at, self._recovered_at) > FORGET_SECONDS:
             self.failed_topics.clear()
+            self.closes_at_limit = False
             self._measured = inf
             self._set_rate(self._maximum)
         elif self._is_busy and self.is_slowed:

@@ -154,7 +154,9 @@ class Retries:
     def finish(self, flight: Flight, is_accepted: bool) -> None:
         """Forget a message, and open its topic if it has been blocked for no further reason."""
         topic_name = flight.topic_name
-        self.histories.pop(flight, None)
+        history = self.histories.pop(flight, None)
+        if is_accepted and history is not None and history.failure is Failure.DISCONNECTION:
+            self._pace.record_innocent(history.last_at)
         blocker = self._blockers.get(topic_name)
         if is_accepted:
             self.verdicts.pop(topic_name, None)

@@ -104,7 +104,8 @@ class Sender:
     def _record_loss(self, unanswered: list[Flight], reason_code: int | None) -> None:
         for flight in unanswered:
             flight.losses += 1
-        if FAILURE_BY_CODE.get(reason_code) is Failure.QUOTA:
+        may_be_limit = reason_code is None and self._pace.closes_at_limit
+        if may_be_limit or FAILURE_BY_CODE.get(reason_code) is Failure.QUOTA:
             self._pace.record_loss(unanswered, self._clock())
         if len(unanswered) > 1 or unanswered[0].losses < SUSPICIOUS_LOSSES:
             return
