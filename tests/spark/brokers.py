@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
+from uuid import uuid4
 
 from broker.packet.packets import Puback, Publish, Suback, Subscribe, SubscribeRequest
 from spark.mqtt.line import Line
@@ -56,11 +57,18 @@ def sys_value(port: int, name: str) -> int:
 
 
 def read_all(port: int, silence: float = 0.5) -> list[Publish]:
-    """All that has come, acknowledged; the end is *silence*, in seconds."""
+    """Return and acknowledge the waiting messages, and those that follow within *silence* seconds."""
     found: list[Publish] = []
+    marker = f"end/{uuid4()}"
     with reader(port) as line:
-        while (packet := line.recv(silence)) is not None:
+        line.send(Subscribe(1, [SubscribeRequest(marker, 1)]))
+        line.send(Publish(marker, b"", 1, False, False, 2))
+        timeout = 60.0
+        while (packet := line.recv(timeout)) is not None:
             if isinstance(packet, Publish):
-                found.append(packet)
                 line.send(Puback(packet.packet_id))
+                if packet.topic_name == marker:
+                    timeout = silence
+                else:
+                    found.append(packet)
     return found
