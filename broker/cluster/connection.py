@@ -182,7 +182,6 @@ class NatsConnection:
                 self._close_later(sockets)
         self.lease.check(node_id)
         self._failing_since = inf
-        self._is_write_unanswered = False
         version = sockets.control.connected_server_version
         self.server_version = (version.major, version.minor, version.patch)
         self.max_bytes = min(sockets.control.max_payload, self._settings.log_bytes) - HEADER_ALLOWANCE_BYTES
@@ -415,6 +414,8 @@ class NatsConnection:
                         self._is_write_unanswered = False
                     if not self._is_write_unanswered:
                         self._failing_since = inf
+                    elif is_write:  # such a leader refuses a repeated write as still in progress
+                        self._failing_since = min(self._failing_since, monotonic())
                     break
                 problem = _describe(answer["error"])
                 self.report(f"JetStream at {self.url} reports: {problem}")

@@ -113,8 +113,9 @@ def test_backup_is_restored_on_other_servers(make_cluster, folder, source, targe
 @pytest.mark.full
 @pytest.mark.parametrize(("servers", "version"), [(1, (2, 9)), (3, (2, 11))])
 def test_upgrade_from_the_release_has_a_way_back(
-    cluster, make_cluster, folder, monkeypatch, servers, version
+    make_cluster, folder, monkeypatch, servers, version
 ):
+    cluster = make_cluster()  # the oldest server, because an older one cannot read a newer one's snapshots
     facts = restore_release(cluster, monkeypatch)
     before = stream_states(cluster)
     run(cluster, "backup", folder)
@@ -141,7 +142,7 @@ def test_incomplete_or_damaged_backup_is_refused(cluster, make_cluster, folder):
         ("backup.json", lambda data: data[:100], "backup.json: the backup is damaged"),
         ("backup.json", lambda data: b"[]", "backup.json: the backup is damaged"),
         ("backup.json", lambda data: data.replace(b'"old"', b'"new"'), "checksum does not match"),
-        ("backup.json", lambda data: data.replace(b'"format": 1', b'"format": 2'), "newer pybroker"),
+        ("backup.json", lambda data: data.replace(b'"format": 1', b'"format": 99'), "newer pybroker"),
         ("MQ_LOG.snapshot", None, "MQ_LOG.snapshot: the backup is incomplete"),
         ("MQ_STATE.snapshot", lambda data: data[:-1], "damaged: expected"),
         ("MQ_STATE.snapshot", lambda data: data[::-1], "checksum does not match"),

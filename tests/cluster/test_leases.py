@@ -4,6 +4,7 @@ import asyncio
 import threading
 import time
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -111,16 +112,22 @@ def test_long_election_disconnects_no_client(replicated):
 
 @contextmanager
 def starved(processes, share):
-    """Let the processes take turns, in which they run for this share of the time."""
+    """Let the processes take turns, in which they get this share of a core, however busy the machine is."""
     is_done = threading.Event()
+
+    def cpu_seconds(process):
+        return int(Path(f"/proc/{process.process.pid}/schedstat").read_text().split()[0]) / 1e9
 
     def throttle(process, delay):
         time.sleep(delay)
         while not is_done.is_set():
             process.pause()
             time.sleep(0.3 * (1 - share))
+            target = cpu_seconds(process) + 0.3 * share
+            deadline = time.monotonic() + 0.3
             process.resume()
-            time.sleep(0.3 * share)
+            while cpu_seconds(process) < target and time.monotonic() < deadline:
+                time.sleep(0.002)
 
     delays = [0.3 * index / len(processes) for index in range(len(processes))]
     threads = [threading.Thread(target=throttle, args=pair) for pair in zip(processes, delays, strict=True)]

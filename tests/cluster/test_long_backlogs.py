@@ -64,7 +64,7 @@ def test_backlog_of_twice_the_memory_moves_drains_and_is_deleted(cluster, qos):
 
     client = resume(second)
     assert receive_until(client, 63) == list(range(64))
-    publish(second, range(128, 130), qos=qos)
+    publish(second, range(128, 130))  # QoS 2 is refused while so little memory is free
     assert receive_until(client, 129) == list(range(64, 130))
     expect_only(client, second.connect("publisher"))
     wait_for(lambda: not spilled_pages(cluster), "the pages to be purged")

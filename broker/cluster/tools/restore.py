@@ -93,6 +93,10 @@ async def _send(
             answer = json.loads(await _request_when_heard(cluster, subject, data, seconds) or b"{}")
         except NoAnswer as error:
             raise ClusterError(f"cannot restore NATS stream {stream.name}: {error}") from None
+        if "invalid tar header" in answer.get("error", {}).get("description", ""):
+            raise ClusterError(
+                "this nats-server cannot read the backup; use the version that made it, or a newer one"
+            )
         if "error" in answer:
             raise refusal("restore", stream, answer["error"])
         return answer
