@@ -81,6 +81,10 @@ CLUSTER_METRICS = {
         "cluster_lost_queue_messages_total",
         "Messages of queues and streams that this node found missing from NATS.",
     ),
+    "cluster/differing_files": (
+        "cluster_differing_files",
+        "Access files that differ between nodes.",
+    ),
     "cluster/missing_copies": ("cluster_missing_copies", "Copies that the worst-off NATS stream lacks."),
     "cluster/store_full": ("cluster_store_full", "1 while NATS has no room for new stored data."),
     "cluster/fences": ("cluster_fences_total", "Times that this node lost NATS and closed its clients."),

@@ -11,6 +11,8 @@ import zlib
 from collections.abc import Callable
 from typing import Any
 
+from broker.admin.controls import Controls
+from broker.admin.missed_changes import MissedChanges
 from broker.admin.routing import Handler, Json, Route, RouteTable, error_status
 from broker.core.cluster import ClusterNode
 from broker.diagnostics import quote
@@ -39,13 +41,21 @@ class Forwarder:
     """Runs a route on the nodes that its `scope` names. The node that got the request has authorised it."""
 
     def __init__(
-        self, cluster: ClusterNode, routes: RouteTable, transition: Callable[[], str | None]
+        self,
+        cluster: ClusterNode,
+        broker: Controls,
+        routes: RouteTable,
+        transition: Callable[[], str | None],
+        now: Callable[[], float],
     ) -> None:
+        """*now* returns the store time, which in a cluster is Unix time."""
+        self._now = now
         self._cluster = cluster
         self._transition = transition
         self._handlers: dict[tuple[str, str], Handler] = {
             (route.method, route.path): handler for route, handler in routes.entries
         }
+        self.missed_changes = MissedChanges(cluster, broker, self._handlers)
         cluster.on_command(COMMAND, self._answer)
 
     async def call(self, route: Route, arguments: Json) -> Any:
@@ -132,7 +142,10 @@ class Forwarder:
                 where = "" if isinstance(error, NodeUnreachable) else f"node {quote(node['name'])}: "
                 failures.append((error_status(error), f"{where}{error}"))
 
+        began_at = self._now()
         await asyncio.gather(*map(call, nodes))
+        if done and "listener" in arguments:  # it has changed users or rules
+            await self.missed_changes.record(route, arguments, began_at)
         done.sort()
         if problem := self._cluster.problem():  # the list of nodes may be out of date
             failures.append((503, problem))

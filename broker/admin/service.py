@@ -83,6 +83,7 @@ class AdminService(Service):
         self._drops = DropHistory(core.clock)
         self._traces = TraceRoutes(core)
         self._rates = RateHistory(core)
+        self._forwarder: Forwarder | None = None
         self._access_files: AccessFileCheck | None = None
         self._files = _load_dashboard() if core.config.http.listen else {}
         self._control: ControlListener | None = None
@@ -137,10 +138,16 @@ class AdminService(Service):
             ]
         )
         cluster = core.cluster
-        self._forwarder = Forwarder(cluster, self._routes, self._status.transition) if cluster else None
+        self._forwarder = (
+            Forwarder(cluster, self._broker, self._routes, self._status.transition, core.store_time.now)
+            if cluster
+            else None
+        )
 
     async def start(self) -> None:
         self._rates.clear()
+        if self._forwarder is not None:  # before the listeners admit a user who has been removed
+            await self._forwarder.missed_changes.apply()
         await self._open_socket(self._core.config.http.socket)
         if not self._core.config.http.listen:
             return
@@ -190,7 +197,13 @@ class AdminService(Service):
     def sweep(self, now: float) -> Iterable[Step]:
         self._rates.sweep(now)
         self._expire(now)
+        if self._forwarder is not None and self._forwarder.missed_changes.may_exist:
+            return [self._forwarder.missed_changes.apply()]
         return () if self._access_files is None else self._access_files.sweep(now)
+
+    def gauges(self) -> dict[str, int]:
+        check = self._access_files
+        return {} if check is None else {"cluster/differing_files": len(check.warnings)}
 
     def _expire(self, now: float) -> None:
         self._pager.sweep(now)

@@ -100,8 +100,12 @@ class Members:
 
     def all_read(self, state_format: int) -> bool:
         """Return True if every live node can read this format of the cluster's state."""
-        live = (peer for peer in self._peers.values() if peer.state == "live")
-        return all(peer.fields.get("format", 1) >= state_format for peer in live)
+        return not self.older_than(state_format)
+
+    def older_than(self, state_format: int) -> list[str]:
+        """Return the names of the live nodes that cannot read this format."""
+        live = (peer.fields for peer in self._peers.values() if peer.state == "live")
+        return sorted(fields["name"] for fields in live if fields.get("format", 1) < state_format)
 
     def name_of(self, node_id: str) -> str:
         peer = self._peers.get(node_id)

@@ -33,6 +33,7 @@ from broker.cluster.sequencer import POLL_SECONDS, Sequencer
 from broker.cluster.snapshot import Snapshots
 from broker.cluster.streams import NatsStreams
 from broker.core.cluster import ClusterNode, CommandHandler
+from broker.diagnostics import quote
 from broker.errors import MqttError, ReasonCode
 from broker.mqtt.state import MqttState
 from broker.store.budget import Shortage
@@ -119,7 +120,11 @@ class Node(ClusterNode):
         return f"this node is not connected to its NATS cluster: it is {self.state} (cluster.servers)"
 
     def warnings(self) -> list[str]:
-        return list(describe_missing(stream.copies for stream in self.streams.all).values())
+        found = list(describe_missing(stream.copies for stream in self.streams.all).values())
+        if older := self.members.older_than(FORMAT):
+            names = ", ".join(map(quote, older))
+            found.append(f"an older pybroker runs on {names}, and ignores bans and changes to users")
+        return found
 
     def _check_copies(self) -> None:
         missing = describe_missing(stream.copies for stream in self.streams.all)
@@ -337,6 +342,13 @@ class Node(ClusterNode):
 
         await asyncio.gather(*(ask(node_id) for node_id in self.members.live() if node_id != self.id))
         return answers
+
+    async def share(self, kind: str, name: str, value: bytes) -> None:
+        self.check_available()
+        await (self.shared.put(kind, name, value) if value else self.shared.delete(kind, name))
+
+    def shared_values(self, kind: str) -> dict[str, bytes]:
+        return {name: record.value for name, record in self.shared.copy(kind).items()}
 
     async def catch_up(self) -> None:
         await self.shared.catch_up()

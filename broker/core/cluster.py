@@ -67,6 +67,14 @@ class ClusterNode(Service, ABC):
         """Answer the requests called *name*. Each runs in a task of its own."""
 
     @abstractmethod
+    async def share(self, kind: str, name: str, value: bytes) -> None:
+        """Store a record that all nodes copy, or delete it if *value* is empty. Raise BrokerError."""
+
+    @abstractmethod
+    def shared_values(self, kind: str) -> dict[str, bytes]:
+        """Return this node's copy of the records of one kind, by name."""
+
+    @abstractmethod
     async def catch_up(self) -> None:
         """Wait until this node's copy of the shared state has every change stored so far."""
 

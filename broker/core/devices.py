@@ -83,6 +83,12 @@ class Devices:
         if self.events is not None and self.events.are_wanted:
             self.events.publish("online", client_id, describe())
 
+    def report_lost(self, client_id: str, user_name: str | None, reason: str) -> None:
+        """Announce the end of a connection of which this broker knows nothing else."""
+        if self.events is not None and self.events.are_wanted:
+            visit = Visit(user_name, "", 0, 0, 0, 0)
+            self.events.publish("offline", client_id, visit, ended_by="server", reason=reason)
+
     def leave(self, client_id: str, visit: Visit, ended_by: str, reason: str) -> None:
         now = self._clock()
         self.history.record(client_id, visit, now, ended_by, reason)

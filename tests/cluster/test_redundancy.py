@@ -10,6 +10,7 @@ import pytest
 
 from broker.cli.main import main
 from broker.cluster import copies
+from tests.admin.test_metrics import unpacked_prometheus  # noqa: F401
 from tests.cluster.harness import ROOT
 from tests.cluster.test_faults import receive, watch
 from tests.cluster.test_long_backlogs import metric
@@ -64,7 +65,7 @@ def test_lost_server_is_reported_until_its_replacement_has_caught_up(replicated,
     assert node.get("/ready")[0] == 200
     assert metric(node, "cluster_missing_copies") == 1
     assert any(warning in each["text"] for each in json.loads(node.get("/api/v1/status")[1])["problems"])
-    assert warning in node.log
+    node.wait_for_log(warning)
     assert main(["ctl", "nodes", "--url", node.http_address]) == 0
     assert f"warning: {warning}" in capsys.readouterr().out
 

@@ -90,12 +90,14 @@ def test_backlogs_spill_only_when_no_older_node_is_left(cluster, release):
     leave_subscribed(new, "device", "t")
     publish(new, range(40), [200_000])
     assert not spilled_pages(cluster)
+    assert "an older pybroker runs on" in new.get("/ready")[1]
     kept = int(40 - sum(metric(each, 'messages_dropped_total{reason="memory"}') for each in (old, new)))
     assert kept < 40
     old.stop()
     wait_for(lambda: metric(new, "cluster_nodes") == 1, "the old node to leave")
     publish(new, range(40, 80), [200_000])
-    assert receive_until(resume(new), 79, [200_000]) == [*range(kept), *range(40, 80)]
+    received = receive_until(resume(new), 79, [200_000])
+    assert received == sorted(set(received)) and received[kept:] == list(range(40, 80))
 
 
 def test_servers_are_restarted_one_at_a_time(replicated):

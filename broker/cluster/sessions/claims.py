@@ -244,6 +244,8 @@ class Claims:
         session = recorder.session
         head = recorder.head
         if head.client_id not in self._writer.connecting:
+            if head.connected:
+                self._core.access.devices.report_lost(head.client_id, head.user_name, "its node was lost")
             self._writer.save_now(recorder)
         if session is None:
             return
