@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -143,7 +144,7 @@ class Accounts:
         normalized = _normalize_rules(rules)
         if normalized:
             self._require_acl()
-        await self._edit_passwords(lambda: None)  # another program may have added the user
+        await self._edit_passwords(None)  # another program may have added the user
         if self._readers[0].hashes.get(user_name, encoded_hash) != encoded_hash:
             raise AlreadyExists(f"{path} has a user {quote(user_name)} already")
         if self._acls:
@@ -166,23 +167,29 @@ class Accounts:
             try:
                 await self._edit_passwords(partial(update_user, path, user_name, None))
             except NotFound:
-                await self._edit_passwords(lambda: None)  # it may have been removed from the file only
+                await self._edit_passwords(None)  # it may have been removed from the file only
                 if not was_known:
                     raise
         log.info("removed the user %s", quote(user_name))
         if self._acls:
-            await self._edit_rules(user_name, [])
+            try:
+                await self._edit_rules(user_name, [])
+            except ConfigError as error:
+                raise ConfigError(f"the user can no longer log in, but its rules remain: {error}") from None
 
-    async def set_rules(self, subject: Subject, rules: Sequence[str]) -> None:
+    async def set_rules(
+        self, subject: Subject, rules: Sequence[str], old: Sequence[str] | None = None
+    ) -> None:
+        """With *old*, replace only those rules, so that others survive which the caller has not seen."""
         if isinstance(subject, str):
             _check_rule_user(subject)
         normalized = _normalize_rules(rules)
         self._require_acl()
-        await self._edit_rules(subject, normalized)
+        await self._edit_rules(subject, normalized, None if old is None else set(_normalize_rules(old)))
         who = "every client" if subject is EVERYONE else "anonymous clients"
         if isinstance(subject, str):
             who = f"the user {quote(subject)}"
-        log.info("gave %s %s", who, _summarize(normalized))
+        log.info("gave %s %s", who, _summarize(self.rules_of(subject)))
 
     def _require_passwords(self, user_name: str | None = None) -> str:
         if user_name is not None:
@@ -200,27 +207,30 @@ class Accounts:
             )
         return path
 
-    async def _edit_passwords(self, edit: Callable[[], object]) -> None:
+    async def _edit_passwords(self, edit: Callable[[], object] | None) -> None:
         await self._edit(self._readers[0].path, self._readers, edit)
         await apply_user_changes(self._core)
 
-    async def _edit_rules(self, subject: Subject, rules: Sequence[str]) -> None:
+    async def _edit_rules(self, subject: Subject, rules: Sequence[str], old: set[str] | None = None) -> None:
         path = self._acls[0].path
-        await self._edit(path, self._acls, partial(replace_rules, path, subject, rules))
+        await self._edit(path, self._acls, partial(replace_rules, path, subject, rules, old))
         forget_permissions(self._core)
         await self._core.slicer.add(recheck_sessions(self._core))
 
-    async def _edit(self, path: str, readers: Sequence[object], edit: Callable[[], object]) -> None:
+    async def _edit(self, path: str, readers: Sequence[object], edit: Callable[[], object] | None) -> None:
+        """Change a file, unless *edit* is None, and read it again."""
+        if not os.path.exists(path):  # a new file would have only this change, and lock everybody else out
+            raise ConfigError(f"{path} is missing; put it back, or create an empty one")
         try:
-            await asyncio.to_thread(edit)
+            if edit is not None:
+                await asyncio.to_thread(edit)
         except OSError as error:
             raise BrokerError(f"the broker cannot write {path}: {error.strerror}") from None
         try:
             apply = await asyncio.to_thread(prepare_all, readers)
         except ConfigError as error:
-            raise ConfigError(
-                f"{error}; repair that line and reload, or no change to the file applies"
-            ) from None
+            outcome = "nothing was changed" if edit is None else "your change is saved and will then apply"
+            raise ConfigError(f"{error}; repair that line and reload: {outcome}") from None
         self._core.flush_pending()
         apply()
 

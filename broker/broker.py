@@ -32,7 +32,7 @@ from broker.embedding.payloads import Payload
 from broker.embedding.program import DEFAULT_MAXIMUM, LocalSubscriptions, build_message
 from broker.embedding.recipe import Recipe, make_recipe
 from broker.embedding.signals import stop_on_signals
-from broker.errors import BrokerError, MqttError, ReasonCode, StoreInUse
+from broker.errors import BrokerError, ConfigError, MqttError, ReasonCode, StoreInUse
 from broker.hook.base import HookBase, Notes
 from broker.hook.cancellation import cancel_task
 from broker.listeners import Listeners
@@ -715,7 +715,13 @@ class Broker:
 
         async def reload() -> ReloadResult:
             reloader = Reloader(self._core, partial(add_bridge_service, self._core))
-            return await reloader.reload(self.config, read_settings, remember)
+            try:
+                result = await reloader.reload(self.config, read_settings, remember)
+            except ConfigError as error:
+                self._core.access.reload_error = str(error)
+                raise
+            self._core.access.reload_error = ""
+            return result
 
         return await self._change_alone(reload)
 

@@ -22,7 +22,7 @@ from broker import system
 from broker.errors import BrokerError, ConfigError
 from broker.timing import monotonic, sleep_blocking
 
-MAX_FILE_BYTES = 16 << 20
+MAX_FILE_BYTES = 128 << 20  # a million users
 LOCK_TIMEOUT_SECONDS = 10.0
 EDIT_ATTEMPTS = 5
 RECORD_SUFFIX = ".edit"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from broker.acl.rules import EVERYONE, Rule, Subject
 from broker.diagnostics import quote
@@ -61,10 +61,13 @@ def normalize_rule(rule: str) -> str:
         raise ConfigError(f"invalid rule {quote(rule)}: {error}") from None
 
 
-def replace_rules(path: str, subject: Subject, rules: Sequence[str]) -> None:
-    """Give *subject* exactly these normalized *rules*. Raise OSError or BrokerError.
+def replace_rules(
+    path: str, subject: Subject, rules: Sequence[str], old: Collection[str] | None = None
+) -> None:
+    """Put normalized *rules* in the place of *old*, or else of all that *subject* has.
 
-    Comments stay, and so does each rule that remains. A user's name must be printable and trimmed.
+    Comments stay, and so does each rule that remains. A user's name must be printable and trimmed. Raise
+    OSError or BrokerError.
     """
 
     def change(lines: Lines) -> None:
@@ -80,9 +83,11 @@ def replace_rules(path: str, subject: Subject, rules: Sequence[str]) -> None:
                 continue
             last = number
             if keyword == "user":
-                is_kept = bool(rules)
+                is_kept = bool(rules) or old is not None
             else:
-                is_kept = missing.pop(" ".join(SEPARATOR.split(rest, 1)), False) is None
+                words = SEPARATOR.split(rest, 1)
+                rule = " ".join(words) if len(words) > 1 else f"readwrite {rest}"
+                is_kept = missing.pop(rule, False) is None or (old is not None and rule not in old)
             if not is_kept:
                 obsolete.add(number)
         added = [f"{'pattern' if subject is EVERYONE else 'topic'} {rule}" for rule in missing]

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Protocol
 
 from broker.packet.message import Message
 
 if TYPE_CHECKING:
-    from broker.accounts import Accounts, Audience
+    from broker.accounts import Accounts
     from broker.reloading import ReloadResult
 
 
@@ -35,5 +35,3 @@ class Controls(Protocol):
     async def _change_accounts(
         self, listener: str, change: Callable[[Accounts], Awaitable[None]]
     ) -> None: ...
-
-    async def set_common_rules(self, audience: Audience, rules: Sequence[str], *, listener: str) -> None: ...

@@ -40,6 +40,8 @@ class ProblemFinder:
         now = core.clock()
         for service in core.services:
             yield from service.problems()
+        if core.access.reload_error:
+            yield Problem(f"the last reload failed, and a restart may fail too: {core.access.reload_error}")
         if core.hooks.sys_values().get("log/state", "ok") != "ok":
             yield Problem("the message log cannot be written (message_log.path)")
         for reason, (dropped_at, client_id) in self._last_drops.items():

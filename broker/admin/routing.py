@@ -62,6 +62,7 @@ class Field:
     minimum: int = 0
     maximum: int = 2**53 - 1
     choices: tuple[str, ...] = ()
+    is_list: bool = False  # a required list of strings
 
     def schema(self) -> Json:
         schema: Json = {"type": "string", "description": self.description}
@@ -69,6 +70,8 @@ class Field:
             schema["type"] = "boolean"
         elif isinstance(self.default, int):
             schema.update(type="integer", minimum=self.minimum, maximum=self.maximum)
+        elif self.is_list:
+            return schema | {"type": "array", "items": {"type": "string"}}
         elif self.default == ():
             schema.update(type="array", items={"type": "string"})
         elif self.choices:
@@ -86,7 +89,7 @@ class Field:
         elif isinstance(self.default, int):
             is_valid = type(value) is int and self.minimum <= value <= self.maximum
             expected = f"a whole number from {self.minimum} to {self.maximum}"
-        elif self.default == ():
+        elif self.is_list or self.default == ():
             is_valid = isinstance(value, list | tuple) and all(isinstance(each, str) for each in value)
             expected = "a list of strings"
         elif self.choices:

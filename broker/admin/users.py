@@ -16,6 +16,7 @@ from broker.core.state import Core
 
 if TYPE_CHECKING:
     from broker.accounts import Audience, User
+    from broker.acl.rules import Subject
 
 MAX_BAN_SECONDS = 100 * 366 * 24 * 3600
 USER = record(user_name=STRING, has_password=BOOLEAN, rules=array(STRING), connections=INTEGER)
@@ -29,6 +30,11 @@ LISTENER = Field("listener", "The address of a listener that has files of its ow
 USER_NAME = Field("user_name", "The user's name.")
 PASSWORD = Field("password", "The password.")
 RULES = Field("rules", "Rules such as `read sensors/#`, with read, write, readwrite or deny.", ())
+CHANGE_OF_RULES = (
+    Field("rules", RULES.description, is_list=True),
+    Field("keep", "Keep the present rules too, except those in `remove`.", False),
+    Field("remove", "The rules to remove, if the others are kept.", ()),
+)
 BAN_KIND = Field("kind", "What the ban names.", "address", choices=KINDS)
 BAN_VALUE = Field("value", "An IP address or network, a user name or a client ID.")
 
@@ -95,10 +101,17 @@ class UserRoutes:
         await self._broker._change_accounts(listener, lambda each: each.set_password(user_name, password))
         return {"status": "changed"}
 
-    @route("POST", f"{API}/rules", DONE, USER_NAME, RULES, LISTENER, scope="all")
-    async def set_rules(self, user_name: str, rules: list[str], listener: str) -> Json:
-        """Replace a user's access rules."""
-        await self._broker._change_accounts(listener, lambda each: each.set_rules(user_name, rules))
+    @route("POST", f"{API}/rules", DONE, USER_NAME, *CHANGE_OF_RULES, LISTENER, scope="all")
+    async def set_rules(
+        self, user_name: str, rules: list[str], keep: bool, remove: list[str], listener: str
+    ) -> Json:
+        """Replace or change a user's access rules."""
+        return await self._change_rules(user_name, rules, remove if keep else None, listener)
+
+    async def _change_rules(
+        self, subject: Subject, rules: list[str], old: list[str] | None, listener: str
+    ) -> Json:
+        await self._broker._change_accounts(listener, lambda each: each.set_rules(subject, rules, old))
         return {"status": "changed"}
 
     @route("GET", f"{API}/common-rules", ACCESS, LISTENER)
@@ -115,14 +128,17 @@ class UserRoutes:
         f"{API}/common-rules",
         DONE,
         Field("audience", "Whose rules to replace.", choices=("everyone", "anonymous")),
-        RULES,
+        *CHANGE_OF_RULES,
         LISTENER,
         scope="all",
     )
-    async def set_common_rules(self, audience: Audience, rules: list[str], listener: str) -> Json:
-        """Replace the patterns for every client, or the rules for anonymous ones."""
-        await self._broker.set_common_rules(audience, rules, listener=listener)
-        return {"status": "changed"}
+    async def set_common_rules(
+        self, audience: Audience, rules: list[str], keep: bool, remove: list[str], listener: str
+    ) -> Json:
+        """Replace or change the patterns for every client, or the rules for anonymous ones."""
+        from broker.accounts import AUDIENCES
+
+        return await self._change_rules(AUDIENCES[audience], rules, remove if keep else None, listener)
 
 
 class BanRoutes:

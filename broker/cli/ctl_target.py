@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import glob
 import os
+import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -54,8 +54,8 @@ def find_broker(url: str, settings_file: str | None, cafile: str | None) -> Remo
     advice = "start the broker with --http PORT, and give that address with --url"
     if failures:
         advice = (
-            f"nor its socket ({'; '.join(failures)}). If the broker runs, give its settings with -c FILE, "
-            "and run this command as its user or as root"
+            f"nor its socket ({'; '.join(failures)}). If the broker runs, give its settings with -c FILE "
+            "or its socket with --url unix:PATH, and run this command as its user or as root"
         )
     if "://" not in url and not url.startswith("unix:"):
         url = _url_of(url or http.listen or str(DEFAULT_HTTP_PORT))
@@ -82,8 +82,14 @@ def _candidate_sockets(config: Config, has_settings: bool) -> Iterator[str]:
         if not (is_here and config.store.path not in ("", IN_MEMORY)):
             return
     if not has_settings and not (config.store.path or config.http.socket) and os.path.isfile(SETTINGS):
-        with suppress(ConfigError):
-            yield socket_path(_load_leniently(SETTINGS))
+        try:
+            local = _load_leniently(SETTINGS)
+        except ConfigError as error:
+            print(f"pybroker: warning: {error}", file=sys.stderr)
+            return
+        yield socket_path(local)
+        if local.store.path not in ("", IN_MEMORY) or local.http.socket:
+            return  # the default broker is another one
     yield socket_path(config)
     if not (config.store.path or config.http.socket or config.cluster.enabled):
         yield _storeless_socket()

@@ -26,7 +26,7 @@ RULE_HELP = {
     "read": "may receive these topics",
     "write": "may publish to these topics",
     "readwrite": "may do both",
-    "deny": "may do neither, whatever other rules grant",
+    "deny": "may do neither; a user's own rules come before those for everyone",
 }
 BAN_FLAGS = {"address": "--address", "user_name": "--user", "client_id": "--client"}
 RANDOM_PASSWORD_BYTES = 12
@@ -154,29 +154,30 @@ def _rules(broker: RemoteBroker, args: argparse.Namespace) -> Output:
         if not common["acl_file"]:
             return common, ["there is no acl.file, so every client may use every topic"]
         return common, [*lines, "`pybroker ctl users` lists the rules of the users"]
-    rules: list[str] = []
-    if args.add or not is_change:
-        is_user = args.audience is None
-        found = broker.call("GET", _user_path(args.name), listener=args.listener) if is_user else common
-        rules = found["rules" if is_user else args.audience]
     if not is_change:
+        rules = _describe_subject(broker, args)["rules"]
         return rules, rules or ["no rules"]
-    rules = list(dict.fromkeys([*rules, *args.rules]))
-    body = {"rules": rules, "listener": args.listener}
+    body = {"rules": args.rules, "keep": args.add, "listener": args.listener}
     if args.audience:
         result = broker.call("POST", "/common-rules", body | {"audience": args.audience})
     else:
         result = broker.call("POST", "/rules", body | {"user_name": args.name})
-    lines = [
-        f"the rules of {args.audience or args.name}{_on_nodes(result)} are now: {', '.join(rules) or 'none'}"
-    ]
-    needs_password = args.name and rules and common["password_file"]
-    if (
-        needs_password
-        and not broker.call("GET", _user_path(args.name), listener=args.listener)["has_password"]
-    ):
+    subject = _describe_subject(broker, args) if args.rules else {"rules": []}
+    listed = ", ".join(subject["rules"]) or "none"
+    lines = [f"the rules of {args.audience or args.name}{_on_nodes(result)} are now: {listed}"]
+    if common["password_file"] and not subject.get("has_password", True):
         lines.append(f"warning: {args.name} is not in the password file")
-    return result | {"rules": rules}, lines
+    if args.audience == "everyone" and any(rule.startswith("deny ") for rule in args.rules):
+        lines.append(
+            "warning: this does not stop a user whose own rules grant the topic; see `pybroker ctl users`"
+        )
+    return result | {"rules": subject["rules"]}, lines
+
+
+def _describe_subject(broker: RemoteBroker, args: argparse.Namespace) -> dict[str, Any]:
+    if args.audience:
+        return {"rules": broker.call("GET", "/common-rules", listener=args.listener)[args.audience]}
+    return dict(broker.call("GET", _user_path(args.name), listener=args.listener))
 
 
 def _bans(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:

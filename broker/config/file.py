@@ -6,7 +6,9 @@ import re
 from typing import Any
 
 from broker.errors import ConfigError, UnreadableFile
-from broker.text_files import MAX_FILE_BYTES, detect_encoding
+from broker.text_files import detect_encoding
+
+MAX_FILE_BYTES = 16 << 20
 
 _MOSQUITTO_OPTION = (
     r"(?m)^[ \t]*(listener|port|bind_address|allow_anonymous|password_file|acl_file|persistence\w*|pid_file"

@@ -135,6 +135,7 @@ class Access:
         self.default_policy = ListenerPolicy(config, config.tls, config.auth)
         self.unbound_listeners: set[str] = set()  # they have the top-level settings
         self.bans = bans
+        self.reload_error = ""  # why the last reload failed
         self.devices = Devices(clock)
         self.configure(config)
         self.protects_cable = config.cable.is_protected  # or a Python controller authenticates

@@ -75,8 +75,10 @@ def test_invalid_line_is_reported_with_its_number(tmp_path, line, cause):
 def test_missing_or_huge_file_is_refused(tmp_path):
     with pytest.raises(ConfigError, match=r"cannot read the ACL file .*missing"):
         Broker(Config(acl=Acl(file=str(tmp_path / "missing"))))
-    with pytest.raises(ConfigError, match="larger than 16 MiB"):
-        acl_from(tmp_path, b"#" * (16 * 1024 * 1024 + 1))
+    with open(tmp_path / "huge", "wb") as file:
+        file.truncate((128 << 20) + 1)
+    with pytest.raises(ConfigError, match="larger than 128 MiB"):
+        Broker(Config(acl=Acl(file=str(tmp_path / "huge"))))
 
 
 def test_client_id_cannot_lead_a_pattern_to_reserved_topics(tmp_path):

@@ -65,6 +65,37 @@ def test_ctl(secured, tmp_path, capsys, monkeypatch):
     assert "an IP address" in ctl("ban", "--address", "example", status=1)
 
 
+def test_change_of_rules_keeps_those_that_the_caller_has_not_seen(secured, tmp_path, capsys):
+    (tmp_path / "rules").write_text("pattern deny secret/#\nuser ann\ntopic a\ntopic deny locks/#\n")
+    for subject in ("ann", "--everyone"):
+        assert main(["ctl", "--url", f"unix:{tmp_path}/ctl", "rules", subject, "--add", "--deny", "b"]) == 0
+    assert "does not stop a user" in capsys.readouterr().out
+    assert secured.get("common-rules")["everyone"] == ["deny secret/#", "deny b"]
+    change = {"user_name": "ann", "rules": ["read c"], "keep": True, "remove": ["readwrite a"]}
+    assert secured.request("POST", "rules", change)[0] == 200
+    assert secured.request("POST", "rules", {"user_name": "ann"})[0] == 400
+    assert secured.get("users/ann")["rules"] == ["deny locks/#", "deny b", "read c"]
+
+
+@pytest.mark.parametrize(
+    ("file", "call", "outcome"),
+    [
+        ("passwords", ("POST", "users", {"user_name": "bob", "password": "x"}), "nothing was changed"),
+        ("passwords", ("POST", "passwords", {"user_name": "ann", "password": "x"}), "your change is saved"),
+        ("rules", ("DELETE", "users/ann"), "can no longer log in, but its rules remain"),
+    ],
+)
+def test_error_in_a_file_says_what_was_changed(secured, tmp_path, file, call, outcome):
+    with open(tmp_path / file, "a") as appended:
+        appended.write("broken line\n")
+    assert outcome in secured.request(*call)[1]["error"]
+    assert secured.request("POST", "reload")[0] == 422
+    assert "the last reload failed" in secured.get("status")["problems"][0]["text"]
+    (tmp_path / file).write_text("")
+    secured.request("POST", "reload")
+    assert secured.get("status")["problems"] == []
+
+
 def test_read_token_changes_nothing_and_sees_no_hash(secured):
     headers = {"Authorization": f"Bearer {READ_TOKEN}"}
     for path, methods in secured.get("openapi.json")["paths"].items():

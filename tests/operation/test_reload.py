@@ -17,6 +17,7 @@ from broker.packet.packets import Disconnect, Publish, Will
 from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker, port
 from tests.end_to_end.process import daemon
 from tests.support.peer import run_async
+from tests.support.ports import free_port
 
 ACL = 'acl.file = "rules"\n'
 KEEP = {"clean_start": False, "properties": {"session_expiry_interval": 60}}
@@ -222,6 +223,17 @@ def test_ctl_finds_a_daemon_without_settings(monkeypatch, tmp_path, capsys):
             server.port()
             assert main(["ctl", "dead", "emails"]) == 1
             assert "there is no queue" in capsys.readouterr().err
+
+
+def test_ctl_does_not_take_the_default_daemon_for_that_of_the_folder(monkeypatch, tmp_path, capsys):
+    monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path / "state"))
+    monkeypatch.setattr("broker.cli.ctl_target.DEFAULT_HTTP_PORT", free_port())
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "broker.toml").write_text('store.path = "stopped.db"')
+    with daemon("-p", "0", PYBROKER_STORE_PATH="") as server:
+        server.port()
+        assert main(["ctl", "ban", "--client", "plug"]) == 1
+        assert "stopped.db-ctl" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

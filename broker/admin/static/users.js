@@ -13,8 +13,15 @@ const commonForm = byId("common-rules");
 const banForm = byId("ban-add");
 let files = {};
 let selected;
+const shownRules = { everyone: [], anonymous: [] };  // what each field of `commonForm` had before it was edited
 
 const toRules = (text = "") => text.split("\n").map(line => line.trim()).filter(Boolean);
+
+// Send only what was edited, so that rules survive which others have changed since `shown` was read.
+function edits(shown, text) {
+  const wanted = toRules(text);
+  return { keep: true, rules: wanted.filter(rule => !shown.includes(rule)), remove: shown.filter(rule => !wanted.includes(rule)) };
+}
 
 function describeRules({ rules }) {
   if (!files.acl_file) return "every topic";
@@ -76,7 +83,6 @@ export function offerBan(clientId) {
 }
 
 export async function refresh() {
-  const previous = files;
   files = await get("common-rules");
   byId("no-password-file").hidden = Boolean(files.password_file);
   byId("no-acl-file").hidden = Boolean(files.acl_file);
@@ -84,8 +90,9 @@ export async function refresh() {
   commonForm.hidden = addForm.elements.rules.parentElement.hidden = !files.acl_file;
   for (const audience of ["everyone", "anonymous"]) {
     const field = commonForm.elements[audience];
-    const isUntouched = field.value === (previous[audience] ?? []).join("\n");
-    if (isUntouched) field.value = files[audience].join("\n");
+    if (field.value !== shownRules[audience].join("\n")) continue;
+    shownRules[audience] = files[audience];
+    field.value = files[audience].join("\n");
   }
   await Promise.all([users.refresh(), bans.refresh()]);
 }
@@ -99,7 +106,9 @@ onSubmit(addForm, async ({ user_name, password, rules }) => {
   return `Added ${user_name}.`;
 });
 onSubmit(rulesForm, async ({ rules }) => {
-  await call("POST", "rules", { user_name: selected.user_name, rules: toRules(rules) });
+  await call("POST", "rules", { user_name: selected.user_name, ...edits(selected.rules, rules) });
+  selected = await get(`users/${encodeURIComponent(selected.user_name)}`).catch(() => ({ ...selected, rules: toRules(rules) }));
+  rulesForm.elements.rules.value = selected.rules.join("\n");
   await users.refresh();
   return "The rules are in force.";
 });
@@ -116,9 +125,12 @@ onSubmit(byId("user-remove"), async () => {
 });
 onSubmit(commonForm, async values => {
   for (const audience of ["everyone", "anonymous"]) {
-    const rules = toRules(values[audience]);
-    if (rules.join("\n") !== files[audience].join("\n")) await call("POST", "common-rules", { audience, rules });
+    const change = edits(shownRules[audience], values[audience]);
+    if (change.rules.length || change.remove.length) await call("POST", "common-rules", { audience, ...change });
+    shownRules[audience] = toRules(values[audience]);
+    commonForm.elements[audience].value = shownRules[audience].join("\n");
   }
+  await refresh();
   return "The rules are in force.";
 });
 onSubmit(banForm, async ({ kind, value, seconds, reason }) => {
