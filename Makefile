@@ -5,6 +5,7 @@
 # make check         run ruff, mypy, the import contracts, and pyright and mypy on the manual's examples
 # make test          run the checks and the short tests of every feature, installing what they need
 # make test-full     run everything; docs/testing.md lists its parts
+# make test-rest     run the parts of test-full that have failed or not run yet
 # make docs          build the manual in build/site
 # make constraints   pin the newest allowed versions in constraints.txt
 # make wheel         build a compiled wheel in dist/; see docs/performance.md
@@ -12,13 +13,20 @@
 
 PYTHON ?= python3
 HTTP ?= 9883
-TESTS ?= tests
 # Three processes suit two cores, because many tests wait. loadgroup keeps the Spark tests on one JVM.
 PYTEST_ARGS ?= -n 3 --dist loadgroup
 VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := build/lowest
-PYTEST := -m pytest $(TESTS) $(PYTEST_ARGS)
+# The tests in the folders $(1), or those in TESTS if it is set.
+folders = $(or $(TESTS),$(addprefix tests/,$(1)))
+pytest = -m pytest $(call folders,$(1)) $(PYTEST_ARGS)
+ALL := $(notdir $(patsubst %/,%,$(sort $(dir $(wildcard tests/*/test_*.py)))))
+FAULTS := durability faults fuzz hostility soak
+# What each variant can affect.
+LANE_USERS := acl conformance core durability embedding hook hostility message_log mqtt queues session store
+LIBRARY_USERS := auth broadcast cable cluster kit operation outgoing spark transport
+NOT_COMPILED := benchmarks config examples platforms project spark
 NO_FAST_LANE := PYBROKER_CAPACITY_FAST_LANE=false
 PIP := -m pip --quiet --disable-pip-version-check
 # Unlike pip's -c option, these variables also reach the isolated build environment.
@@ -28,9 +36,9 @@ RESOLVE := $(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group bui
 	--no-annotate --no-emit-package pybroker
 # Empty if ARGS names another command, which may not take --http.
 SERVES := $(filter -% serve,$(firstword $(ARGS) serve))
-FULL := check test-matrix test-long test-compiled test-readable test-lowest test-newest
+FULL := test test-matrix test-long test-faults test-cluster test-spark test-compiled test-readable test-lowest test-newest
 
-.PHONY: run demo test test-full $(FULL) test-env compiled docs constraints wheel clean
+.PHONY: run demo check test-full test-rest $(FULL) test-env test-env-full compiled docs constraints wheel clean
 .DEFAULT_GOAL := run
 .NOTPARALLEL:
 
@@ -47,23 +55,38 @@ check: $(VENV)/.test
 	$(BIN)/python tests/types/check_examples.py
 
 test: test-env check
-	$(BIN)/python $(PYTEST)
+	$(BIN)/python $(call pytest,.)
 
-test-full: test-env $(FULL)
+test-full:
+	rm -rf build/results
+	@$(MAKE) --no-print-directory test-rest
+
+test-rest:
+	@MAKE='$(MAKE)' tests/parts.sh $(FULL)
 
 test-matrix: test-env
-	$(BIN)/python $(PYTEST) --full -m 'not full'
+	$(BIN)/python $(call pytest,.) --full -m 'not full' -k 'conformance or hypothesis'
 
-test-long: test-env
-	PYTHON=$(PYTHON) tests/install.sh --full
-	$(BIN)/python $(PYTEST) --full -m full
+test-long: test-env-full
+	$(BIN)/python $(call pytest,$(filter-out $(FAULTS) cluster spark,$(ALL))) --full -m full
+
+test-faults: test-env-full
+	$(BIN)/python $(call pytest,$(FAULTS)) --full -m full
+
+# These tests mostly wait for leases and elections.
+test-cluster: PYTEST_ARGS = -n 5
+test-cluster: test-env-full
+	$(BIN)/python $(call pytest,cluster) --full -m full
+
+test-spark: test-env-full
+	$(BIN)/python $(call pytest,spark) --full -m full
 
 test-compiled: compiled
-	tests/compiled.sh $(TESTS) $(PYTEST_ARGS) -k 'not spark'
-	$(NO_FAST_LANE) tests/compiled.sh $(TESTS) $(PYTEST_ARGS) -k 'not spark'
+	tests/compiled.sh $(call folders,$(filter-out $(NOT_COMPILED),$(ALL)) project/test_build.py) $(PYTEST_ARGS)
+	$(NO_FAST_LANE) tests/compiled.sh $(call folders,conformance mqtt) $(PYTEST_ARGS)
 
 test-readable: test-env
-	$(NO_FAST_LANE) $(BIN)/python $(PYTEST) -k 'not spark'
+	$(NO_FAST_LANE) $(BIN)/python $(call pytest,$(LANE_USERS))
 
 # uv keeps the pins it finds in the output file, except where the lower bounds need others.
 test-lowest: test-env $(BIN)/uv
@@ -72,7 +95,7 @@ test-lowest: test-env $(BIN)/uv
 	cp constraints.txt $(LOWEST)/constraints.txt
 	$(RESOLVE) --python $(LOWEST)/bin/python -c $(LOWEST)/bounds.txt -o $(LOWEST)/constraints.txt
 	$(call pinned,$(LOWEST)/constraints.txt) $(LOWEST)/bin/python $(PIP) install --editable '.[test]'
-	$(LOWEST)/bin/python $(PYTEST)
+	$(LOWEST)/bin/python $(call pytest,$(LIBRARY_USERS))
 
 test-newest: test-env
 	$(PINNED) tests/newest.sh $(PYTEST_ARGS)
@@ -81,6 +104,9 @@ test-newest: test-env
 test-env:
 	PYTHON=$(PYTHON) tests/install.sh
 	@$(MAKE) --no-print-directory --silent $(VENV)/.test
+
+test-env-full: test-env
+	PYTHON=$(PYTHON) tests/install.sh --full
 
 compiled: test-env
 	$(PINNED) tests/compile.sh
