@@ -82,6 +82,7 @@ nav:
           - design-hooks.md
           - design-web.md
           - design-spark.md
+          - design-operation.md
           - testing.md
           - repository/tests/fuzz/README.md
           - repository/benchmarks/README.md
