@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import logging
@@ -39,6 +40,8 @@ OLDEST_REPLICATED_SERVER = (2, 10, 27)  # conditional writes are not atomic in 2
 PURGE_FREES_ROOM_FROM = (2, 10, 0)  # older servers count purged records against their limits until a restart
 NANOSECONDS = 1_000_000_000
 DUPLICATE_WINDOW_SECONDS = 120
+IGNORED_SECONDS = 4.0  # after this long, an earlier attempt that is unfinished counts as lost
+ELECTION_INTERVAL_SECONDS = 15.0  # between one node's requests for another leader
 MAX_SINGLE_READS = 32  # longer ranges are read with a consumer
 PULL_RECORDS = 512
 PULL_BYTES = 1 << 20  # a larger record is read singly
@@ -74,6 +77,7 @@ class Stream:
         self.config = {"name": name, "subjects": [subjects], **config}
         self._numbers = itertools.count()
         self._has_existed = False
+        self._next_election_at = -inf
         self.copies = Copies(name, config["num_replicas"])
         self.is_outdated = False  # `ensure` has found it as release 0.2.0 configures it
         self.must_free_room = False  # deletions must count at once, even if that makes them slower
@@ -159,17 +163,46 @@ class Stream:
             headers["Nats-Msg-Id"] = append_id or f"{node_id}-{next(self._numbers)}"
         is_bulk = len(data) > LARGE_WRITE_BYTES
         while True:
-            answer = await self.nats.call(subject, data, APPEND_ERRORS, headers)
-            error_code = answer.get("error", {}).get("err_code")
-            if error_code is None and answer.get("seq"):  # 0 while an earlier attempt is being replicated
+            answer = await self.write(subject, data, APPEND_ERRORS, headers)
+            if "error" not in answer:
                 return int(answer["seq"])
-            if expect is not None and error_code in WRONG_LAST_SEQUENCE:
+            if expect is not None and answer["error"]["err_code"] in WRONG_LAST_SEQUENCE:
                 sequence = await self._find_outcome(subject, data, expect, is_bulk)
                 if sequence is not None:
                     return sequence
             # A write to this subject is being replicated. It may be an earlier attempt, and it may fail.
             await sleep(RETRY_SECONDS / 5)
             self.nats.lease.check(node_id)
+
+    async def write(
+        self, subject: str, data: bytes, expected: Sequence[int], headers: dict[str, str]
+    ) -> dict[str, Any]:
+        """Repeat a write until it is stored or fails with an *expected* code, and return the answer.
+
+        An older server answers with the sequence 0 while it replicates an attempt with the same ID. If that
+        attempt is refused, or lost in an election, the leader keeps answering so for the whole duplicate
+        window. The other servers never knew the ID, so a new leader accepts the write.
+        """
+        node_id = self.nats.lease.node_id
+        answer = await self.nats.call(subject, data, expected, headers)
+        if "error" in answer or answer.get("seq"):
+            return answer
+        ignored_at = monotonic()
+        with self.nats.watch_retries() as note_failure:
+            while not ("error" in answer or answer.get("seq")):
+                note_failure("NATS has not finished an earlier attempt")
+                if monotonic() > max(ignored_at + IGNORED_SECONDS, self._next_election_at):
+                    await self._replace_leader()
+                await sleep(RETRY_SECONDS / 5)
+                self.nats.lease.check(node_id)
+                answer = await self.nats.call(subject, data, expected, headers)
+        return answer | {"was_repeated": True}
+
+    async def _replace_leader(self) -> None:
+        self._next_election_at = monotonic() + ELECTION_INTERVAL_SECONDS
+        self.nats.report(f"the leader of NATS stream {self.name} ignores a write; asking for another leader")
+        with contextlib.suppress(NoAnswer):
+            await self.nats.request(f"$JS.API.STREAM.LEADER.STEPDOWN.{self.name}", b"", 1)
 
     async def _find_outcome(self, subject: str, data: bytes, expect: int, is_bulk: bool) -> int | None:
         """Return the sequence of a refused write if another attempt has stored it, or None if one still may.

@@ -8,8 +8,8 @@
 No record is purged before a snapshot covers it.
 
 Nodes may still fill the log between them. A replicated stream remembers the ID of a write that it then
-refuses, and answers a repetition with the sequence 0. Only a write that is certain not to be stored may take
-a new ID; any other waits until NATS has forgotten its ID.
+refuses, and ignores its repetition. Only a write that is certain not to be stored may take a new ID; any
+other waits until `Stream.write` has had the leader replaced.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from broker.cluster.follower import Follower
 from broker.cluster.members import Members
 from broker.cluster.retained import RetainedMessages
 from broker.cluster.snapshot import Snapshots
-from broker.cluster.streams import DUPLICATE_IN_PROGRESS, DUPLICATE_WINDOW_SECONDS, Bounds, Stream
+from broker.cluster.streams import DUPLICATE_IN_PROGRESS, Bounds, Stream
 from broker.timing import sleep
 
 TRIM_FILL = 3 / 4
@@ -37,7 +37,7 @@ MIN_FREED_BYTES = 256 << 10  # a snapshot is also written if that halves the sto
 RETRY_SECONDS = 0.02
 STANDBY_SECONDS = 0.5
 APPEND_ERRORS = (STREAM_FULL, DUPLICATE_IN_PROGRESS)
-REMEMBERED = "NATS refused a write to the full log, and ignores its repetition (cluster.log_bytes)"
+FULL = "NATS has refused a write to the full log (cluster.log_bytes)"
 
 
 class Trimmer:
@@ -133,25 +133,21 @@ class Trimmer:
         nats = self._stream.nats
         write_id = append_id
         may_change_id = not append_id
-        was_refused = False
         with nats.watch_retries() as note_failure:
             while True:
                 write_id = write_id or f"{nats.lease.node_id}-{next(self._numbers)}"
-                answer = await nats.call(
+                answer = await self._stream.write(
                     self._stream.subjects, data, APPEND_ERRORS, {"Nats-Msg-Id": write_id}
                 )
-                if "error" not in answer and answer.get("seq"):
+                if "error" not in answer:
                     return int(answer["seq"])
-                is_refused = answer.get("error", {}).get("err_code") == STREAM_FULL
+                is_refused = answer["error"]["err_code"] == STREAM_FULL
                 may_change_id = may_change_id and is_refused and not answer["was_repeated"]
                 if may_change_id:
                     write_id = ""
                 if is_refused:
-                    was_refused = True
                     await self._make_room(len(data))
-                elif was_refused:
-                    nats.report(f"{REMEMBERED}; messages wait up to {DUPLICATE_WINDOW_SECONDS} s")
-                note_failure(REMEMBERED if was_refused else "NATS has not finished an earlier attempt")
+                note_failure(FULL if is_refused else "NATS has not finished an earlier attempt")
                 await sleep(RETRY_SECONDS)
 
     async def _make_room(self, size: int) -> None:

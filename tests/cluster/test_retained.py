@@ -16,7 +16,7 @@ from tests.cluster.test_messages import payloads, publish_all, subscriber
 from tests.cluster.test_operations import gauge, wait_rejoined
 from tests.cluster.test_sessions import WAIT_SECONDS, stream_state
 from tests.conformance import wire
-from tests.support.nats import find_server, wait_for
+from tests.support.nats import VERSIONS, find_server, wait_for
 
 SMALL_LOG = {"cluster.log_bytes": 1 << 20}
 
@@ -181,20 +181,19 @@ def test_batch_that_the_full_log_refuses_is_stored_once(make_cluster, servers, v
 
 
 @pytest.mark.full
-def test_refused_write_with_a_fixed_id_is_not_taken_for_stored(make_cluster, monkeypatch):
-    """Three servers of version 2.10 answer its repetition with "duplicate", until they forget the ID."""
+@pytest.mark.parametrize("version", ["2.10", "newest"])
+def test_refused_write_with_a_fixed_id_is_stored_later(make_cluster, monkeypatch, version):
+    """A leader of version 2.10 answers its repetition with "duplicate" for two minutes."""
     monkeypatch.setattr(Trimmer, "wait_for_room", do_nothing)
     monkeypatch.setattr(Trimmer, "_trim_forever", do_nothing)
-    monkeypatch.setattr("broker.cluster.streams.DUPLICATE_WINDOW_SECONDS", 15)
-    node = make_cluster(3, program=find_server((2, 10), below=(2, 11))).node(SMALL_LOG)
+    node = make_cluster(3, program=find_server(*VERSIONS[version])).node(SMALL_LOG)
     client = subscriber(node, "t")
     publisher = node.connect("publisher", **KEPT)
     publisher.publish("filler", bytes(900_000), 1)
     publisher.send(wire.publish("t", bytes(200_000), qos=2, packet_id=1))
     publisher.expect("PUBREC", timeout=WAIT_SECONDS)
     publisher.send(wire.pubrel(1))
-    wait_for(lambda: "ignores its repetition" in (parts(node).problem() or ""), "the report")
-    publisher.expect("PUBCOMP", timeout=3 * WAIT_SECONDS)
+    publisher.expect("PUBCOMP", timeout=WAIT_SECONDS)
     client.expect("PUBLISH", payload=bytes(200_000))
     assert stream_state(node.cluster, "MQ_LOG")["last_seq"] == 2
     assert parts(node).problem() is None
