@@ -14,6 +14,7 @@ The text up to the next such comment is generated. The options after the name ar
 
 from __future__ import annotations
 
+import pkgutil
 import re
 from collections.abc import Iterator
 from functools import cache
@@ -21,6 +22,8 @@ from pathlib import Path
 from typing import Any
 
 import griffe
+
+from broker.config.limits import Default
 
 DOCS = Path(__file__).absolute().parent
 DIRECTIVE = re.compile(r"^<!-- api: (.*) -->$", re.MULTILINE)
@@ -33,6 +36,14 @@ def package() -> Any:
     return griffe.load("broker", search_paths=[DOCS.parent], allow_inspection=False)
 
 
+def show_default(function: Any, source: str) -> str:
+    """Return the value of a default that names a constant, and the source of any other."""
+    if not re.fullmatch(r"([a-z]+\.)?_?[A-Z][A-Z_]+", source):
+        return source
+    value = pkgutil.resolve_name(f"{function.module.path}:{source}")
+    return repr("auto" if isinstance(value, Default) else value)
+
+
 def parameters(function: Any) -> Iterator[str]:
     has_star = False
     for each in function.parameters:
@@ -43,7 +54,11 @@ def parameters(function: Any) -> Iterator[str]:
             yield "*"
         has_star = has_star or stars == "*" or each.kind.value == "keyword-only"
         annotation = f": {each.annotation}" if each.annotation else ""
-        default = f" = {each.default}" if each.default is not None and not stars else ""
+        default = (
+            f" = {show_default(function, str(each.default))}"
+            if each.default is not None and not stars
+            else ""
+        )
         yield f"{stars}{each.name}{annotation}{default}"
 
 

@@ -103,8 +103,9 @@ class Limits(Section):
     """Hard limit on the number of messages in a session's queue. Reaching it drops or refuses messages
     without slowing publishers. 0 means no limit."""
     maximum_queued_bytes: Size = DEFAULT_QUEUED_BYTES
-    """Size at which a session's queue is full. `auto` is 1 GiB for a persistent session in a store, and
-    64 MiB for any other. Each queued or unacknowledged message counts as its size plus 300 bytes."""
+    """Size at which a session's queue is full. `auto` is 1 GiB for a persistent session in a store or an
+    offline one in a cluster, and 64 MiB for any other. Each queued or unacknowledged message counts as its
+    size plus 300 bytes."""
     queue_full: QueuePolicy = "slow_publishers"
     """What happens when a session's queue is full. See [overload.md](overload.md#full-queues)."""
     stall_timeout: Timeout = 30.0

@@ -29,8 +29,8 @@ def public_names():
     yield "broker.__main__:main"
     yield "broker.client:Client"
     yield from (f"broker:{name}" for name in broker.__all__)
-    reference = Path(broker.__file__).parents[1] / "docs" / "api.md"
-    for path in re.findall(r"^::: (\S+)", reference.read_text(), re.MULTILINE):
+    pages = sorted((Path(broker.__file__).parents[1] / "docs").glob("api*.md"))
+    for path in re.findall(r"^<!-- api: ([\w.]+)", "".join(map(Path.read_text, pages)), re.MULTILINE):
         if path.count(".") > 1:
             yield ":".join(path.rsplit(".", 1))
     for info in pkgutil.walk_packages(broker.__path__, "broker."):
