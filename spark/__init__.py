@@ -17,6 +17,8 @@ JOBS = ("ingest", "decode", "report", "compact", "delete", "explain", "demo")
 def _check(words: list[str]) -> None:
     """Who starts a job without what it needs hears what to install; *words* are those of the command."""
     job = words[words.index("-m") + 1] if "-m" in words[:-1] else ""
+    if sys.argv and os.path.basename(sys.argv[0]) == "pybroker-spark.py":
+        job = "spark"
     is_job = job == "spark" or job.removeprefix("spark.") in JOBS
     needed = ("pyspark", "pyarrow") if job == "spark.explain" else ("pyspark", "pyarrow", "pandas")
     if is_job and any(find_spec(name) is None for name in needed):

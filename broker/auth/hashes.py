@@ -10,6 +10,8 @@ import re
 from dataclasses import dataclass
 from types import ModuleType
 
+from broker.extras import needs_extra
+
 DEFAULT_ITERATIONS = 210_000
 MAX_ITERATIONS = 10_000_000
 MAX_ARGON2_KIB = 2 << 20
@@ -98,5 +100,5 @@ def _import_argon2() -> ModuleType:
     try:
         import argon2
     except ImportError:
-        raise ValueError("Argon2 needs the extra `auth`: pip install '.[auth]'") from None
+        raise ValueError(needs_extra("Argon2", "auth")) from None
     return argon2

@@ -14,6 +14,7 @@ from typing import Any
 from broker.auth.http import NoAnswer, WebService
 from broker.config.file import read_text
 from broker.errors import ConfigError, MqttError, ReasonCode
+from broker.extras import needs_extra
 from broker.outgoing.health import Health
 from broker.timing import sleep
 
@@ -24,7 +25,7 @@ try:
     from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
     from cryptography.hazmat.primitives.serialization import load_pem_public_key
 except ImportError:
-    raise ConfigError("auth.jwt needs the extra `auth`: pip install '.[auth]'") from None
+    raise ConfigError(needs_extra("auth.jwt", "auth")) from None
 
 log = logging.getLogger("broker.auth")
 

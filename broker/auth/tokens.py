@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from broker.auth.workers import Workers
 from broker.config import JwtAuth
 from broker.errors import ConfigError, NotAuthorized
+from broker.extras import needs_extra
 from broker.hook.login import Login, LoginExpired, TopicRules
 from broker.hook.restrictions import read_expiry, read_rules
 
 try:
     import jwt
 except ImportError:
-    raise ConfigError("auth.jwt needs the extra `auth`: pip install '.[auth]'") from None
+    raise ConfigError(needs_extra("auth.jwt", "auth")) from None
 
 if TYPE_CHECKING:
     from broker.auth.keys import Key

@@ -10,12 +10,12 @@ from typing import Any
 
 from broker.backoff import Backoff
 from broker.cable.broadcaster import BodyParser, PendingPublication, stage
-from broker.cable.extras import missing_extra
 from broker.cable.hub import Hub, logger
 from broker.cable.protocol import BROADCASTER
 from broker.cable.publications import RemoteDisconnect
 from broker.cable.redis_limit import SKIPPED, limit_replies
 from broker.errors import ConfigError, MqttError
+from broker.extras import needs_extra
 from broker.hook.base import ClientInfo
 from broker.hook.cancellation import cancel_task
 from broker.outgoing.health import Health
@@ -28,7 +28,7 @@ try:
     from redis.backoff import NoBackoff
     from redis.exceptions import RedisError, ResponseError
 except ImportError as error:
-    raise missing_extra("redis", "redis_url") from error
+    raise ConfigError(needs_extra("cable.redis_url", "redis")) from error
 
 __all__ = ["BATCH_SIZE", "SOCKET_TIMEOUT_SECONDS", "RedisError", "RedisReader", "ResponseError"]
 

@@ -11,12 +11,13 @@ from typing import Any
 from broker.backoff import Backoff
 from broker.cable.calls import check_wanted
 from broker.cable.controller import CallNotSent, Channel, Connection, Controller, ControllerError
-from broker.cable.extras import missing_extra
 from broker.cable.hub import Hub, logger
 from broker.cable.protocol import parse_object
 from broker.cable.publications import optional
 from broker.cable.signing import derive_key
 from broker.diagnostics import quote
+from broker.errors import ConfigError
+from broker.extras import needs_extra
 from broker.locks import KeyedLocks
 from broker.outgoing.health import Health
 from broker.outgoing.tls import tls_context
@@ -26,7 +27,7 @@ from broker.web.json_text import dump, is_json, parse
 try:
     import aiohttp
 except ImportError as error:
-    raise missing_extra("rpc", "rpc_url") from error
+    raise ConfigError(needs_extra("cable.rpc_url", "rpc")) from error
 
 SUCCESS = 1
 REFUSAL = 2

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from broker.cable.extras import missing_extra
 from broker.config import Cable
 from broker.errors import ConfigError, NotAuthorized
+from broker.extras import needs_extra
 
 
 class Token(NamedTuple):
@@ -29,7 +29,7 @@ class CableTokens:
         try:
             import jwt  # noqa: F401
         except ImportError as error:
-            raise missing_extra("auth", setting) from error
+            raise ConfigError(needs_extra(f"cable.{setting}", "auth")) from error
 
     def verify(self, text: str) -> Token | None:
         """Return the token even if it has expired, or None if it is not ours. Raise NotAuthorized."""

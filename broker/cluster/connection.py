@@ -27,6 +27,7 @@ from broker.cluster.lease import Lease
 from broker.config.cluster import Cluster
 from broker.diagnostics import LogLimiter
 from broker.errors import ConfigError, QuotaExceeded
+from broker.extras import needs_extra
 from broker.futures import fail, resolve
 from broker.outgoing.tls import tls_context
 from broker.timing import monotonic, sleep
@@ -37,9 +38,7 @@ try:
     from nats.aio.msg import Msg as Msg
     from nats.errors import Error as NatsError
 except ImportError:
-    raise ConfigError(
-        "cluster.engine = \"nats\" needs nats-py: run pip install '.[nats]' in the pybroker source folder"
-    ) from None
+    raise ConfigError(needs_extra('cluster.engine = "nats"', "nats")) from None
 
 log = logging.getLogger("broker.cluster")
 

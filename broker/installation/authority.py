@@ -12,6 +12,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from broker.errors import ConfigError
+from broker.extras import needs_extra
 
 try:
     from cryptography import x509
@@ -19,7 +20,7 @@ try:
     from cryptography.hazmat.primitives.asymmetric import rsa
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 except ImportError:
-    raise ConfigError("certificates need the extra `auth`: in the clone, run pip install '.[auth]'") from None
+    raise ConfigError(needs_extra("making a certificate", "auth")) from None
 
 AUTHORITY_LIFETIME = timedelta(days=20 * 365)  # replacing it means visiting every device
 SERVER_LIFETIME = timedelta(days=820)  # Apple's systems refuse more than 825 days

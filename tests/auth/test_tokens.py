@@ -112,5 +112,5 @@ def test_broken_key_file(text):
 def test_missing_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "jwt", None)
     monkeypatch.delitem(sys.modules, "broker.auth.tokens", raising=False)
-    with pytest.raises(ConfigError, match="needs the extra `auth`"):
+    with pytest.raises(ConfigError, match="needs the `auth` extra"):
         make_broker(SETTINGS)

@@ -154,6 +154,13 @@ def test_a_job_without_pyspark_says_what_to_install(job: str) -> None:
     assert done.stderr == f"spark.{job} needs {needed}: {advice}\n"
 
 
+def test_installed_script_names_the_missing_extra(tmp_path):
+    script = tmp_path / "pybroker-spark.py"
+    script.write_text("from spark.__main__ import main\n")
+    done = subprocess.run([sys.executable, "-S", script], env={"PYTHONPATH": ROOT}, capture_output=True)
+    assert done.returncode == 2 and b"pip install '.[spark]'" in done.stderr
+
+
 def test_a_batch_is_told_to_machines_and_to_people(capsys: pytest.CaptureFixture[str]) -> None:
     said = {"kind": "messages", "batch": 7, "rows": 3_000, "bad": 2, "seconds": 1.5, "age": 4.25}
     announce(said, "1 gap in the log")

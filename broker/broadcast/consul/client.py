@@ -13,6 +13,7 @@ from broker.broadcast.backend import QueueUnavailable
 from broker.broadcast.consul import settings
 from broker.diagnostics import quote
 from broker.errors import BrokerError, ConfigError, NotAuthorized, PacketTooLarge
+from broker.extras import needs_extra
 
 REQUEST_TIMEOUT_SECONDS = 5.0
 WATCH_SECONDS = 10
@@ -90,9 +91,7 @@ class ConsulClient:
         try:
             import aiohttp
         except ImportError:
-            raise ConfigError(
-                "the consul extra is missing: run pip install '.[consul]' in pybroker's source folder"
-            ) from None
+            raise ConfigError(needs_extra("Consul", "consul")) from None
         if self._http is not None:
             raise BrokerError("the broadcast queue is already open")
         self._request_errors = (aiohttp.ClientError, OSError, UnicodeError)
