@@ -71,7 +71,7 @@ def payload_converter(annotation: Any) -> Callable[[bytes], Any]:
         return lambda data: _call_pydantic(annotation.model_validate_json, _decode(data))
     convert_value = _Builder().build(annotation)
     if _is_scalar(annotation):
-        return lambda data: convert_value(_decode(data).strip().strip('"'))
+        return partial(_convert_text, convert_value)
     return partial(_convert_json, convert_value)
 
 
@@ -87,6 +87,15 @@ def _decode(data: bytes) -> str:
         return data.decode("utf-8-sig")
     except UnicodeDecodeError:
         raise _unexpected("UTF-8 text", data) from None
+
+
+def _convert_text(convert: Converter, data: bytes) -> Any:
+    """Refuse `nan` and `inf`. Sensors send them when they have no reading, and databases reject them."""
+    text = _decode(data).strip().strip('"')
+    value = convert(text)
+    if isinstance(value, float | Decimal) and not Decimal(value).is_finite():
+        raise _unexpected("a finite number", text)
+    return value
 
 
 def _convert_json(convert: Converter, data: bytes) -> Any:
