@@ -125,7 +125,7 @@ def _user(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     if args.change == "add":
         result = broker.call("POST", "/users", body | {"rules": args.rules})
         lines = [f"added {args.name}{_on_nodes(result)}"]
-        if files["acl_file"] and not args.rules:
+        if files["acl_file"] and not (args.rules or files["everyone"]):
             lines.append("it has no topics of its own yet; grant some with `pybroker ctl rules`")
     else:
         result = broker.call("POST", "/passwords", body)

@@ -602,7 +602,7 @@ class Consumer:
         if self._try_move(assignment, dead_log, message, DEAD_LETTER_RETRY_SECONDS):
             job = f"message {assignment.record.offset} of {self.log.name}"
             text = f"{job} is a dead letter for {quote(self.cursor.client_name)} ({reason})"
-            self._context.report("dead", dead_log, f"{text}; see `pybroker ctl dead`")
+            self._context.report("dead", dead_log, f"{text}; it is kept in {dead_log}")
 
     def _postpone(self, assignment: Assignment, delay: float) -> None:
         """Replace the record with a delayed copy for this consumer, so that it does not hold the cursor."""
