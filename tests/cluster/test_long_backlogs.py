@@ -1,5 +1,6 @@
 """Offline backlogs that do not fit a node's memory continue in NATS."""
 
+import asyncio
 import re
 import time
 
@@ -91,6 +92,22 @@ def test_limit_of_a_backlog_counts_its_spill(cluster, policy, kept):
     publisher = publish(node, range(80), [200_000])
     wait_for(lambda: metric(node, 'messages_dropped_total{reason="queue_full"}') == 41, "the drops")
     expect_only(resume(node), publisher, *(payload_of(number, [200_000]) for number in kept))
+
+
+def test_publishers_wait_while_the_record_of_a_spilling_session_is_slow(cluster, monkeypatch):
+    node = cluster.node(SMALL)
+    leave_subscribed(node, "device", "t")
+    records = node.broker._core.cluster.records
+    put = records.put
+
+    async def slow_put(kind, name, *args):
+        await asyncio.sleep(0.2 if name == "device" else 0)
+        return await put(kind, name, *args)
+
+    monkeypatch.setattr(records, "put", slow_put)
+    publish(node, range(12), [600_000])
+    monkeypatch.undo()
+    assert receive_until(resume(node), 11, [600_000]) == list(range(12))
 
 
 def test_missing_page_costs_only_its_own_messages_and_is_reported(cluster, caplog):

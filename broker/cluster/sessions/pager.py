@@ -63,7 +63,6 @@ class SpillPager:
         self._read_slots = Slots(CONCURRENT_READS)
         self._memory_bytes = 0
         self._max_memory_bytes = min(MAX_UNWRITTEN_BYTES, node.core.budget.maximum // 16)
-        self._writes = 0  # under way
 
     @property
     def _clock_offset(self) -> float:
@@ -83,9 +82,13 @@ class SpillPager:
         # Other members could not take shared messages out of a spill.
         return not recorder.is_group_member and self._node.members.all_read(SPILLS_FROM_STATE)
 
-    def is_behind(self) -> bool:
-        """Return True if messages are spilled faster than NATS stores them."""
-        return self._writes > 0 and self._memory_bytes > self._max_memory_bytes
+    @property
+    def is_full(self) -> bool:
+        """True if too many spilled messages are not in NATS yet."""
+        return self._memory_bytes > self._max_memory_bytes
+
+    def has_spill(self, session: Session | None) -> bool:
+        return session in self._spills
 
     def _account(self, spill: Spill) -> None:
         growth = spill.memory_bytes - spill.reserved_bytes
@@ -130,7 +133,7 @@ class SpillPager:
     def append_delivery(self, session: Session, delivery: Delivery, is_postponed: bool = False) -> None:
         recorder = session.recorder
         assert isinstance(recorder, Recorder)
-        if self._memory_bytes > self._max_memory_bytes and not self._core.budget.has_reserve(delivery.size):
+        if self.is_full and not self._core.budget.has_reserve(delivery.size):
             self._core.dropped(session.client_id, delivery.message, "memory")
             return
         spill = self._spills.get(session) or self.open(session)
@@ -139,7 +142,7 @@ class SpillPager:
         self._account(spill)
         session.ensure_backlog().count_on_disk(1, cost, delivery.qos)
         recorder.note_spill(delivery.size)
-        if spill.unwritten or delivery.from_subscribe or self._memory_bytes > self._max_memory_bytes:
+        if spill.unwritten or delivery.from_subscribe or self.is_full:
             self._save_soon(recorder)
         self.refill(session)
 
@@ -166,15 +169,11 @@ class SpillPager:
 
     async def write_pages(self, client_id: str, save: SpillSave) -> None:
         """Store the pages one after the other, so that their sequences are in the order of reading."""
-        self._writes += 1
-        try:
-            save.pages.reverse()
-            for name in save.page_names:
-                await self._stream.append(spill_subject(self._stream, client_id, name), save.pages.pop())
-                save.spill.forget_page(name)
-                self._account(save.spill)
-        finally:
-            self._writes -= 1
+        save.pages.reverse()
+        for name in save.page_names:
+            await self._stream.append(spill_subject(self._stream, client_id, name), save.pages.pop())
+            save.spill.forget_page(name)
+            self._account(save.spill)
 
     def delete_pages(self, client_id: str, last_sequence: int) -> None:
         self._node.spawn(self._stream.purge(spill_subject(self._stream, client_id, ">"), last_sequence + 1))

@@ -52,7 +52,7 @@ class ClusterSessions(Service, SessionDirectory):
         core.sessions.context.cluster_limit = _backlog_limit
         core.sessions.context.pager = self._writer.pager
         core.sessions.context.must_spill = self._writer.pager.is_due
-        node.log.must_wait = self._writer.pager.is_behind
+        node.log.must_wait = self._writer.is_behind
         node.members.on_dead.append(lambda _: self._node_died.set())
         node.on_fence.append(lambda: self._forget_all(Fenced()))
         node.on_rejoin.append(self.start)

@@ -54,6 +54,7 @@ class RecordWriter:
         self.dirty: set[Recorder] = set()
         self._requested: dict[Recorder, Save] = {}
         self._running: dict[Recorder, Save] = {}
+        self._storing: set[Recorder] = set()  # their running saves wait only for NATS
         self._checkpoint = 0  # the latest position that this node has published
         self._slots = asyncio.Semaphore(CONCURRENT_SAVES)
         self._page_slots = asyncio.Semaphore(CONCURRENT_PAGES)
@@ -61,6 +62,16 @@ class RecordWriter:
 
     def owns(self, recorder: Recorder) -> bool:
         return self.owned.get(recorder.head.client_id) is recorder
+
+    def is_behind(self) -> bool:
+        """Return True if routing should wait for spilled messages to be stored.
+
+        A save that may itself be waiting for the log does not count.
+        """
+        if not self.pager.is_full:
+            return False
+        starting = () if self._slots.locked() else self._requested.keys() - self._running.keys()
+        return any(self.pager.has_spill(each.session) for each in (*self._storing, *starting))
 
     def _payloads_being_saved(self) -> Iterator[str]:
         for recorder in self._running:
@@ -194,16 +205,20 @@ class RecordWriter:
             if any(future_error(each) for each in prerequisites):
                 return False
         await self._flush_source(head.client_id)
-        if is_deletion:
-            await self._put(recorder, b"")
-            self.forget(recorder, SessionTakenOver("the session has ended"))
-        else:
-            for digest, payload in (recorder.unstored_payloads or {}).items():
-                await self.payloads.store(digest, payload)
-            if spill is not None:
-                await self.pager.write_pages(head.client_id, spill)
-            await write_changes(node, head, changes, recorder.token, previous, self._page_slots)
-            await self._put(recorder, head.encode())
+        self._storing.add(recorder)
+        try:
+            if is_deletion:
+                await self._put(recorder, b"")
+                self.forget(recorder, SessionTakenOver("the session has ended"))
+            else:
+                for digest, payload in (recorder.unstored_payloads or {}).items():
+                    await self.payloads.store(digest, payload)
+                if spill is not None:
+                    await self.pager.write_pages(head.client_id, spill)
+                await write_changes(node, head, changes, recorder.token, previous, self._page_slots)
+                await self._put(recorder, head.encode())
+        finally:
+            self._storing.discard(recorder)
         if replaces_pages:
             node.spawn(delete_pages(node, head, previous))
         return True
