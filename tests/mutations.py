@@ -147,7 +147,8 @@ def find_tests(mutations, folder):
     tests = [set() for _ in mutations]
     for line in (folder / "hits").read_text().splitlines():
         number, _, test = line.partition(" ")
-        if test and test not in failed:
+        is_own = (ROOT / test.partition("::")[0]).is_file()  # some tests run pytest on other files
+        if is_own and test not in failed:
             tests[int(number)].add(test)
     return [sorted(each) for each in tests]
 
