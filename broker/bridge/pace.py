@@ -25,6 +25,8 @@ RECENT_SECONDS: Final = 2.0
 SAMPLE_SECONDS: Final = 0.05
 OUTAGE_SECONDS: Final = 15.0  # without an accepted message for this long, there is no rate to measure
 MIN_REFUSALS: Final = 3  # within MEASURE_SECONDS
+MIN_CLOSES: Final = 3  # at different messages and within CLOSES_SECONDS, to count as a limit
+CLOSES_SECONDS: Final = 10.0
 MARGIN: Final = 0.1  # a slowdown stays this far below the measured rate
 MIN_RATE: Final = 1.0
 BURST_SECONDS: Final = 0.05  # a late timer may make up for this much
@@ -48,13 +50,14 @@ class Pace:
         self.is_limited = self.rate < inf
         self.may_slow_down = True  # False while the last slowdown is unconfirmed
         self.failed_topics: set[str] = set()
-        self.closes_at_limit = False  # a message that kept ending connections was accepted after all
+        self.closes_at_limit = False  # the remote broker seems to enforce its limit by closing the connection
         self._tokens = 1.0
         self._filled_at = -inf
         self._accepted = 0
         self._accepted_at = -inf
         self._samples: deque[tuple[float, int]] = deque(maxlen=round(RECENT_SECONDS / SAMPLE_SECONDS) + 1)
         self._refusals: deque[float] = deque(maxlen=MIN_REFUSALS)
+        self._closes: deque[tuple[float, int]] = deque(maxlen=MIN_CLOSES)  # the time and the message's offset
         self._recovered_at = -inf
         self._slowed_at = -inf
         self._undo_rate: float | None = None  # set until the slowdown is confirmed or undone
@@ -117,6 +120,15 @@ class Pace:
         """Record that a message was accepted which had been blamed for the end of a connection."""
         self.closes_at_limit = True
         self._recovered_at = now
+
+    def record_close(self, flight: Flight, now: float) -> None:
+        """Record the first unanswered message of a connection that was closed without a reason.
+
+        A forbidden message ends one connection after the other, whereas a limit hits another one each time.
+        """
+        self._closes.append((now, flight.record.offset))
+        offsets = {offset for time, offset in self._closes if now - time < CLOSES_SECONDS}
+        self.closes_at_limit |= len(offsets) == MIN_CLOSES
 
     def record_refusal(self, flight: Flight, now: float) -> None:
         if not self._blames_link([flight]) or now - self._slowed_at < MEASURE_SECONDS:

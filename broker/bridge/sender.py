@@ -104,6 +104,8 @@ class Sender:
     def _record_loss(self, unanswered: list[Flight], reason_code: int | None) -> None:
         for flight in unanswered:
             flight.losses += 1
+        if reason_code is None:
+            self._pace.record_close(unanswered[0], self._clock())
         may_be_limit = reason_code is None and self._pace.closes_at_limit
         if may_be_limit or FAILURE_BY_CODE.get(reason_code) is Failure.QUOTA:
             self._pace.record_loss(unanswered, self._clock())

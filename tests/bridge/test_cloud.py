@@ -40,6 +40,7 @@ def wait_until_sent(edge, seconds):
         full("3.1.1", "ignore", Bucket, 6000, 10),
         full("3.1.1", "ignore", Window, 1500, 1),
         full("3.1.1", "close", Bucket, 1500, 10),
+        full("3.1.1", "close", lambda: Bucket(10), 1500, 10),
         full("5", "ignore", Window, 500, 10),
         full("5", 0x97, Bucket, 1500, 10),
         full("5", 0x97, lambda: Bucket(10), 1500, 1500),
