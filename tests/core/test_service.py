@@ -84,6 +84,9 @@ async def test_http_service_runs_under_the_hooks(user, topic, reply, drops):
         assert (await reader.read()).endswith(reply)
         writer.close()
         assert broker.stats.dropped == drops
+        (device,) = await broker.list_devices()
+        expected = ("client", None) if user == "ada" else (None, "Made.on_connect returned False")
+        assert (device.ended_by, device.refused_reason) == expected
 
 
 @pytest.mark.parametrize(

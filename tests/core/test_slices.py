@@ -10,7 +10,7 @@ from broker.core import fan_out, slices
 from broker.core.router import MAX_OFFLINE_AT_ONCE
 from broker.core.service import Service
 from broker.packet.packets import Connect, Disconnect, Pubcomp, Publish, Pubrec, Pubrel, Will
-from tests.hook.made import hook
+from tests.hook.made import boom, hook
 from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered, slow_disk, until
 from tests.support.held_store import HeldStore
 from tests.support.peer import Clock, Peer, memory_broker, run_async
@@ -277,6 +277,26 @@ async def test_fan_out_takes_many_turns(send):
                 await until(lambda: len(served) == LARGE_FLEET)
         assert work.most <= 3 * fan_out.SESSIONS_PER_STEP
         assert await queued(broker) == {1: LARGE_FLEET}
+
+
+@run_async
+async def test_fan_out_honours_no_local_for_a_will():
+    async with memory_broker() as broker:
+        await leave_fleet(broker, LARGE_FLEET, topic_filter="all")
+        publisher = await connect(broker, "p", will=Will("all", b"x", 1))
+        await publisher.subscribe("all", qos=1, no_local=True)
+        publisher.drop()
+        while await queued(broker) != {1: LARGE_FLEET}:
+            await turns(1)
+        await (await connect(broker, "p")).expect_nothing()
+
+
+@run_async
+async def test_error_in_a_fan_out_is_reported_to_its_publisher(monkeypatch):
+    async with memory_broker() as broker:
+        await leave_fleet(broker, LARGE_FLEET, topic_filter="all")
+        monkeypatch.setattr(fan_out.RefusableFanOut, "_may_continue", boom)
+        assert await (await connect(broker, "p")).publish("all", b"x", 1) == 0x83
 
 
 @pytest.mark.parametrize("commits", [0, 1, 2, 100])

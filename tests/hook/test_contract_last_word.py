@@ -175,6 +175,17 @@ async def test_on_taken_back_once_for_what_is_refused_after_all(tmp_path: Path) 
 
 
 @run_async
+async def test_store_retained_gets_only_retained_messages():
+    stored = []
+    async with memory_broker(
+        hooks=hook(store_retained=lambda message: stored.append(message.payload))
+    ) as broker:
+        await broker.publish("t", b"passing", qos=1)
+        await broker.publish("t", b"kept", qos=1, retain=True)
+    assert stored == [b"kept"]
+
+
+@run_async
 async def test_what_store_retained_refuses_is_taken_back() -> None:
     taken_back: list[bytes] = []
 

@@ -414,6 +414,20 @@ async def test_what_lets_a_copy_be_acknowledged_waits_for_hooks(bench: Bench, ta
 
 
 @with_bench()
+async def test_slow_hook_is_not_taken_for_a_hanging_disk(bench, monkeypatch):
+    monkeypatch.setattr("broker.store.journal.STALL_SECONDS", 0)
+    keeper = Keeper(bench)
+    until = keeper.hold()
+    bench.put(1, table=Table.NOTE)
+    await bench.turn()
+    bench.journal._yield_gil()  # as it does while a query is running
+    assert bench.journal.failure is None
+    monkeypatch.undo()
+    until.set_result(None)
+    await bench.commit()
+
+
+@with_bench()
 async def test_what_hooks_cannot_keep_is_not_committed_until_they_can(bench: Bench) -> None:
     keeper = Keeper(bench)
     until = keeper.hold()

@@ -253,6 +253,11 @@ BROKEN = {
 }
 
 
+def test_part_whose_packet_identifiers_pass_65535(fixed):
+    change(fixed, "UPDATE part SET packet_id = 65535, count = 2 WHERE id = 82")
+    assert any("count 2 is too large" in problem for problem in verify(str(fixed)).problems)
+
+
 @pytest.mark.parametrize("statement", BROKEN)
 def test_rows_that_do_not_belong_together(fixed: Path, new: Path, statement: str) -> None:
     """They are found, and a salvage leaves them out and says so."""

@@ -301,6 +301,16 @@ def test_several_roots_and_the_first_page(large: tuple[Path, Found], tmp_path: P
     assert done.lost, "nobody can be sure"
 
 
+def test_lost_root_in_a_file_without_pointer_maps(large, tmp_path, new):
+    source, whole = large
+    path = Path(shutil.copy(source, tmp_path / "broker.db"))
+    with closing(sqlite3.connect(path)) as db:
+        db.executescript("PRAGMA auto_vacuum = NONE; VACUUM")
+    spoil(path, root_of(path, "message"), random.Random(1))
+    check(path, new, whole)
+    assert found_in(new) == whole
+
+
 def test_without_page_1_nothing_is_lost(large: tuple[Path, Found], tmp_path: Path, new: Path) -> None:
     source, whole = large
     for fill in (b"\0", b"\xff", b""):
