@@ -16,6 +16,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy
@@ -153,24 +154,28 @@ def find_tests(mutations, folder):
     return [sorted(each) for each in tests]
 
 
-def try_mutation(mutation, tests, tree, seconds):
-    """Return the outcome. The tests of the changed package run first, then the folders with the fewest."""
-    if not tests:
-        return "SURVIVED: no test reaches it"
+def try_mutation(mutation, first, tests, tree, seconds):
+    """Return the outcome. Run the *first* tests, those of the changed package, and the other folders."""
     folders = defaultdict(list)
     for test in tests:
         folders[test.split("/")[1]].append(test)
     package = mutation.path.split("/")[1]
     order = sorted(folders, key=lambda name: (name != package, len(folders[name])))
     mutation.apply(copy_tree(tree), f"({mutation.new})")
-    (tree / "chosen").write_text("".join(f"{test}\n" for name in order for test in folders[name]))
-    status, output = run_tests(tree, ["-x", "--timeout=30", "@chosen"], seconds)
-    shutil.rmtree(tree)
-    if failed := failures_in(output):
-        return f"caught by {failed[0]}"
-    if status is None:
-        return f"SURVIVED the first {seconds} s of {len(tests)} tests"
-    return f"SURVIVED {len(tests)} tests" if status == 0 else f"UNDECIDED: {output[-300:]}"
+    deadline = time.monotonic() + seconds
+    try:
+        for group in filter(None, [first, *map(folders.get, order)]):
+            (tree / "chosen").write_text("".join(f"{test}\n" for test in group))
+            status, output = run_tests(tree, ["-x", "--timeout=30", "@chosen"], deadline - time.monotonic())
+            if failed := failures_in(output):
+                return f"caught by {failed[0]}"
+            if status is None:
+                return f"UNDECIDED after {seconds} s of {len(tests)} tests"
+            if status:
+                return f"UNDECIDED: {output[-300:]}"
+    finally:
+        shutil.rmtree(tree)
+    return f"SURVIVED the {len(tests)} tests that reach it"
 
 
 def main():
@@ -198,8 +203,8 @@ def main():
     def judge(number):
         one = mutations[number]
         if not outcomes[number].startswith("caught"):
-            tests = args.also + state["tests"][number]
-            outcomes[number] = try_mutation(one, tests, folder / str(number), args.seconds)
+            tests = state["tests"][number]
+            outcomes[number] = try_mutation(one, args.also, tests, folder / str(number), args.seconds)
         return f"{one.path}:{one.line}: {one.old} -> {one.new}\n    {outcomes[number]}"
 
     with ThreadPoolExecutor(3) as pool:

@@ -2,7 +2,7 @@
 
 from broker import Capacity, Config, Version
 from broker.packet.packets import Puback, Publish
-from tests.support.durable import Machine
+from tests.support.durable import until
 from tests.support.peer import Peer, memory_broker, message_bytes, run_async
 
 KEPT = {"clean_start": False, "properties": {"session_expiry_interval": 100}}
@@ -31,18 +31,35 @@ async def receive(subscriber, count):
 
 
 @run_async
-async def test_restored_backlogs_share_their_messages_and_free_them(tmp_path):
+async def test_backlogs_share_their_messages_and_free_them():
     payloads = [bytes([number]) * 2000 for number in range(20)]
-    names = "abcde"
-    async with Machine(tmp_path, Config()) as machine:
-        for name in names:
-            await (await connect(machine.broker, name, **KEPT)).subscribe("t", qos=1)
-        await pipeline(await connect(machine.broker, "p"), payloads)
-        await machine.stop()
-        subscribers = [await connect(machine.broker, name, **KEPT) for name in names]
+    async with memory_broker() as broker:
+        subscribers = [await connect(broker, name, properties={"receive_maximum": 1}) for name in "abcde"]
         for subscriber in subscribers:
-            assert await receive(subscriber, len(payloads)) == payloads
-        assert message_bytes(machine.broker) == 0
+            await subscriber.subscribe("t", qos=1)
+        publisher = await connect(broker, "p")
+        for _ in range(3):
+            await pipeline(publisher, payloads)
+        assert message_bytes(broker) < 3 * 3 * sum(map(len, payloads))
+        for subscriber in subscribers:
+            assert await receive(subscriber, 3 * len(payloads)) == 3 * payloads
+        assert message_bytes(broker) == 0
+
+
+@run_async
+async def test_small_message_for_a_fleet_does_not_wait_for_full_sockets():
+    async with memory_broker() as broker:
+        for number in range(400):
+            device = await connect(broker, f"d{number}", **KEPT)
+            await device.subscribe("t", qos=1)
+            device.drop()
+        await until(lambda: not broker.clients)
+        await broker.publish("t", bytes(3000), qos=1)
+        budget = broker._core.budget
+        budget.output_bytes += budget.maximum // 2
+        budget.reserve(budget.maximum // 2)
+        assert budget.has_many_copies
+        assert await receive(await connect(broker, "d0", **KEPT), 1) == [bytes(3000)]
 
 
 @run_async
