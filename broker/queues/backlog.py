@@ -46,6 +46,7 @@ class CursorBacklog:
         self._returned = sorted(cursor.outstanding)  # a heap; stale entries are skipped when they surface
         self._rereader = Reader(cursor.log, 1, on_ready)
         self._rereading = 0  # the offset that `_rereader` is looking for
+        self._unpopped: Record | None = None
         self.dropped: tuple[int, int] | None = None  # lost offsets that no subscriber was told of yet
         self._read_ahead()
 
@@ -108,6 +109,14 @@ class CursorBacklog:
         """Offer an outstanding record again, before any new one."""
         heapq.heappush(self._returned, offset)
 
+    def unpop(self, record: Record) -> None:
+        """Put back an outstanding record that was just popped, and keep it in memory.
+
+        If it had to be read again, the member that cannot have it could be the first to get it every time.
+        """
+        self._unpopped = record
+        self.put_back(record.offset)
+
     def note_dropped(self, first: int, last: int) -> None:
         known_first, known_last = self.dropped or (first, last)
         self.dropped = (min(first, known_first), max(last, known_last))
@@ -122,6 +131,9 @@ class CursorBacklog:
 
     def _reread(self, offset: int) -> Record | None:
         """Return an outstanding record, or None while it loads. Acknowledge it if it no longer exists."""
+        record, self._unpopped = self._unpopped, None
+        if record is not None and record.offset == offset:
+            return record
         reader = self._rereader
         if offset != self._rereading:
             self._rereading = offset

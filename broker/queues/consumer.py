@@ -246,7 +246,7 @@ class Consumer:
             if self._order is not None and not self._keeps_order(self._order, member, record):
                 return None
             if member.assigned and self._must_go_alone(member, record):
-                self._backlog.put_back(record.offset)
+                self._backlog.unpop(record)
                 if self._order is None:  # otherwise no other member may have it
                     self._wake_idle()
                 return None
@@ -304,7 +304,7 @@ class Consumer:
         if chosen is member:
             return True
         if record.offset in self.cursor.outstanding:
-            self._backlog.put_back(record.offset)
+            self._backlog.unpop(record)
         else:
             self._next = record
         if chosen is not None:

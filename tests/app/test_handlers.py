@@ -4,6 +4,7 @@ import asyncio
 import random
 import threading
 from collections import defaultdict
+from unittest.mock import Mock
 
 import aiomqtt
 import pytest
@@ -22,7 +23,7 @@ from broker import (
 from broker.app import runner
 from broker.backoff import Backoff
 from broker.errors import MqttError
-from broker.packet.packets import Pingreq, Puback, Publish
+from broker.packet.packets import Pingreq, Puback, Publish, Suback, Subscribe, SubscribeRequest
 from broker.queues.handler_names import SHARED, handler_filter, handler_log_name
 from tests.app.support import ANY_PORT, application, device, start_application, until
 from tests.support.peer import Peer, memory_broker, run_async, settle
@@ -403,3 +404,39 @@ async def test_no_topic_is_with_two_workers_while_they_crash(seed):
             if sum(map(len, done.values())) == 120:
                 break
     assert list(done.values()) == [list(range(20))] * 6
+
+
+@run_async
+async def test_workers_share_unanswered_messages_that_are_only_on_disk(tmp_path):
+    async def join(name, window):
+        peer = Peer(broker)
+        await peer.connect(name)
+        options = {"user_property": [("in-flight", str(window))]}
+        peer.send(Subscribe(1, [SubscribeRequest("$share/handlers/$queue/@on/h/*", 1)], options))
+        await peer.expect(Suback)
+        return peer
+
+    async def work(peer):
+        while True:
+            packet = await peer.expect(Publish)
+            done.append(int(packet.payload))
+            peer.send(Puback(packet.packet_id))
+
+    async with memory_broker(store=tmp_path / "db") as broker:
+        first = await join("first", 41)
+        for number in range(41):
+            await broker.publish(str(number), number, qos=1)
+            last = await first.expect(Publish)
+        first.send(Puback(last.packet_id))  # the cursor is saved, with the others outstanding
+        await first.expect_nothing()
+    done = []
+    async with memory_broker(store=tmp_path / "db") as broker:
+        store = broker._core.journal.store
+        store.read_chunks = reads = Mock(wraps=store.read_chunks)
+        workers = [await join(name, 2) for name in "ab"]
+        tasks = [asyncio.create_task(work(peer)) for peer in workers]
+        await until(lambda: len(done) == 40)
+        for task in tasks:
+            task.cancel()
+    assert sorted(done) == list(range(40))
+    assert 0 < reads.call_count < 10
