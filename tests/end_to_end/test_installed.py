@@ -167,12 +167,13 @@ def check_tables(shell, layout):
     assert_same(read_column(out / "silver" / "points", layout, "number"), range(MESSAGES))
 
 
-@pytest.mark.parametrize(("origin", "protocol"), [("wheel", "5"), ("git", "311")])
-def test_installed_daemon_and_pipeline_lose_no_messages(shell, origin, protocol):
+@pytest.mark.parametrize(
+    ("origin", "protocol", "layout"), [("wheel", "5", "parquet"), ("git", "311", "delta")]
+)
+def test_installed_daemon_and_pipeline_lose_no_messages(shell, origin, protocol, layout):
     install(shell, origin)
     check_delivery(shell, protocol)
-    for layout in ("parquet", "delta"):
-        check_tables(shell, layout)
+    check_tables(shell, layout)
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from itertools import chain
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import settings
@@ -244,7 +245,8 @@ class RestartLaw(RuleBasedStateMachine):
         before = journal.change_count
         world.store.fail()
         try:
-            world.run(refuse(world, message, before))
+            with mock.patch.object(world.core.sessions.context, "pager", None):  # it needs a real store
+                world.run(refuse(world, message, before))
         finally:
             world.store.mend()
         world.pass_time(1.1)
@@ -335,6 +337,14 @@ def test_round_robin_position_is_not_restored() -> None:
     nothing = {"delay": 0, "supports_retain_as_published": False, "properties": {}, "retain": False}
     law.connect(client_id="bob", interval=5, window=1, **nothing)
     law.restart(down=0.0, goes_on=False)
+    law.teardown()
+
+
+def test_message_for_an_offline_session_while_the_store_fails():
+    law = RestartLaw()
+    law.begin(queue_full="drop_newest", queue_qos_0=False, maximum=2)
+    law.disconnect_with_another_interval(interval=5, number=0)
+    law.refused(committed=False, retain=False, topic_name="a")
     law.teardown()
 
 
