@@ -48,7 +48,9 @@ def test_ctl(secured, tmp_path, capsys, monkeypatch):
     assert ctl("users", "a/").splitlines()[1].split(None, 3) == ["a/b?", "yes", "1", "read x/#, deny x/1"]
     assert "now: read x/#, deny x/1, write y" in ctl("rules", "a/b?", "--add", "--write", "y")
     assert "not in the password file" in ctl("rules", "typo", "--read", "y")
+    assert "no topics of its own" in ctl("user", "add", "first")
     ctl("rules", "--everyone", "--write", "d/%u")
+    assert ctl("user", "add", "second") == "added second\n"
     assert "everyone: write d/%u" in ctl("rules")
     password = ctl("user", "passwd", "a/b?", "--random").split()[-1]
     assert connect(secured, "plug", "a/b?", "hunter2").code == 0x87

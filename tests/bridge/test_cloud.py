@@ -68,6 +68,15 @@ def test_a_backlog_passes_a_rate_limit_whole_and_ends_with_the_newest_values(
     assert 0 < cloud.refusals < 200 + count / 2
 
 
+@pytest.mark.full
+def test_bridge_slows_down_for_a_remote_that_closes_after_small_bursts(site):
+    cloud = site.scripted("close", Bucket(10), kind=Cloud)
+    edge = site.bridged(cloud.port, topic("#"), version="3.1.1")
+    send_backlog(edge, 1500, 10, qos=1)
+    wait_until(lambda: gauge(edge, "pace") or cloud.refusals >= 10)
+    assert gauge(edge, "pace")
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(
     ("later_qos", "expected"), [(1, [b"3", b"1", b"3"]), (2, [b"3", b"1"]), (0, [b"3", b"1"])]

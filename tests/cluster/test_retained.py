@@ -182,7 +182,7 @@ def test_batch_that_the_full_log_refuses_is_stored_once(make_cluster, servers, v
 
 @pytest.mark.full
 @pytest.mark.parametrize("version", ["2.10", "newest"])
-def test_refused_write_with_a_fixed_id_is_stored_later(make_cluster, monkeypatch, version):
+def test_refused_write_with_a_fixed_id_is_stored_later(make_cluster, monkeypatch, caplog, version):
     """A leader of version 2.10 answers its repetition with "duplicate" for two minutes."""
     monkeypatch.setattr(Trimmer, "wait_for_room", do_nothing)
     monkeypatch.setattr(Trimmer, "_trim_forever", do_nothing)
@@ -197,6 +197,8 @@ def test_refused_write_with_a_fixed_id_is_stored_later(make_cluster, monkeypatch
     client.expect("PUBLISH", payload=bytes(200_000))
     assert stream_state(node.cluster, "MQ_LOG")["last_seq"] == 2
     assert parts(node).problem() is None
+    if version == "2.10":
+        assert "stream MQ_LOG ignores a write; asking for another leader" in caplog.text
 
 
 def test_message_as_large_as_the_log_allows_is_stored(make_cluster):
