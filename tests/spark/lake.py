@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest import mock
 
 import pyarrow.dataset
-from deltalake import DeltaTable
+from deltalake import DeltaTable, QueryBuilder
 
 from broker.message_log.line import MessageRecord, Publisher
 from spark.pipeline import Pipeline
@@ -21,10 +21,14 @@ def toml_of(value):
     return json.dumps(value)
 
 
+def read_delta(table):
+    return pyarrow.table(QueryBuilder().register("t", table).execute("SELECT * FROM t"))
+
+
 def read_folder(path):
     """Return the rows of a Parquet or Delta table, by offset."""
     if (path / "_delta_log").exists():
-        table = pyarrow.table(DeltaTable(path).scan())
+        table = read_delta(DeltaTable(path))
     elif any(path.rglob("*.parquet")):
         table = pyarrow.dataset.dataset(path, partitioning="hive").to_table()
     else:

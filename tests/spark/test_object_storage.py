@@ -3,7 +3,6 @@
 import json
 import os
 
-import pyarrow as pa
 import pytest
 from deltalake import DeltaTable
 
@@ -13,6 +12,7 @@ from spark.log.consumers import told
 from spark.session import carried_out
 from spark.storage import locate, remove_tree
 from tests.spark.jobs import Program
+from tests.spark.lake import read_delta
 from tests.spark.logs import EPOCH, NODE, closed, opened
 from tests.spark.test_rows import flip
 
@@ -31,7 +31,7 @@ def delta_table(out, name):
 
 
 def offsets(out, name="bronze/messages"):
-    return sorted(pa.table(delta_table(out, name).scan())["offset"].to_pylist())
+    return sorted(read_delta(delta_table(out, name))["offset"].to_pylist())
 
 
 def test_ship_ingest_compact_and_resume(spark, s3_url, tmp_path, capsys):
