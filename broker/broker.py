@@ -581,11 +581,10 @@ class Broker:
     ) -> int:
         """Publish as the program itself: no hook is asked for permission, and `$` topics are allowed.
 
-        Return 0x00, or 0x10 if no subscription matched, which a cluster never reports. The message is then in
+        Return 0x00, or 0x10 if no subscription matched. A cluster always returns 0x00. The message is then in
         every matching session, and at QoS 1 and 2 it is as durable as the store promises. A string or a
         number is sent as UTF-8 text. Instead of a *payload*, pass any value, dataclass or pydantic model as
-        *json*.
-        *properties* are MQTT 5 properties by name, such as `{"content_type": "text/plain"}`.
+        *json*. *properties* are MQTT 5 properties by name, such as `{"content_type": "text/plain"}`.
 
         Raise TopicNameInvalid, ProtocolError for an invalid QoS or property, QuotaExceeded if there is no
         room for the message, StoreUnavailable if it cannot be stored, and BrokerError if the broker has a
