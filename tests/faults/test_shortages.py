@@ -141,6 +141,13 @@ def fill_abandoned_sessions(site, reason="disk_full"):
     check_modest_backlog(site)
 
 
+def fill_node(site):
+    """The backlog of a shared subscription's member stays in the node's memory instead of going to NATS."""
+    for number in range(16):
+        leave(site.client(f"device-{number}", "$share/group/unused", **PERSISTENT))
+    fill_abandoned_sessions(site, "memory")
+
+
 def check_modest_backlog(site):
     publisher = site.client("publisher")
     assert [publish(publisher, "rare", bytes(200)) for _ in range(10)] == [0] * 10
@@ -496,9 +503,7 @@ SHORTAGES = {
         LARGER_LOG,
         nats_bytes="24MB",
     ),
-    "cluster, full node": in_cluster(
-        partial(fill_abandoned_sessions, reason="memory"), delete_adopted_sessions, SMALL_MEMORY
-    ),
+    "cluster, full node": in_cluster(fill_node, delete_adopted_sessions, SMALL_MEMORY),
 }
 
 

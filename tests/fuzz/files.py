@@ -20,6 +20,7 @@ from broker.store.base import Table
 from broker.store.rows import message_row
 from broker.store.schema import COLUMNS, column_names, create_statements
 from broker.store.sqlite import SqliteStore
+from broker.store_time import NOTE_KEY
 from tests.fuzz.conversations import Listening
 from tests.fuzz.pieces import Draw, record, split_records
 from tests.fuzz.target import Target
@@ -247,10 +248,10 @@ def read_all(path: Path) -> None:
 
 async def live(path: Path) -> None:
     """Twice: what the first broker made of the file the second one can read."""
-    clock, wall = Clock(), Clock(1100.0)
+    clock = Clock()
     settings = Config(capacity=Capacity(sweep_interval=0, grace_time=0.01), protocol=Protocol(takeover="any"))
     for again in (False, True):
-        broker = memory_broker(settings, store=str(path), clock=clock, wall=wall)
+        broker = memory_broker(settings, store=str(path), clock=clock, wall=lambda: clock() + 100)
         try:
             await broker.start()
         except StoreError as error:
@@ -305,6 +306,7 @@ async def clear(broker: Broker) -> None:
     retained: Any = core.retained
     for topic_name in [*retained._index]:
         retained.delete(topic_name)
+    core.notes.delete(NOTE_KEY)  # a damaged time in the file is recorded as a step of the clock
     assert (core.tree.count, [*core.sessions], core.budget.used) == (0, [], 0), "something stays"
 
 

@@ -245,6 +245,7 @@ class Lives:
         for _ in range(3):
             await turns(20)
             self.clock.now += FOR_EVER
+            self.wall.now += FOR_EVER
             await broker.sweep()
         retained: Any = core.retained
         for topic_name in [*retained._index]:

@@ -5,6 +5,7 @@ import sqlite3
 from broker.store.base import Table
 from broker.store.database import read_rows
 from broker.store.schema import create_statements
+from broker.store.sqlite import RETAINED_MESSAGES
 from broker.store.statements import batch_statements
 from tests.store.make import FakeStore
 
@@ -30,6 +31,12 @@ class MemoryStore(FakeStore):
 
     def last_id(self, table):
         return self.select(f"SELECT max(id) FROM {table.sql_name}", ())[0][0] or 0
+
+    def count(self, table):
+        return self.select(f"SELECT count(*) FROM {table.sql_name}", ())[0][0]
+
+    def read_retained(self):
+        return [self.select(RETAINED_MESSAGES, ())]
 
     def select(self, sql, parameters):
         return self._db.execute(sql, parameters).fetchall()

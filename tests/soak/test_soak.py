@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from broker.core.devices import MAX_REGULAR, MAX_VISITORS
 from broker.core.rate_limits import MAX_TRACKED_CLIENT_IDS
 from broker.core.sink import MAX_CACHED_TOPICS
 from broker.diagnostics import MAX_LINES_PER_INTERVAL
@@ -40,6 +41,7 @@ ROOT = Path(__file__).parent.parent.parent
 WARM_UP = 0.25  # of all the time: caches fill, and the interpreter takes what it will keep
 CALM = 20.0  # seconds for sessions, messages and connections to end; they need two or three
 GROWTH = 24 << 20  # bytes that the process may grow
+DEVICE_FIELDS = 10  # in each entry of the history
 MEMORY = "resident"  # bytes, among the sizes
 
 # What may be larger than at the start, and by how much at most.
@@ -48,7 +50,12 @@ BOUNDED: dict[str, int] = {
     **dict.fromkeys(("SubscriptionTree.routes", "Route", "all Route"), MAX_CACHED_ROUTES),
     "Router._unrestricted_routes": MAX_CACHED_ROUTES,  # another name for `SubscriptionTree.routes`
     **dict.fromkeys(("Refusals.counts", "Refusals.last_at"), 20),  # causes
-    "Refusals.recent": MAX_RECENT,
+    "Refusals._recent": MAX_RECENT,
+    "Refusals._recent[]": 2 * MAX_RECENT,  # a key is a pair
+    "DeviceHistory._regulars": MAX_REGULAR,
+    "DeviceHistory._regulars[]": DEVICE_FIELDS * MAX_REGULAR,
+    "DeviceHistory._visitors": MAX_VISITORS,
+    "DeviceHistory._visitors[]": DEVICE_FIELDS * MAX_VISITORS,
     "Refusals._by_client": MAX_CLIENTS,
     "Refusal": MAX_RECENT * len(Refusal._fields),
     **dict.fromkeys(
