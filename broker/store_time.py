@@ -21,6 +21,7 @@ from collections.abc import Callable
 NOTE_KEY = "$clock/steps"
 STEP_SECONDS = 1.0
 MAX_STEPS = 1000
+MAX_SECONDS = 1e14  # a stored time beyond this is damaged, and would overflow a STEP
 SHIFT = struct.Struct("<d")
 STEP = struct.Struct("<qq")
 
@@ -75,7 +76,7 @@ def decode_note(note: bytes | None, recorded_lead: float | None) -> tuple[float,
         (shift,) = SHIFT.unpack_from(note)
         starts_ms, leads_ms = zip(*STEP.iter_unpack(note[SHIFT.size :]), strict=True)
         steps = Steps(starts_ms[1:], leads_ms)
-        if math.isfinite(shift):
+        if abs(shift) < MAX_SECONDS and max(map(abs, starts_ms + leads_ms)) < 1000 * MAX_SECONDS:
             return -steps.lead if recorded_lead is None else shift, steps
     return recorded_lead or 0.0, Steps()
 

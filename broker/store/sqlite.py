@@ -36,6 +36,7 @@ from broker.store.headroom import Headroom
 from broker.store.schema import FORMAT, MIGRATIONS, RENEW_EPOCHS, create_statements
 from broker.store.statements import TRIM_LOGS, Statement, batch_statements
 from broker.store.validation import LAST_ID
+from broker.store_time import MAX_SECONDS
 
 log = logging.getLogger("broker.store")
 
@@ -137,7 +138,8 @@ class SqliteStore:
         self._headroom.measure(db)
         meta = read_meta(db)
         clock = StoreClock(meta.get("time", math.nan), meta.get("wall", math.nan))
-        return clock if all(type(value) in (int, float) and math.isfinite(value) for value in clock) else None
+        is_usable = all(type(value) in (int, float) and abs(value) < MAX_SECONDS for value in clock)
+        return clock if is_usable else None
 
     def _connect(self) -> None:
         self._db = db = connect(self.path, "rw")
