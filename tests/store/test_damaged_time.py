@@ -28,7 +28,7 @@ async def test_broker_starts_with_an_impossible_time(tmp_path, statement, values
     options = {"store": tmp_path / "db", "clock": Clock(), "wall": wall}
     async with memory_broker(**options) as broker:
         await broker.publish("t", b"kept", qos=1, retain=True)
-        if statement == SET_NOTE:
+        if "wall" not in values:  # the stored wall time matters only without a note
             wall.now += 3600  # makes the broker write its note
             await broker.sweep()
     with closing(sqlite3.connect(tmp_path / "db")) as db, db:
