@@ -86,7 +86,7 @@ class BackgroundRemoteBroker:
 
     def _stop(self, close_thread: bool) -> None:
         thread = self._thread
-        if thread is None or thread.is_forked_copy:
+        if thread is None or thread.is_forked_copy or self.broker._is_lent:
             return
         thread.call(self.broker.stop)
         self._thread = None

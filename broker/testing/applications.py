@@ -57,7 +57,7 @@ def make_loan(app: object) -> Loan:
     if isinstance(app, Broker | BackgroundBroker):
         return EmbeddedLoan(app)
     if isinstance(app, RemoteBroker | BackgroundRemoteBroker):
-        return RemoteLoan(app if isinstance(app, RemoteBroker) else app.broker)
+        return RemoteLoan(app)
     raise wrong_type("app", "the Broker, BackgroundBroker or RemoteBroker that has the handlers", app)
 
 
@@ -87,14 +87,19 @@ class EmbeddedLoan(Loan):
 
 
 class RemoteLoan(Loan):
-    def __init__(self, app: RemoteBroker) -> None:
-        self._app = app
-        self._own = (app._make_queues, app._on_failure)
+    def __init__(self, app: RemoteBroker | BackgroundRemoteBroker) -> None:
+        self._background = app if isinstance(app, BackgroundRemoteBroker) else None
+        self._app = app if isinstance(app, RemoteBroker) else app.broker
+        self._own = (self._app._make_queues, self._app._on_failure)
+        self._own_thread: BrokerThread | None = None
 
     def take(self) -> None:
         if self._app._loop is not None:
             raise BrokerError(ALREADY_RUNNING)
         self._app._is_lent = True
+        if self._background is not None:
+            self._own_thread = self._background._thread
+            self._background._thread = cast(BrokerThread, threading.current_thread())
 
     async def start_handlers(self, url: str, on_failure: Callable[[str, BaseException], None]) -> None:
         await self._app._stop()  # an earlier call may have connected to the real broker
@@ -110,3 +115,5 @@ class RemoteLoan(Loan):
     def give_back(self) -> None:
         self._app._is_lent = False
         self._app._make_queues, self._app._on_failure = self._own
+        if self._background is not None:
+            self._background._thread = self._own_thread

@@ -5,6 +5,7 @@ import queue
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from paho.mqtt import publish
@@ -59,6 +60,25 @@ def test_kit_runs_the_application_and_gives_it_back(form, tmp_path):
 
         asyncio.run(run_alone())
         assert (tmp_path / "db").exists()
+
+
+@pytest.mark.parametrize("form", [BackgroundBroker, BackgroundRemoteBroker])
+def test_stopping_a_lent_application_interrupts_no_call(form):
+    app = form()
+    asked, stopped = threading.Event(), threading.Event()
+
+    @app.on("question")
+    def answer():
+        asked.set()
+        assert stopped.wait(30)
+        return 42
+
+    with MqttBroker(app=app, timeout=30), ThreadPoolExecutor() as pool:
+        reply = pool.submit(app.request, "question", timeout=30)
+        assert asked.wait(30)
+        app.stop()
+        stopped.set()
+        assert reply.result().json() == 42
 
 
 def test_kit_fails_the_test_of_a_failing_handler():
