@@ -67,14 +67,16 @@ test-rest:
 test-matrix: test-env
 	$(BIN)/python $(call pytest,.) --full -m 'not full' -k 'conformance or hypothesis'
 
+# The long tests wait more than the short ones, so they take more processes to keep two cores busy.
+test-long test-spark: PYTEST_ARGS = -n 4 --dist loadgroup
+test-faults test-cluster: PYTEST_ARGS = -n 5 --dist loadgroup
+
 test-long: test-env-full
 	$(BIN)/python $(call pytest,$(filter-out $(FAULTS) cluster spark,$(ALL))) --full -m full
 
 test-faults: test-env-full
 	$(BIN)/python $(call pytest,$(FAULTS)) --full -m full
 
-# These tests mostly wait for leases and elections.
-test-cluster: PYTEST_ARGS = -n 5
 test-cluster: test-env-full
 	$(BIN)/python $(call pytest,cluster) --full -m full
 
@@ -94,7 +96,8 @@ test-lowest: test-env $(BIN)/uv
 	$(BIN)/python -m tests.support.lower_bounds > $(LOWEST)/bounds.txt
 	cp constraints.txt $(LOWEST)/constraints.txt
 	$(RESOLVE) --python $(LOWEST)/bin/python -c $(LOWEST)/bounds.txt -o $(LOWEST)/constraints.txt
-	$(call pinned,$(LOWEST)/constraints.txt) $(LOWEST)/bin/python $(PIP) install --editable '.[test]'
+	$(BIN)/uv pip install --quiet --python $(LOWEST)/bin/python --editable '.[test]' \
+		-c $(LOWEST)/constraints.txt -b $(LOWEST)/constraints.txt
 	$(LOWEST)/bin/python $(call pytest,$(LIBRARY_USERS))
 
 test-newest: test-env
@@ -107,6 +110,12 @@ test-env:
 
 test-env-full: test-env
 	PYTHON=$(PYTHON) tests/install.sh --full
+	@$(MAKE) --no-print-directory --silent build/spark-classes.jsa
+
+# The tests only start more slowly without this file.
+build/spark-classes.jsa: $(VENV)/.test
+	mkdir -p build
+	-$(BIN)/python -m tests.spark.class_archive >$@.log 2>&1
 
 compiled: test-env
 	$(PINNED) tests/compile.sh

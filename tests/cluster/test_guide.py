@@ -24,6 +24,7 @@ def test_benchmark_loses_no_message_between_nodes():
 
 @pytest.mark.full
 @pytest.mark.parametrize("version", ["2.10", "newest"])
+@pytest.mark.long
 def test_three_hosts_survive_the_loss_of_one(tmp_path, version):
     assert isolate("three_hosts", tmp_path, version) == 0
 
@@ -31,5 +32,6 @@ def test_three_hosts_survive_the_loss_of_one(tmp_path, version):
 @pytest.mark.full
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("version", ["2.10", "newest"])
+@pytest.mark.long
 def test_seeded_faults_disturb_only_the_clients_of_the_faulty_node(tmp_path, version):
     assert isolate("host_faults", tmp_path, version, 0, len(FAULTS)) == 0

@@ -143,6 +143,7 @@ def starved(processes, share):
 
 @pytest.mark.full
 @pytest.mark.timeout(900)
+@pytest.mark.long
 def test_reconnect_storm_makes_progress_on_a_node_that_is_short_of_cpu(cluster):
     resource = pytest.importorskip("resource")
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -170,6 +170,7 @@ def check_tables(shell, layout):
 @pytest.mark.parametrize(
     ("origin", "protocol", "layout"), [("wheel", "5", "parquet"), ("git", "311", "delta")]
 )
+@pytest.mark.long
 def test_installed_daemon_and_pipeline_lose_no_messages(shell, origin, protocol, layout):
     install(shell, origin)
     check_delivery(shell, protocol)
@@ -193,6 +194,7 @@ def assert_memory_is_small(daemon):
     assert int(peak[1]) * 1024 < 150e6
 
 
+@pytest.mark.long
 def test_large_backlog_survives_a_kill_in_little_memory(shell):
     install(shell, "wheel")
     payloads = [f"{number:05} {os.urandom(4997).hex()}" for number in range(LINES_PER_PUBLISHER)]  # 500 MB

@@ -201,6 +201,7 @@ def test_stops_and_kills_lose_no_reading(name, command, rounds, make_site):
 
 
 @ROUNDS
+@pytest.mark.long
 def test_two_workers_and_their_broker_lose_no_reading(rounds, make_site):
     site = make_site("fastapi_tenants")
 

@@ -182,6 +182,7 @@ def test_fastapi(tmp_path):
 
 @pytest.mark.full
 @pytest.mark.timeout(1200)
+@pytest.mark.long
 def test_pyinstaller_bundles_the_dashboard(tmp_path):
     (tmp_path / "app.py").write_text(FROZEN)
     hooks = _pybroker.pyinstaller_hook_folders()[0]  # an installed package names it in an entry point

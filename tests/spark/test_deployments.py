@@ -1,12 +1,13 @@
 """The version table of docs/design-spark.md: a standalone cluster, Spark Connect, older Sparks and jars."""
 
+import fcntl
 import json
 import os
 import socket
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pyspark
@@ -24,10 +25,19 @@ from tests.spark.test_object_storage import run_ship
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
-pytestmark = [pytest.mark.full, pytest.mark.slow, pytest.mark.xdist_group("spark")]
+pytestmark = [pytest.mark.full, pytest.mark.slow]
 
 SPARK_HOME = Path(pyspark.__file__).parent
 USER_PROGRAM = str(Path(__file__).with_name("user_program.py"))
+
+
+@contextmanager
+def downloading():
+    """Keep other test processes from using a download before it is complete."""
+    (ROOT / "build").mkdir(exist_ok=True)
+    with open(ROOT / "build" / "downloads.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 class Deployment:
@@ -57,11 +67,12 @@ class Deployment:
 
     def use_spark(self, version):
         target = ROOT / "build" / f"pyspark-{version}"
-        if not target.exists():
-            install = [sys.executable, "-m", "pip", "install", "--no-deps", "--target", target]
-            subprocess.run(
-                [*install, f"pyspark=={version}"], env=os.environ | {"PIP_CONSTRAINT": ""}, check=True
-            )
+        with downloading():
+            if not target.exists():
+                install = [sys.executable, "-m", "pip", "install", "--no-deps", "--target", target]
+                subprocess.run(
+                    [*install, f"pyspark=={version}"], env=os.environ | {"PIP_CONSTRAINT": ""}, check=True
+                )
         self.environment |= {
             "SPARK_HOME": str(target / "pyspark"),
             "PYSPARK_PYTHON": str(jvm.worker_python(self.folder / "older", target / "pyspark")),
@@ -156,6 +167,7 @@ def test_default_session_of_an_older_spark(deployment, request, version, storage
     assert deployment.run_user_program("default", "spark-submit")["version"] == version
 
 
+@downloading()
 def jars(*artifacts):
     """Download jars with Maven into build/, and return the options of spark-submit."""
     repository = ROOT / "build" / "maven"
@@ -169,6 +181,7 @@ def jars(*artifacts):
     return ["--jars", ",".join(map(str, files))]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("version", "scala", "delta", "place"),
@@ -185,6 +198,7 @@ def test_with_the_jar_of_delta(deployment, version, scala, delta, place):
     deployment.travel(options, settings)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("version", "runtime", "place"), [("3.5.10", "3.5_2.12", "folder"), ("4.1.4", "4.1_2.13", "database")]
@@ -203,6 +217,7 @@ def test_with_the_runtime_of_iceberg(deployment, tmp_path, version, runtime, pla
     deployment.travel(options, settings)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_with_hadoop_aws(deployment, s3_url, minio):
     deployment.use_spark("3.5.10")

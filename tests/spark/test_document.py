@@ -68,6 +68,7 @@ def output(command: str, folder: Path, environ: dict[str, str]) -> str:
 @pytest.mark.slow
 @pytest.mark.timeout(1500)
 @pytest.mark.full
+@pytest.mark.long
 def test_the_five_commands(tmp_path: Path) -> None:
     port = free_port()
     first, *rest = commands(block("Running the jobs separately", "sh"), port)
