@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from itertools import chain
 from typing import Any
-from unittest import mock
 
 import pytest
 from hypothesis import settings
@@ -245,7 +244,9 @@ class RestartLaw(RuleBasedStateMachine):
         before = journal.change_count
         world.store.fail()
         try:
-            with mock.patch.object(world.core.sessions.context, "pager", None):  # it needs a real store
+            # The pager needs a real store. mock.patch cannot restore an attribute of a compiled object.
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(world.core.sessions.context, "pager", None)
                 world.run(refuse(world, message, before))
         finally:
             world.store.mend()
