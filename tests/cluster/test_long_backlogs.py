@@ -94,6 +94,15 @@ def test_limit_of_a_backlog_counts_its_spill(cluster, policy, kept):
     expect_only(resume(node), publisher, *(payload_of(number, [200_000]) for number in kept))
 
 
+@pytest.mark.parametrize("count", [3, 6, 9, 12])
+def test_large_message_after_small_ones_starts_the_spill(cluster, count):
+    node = cluster.node(SMALL)
+    leave_subscribed(node, "device", "t")
+    sizes = [100_000] * count + [1_000_000, 10]
+    publish(node, range(len(sizes)), sizes)
+    assert receive_until(resume(node), count + 1, sizes) == list(range(len(sizes)))
+
+
 def test_publishers_wait_while_the_record_of_a_spilling_session_is_slow(cluster, monkeypatch):
     node = cluster.node(SMALL)
     leave_subscribed(node, "device", "t")

@@ -1,6 +1,6 @@
 """Continues long backlogs in NATS, and reads them back as they drain.
 
-A backlog begins to spill when its client is offline and memory would turn its next message away. From then on
+A backlog begins to spill when its client is offline and memory could turn its next message away. From then on
 all its new messages go there, until the spill is empty. Only the oldest can be reached, so a message expires
 or is dropped when its turn to be read has come.
 """
@@ -73,8 +73,10 @@ class SpillPager:
         size = session.message_bytes
         if size <= CLIENT_RESERVE_BYTES or session.client is not None:
             return False
-        is_long = size > max(MAX_MEMORY_BYTES // 2, MAX_MEMORY_BYTES - 2 * self._node.nats.max_bytes)
-        if not is_long and 2 * size <= session.context.shortage.backlog_limit(False, False):
+        largest_message_bytes = self._node.nats.max_bytes
+        is_long = size > max(MAX_MEMORY_BYTES // 2, MAX_MEMORY_BYTES - 2 * largest_message_bytes)
+        limit = session.context.shortage.backlog_limit(False, False, largest_message_bytes)
+        if not is_long and 2 * size <= limit:
             return False
         recorder = session.recorder
         if not (isinstance(recorder, Recorder) and recorder.is_persistent):
