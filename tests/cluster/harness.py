@@ -213,4 +213,4 @@ class Cluster:
         for node in self.daemons:
             print(f"--- {node.log_path}\n{node.log[-3000:]}")
         assert not [node.log_path for node in self.daemons if "Traceback" in node.log]
-        assert not self.thread.errors
+        assert not self.thread.errors, self.thread.errors

@@ -154,14 +154,14 @@ def test_node_that_stays_alone_adopts_only_what_leaves_room_for_clients(cluster,
 
 def test_save_takes_no_memory_from_the_budget(cluster):
     proxy = cluster.proxy()
-    node = cluster.node({"capacity.maximum_bytes": 4 << 20}, servers=proxy.url, checkpoint_interval=60)
+    node = cluster.node({"capacity.maximum_bytes": 16 << 20}, servers=proxy.url, checkpoint_interval=60)
     cluster.cleanup.callback(proxy.heal)
-    leave_backlogs(node, ["device"], 80, 20_000)
+    leave_backlogs(node, ["device"], 280, 20_000)  # a third of the memory, which is too little to spill
     proxy.stall_after = rb"mq\.s\.page"
     properties = {"session_expiry_interval": 60, "receive_maximum": 1}
     node.client().send(wire.connect("device", clean_start=False, properties=properties))
     wait_for(lambda: not proxy.stall_after, "a save")
-    assert memory_fill(node) < 0.6
+    assert 0.3 < memory_fill(node) < 0.5
 
 
 def test_offline_sessions_move_to_a_new_node_without_loss_or_repeats(cluster):
