@@ -71,6 +71,21 @@ class Stored(NamedTuple):
     data: bytes
 
 
+class TidyClient(Client):
+    """A client that also ends its tasks and its socket if the last buffered bytes cannot be sent."""
+
+    async def _close(self, status: int, do_cbs: bool = True) -> None:
+        try:
+            await super()._close(status, do_cbs)
+        except (OSError, asyncio.CancelledError) as error:
+            for subscription in self._subs.values():
+                subscription._stop_processing()
+            if self._transport is not None:
+                self._transport.close()  # type: ignore[no-untyped-call]
+            if isinstance(error, asyncio.CancelledError):
+                raise
+
+
 class Sockets(NamedTuple):
     control: Client
     traffic: Client
@@ -147,7 +162,7 @@ class NatsConnection:
         """Keep the present sockets until the next server has answered, because that may be the dead one."""
         url = next(self._urls)
         node_id = self.lease.node_id
-        sockets = Sockets(Client(), Client(), Client())
+        sockets = Sockets(TidyClient(), TidyClient(), TidyClient())
         causes: deque[Exception] = deque(maxlen=1)
 
         async def on_error(error: Exception) -> None:
