@@ -19,7 +19,8 @@ async def test_closing_with_unsent_bytes_leaves_no_task(cluster, error):
     await client.connect([cluster.server.url], allow_reconnect=False)
     await client.subscribe("subject", cb=mock.AsyncMock())
     await client.publish("subject", b"unsent")
-    with mock.patch("nats.aio.transport.TcpTransport.drain", side_effect=error), suppress(asyncio.CancelledError):
+    failing = mock.patch("nats.aio.transport.TcpTransport.drain", side_effect=error)
+    with failing, suppress(asyncio.CancelledError):
         await client.close()
     await turns()
     assert asyncio.all_tasks() == tasks
