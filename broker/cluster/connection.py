@@ -72,7 +72,10 @@ class Stored(NamedTuple):
 
 
 class TidyClient(Client):
-    """A client that also ends its tasks and its socket if the last buffered bytes cannot be sent."""
+    """A client that also ends its tasks and its socket if the last buffered bytes cannot be sent.
+
+    nats-py sends them first when it closes, and skips the rest of its clean-up if that fails.
+    """
 
     async def _close(self, status: int, do_cbs: bool = True) -> None:
         try:

@@ -6,21 +6,23 @@ from unittest import mock
 
 import pytest
 
-from broker.cluster.connection import TidyClient
-from tests.support.peer import run_async
 from tests.support.wire import turns
 
 
 @pytest.mark.parametrize("error", [ConnectionResetError, asyncio.CancelledError])
-@run_async
-async def test_closing_with_unsent_bytes_leaves_no_task(cluster, error):
-    tasks = asyncio.all_tasks()
-    client = TidyClient()
-    await client.connect([cluster.server.url], allow_reconnect=False)
-    await client.subscribe("subject", cb=mock.AsyncMock())
-    await client.publish("subject", b"unsent")
-    failing = mock.patch("nats.aio.transport.TcpTransport.drain", side_effect=error)
-    with failing, suppress(asyncio.CancelledError):
-        await client.close()
-    await turns()
-    assert asyncio.all_tasks() == tasks
+def test_closing_with_unsent_bytes_leaves_no_task_or_socket(cluster, error):
+    node = cluster.node()
+
+    async def close():
+        client = node.broker._core.cluster.nats._sockets.traffic
+        tasks = [subscription._wait_for_msgs_task for subscription in client._subs.values()]
+        writer = client._transport._io_writer
+        await client.publish("subject", b"unsent")
+        failing = mock.patch.object(client._transport, "drain", side_effect=error)
+        with failing, suppress(asyncio.CancelledError):
+            await client.close()
+        await turns()
+        assert tasks and all(task.done() for task in tasks)
+        assert writer.is_closing()
+
+    node.run(close())

@@ -95,7 +95,7 @@ def test_limit_of_a_backlog_counts_its_spill(cluster, policy, kept):
 
 
 @pytest.mark.parametrize("count", [3, 6, 9, 12])
-def test_large_message_after_small_ones_starts_the_spill(cluster, count):
+def test_large_message_after_small_ones_is_kept(cluster, count):
     node = cluster.node(SMALL)
     leave_subscribed(node, "device", "t")
     sizes = [100_000] * count + [1_000_000, 10]
