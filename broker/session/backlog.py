@@ -70,9 +70,9 @@ class Backlog:
             return False
         if not self._make_room(delivery, cost):
             return False
-        if context.pager is not None and session.uses_disk:
+        if context.pager is not None and queue_limits.goes_to_disk(session, message):
             is_postponed = queue_limits.should_postpone(session, message)
-            if is_postponed or self._must_page(cost):
+            if is_postponed or context.must_spill is not None or self._must_page(cost):
                 context.pager.append_delivery(session, delivery, is_postponed)
                 return True
         if not session.fits_budget(delivery, cost, is_next=False):

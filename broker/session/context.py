@@ -163,8 +163,9 @@ class SessionContext:
     # In a cluster: called with a session's recorder, whether it is connected, and a new message or None.
     # Returns the largest backlog that the cluster's store allows.
     cluster_limit: Callable[[object, bool, Message | None], int] | None = None
-    # In a cluster: returns True for a session whose backlog must continue in the cluster's store.
-    must_spill: Callable[[Any], bool] | None = None
+    # In a cluster: returns True if a session's backlog must continue in the cluster's store, from the given
+    # message or from any next one.
+    must_spill: Callable[[Any, Message | None], bool] | None = None
     maximum_qos2_3x: int = 65535  # unfinished QoS 2 messages to an MQTT 3 client, which cannot set a limit
     maximum_outbound_bytes: int = 1 << 22  # the backlog behind which a connected client loses QoS 0
     queue_full: str = "drop_newest"

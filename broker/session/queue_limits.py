@@ -47,8 +47,8 @@ def is_limited_by_disk(session: BacklogOwner) -> bool:
     """Return True if a disk, rather than memory, is what would keep the backlog from growing."""
     if session.uses_disk:
         return True
-    memory_limit = session.context.shortage.backlog_limit(False, session.client is not None)
-    return _within_cluster_limit(session, memory_limit) < memory_limit
+    limit_bytes = session.context.shortage.backlog_limit(False, session.client is not None)
+    return _within_cluster_limit(session, limit_bytes) < limit_bytes
 
 
 def current_limit(session: BacklogOwner, message: Message) -> int:
@@ -59,13 +59,19 @@ def current_limit(session: BacklogOwner, message: Message) -> int:
         backlog_bytes + context.overhead + message.size
     ):
         return maximum_bytes(session)
-    if not session.uses_disk:
+    if not goes_to_disk(session, message):
         fits = _fits_memory(session, message, backlog_bytes)
     else:
         fits = (not session.postponed_bytes and fits_disk(session, message)) or should_postpone(
             session, message
         )
     return maximum_bytes(session) if fits else min(backlog_bytes, maximum_bytes(session))
+
+
+def goes_to_disk(session: BacklogOwner, message: Message) -> bool:
+    """Like `uses_disk`, but also True if a cluster's backlog begins to spill with *message*."""
+    must_spill = session.context.must_spill
+    return session.uses_disk or (must_spill is not None and must_spill(session, message))
 
 
 def fits_disk(session: BacklogOwner, message: Message) -> bool:
@@ -93,13 +99,17 @@ def should_postpone(session: BacklogOwner, message: Message) -> bool:
     return _fits_memory(session, message, session.message_bytes + postponed_bytes)
 
 
-def _fits_memory(session: BacklogOwner, message: Message, used_bytes: int) -> bool:
+def memory_limit(session: BacklogOwner, message: Message) -> int:
+    """Return the largest backlog in memory to which *message* may be added. It is negative if none is."""
     context = session.context
     added = context.overhead + message.size
     if context.budget.is_shared(message.payload):
         added -= len(message.payload)
-    allowed_bytes = context.shortage.backlog_limit(False, session.client is not None, added)
-    return used_bytes <= _within_cluster_limit(session, allowed_bytes, message)
+    return context.shortage.backlog_limit(False, session.client is not None, added)
+
+
+def _fits_memory(session: BacklogOwner, message: Message, used_bytes: int) -> bool:
+    return used_bytes <= _within_cluster_limit(session, memory_limit(session, message), message)
 
 
 def exceeds(session: BacklogOwner, limit_bytes: int, count: int = 0, cost: int = 0) -> bool:

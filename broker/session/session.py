@@ -153,7 +153,7 @@ class Session:
         must_spill = self.context.must_spill
         if must_spill is None:
             return self.context.pager is not None
-        return (self.backlog is not None and self.backlog.disk is not None) or must_spill(self)
+        return (self.backlog is not None and self.backlog.disk is not None) or must_spill(self, None)
 
     @property
     def backlog_bytes(self) -> int:

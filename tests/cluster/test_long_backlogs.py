@@ -103,6 +103,68 @@ def test_large_message_after_small_ones_is_kept(cluster, count):
     assert receive_until(resume(node), count + 1, sizes) == list(range(len(sizes)))
 
 
+def fill_with_small_backlogs(node, devices, count):
+    """Queue *count* messages of a kilobyte for each offline device, and return the publisher."""
+    for device in devices:
+        leave_subscribed(node, device, device)
+    publisher = node.connect("publisher")
+    for number in range(count):
+        for device in devices:
+            publisher.send(wire.publish(device, payload_of(number, [1000]), qos=1, packet_id=int(device) + 1))
+        for _ in devices:
+            publisher.expect("PUBACK", reason_code=0, timeout=WAIT_SECONDS)
+    return publisher
+
+
+@pytest.mark.parametrize("moves", [False, True])
+def test_small_backlogs_continue_in_nats_when_together_they_fill_the_memory(cluster, moves):
+    node = cluster.node(SMALL)
+    devices = [str(number) for number in range(150)]
+    leave_subscribed(node, "device", "t")
+    fill_with_small_backlogs(node, devices, 30)
+    publish(node, range(2), [1_000_000, 10])
+    wait_for(lambda: metric(node, "memory_used_bytes") < 3 << 20, "the spills to be stored")
+    if moves:
+        node.stop()
+        node = cluster.node(SMALL)
+    assert receive_until(resume(node), 1, [1_000_000, 10]) == [0, 1]
+    for device in devices:
+        assert receive_until(resume(node, device), 29, [1000]) == list(range(30))
+    wait_for(lambda: not spilled_pages(cluster), "the pages to be purged")
+
+
+def test_fan_out_to_spills_leaves_memory_for_connected_clients(cluster):
+    node = cluster.node(SMALL)
+    for number in range(40):
+        leave_subscribed(node, f"idle-{number}", "t")
+    fill_with_small_backlogs(node, [str(number) for number in range(150)], 20)
+    client = node.connect("live")
+    client.subscribe("t", qos=1)
+    publish(node, range(4), [100_000])
+    assert receive_until(client, 3, [100_000]) == list(range(4))
+    assert metric(node, "memory_used_bytes") < 3.5 * (1 << 20)
+
+
+def test_spilled_messages_expire_once_there_is_memory_to_read_them(cluster):
+    node = cluster.node(SMALL | {"capacity.sweep_interval": 0.1})
+    devices = [str(number) for number in range(150)]
+    leave_subscribed(node, "device", "t")
+    fill_with_small_backlogs(node, devices, 20)
+    publish(node, range(3), [50_000], message_expiry_interval=1)
+    for device in devices:
+        node.connect(device).disconnect()
+    wait_for(lambda: metric(node, 'messages_dropped_total{reason="expired"}') == 3, "the expiry")
+
+
+def test_full_spill_drops_its_oldest_messages_while_memory_is_short(cluster):
+    node = cluster.node(SMALL | {"limits.maximum_queued_messages": 25, "limits.queue_full": "drop_oldest"})
+    leave_subscribed(node, "device", "t")
+    fill_with_small_backlogs(node, [str(number) for number in range(150)], 20)
+    publish(node, range(60), [2000])
+    wait_for(lambda: metric(node, 'messages_dropped_total{reason="queue_full"}') == 35, "the drops")
+    assert receive_until(resume(node), 59, [2000]) == list(range(35, 60))
+
+
 def test_publishers_wait_while_the_record_of_a_spilling_session_is_slow(cluster, monkeypatch):
     node = cluster.node(SMALL)
     leave_subscribed(node, "device", "t")

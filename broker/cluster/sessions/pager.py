@@ -8,6 +8,7 @@ or is dropped when its turn to be read has come.
 from __future__ import annotations
 
 import logging
+from collections import OrderedDict
 from collections.abc import Callable
 from math import inf
 from typing import Any, NamedTuple
@@ -36,6 +37,8 @@ MAX_MEMORY_BYTES = 64 << 20  # of one offline backlog
 WINDOW_BYTES = 2 << 20  # read ahead for a connected client; each save writes what is left of it again
 MAX_UNWRITTEN_BYTES = 16 << 20  # of all spills; the log waits above this
 CONCURRENT_READS = 4
+RETRIED_READS = 64  # at each checkpoint, of those that memory had no room for
+SPILL_OVERHEAD_BYTES = 1024  # the objects of an empty spill
 
 
 class SpillSave(NamedTuple):
@@ -60,6 +63,7 @@ class SpillPager:
         self._save_soon = save_soon
         self._spills: dict[Session, Spill] = {}
         self._refilling: set[Session] = set()
+        self._waiting_for_memory: OrderedDict[Session, None] = OrderedDict()
         self._read_slots = Slots(CONCURRENT_READS)
         self._memory_bytes = 0
         self._max_memory_bytes = min(MAX_UNWRITTEN_BYTES, node.core.budget.maximum // 16)
@@ -68,21 +72,26 @@ class SpillPager:
     def _clock_offset(self) -> float:
         return self._core.store_time.now() - self._core.clock()
 
-    def is_due(self, session: Session) -> bool:
-        """Return True if the session's backlog should begin to spill with its next message."""
-        size = session.message_bytes
-        if size <= CLIENT_RESERVE_BYTES or session.client is not None:
-            return False
-        largest_message_bytes = self._node.nats.max_bytes
-        is_long = size > max(MAX_MEMORY_BYTES // 2, MAX_MEMORY_BYTES - 2 * largest_message_bytes)
-        limit = session.context.shortage.backlog_limit(False, False, largest_message_bytes)
-        if not is_long and 2 * size <= limit:
+    def is_due(self, session: Session, message: Message | None) -> bool:
+        """Return True if the session's backlog should begin to spill with *message*, or with any next one."""
+        if session.client is not None or not self._needs_room(session, message):
             return False
         recorder = session.recorder
         if not (isinstance(recorder, Recorder) and recorder.is_persistent):
             return False
         # Other members could not take shared messages out of a spill.
         return not recorder.is_group_member and self._node.members.all_read(SPILLS_FROM_STATE)
+
+    def _needs_room(self, session: Session, message: Message | None) -> bool:
+        size = session.message_bytes
+        if size <= CLIENT_RESERVE_BYTES:
+            # Small backlogs wait for a message that does not fit, because in memory they share its payload.
+            return message is not None and size > queue_limits.memory_limit(session, message)
+        largest_message_bytes = self._node.nats.max_bytes
+        is_long = size > max(MAX_MEMORY_BYTES // 2, MAX_MEMORY_BYTES - 2 * largest_message_bytes)
+        return is_long or 2 * size > session.context.shortage.backlog_limit(
+            False, False, largest_message_bytes
+        )
 
     @property
     def is_full(self) -> bool:
@@ -103,6 +112,7 @@ class SpillPager:
     def open(self, session: Session, stored: dict[str, Any] | None = None) -> Spill:
         """Give the session a new spill, or the one that its head describes."""
         spill = self._spills[session] = Spill(min(MAX_PAGE_BYTES, self._node.nats.max_bytes), stored)
+        self._core.budget.reserve(SPILL_OVERHEAD_BYTES)
         self._account(spill)
         backlog = session.ensure_backlog()
         disk = backlog.disk = DiskQueue(0, 0)
@@ -116,6 +126,8 @@ class SpillPager:
         """Forget the spill. The session's next save, if there is one, deletes its pages."""
         spill = self._spills.pop(session)
         self._refilling.discard(session)
+        self._waiting_for_memory.pop(session, None)
+        self._core.budget.release(SPILL_OVERHEAD_BYTES)
         spill.unwritten.clear()
         spill.memory_bytes = 0
         self._account(spill)
@@ -135,7 +147,7 @@ class SpillPager:
     def append_delivery(self, session: Session, delivery: Delivery, is_postponed: bool = False) -> None:
         recorder = session.recorder
         assert isinstance(recorder, Recorder)
-        if self.is_full and not self._core.budget.has_reserve(delivery.size):
+        if self.is_full and not self._has_room_for_copy(session, delivery.size):
             self._core.dropped(session.client_id, delivery.message, "memory")
             return
         spill = self._spills.get(session) or self.open(session)
@@ -147,6 +159,13 @@ class SpillPager:
         if spill.unwritten or delivery.from_subscribe or self.is_full:
             self._save_soon(recorder)
         self.refill(session)
+
+    def _has_room_for_copy(self, session: Session, size: int) -> bool:
+        budget = self._core.budget
+        if session.client is None and session.message_bytes <= CLIENT_RESERVE_BYTES:
+            # There can be thousands of these, and their copies must leave memory for connected clients.
+            return budget.used + size < budget.low_threshold
+        return budget.has_reserve(size)
 
     def must_postpone(self, message: Message) -> bool:
         return False
@@ -164,6 +183,8 @@ class SpillPager:
             return None
         disk = session.ensure_backlog().disk
         assert disk is not None
+        if 2 * self._memory_bytes > self._max_memory_bytes:
+            spill.bundle()  # entries in a head stay in memory, where those of many spills would add up
         head.spill = spill.describe() | {"totals": (disk.count, disk.cost, disk.qos_0_count, disk.qos_0_cost)}
         self._account(spill)
         read_sequence, spill.read_sequence = spill.read_sequence, 0
@@ -183,32 +204,56 @@ class SpillPager:
     # ---- reading
 
     def refill(self, session: Session) -> None:
-        if session not in self._refilling and self._wants_more(session):
+        if session not in self._refilling and self._may_read(session):
             self._refilling.add(session)
             self._node.spawn(self._refill(session, self._spills[session]))
 
     def wake(self, session: Session) -> None:
         self.refill(session)
 
-    def _wants_more(self, session: Session) -> bool:
+    def retry_reads(self) -> None:
+        """Try again some of the reads for which memory had no room."""
+        for _ in range(min(RETRIED_READS, len(self._waiting_for_memory))):
+            session, _ = self._waiting_for_memory.popitem(last=False)
+            self.refill(session)
+
+    def _may_read(self, session: Session) -> bool:
+        """Return True if the next bundle should be read now. If only memory is lacking, retry later."""
         recorder = session.recorder
         if session not in self._spills or not (isinstance(recorder, Recorder) and self._owns(recorder)):
             return False
-        if not session.queue:  # offline too: the messages in front may have expired or been dropped
+        if session.connected:
+            window_bytes = min(WINDOW_BYTES, queue_limits.window_bytes(session))
+            return not session.queue or session.message_bytes < window_bytes
+        if session.queue:
+            return False
+        # An offline session reads its oldest messages so that they can expire or be dropped.
+        shortage = session.context.shortage
+        if shortage.room(False) > self._node.nats.max_bytes:
             return True
-        return session.connected and session.message_bytes < min(
-            WINDOW_BYTES, queue_limits.window_bytes(session)
-        )
+        if self._is_at_limit(session) and shortage.live_room(False):
+            return True
+        self._waiting_for_memory[session] = None
+        return False
+
+    def _is_at_limit(self, session: Session) -> bool:
+        """Return True if the backlog could not take another message of its average size."""
+        disk = session.ensure_backlog().disk
+        assert disk is not None
+        limit_bytes = min(disk.trim_to_bytes, queue_limits.maximum_bytes(session))
+        return queue_limits.exceeds(session, limit_bytes, 1, disk.cost // max(1, disk.count))
 
     async def _refill(self, session: Session, spill: Spill) -> None:
         """Read until the session has enough, or this spill has ended."""
-        while self._spills.get(session) is spill:
-            if not self._wants_more(session):
-                self._refilling.remove(session)
-                return
-            recorder = session.recorder
-            assert isinstance(recorder, Recorder)
-            async with self._read_slots:
+        while True:
+            async with self._read_slots:  # other reads may take the memory during this wait
+                if self._spills.get(session) is not spill:
+                    return
+                if not self._may_read(session):
+                    self._refilling.remove(session)
+                    return
+                recorder = session.recorder
+                assert isinstance(recorder, Recorder)
                 page_count, data, sequence = await self._read_bundle(recorder, spill)
             if self._spills.get(session) is not spill:
                 return

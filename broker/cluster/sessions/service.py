@@ -93,6 +93,7 @@ class ClusterSessions(Service, SessionDirectory):
         while True:
             await sleep(self._node.settings.checkpoint_interval)
             await self._writer.checkpoint()
+            self._writer.pager.retry_reads()
 
     def _forget_all(self, error: MqttError) -> None:
         for task in self._tasks:

@@ -60,14 +60,15 @@ class Spill:
         header = encode_delivery(delivery, message, clock_offset)
         size = len(header) + len(message.payload)
         if len(self._newest) + ENTRY.size + size > self._page_bytes:
-            self._bundle()
+            self.bundle()
         for part in (ENTRY.pack(cost, size), header, message.payload):
             self._newest += part
         self.memory_bytes += ENTRY.size + size
         if len(self._newest) > self._page_bytes:
-            self._bundle()
+            self.bundle()
 
-    def _bundle(self) -> None:
+    def bundle(self) -> None:
+        """Move the newest entries into unwritten pages."""
         starts = range(0, len(self._newest), self._page_bytes)
         for index, start in enumerate(starts):
             page = PAGE.pack(index, len(starts)) + self._newest[start : start + self._page_bytes]
@@ -83,7 +84,7 @@ class Spill:
     def describe(self) -> dict[str, Any]:
         """Return the value for a head. The pages in `unwritten` must be stored before that head."""
         if len(self._newest) > MAX_HEAD_BYTES:
-            self._bundle()
+            self.bundle()
         series = {name: (pages.start, pages.stop) for name, pages in self._series.items()}
         return {"series": series, "newest": b64encode(self._newest).decode()}
 
