@@ -1,5 +1,6 @@
 """Options and fixtures for the whole suite. See docs/testing.md."""
 
+import faulthandler
 import gc
 import logging
 import os
@@ -21,6 +22,9 @@ UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], 
 settings.register_profile("quick", UNTIMED, max_examples=QUICK_EXAMPLES, derandomize=True, database=None)
 settings.register_profile("full", UNTIMED, max_examples=FULL_EXAMPLES, derandomize=False)
 
+STDERR = pytest.StashKey[int]()  # a copy that pytest does not capture
+EXIT_DELAY_SECONDS = 60  # after a test's timeout
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
@@ -31,11 +35,26 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.stash[STDERR] = os.dup(2)
     settings.load_profile("full" if config.getoption("--full") else "quick")
     if not config.getoption("--full"):
         # Hypothesis also draws the constants of all imported modules, so its examples would depend on which
         # tests a process had run before.
         providers.is_local_module_file = lambda path: False
+
+
+def pytest_unconfigure(config: pytest.Config) -> None:
+    faulthandler.cancel_dump_traceback_later()
+    os.close(config.stash[STDERR])
+
+
+def pytest_timeout_set_timer(item: pytest.Item, settings) -> None:
+    """Print every thread's stack and exit if even the timeout does not lead to the next test.
+
+    The timeout is a single exception, which an event loop can swallow and a deadlock can outlast.
+    """
+    seconds = settings.timeout + EXIT_DELAY_SECONDS
+    faulthandler.dump_traceback_later(seconds, file=item.config.stash[STDERR], exit=True)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
