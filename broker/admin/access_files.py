@@ -11,6 +11,7 @@ from broker.admin.controls import Controls
 from broker.core.cluster import ClusterNode
 from broker.core.slices import Step
 from broker.diagnostics import quote
+from broker.errors import MqttError
 
 log = logging.getLogger("broker.cluster")
 
@@ -48,7 +49,10 @@ class AccessFileCheck:
         """Ask the other nodes now, and return the warnings."""
         if self._cluster.problem():
             return self.warnings
-        answers = await self._cluster.ask_all(COMMAND, timeout=ANSWER_SECONDS)
+        try:
+            answers = await self._cluster.ask_all(COMMAND, timeout=ANSWER_SECONDS)
+        except MqttError:  # the node has just been fenced
+            return self.warnings
         others = dict(map(json.loads, answers.values()))
         own = await self._own_digests()
         warnings = []
