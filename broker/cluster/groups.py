@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import json
 import secrets
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -114,6 +115,7 @@ class Groups:
     def reset(self) -> None:
         """Forget the state of an ended lease. Only the program's own subscriptions outlast it."""
         self.members: dict[Key, GroupMember] = {}
+        self.memberships: Counter[str] = Counter()  # by member ID
         self._tree: SubscriptionTree[Any] = SubscriptionTree()
         self._local = {key: each for key, each in self._local.items() if _kind(each.subscriber) == "program"}
         self._changed: set[Key] = set()
@@ -291,6 +293,9 @@ class Groups:
             self._add_member(key, state, record.sequence)
         elif member := self.members.pop(key, None):
             self._tree.unsubscribe(member, shared_filter)
+            self.memberships[member_id] -= 1
+            if not self.memberships[member_id]:
+                del self.memberships[member_id]
         if key in self._local and (state is None or state.node_id != self._lease.node_id):
             self._write(key)  # a former owner's write came late
 
@@ -299,6 +304,7 @@ class Groups:
         if member is None:
             member = self.members[key] = GroupMember(key, state, sequence, self._readiness)
             self._tree.subscribe(member, Subscription(key[0]))
+            self.memberships[key[1]] += 1
         member.state = state
         member.sequence = sequence
 

@@ -1,5 +1,6 @@
 """Shared subscriptions whose members are on different nodes."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -84,6 +85,28 @@ def test_offline_member_queues_only_when_it_is_alone_and_takes_the_messages_alon
     kept = first.connect("kept", session_present=True, **KEPT)
     publish(second, [6])
     assert collect([kept, online], 3) == [[4, 5, 6], []]
+
+
+def test_member_that_leaves_a_slow_node_does_not_repeat_what_was_passed_on(cluster, monkeypatch):
+    first, second = cluster.node(), cluster.node()
+    mover = member(first, "mover", auto_ack=False, receive_maximum=1, **KEPT)
+    publish(second, range(5), qos=2)
+    assert receive(mover, 1) == [0]
+    other = member(second, "other")
+    for client in (mover, other):
+        client.subscribe("end", qos=2)
+    records = first.broker._core.cluster.records
+    put = records.put
+
+    async def slow_put(kind, name, *args):
+        await asyncio.sleep(1.5 if name == "mover" else 0)
+        return await put(kind, name, *args)
+
+    monkeypatch.setattr(records, "put", slow_put)
+    mover = second.connect("mover", **KEPT)
+    second.connect().publish("end", "9", 2)
+    assert receive(other, 5) == [1, 2, 3, 4, 9]
+    assert receive(mover, 2) == [0, 9]
 
 
 def test_nothing_is_lost_or_repeated_while_a_member_comes_and_goes(cluster):

@@ -19,6 +19,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from broker.cluster.errors import Fenced, NoAnswer, WriteConflict
+from broker.cluster.groups import MOVE_SECONDS
 from broker.cluster.node import Node
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.loading import Loader, RestoreSource
@@ -39,6 +40,7 @@ CLOSE = "close_session"
 LOSE = "lose_session"
 OFFER = "offer_session"
 SUPERSEDED = "the client has connected again while it waited for its CONNACK"
+ANSWER_SECONDS = 1.0
 OFFER_SECONDS = 5.0
 POLL_SECONDS = 0.5
 LONG_QUEUE_CLAIMS = 1000
@@ -257,8 +259,10 @@ class Claims:
             self._core.router.redistribute_shared(session, session.pop_queued_shared())
 
     async def _ask(self, owner: str, command: str, client_id: str, sequence: int) -> bool:
+        # A group member's owner passes its messages on. Until that is saved, a new owner would repeat them.
+        timeout = MOVE_SECONDS if client_id in self._node.groups.memberships else ANSWER_SECONDS
         with suppress(NoAnswer):
-            return bool(await self._node.ask(owner, command, f"{sequence} {client_id}".encode()))
+            return bool(await self._node.ask(owner, command, f"{sequence} {client_id}".encode(), timeout))
         return False
 
     async def _tell_former_owner(self, owner: str, client_id: str, token: int) -> None:
