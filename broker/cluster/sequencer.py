@@ -161,8 +161,6 @@ class Sequencer:
             self._lease.fence("batches left the log before this node had routed them (cluster.log_bytes)")
             raise Fenced()
         self.trimmer.count(stored.sequence, len(stored.data))
-        while self.must_wait():
-            await sleep(TIME_SLICE_SECONDS)
         self._remember(stored)
         async with self._routing:
             await self.route_batch(stored.data, stored.sequence)
@@ -206,6 +204,8 @@ class Sequencer:
                 self.applied = position
                 if budget.used >= budget.maximum:
                     await self._congestion.wait_for_memory()
+                while self.must_wait():
+                    await sleep(TIME_SLICE_SECONDS)
             if monotonic() > yield_at:
                 yield_at = await self._yield(node_id)
             if generation is not None and generation != tree.generation:

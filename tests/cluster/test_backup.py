@@ -112,9 +112,7 @@ def test_backup_is_restored_on_other_servers(make_cluster, folder, source, targe
 
 @pytest.mark.full
 @pytest.mark.parametrize(("servers", "version"), [(1, (2, 9)), (3, (2, 11))])
-def test_upgrade_from_the_release_has_a_way_back(
-    make_cluster, folder, monkeypatch, servers, version
-):
+def test_upgrade_from_the_release_has_a_way_back(make_cluster, folder, monkeypatch, servers, version):
     cluster = make_cluster()  # the oldest server, because an older one cannot read a newer one's snapshots
     facts = restore_release(cluster, monkeypatch)
     before = stream_states(cluster)

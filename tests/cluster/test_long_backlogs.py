@@ -133,16 +133,22 @@ def test_small_backlogs_continue_in_nats_when_together_they_fill_the_memory(clus
     wait_for(lambda: not spilled_pages(cluster), "the pages to be purged")
 
 
-def test_fan_out_to_spills_leaves_memory_for_connected_clients(cluster):
+@pytest.mark.parametrize(("count", "size"), [(4, 100_000), (300, 200)], ids=["large", "burst"])
+def test_fan_out_to_spills_reaches_every_session(cluster, count, size):
     node = cluster.node(SMALL)
-    for number in range(40):
-        leave_subscribed(node, f"idle-{number}", "t")
-    fill_with_small_backlogs(node, [str(number) for number in range(150)], 20)
+    idle = [f"idle-{number}" for number in range(40)]
+    for device in idle:
+        leave_subscribed(node, device, "t")
+    publisher = fill_with_small_backlogs(node, [str(number) for number in range(150)], 20)
     client = node.connect("live")
     client.subscribe("t", qos=1)
-    publish(node, range(4), [100_000])
-    assert receive_until(client, 3, [100_000]) == list(range(4))
+    for number in range(count):
+        publisher.send(wire.publish("t", payload_of(number, [size]), qos=1, packet_id=number + 1))
+    assert receive_until(client, count - 1, [size]) == list(range(count))
     assert metric(node, "memory_used_bytes") < 3.5 * (1 << 20)
+    assert metric(node, 'messages_dropped_total{reason="memory"}') == 0
+    for device in idle:
+        assert receive_until(resume(node, device), count - 1, [size]) == list(range(count))
 
 
 def test_spilled_messages_expire_once_there_is_memory_to_read_them(cluster):

@@ -7,6 +7,7 @@ or is dropped when its turn to be read has come.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable
@@ -17,7 +18,7 @@ from broker.cluster.node import Node
 from broker.cluster.sessions.format import SPILLS_FROM_STATE, Head
 from broker.cluster.sessions.pages import MAX_PAGE_BYTES
 from broker.cluster.sessions.recorder import Recorder
-from broker.cluster.sessions.spill import PAGE, Spill, decode_entries, spill_subject
+from broker.cluster.sessions.spill import PAGE, Page, Spill, decode_entries, spill_subject
 from broker.core.revocation import check_paged_messages
 from broker.diagnostics import quote
 from broker.packet.message import Message
@@ -28,7 +29,7 @@ from broker.session.optional import Recheck
 from broker.session.runs import QueuedRun
 from broker.session.session import Session
 from broker.slots import Slots
-from broker.store.budget import CLIENT_RESERVE_BYTES
+from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget
 from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
@@ -46,7 +47,7 @@ class SpillSave(NamedTuple):
 
     spill: Spill
     page_names: list[str]  # to store before the head
-    pages: list[bytes]
+    pages: list[Page]
     read_sequence: int  # the pages up to here can be purged after the head
 
 
@@ -65,8 +66,8 @@ class SpillPager:
         self._refilling: set[Session] = set()
         self._waiting_for_memory: OrderedDict[Session, None] = OrderedDict()
         self._read_slots = Slots(CONCURRENT_READS)
-        self._memory_bytes = 0
-        self._max_memory_bytes = min(MAX_UNWRITTEN_BYTES, node.core.budget.maximum // 16)
+        self._memory = ByteBudget(min(MAX_UNWRITTEN_BYTES, node.core.budget.maximum // 16))
+        self._reserved_bytes = 0  # the part of `_memory` that the broker's budget knows of
 
     @property
     def _clock_offset(self) -> float:
@@ -85,7 +86,7 @@ class SpillPager:
     def _needs_room(self, session: Session, message: Message | None) -> bool:
         size = session.message_bytes
         if size <= CLIENT_RESERVE_BYTES:
-            # Small backlogs wait for a message that does not fit, because in memory they share its payload.
+            # Small backlogs wait for a message that does not fit, because a spill costs writes.
             return message is not None and size > queue_limits.memory_limit(session, message)
         largest_message_bytes = self._node.nats.max_bytes
         is_long = size > max(MAX_MEMORY_BYTES // 2, MAX_MEMORY_BYTES - 2 * largest_message_bytes)
@@ -96,24 +97,23 @@ class SpillPager:
     @property
     def is_full(self) -> bool:
         """True if too many spilled messages are not in NATS yet."""
-        return self._memory_bytes > self._max_memory_bytes
+        return self._memory.used > self._memory.maximum
 
     def has_spill(self, session: Session | None) -> bool:
         return session in self._spills
 
-    def _account(self, spill: Spill) -> None:
-        growth = spill.memory_bytes - spill.reserved_bytes
-        spill.reserved_bytes += growth
-        self._memory_bytes += growth
-        self._core.budget.reserve(growth)
+    def _account(self) -> None:
+        self._core.budget.reserve(self._memory.used - self._reserved_bytes)
+        self._reserved_bytes = self._memory.used
 
     # ---- beginning and ending
 
     def open(self, session: Session, stored: dict[str, Any] | None = None) -> Spill:
         """Give the session a new spill, or the one that its head describes."""
-        spill = self._spills[session] = Spill(min(MAX_PAGE_BYTES, self._node.nats.max_bytes), stored)
+        page_bytes = min(MAX_PAGE_BYTES, self._node.nats.max_bytes)
+        spill = self._spills[session] = Spill(page_bytes, self._memory, stored)
         self._core.budget.reserve(SPILL_OVERHEAD_BYTES)
-        self._account(spill)
+        self._account()
         backlog = session.ensure_backlog()
         disk = backlog.disk = DiskQueue(0, 0)
         disk.expires_at = -inf  # unknown, so every scan for expired messages wakes the pager
@@ -128,9 +128,8 @@ class SpillPager:
         self._refilling.discard(session)
         self._waiting_for_memory.pop(session, None)
         self._core.budget.release(SPILL_OVERHEAD_BYTES)
-        spill.unwritten.clear()
-        spill.memory_bytes = 0
-        self._account(spill)
+        spill.clear()
+        self._account()
         session.ensure_backlog().disk = None
 
     def _close(self, session: Session, disk: DiskQueue) -> None:
@@ -147,25 +146,20 @@ class SpillPager:
     def append_delivery(self, session: Session, delivery: Delivery, is_postponed: bool = False) -> None:
         recorder = session.recorder
         assert isinstance(recorder, Recorder)
-        if self.is_full and not self._has_room_for_copy(session, delivery.size):
+        payload = delivery.message.payload
+        added_bytes = delivery.size - (len(payload) if self._memory.is_shared(payload) else 0)
+        if self.is_full and not self._core.budget.has_reserve(added_bytes):
             self._core.dropped(session.client_id, delivery.message, "memory")
             return
         spill = self._spills.get(session) or self.open(session)
         cost = delivery.size + session.context.overhead
         spill.add(delivery, cost, self._clock_offset)
-        self._account(spill)
+        self._account()
         session.ensure_backlog().count_on_disk(1, cost, delivery.qos)
         recorder.note_spill(delivery.size)
         if spill.unwritten or delivery.from_subscribe or self.is_full:
             self._save_soon(recorder)
         self.refill(session)
-
-    def _has_room_for_copy(self, session: Session, size: int) -> bool:
-        budget = self._core.budget
-        if session.client is None and session.message_bytes <= CLIENT_RESERVE_BYTES:
-            # There can be thousands of these, and their copies must leave memory for connected clients.
-            return budget.used + size < budget.low_threshold
-        return budget.has_reserve(size)
 
     def must_postpone(self, message: Message) -> bool:
         return False
@@ -183,20 +177,22 @@ class SpillPager:
             return None
         disk = session.ensure_backlog().disk
         assert disk is not None
-        if 2 * self._memory_bytes > self._max_memory_bytes:
+        if 2 * self._memory.used > self._memory.maximum:
             spill.bundle()  # entries in a head stay in memory, where those of many spills would add up
         head.spill = spill.describe() | {"totals": (disk.count, disk.cost, disk.qos_0_count, disk.qos_0_cost)}
-        self._account(spill)
+        self._account()
         read_sequence, spill.read_sequence = spill.read_sequence, 0
         return SpillSave(spill, list(spill.unwritten), list(spill.unwritten.values()), read_sequence)
 
-    async def write_pages(self, client_id: str, save: SpillSave) -> None:
+    async def write_pages(self, client_id: str, save: SpillSave, slots: asyncio.Semaphore) -> None:
         """Store the pages one after the other, so that their sequences are in the order of reading."""
         save.pages.reverse()
         for name in save.page_names:
-            await self._stream.append(spill_subject(self._stream, client_id, name), save.pages.pop())
+            subject = spill_subject(self._stream, client_id, name)
+            async with slots:
+                await self._stream.append(subject, save.pages.pop().encode())
             save.spill.forget_page(name)
-            self._account(save.spill)
+            self._account()
 
     def delete_pages(self, client_id: str, last_sequence: int) -> None:
         self._node.spawn(self._stream.purge(spill_subject(self._stream, client_id, ">"), last_sequence + 1))
@@ -262,7 +258,7 @@ class SpillPager:
                 spill.read_sequence = max(spill.read_sequence, sequence)
             elif not spill.first_pages(1):
                 data = spill.take_newest()
-            self._account(spill)
+            self._account()
             recorder.note_spill(0)
             self._enqueue(session, spill, data)
             await sleep(0)
@@ -273,8 +269,9 @@ class SpillPager:
         sequence = 0
         count = 1
         while len(parts) < count and (names := spill.first_pages(count)[len(parts) :]):
-            page = spill.unwritten.get(names[0])
-            if page is None:
+            if unwritten := spill.unwritten.get(names[0]):
+                page = unwritten.encode()
+            else:
                 subject = spill_subject(self._stream, recorder.head.client_id, names[0])
                 stored = await self._stream.last(subject)
                 if stored is None:

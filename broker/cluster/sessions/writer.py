@@ -214,7 +214,7 @@ class RecordWriter:
                 for digest, payload in (recorder.unstored_payloads or {}).items():
                     await self.payloads.store(digest, payload)
                 if spill is not None:
-                    await self.pager.write_pages(head.client_id, spill)
+                    await self.pager.write_pages(head.client_id, spill, self._page_slots)
                 await write_changes(node, head, changes, recorder.token, previous, self._page_slots)
                 await self._put(recorder, head.encode())
         finally:
