@@ -47,8 +47,13 @@ class SessionDirectory:
     def check_available(self) -> None:
         """Raise MqttError if the node cannot accept clients at the moment."""
 
-    def claim(self, client_id: str, user_name: str | None) -> AbstractAsyncContextManager[None]:
-        """Bring the session, if there is one, to this node. Hold the ClientID's lock. Raise MqttError."""
+    def claim(
+        self, client_id: str, user_name: str | None, has_unread: Callable[[], bool]
+    ) -> AbstractAsyncContextManager[None]:
+        """Bring the session, if there is one, to this node. Hold the ClientID's lock. Raise MqttError.
+
+        *has_unread* tells if the client has closed its connection, or sent more, since its CONNECT.
+        """
         return NO_CLAIM
 
     async def has_session(self, client_id: str) -> bool:

@@ -110,13 +110,14 @@ def test_long_election_disconnects_no_client(replicated):
     assert not any("fenced" in node.log for node in nodes)
 
 
+def cpu_seconds(process):
+    return int(Path(f"/proc/{process.process.pid}/schedstat").read_text().split()[0]) / 1e9
+
+
 @contextmanager
 def starved(processes, share):
     """Let the processes take turns, in which they get this share of a core, however busy the machine is."""
     is_done = threading.Event()
-
-    def cpu_seconds(process):
-        return int(Path(f"/proc/{process.process.pid}/schedstat").read_text().split()[0]) / 1e9
 
     def throttle(process, delay):
         time.sleep(delay)
@@ -152,13 +153,14 @@ def test_reconnect_storm_makes_progress_on_a_node_that_is_short_of_cpu(cluster):
     doomed, survivor = cluster.start_daemons(2)
     devices = Devices(doomed, 3000, retry_seconds=3)
     wait_for(lambda: devices.count_connected() == 3000, "the devices", 3 * WAIT_SECONDS)
+    share = cpu_seconds(doomed) / 60  # of a core; connecting the devices would take a minute with that
     watcher = watch(survivor, "news")
     devices.port = survivor.port()
     doomed.kill()
     wait_for(lambda: not devices.count_connected(), "the devices to notice")
     highest = 0
     deadline = time.monotonic() + 600
-    with starved([survivor], 0.05):
+    with starved([survivor], share):
         while highest < 3000 and time.monotonic() < deadline:
             count = devices.count_connected()
             assert count >= highest
@@ -167,3 +169,34 @@ def test_reconnect_storm_makes_progress_on_a_node_that_is_short_of_cpu(cluster):
     assert highest == 3000
     watcher.publish("news", b"still here", 1)
     assert "fenced" not in survivor.log
+
+
+def test_overloaded_node_skips_a_client_that_has_given_up(cluster, monkeypatch, caplog):
+    caplog.set_level("INFO", "broker.client")
+    monkeypatch.setattr("broker.cluster.sessions.pace.MAX_CLAIMS", 1)
+    monkeypatch.setattr("broker.cluster.sessions.pace.STALE_SECONDS", 0)
+    node = cluster.node()
+    watcher = watch(node, "status/#")
+    records = node.broker._core.cluster.records
+    get = records.get
+    is_reading, may_read = threading.Event(), threading.Event()
+
+    async def slow_get(*args, **kwargs):
+        is_reading.set()
+        await asyncio.to_thread(may_read.wait, WAIT_SECONDS)
+        return await get(*args, **kwargs)
+
+    monkeypatch.setattr(records, "get", slow_get)
+    clients = {name: node.client() for name in ("first", "patient", "gone")}
+    for name, client in clients.items():
+        client.send(wire.connect(name, will=wire.Will(f"status/{name}", b"offline")))
+        assert is_reading.wait(WAIT_SECONDS)
+        watcher.fence()
+    clients.pop("gone").drop()
+    for _ in range(3):
+        watcher.fence()
+    may_read.set()
+    for client in clients.values():
+        client.expect("CONNACK", reason_code=0)
+    wait_for(lambda: "'gone': the client has not waited for its CONNACK" in caplog.text)
+    watcher.expect_nothing()

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Any
@@ -40,11 +40,13 @@ CLOSE = "close_session"
 LOSE = "lose_session"
 OFFER = "offer_session"
 SUPERSEDED = "the client has connected again while it waited for its CONNACK"
+ABANDONED = "the client has not waited for its CONNACK, and more connect than this node can serve"
 ANSWER_SECONDS = 1.0
 OFFER_SECONDS = 5.0
 POLL_SECONDS = 0.5
 LONG_QUEUE_CLAIMS = 1000
 REFUSALS_PER_POLL = 256
+REFUSALS_PER_STEP = 32  # of the event loop, so that the renewal of the lease does not wait behind thousands
 CONCURRENT_REMINDERS = 32  # for each former owner, which may be dead and have had any number of sessions
 CONCURRENT_ADOPTIONS = 32  # also bounds the wills that live messages have to queue behind
 
@@ -66,15 +68,21 @@ class Claims:
         node.on_command(LOSE, self._on_lose)
         node.on_command(OFFER, self._on_offer)
 
-    async def claim(self, client_id: str, user_name: str | None) -> None:
+    async def claim(self, client_id: str, user_name: str | None, has_unread: Callable[[], bool]) -> None:
         """Make this node the owner for a client that is connecting. Raise MqttError to refuse it."""
         await self._wait_for_claim(client_id)
         self._node.check_available()
-        task = self._start(client_id, self._claim(client_id, user_name))
+        task = self._start(client_id, self._claim(client_id, user_name, has_unread))
         await self._wait_for_claim(client_id)
         if task.cancelled():
             raise Fenced(SUPERSEDED) if self._core.turns.has_waiters(client_id) else Fenced()
         task.result()
+        self._check_still_waiting(has_unread)
+
+    def _check_still_waiting(self, has_unread: Callable[[], bool]) -> None:
+        """Under overload, spend no more time on a client that has probably closed its connection."""
+        if self._pace.is_overloaded and has_unread():
+            raise Fenced(ABANDONED)
 
     async def adopt(self, client_ids: Sequence[str]) -> None:
         """Take those of the sessions whose owners are still dead."""
@@ -130,13 +138,14 @@ class Claims:
             superseded = filter(self._core.turns.has_waiters, self._pace.stale())
             for client_id in islice(superseded, REFUSALS_PER_POLL):
                 self._tasks[client_id].cancel()
-            if not self._node.is_available:
-                for waiter in self._waiters:
-                    resolve(waiter)
+            while self._waiters and not self._node.is_available:
+                for _ in range(min(REFUSALS_PER_STEP, len(self._waiters))):
+                    resolve(self._waiters.pop())
+                await sleep(0)
 
     # ---- the claimant
 
-    async def _claim(self, client_id: str, user_name: str | None) -> None:
+    async def _claim(self, client_id: str, user_name: str | None, has_unread: Callable[[], bool]) -> None:
         node = self._node
         if client_id in self._writer.owned:
             await self._writer.wait_saved(self._writer.owned[client_id])  # the save may be a deletion
@@ -146,6 +155,7 @@ class Claims:
             async with self._pace.slot(client_id):
                 if client_id not in self._writer.connecting:  # the client has given up
                     return
+                self._check_still_waiting(has_unread)
                 head, sequence = await self._read(client_id)
                 if head.owner == node.id and client_id in self._writer.owned:
                     return

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from math import inf
 
 from broker.slots import Slots, mostly_newest
 from broker.timing import monotonic
@@ -30,6 +31,11 @@ class Pace:
     @property
     def waiting(self) -> int:
         return self._slots.waiting
+
+    @property
+    def is_overloaded(self) -> bool:
+        """True if the oldest waiting client is stale."""
+        return monotonic() - next(iter(self._waiting_since.values()), inf) > STALE_SECONDS
 
     def stale(self) -> list[str]:
         """Return the ClientIDs that have waited so long that they are served last."""

@@ -112,11 +112,13 @@ class ClusterSessions(Service, SessionDirectory):
         self._node.check_available()
 
     @asynccontextmanager
-    async def claim(self, client_id: str, user_name: str | None) -> AsyncIterator[None]:
+    async def claim(
+        self, client_id: str, user_name: str | None, has_unread: Callable[[], bool]
+    ) -> AsyncIterator[None]:
         writer = self._writer
         writer.connecting.add(client_id)
         try:
-            await self._claims.claim(client_id, user_name)
+            await self._claims.claim(client_id, user_name, has_unread)
             yield
         except Fenced as error:
             raise MqttError(str(error), ReasonCode.SERVER_UNAVAILABLE) from None

@@ -165,7 +165,8 @@ async def accept_connect(
 
     directory = core.sessions.directory
     directory.check_available()
-    async with core.turns.lock(packet.client_id), directory.claim(packet.client_id, client.user_name):
+    claim = directory.claim(packet.client_id, client.user_name, client.connection.has_unread)
+    async with core.turns.lock(packet.client_id), claim:
         changes = core.journal.change_count
         _check_store(core, packet)
         previous_hooks = await take_over_session(core, client, packet)
