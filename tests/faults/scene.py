@@ -51,10 +51,11 @@ class Scene:
         client.subscribe(*filters, qos=qos)
         client.disconnect()
 
-    def holder(self) -> list[str]:
-        """All that the session of "holder", which must be there, has."""
+    def holder(self, at_least: int = 0) -> list[str]:
+        """All that the session of "holder", which must be there, has. Waits for *at_least* messages."""
         client = self.client("holder", keep=3600, session_present=True)
-        found = rest(client)
+        found: list[str] = []
+        until(lambda: found.extend(rest(client)) or len(found) >= at_least, f"{at_least} messages arrive")
         client.disconnect()
         return found
 

@@ -116,7 +116,7 @@ def test_the_house_keeps_working_and_loses_nothing(new_house, trouble):
     assert "only in memory" not in house.problems()
     house.broker.stop()
     house.start()
-    assert house.holder() == meter.taken
+    assert house.holder(len(meter.taken)) == meter.taken
     assert house.retained() == ["off", "open", "picture"]
     house.client("sensor", keep=3600, session_present=True)
 
@@ -131,7 +131,7 @@ def test_what_has_caught_up_survives_a_kill(new_house, trouble):
     Sender(house.client("camera"), "state/picture", 3_000_000).send(retain=True)
     house.mend_disk()
     house.crash()
-    assert sorted(house.holder()) == sorted(meter.taken)
+    assert sorted(house.holder(len(meter.taken))) == sorted(meter.taken)
     assert house.retained() == ["state/picture 1"]
 
 
@@ -198,4 +198,4 @@ def test_a_hanging_disk_stops_only_the_heavy_publisher_and_only_for_a_while(new_
     house.mend_disk()
     producer.expect("PUBACK", timeout=WAIT, reason_code=0)
     house.crash()
-    assert house.holder() == ["on", "", "last 1"]
+    assert house.holder(3) == ["on", "", "last 1"]

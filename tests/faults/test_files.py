@@ -100,7 +100,7 @@ def test_what_is_removed_is_written_anew(scene: Scene, change: Callable[[Path], 
     assert "removed" in scene.broker.log() or change is remove_index
     scene.broker.kill() if kill else scene.broker.stop()
     scene.start()
-    assert scene.holder() == sender.taken
+    assert scene.holder(len(sender.taken)) == sender.taken
 
 
 def test_an_acknowledgement_means_that_the_file_was_there(scene: Scene) -> None:
@@ -111,7 +111,7 @@ def test_an_acknowledgement_means_that_the_file_was_there(scene: Scene) -> None:
         sender.until(0)
         scene.crash()
         sender.client = scene.client("sender")
-    assert scene.holder() == sender.taken
+    assert scene.holder(len(sender.taken)) == sender.taken
 
 
 def test_another_file_in_its_place_is_not_written_to(scene: Scene) -> None:
@@ -128,7 +128,7 @@ def test_another_file_in_its_place_is_not_written_to(scene: Scene) -> None:
     sender.until(0)
     assert other.read_bytes() == before
     scene.crash()
-    assert scene.holder() == sender.taken
+    assert scene.holder(len(sender.taken)) == sender.taken
 
 
 def test_its_folder_may_go_and_come_back(scene: Scene) -> None:
@@ -138,7 +138,7 @@ def test_its_folder_may_go_and_come_back(scene: Scene) -> None:
     scene.store.parent.mkdir()
     sender.until(0)
     scene.crash()
-    assert scene.holder() == sender.taken
+    assert scene.holder(len(sender.taken)) == sender.taken
 
 
 # ---- not to be used
@@ -200,7 +200,7 @@ def test_one_process_at_a_time(scene: Scene) -> None:
     assert sender.send() == 0
     scene.broker.kill()
     scene.start()  # a lock goes with its process
-    assert scene.holder() == sender.taken
+    assert scene.holder(len(sender.taken)) == sender.taken
 
 
 def test_a_link_is_the_file_that_it_points_to(scene: Scene, tmp_path: Path) -> None:
@@ -230,7 +230,7 @@ def test_a_torn_end_of_the_wal_vanishes(scene: Scene, seed: int) -> None:
         file.write(wal.read_bytes()[32 : 32 + rng.randrange(9000)] if seed % 2 else rng.randbytes(9000))
     assert wal.stat().st_size >= size
     scene.start()
-    assert scene.holder() == sender.taken
+    assert scene.holder(len(sender.taken)) == sender.taken
 
 
 @pytest.fixture(scope="module")

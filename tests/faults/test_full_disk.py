@@ -108,7 +108,7 @@ def test_a_client_of_3_1_1_is_closed_without_an_acknowledgement(
     old.expect_close(timeout=WAIT)
     scene.disk.free()
     sender.until(0, within=BACK)
-    assert scene.holder() == sender.taken
+    assert scene.holder(len(sender.taken)) == sender.taken
 
 
 @faults
@@ -157,12 +157,12 @@ def test_a_queue_can_be_read(scene: Trouble, fault: Fault, code: int) -> None:
         assert sender.send() == 0
     fault(scene.disk)
     sender.until(code)
-    assert scene.holder() == sender.taken
+    assert scene.holder(len(sender.taken)) == sender.taken
     read = len(sender.taken)
     scene.disk.free()
     sender.until(0, within=BACK)
     scene.crash()
-    assert scene.holder() == sender.taken[read:]
+    assert scene.holder(len(sender.taken[read:])) == sender.taken[read:]
 
 
 @faults
@@ -231,7 +231,7 @@ def test_a_stop_loses_nothing(scene: Trouble, fault: Fault, code: int) -> None:
     assert scene.broker.stop() in (0, 1)
     scene.disk.free()
     scene.start()
-    assert scene.holder() == sender.taken
+    assert scene.holder(len(sender.taken)) == sender.taken
 
 
 @faults
@@ -271,6 +271,6 @@ def test_quota_that_the_volume_does_not_show(scene: Trouble) -> None:
     sender.until(0x97)
     scene.broker.kill()
     scene.start()
-    assert scene.holder() == sender.taken
+    assert scene.holder(len(sender.taken)) == sender.taken
     scene.disk.free()
     scene.sender().until(0, within=BACK)

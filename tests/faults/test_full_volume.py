@@ -165,7 +165,7 @@ def test_volume_that_another_program_fills_is_reported_once(new_scene: NewScene)
     assert log.count("the volume is full") == 1
     assert log.count("until it can be written again") == log.count("the store can be written again") <= 1
     scene.crash()
-    assert scene.holder() == sender.taken
+    assert scene.holder(len(sender.taken)) == sender.taken
 
 
 @pytest.mark.parametrize("volume", [64 * MIB], indirect=True)
