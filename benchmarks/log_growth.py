@@ -33,6 +33,7 @@ from broker.store.budget import ByteBudget
 from broker.store.chunks import MAX_CHUNK_RECORDS, Chunk, Record, encode_record
 from broker.store.journal import Journal
 from broker.store.sqlite import SqliteStore
+from broker.store_time import StoreTime
 
 GOAL = 1.5
 RUNS = 5
@@ -47,7 +48,7 @@ async def open_logs(path: str) -> AsyncIterator[Logs]:
     journal = Journal(store, FsyncPolicy(Fsync.NORMAL), time.monotonic)
     journal.start(store.open(), time.time)
     journal.ready = True
-    logs = Logs(LogStorage(journal, ByteBudget(1 << 30), time.time))
+    logs = Logs(LogStorage(journal, ByteBudget(1 << 30), StoreTime(time.monotonic, time.time)))
     await logs.start()
     yield logs
     await logs.stop()

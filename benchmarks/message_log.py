@@ -102,7 +102,7 @@ def write(folder: Path, found: list[Record], fsync: str, gz: bool) -> None:
     prepare(folder, "n")
     terms = RecorderOptions(
         root=folder, kind="messages", node="n", epoch=1, format=format_message, fsync=fsync, gz=gz,
-        maximum_records=len(found) + 1,
+        maximum_records=4 * len(found), maximum_bytes=1 << 40,  # a fuller queue would skip compression
     )  # fmt: skip
     recorder = Recorder(terms)
     recorder.start()

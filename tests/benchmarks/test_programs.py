@@ -59,6 +59,14 @@ def test_message_log_prints_a_whole_table() -> None:
     for row in body:
         assert len(row) == len(head)
         assert all(float(cell.replace(",", "")) >= 0 for cell in row[1:]), row
+    assert float(body[-1][3]) < 0.5, "the segments are not compressed"
+
+
+@pytest.mark.full
+def test_log_growth_measures_both_stores() -> None:
+    command = [sys.executable, str(BENCHMARKS / "log_growth.py"), "--records", "100000"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=280)  # a missed goal exits with 1
+    assert "peak memory" in done.stdout, done.stderr
 
 
 @pytest.mark.full
