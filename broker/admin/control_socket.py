@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import os
 import socket
 from collections.abc import Iterator
+from typing import Any
+from weakref import WeakSet
 
-from broker.transport.base import TransportOptions
+from broker.transport.base import RawConnection, TransportOptions
 from broker.transport.listen import MAX_UNIX_PATH_BYTES, Address, Prepare, SocketListener, bind_unix
+
+_connection_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
+
+
+def is_socket_request() -> bool:
+    """Return True if the calling route is answering through a control socket."""
+    return asyncio.current_task() in _connection_tasks
 
 
 @contextlib.contextmanager
@@ -44,7 +54,12 @@ class ControlListener(SocketListener):
     """Listens on a socket file of mode 0600. The mode is set before any connection is possible."""
 
     def __init__(self, path: str, options: TransportOptions, serve: Prepare) -> None:
-        super().__init__(Address(scheme="unix", path=path), options, lambda each: each.close(), serve)
+        async def serve_marked(raw: RawConnection) -> None:
+            if task := asyncio.current_task():
+                _connection_tasks.add(task)
+            await serve(raw)
+
+        super().__init__(Address(scheme="unix", path=path), options, lambda each: each.close(), serve_marked)
         self.path = path
 
     async def _bind(self) -> list[socket.socket]:

@@ -11,7 +11,7 @@ from urllib.parse import urlencode, urlsplit
 
 from broker.admin import control_socket
 from broker.admin.routing import API
-from broker.errors import BrokerError, ConfigError
+from broker.errors import BrokerError, ConfigError, NotFound
 from broker.outgoing.http import HttpConnection
 from broker.outgoing.tls import tls_context
 
@@ -32,8 +32,13 @@ class SocketConnection(HTTPConnection):
 
 
 class RemoteBroker:
-    def __init__(self, url: str, token: str = "", cafile: str | None = None, advice: str = ADVICE) -> None:
-        """*url* may be `unix:` and the path of a control socket. *advice* follows a failure to connect."""
+    def __init__(
+        self, url: str, token: str = "", cafile: str | None = None, advice: str = ADVICE, authority: str = ""
+    ) -> None:
+        """*url* may be `unix:` and the path of a control socket. *advice* follows a failure to connect.
+
+        *cafile* replaces the system's certificate authorities. Without it, *authority* adds to them.
+        """
         self._advice = advice
         self._url = url
         self.unreachable: list[str] = []  # the nodes whose entries `items` had to leave out
@@ -48,7 +53,9 @@ class RemoteBroker:
             if parts.scheme not in ("http", "https") or not parts.hostname:
                 raise ValueError("expected http://HOST:PORT or https://HOST:PORT")
             self._prefix = parts.path.rstrip("/") + API
-            tls = tls_context(cafile or "") if parts.scheme == "https" else None
+            tls = tls_context(cafile or authority) if parts.scheme == "https" else None
+            if tls is not None and authority and not cafile:
+                tls.load_default_certs()
             self._connection = HttpConnection(parts.hostname, parts.port, TIMEOUT_SECONDS, tls)
         except (ValueError, HTTPException) as error:
             raise ConfigError(f"invalid URL {url!r}: {error}") from None
@@ -81,7 +88,7 @@ class RemoteBroker:
             raise BrokerError(f"{self._url} is not pybroker's admin API (HTTP {response.status})") from None
         if response.status == 401:
             reason = "the token is missing or wrong; set PYBROKER_HTTP_TOKEN, or use --config"
-        raise BrokerError(reason)
+        raise NotFound(reason) if response.status == 404 else BrokerError(reason)
 
     def _read_body(self, response: HTTPResponse) -> bytes | bytearray:
         """Raise BrokerError, and close the connection, as soon as the body is known to be too large."""

@@ -10,6 +10,7 @@ from broker.admin.access_files import AccessFileCheck
 from broker.admin.capacity import CapacityRoutes
 from broker.admin.controls import Controls
 from broker.admin.drops import drop_causes
+from broker.admin.installation import DESCRIPTION, describe_installation
 from broker.admin.nodes import known_nodes
 from broker.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, in_cluster, nullable, record
 from broker.admin.problems import ProblemFinder
@@ -142,6 +143,11 @@ class StatusRoutes:
                 for reason, count in core.stats.dropped.most_common()
             ],
         }
+
+    @route("GET", f"{API}/installation", DESCRIPTION)
+    async def get_installation(self) -> Json:
+        """Say how the broker was started. `settings` is null, except through the control socket."""
+        return describe_installation(self._core)._asdict()
 
     def transition(self) -> str | None:
         """Return a description if the broker is starting or stopping."""

@@ -1,8 +1,8 @@
 """Save the settings, users, rules, keys and store of a broker in one file.
 
-The broker may be running. Give the same settings as to the broker; without any,
-the broker.toml of this folder is used. The file holds secrets, and only its
-owner can read it.
+It finds the broker as `pybroker ctl` does, and asks it which files it uses. For
+a stopped broker, give the same settings, flags and variables as to the broker.
+The file holds secrets, and only its owner can read it.
 
 examples:
   pybroker backup mqtt.tar.gz
@@ -12,28 +12,39 @@ examples:
 from __future__ import annotations
 
 import argparse
-import os
 from pathlib import Path
 
-from broker.cli.options import add_config_options, load_config
-from broker.config import CONFIG_VARIABLE
-from broker.installation.files import SETTINGS
+from broker.cli.options import add_config_options, assignments, complete_settings, with_hooks
+from broker.errors import BrokerError, ConfigError
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("file", metavar="NEWFILE", help="the file to create")
+    parser.add_argument("--url", metavar="unix:PATH", help="the control socket of the running broker")
     add_config_options(parser)
 
 
 def run(args: argparse.Namespace) -> int:
     from broker.installation.archive import create_backup
+    from broker.installation.discovery import Search, ask_socket
 
-    args.config = (
-        args.config or os.environ.get(CONFIG_VARIABLE) or (SETTINGS if os.path.isfile(SETTINGS) else None)
-    )
+    if args.url and not args.url.startswith("unix:"):
+        raise ConfigError("--url must be unix:PATH, because a backup is made on the broker's machine")
+    search = Search(args.config, assignments(args), args.listen)
+    notes = []
+    if installation := search.installation_of(ask_socket(args.url) if args.url else search.find_running()):
+        installation = installation._replace(config=with_hooks(installation.config, args.hooks))
+    elif args.url:
+        raise BrokerError(f"the broker at {args.url} is too old to name its files; use -c FILE instead")
+    else:
+        installation = search.find_stopped(lambda config: complete_settings(config, args.hooks))
+        source = installation.settings_file or "the defaults"
+        notes.append(
+            f"no running broker named its files; used {source}, and this command's flags and variables"
+        )
     target = Path(args.file).expanduser()
-    summary = create_backup(load_config(args), args.config and os.path.expanduser(args.config), target)
+    summary = create_backup(installation, target)
     print(f"saved {', '.join(summary.names)} in {target} ({target.stat().st_size} bytes)")
-    for note in summary.notes:
+    for note in (*notes, *summary.notes):
         print(f"note: {note}")
     return 0

@@ -20,12 +20,13 @@ from broker.certificate_watch import CertificateWatch, read_certificates
 from broker.cli import privileges
 from broker.cli.audit import describe_bridges, describe_permissions, log_warnings
 from broker.cli.banner import describe_front_ends, describe_http, describe_listener, describe_store
-from broker.cli.options import add_config_options, default_store_path, load_config
+from broker.cli.options import add_config_options, describe_unused_settings, load_config
 from broker.cli.preflight import check_environment, describe_import
 from broker.cli.serve import create_broker, loop_factory
 from broker.config import PATH, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
 from broker.errors import ConfigError
+from broker.installation.locations import default_store_path
 from broker.listener_tls import warn_about_unused_tls
 
 
@@ -65,6 +66,10 @@ def run(args: argparse.Namespace) -> int:
         if setting.resolver is PATH and isinstance(value, str) and value not in ("", IN_MEMORY):
             value = os.path.abspath(value)
         print(f"set: {key} = {setting.format(value)}")
-    problems = certificates.problems()
-    print("the configuration is valid" + "".join(f", but {each.text}" for each in problems[:1]))
+    problems = [each.text for each in certificates.problems()[:1]]
+    subject = "the configuration"
+    if unused := describe_unused_settings(args, "pybroker check"):
+        subject = "the configuration without a file"
+        problems.append(unused)
+    print(f"{subject} is valid" + (f", but {', and '.join(problems)}" if problems else ""))
     return 0

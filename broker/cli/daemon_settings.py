@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import logging
 import os
 from dataclasses import replace
@@ -10,15 +11,9 @@ from dataclasses import replace
 from broker import Broker, Config
 from broker.cli import health, options
 from broker.cli.audit import log_warnings
-from broker.cli.ctl_target import socket_path
-from broker.config import CONFIG_VARIABLE
-from broker.config.loading import is_stream
 from broker.core.service import Service, SettingsChange
-
-
-def with_socket(config: Config) -> Config:
-    """Return the settings with the daemon's default for `http.socket`."""
-    return replace(config, http=replace(config.http, socket=socket_path(config)))
+from broker.installation import locations
+from broker.installation.last_run import save_last_run
 
 
 class DaemonSettings(Service):
@@ -27,20 +22,29 @@ class DaemonSettings(Service):
     def __init__(self, args: argparse.Namespace, config: Config) -> None:
         """Call this before the daemon changes its user, which moves the default folder."""
         self._args = args
-        self.path: str | None = args.config or os.environ.get(CONFIG_VARIABLE)
-        self._has_file = self.path is not None and not is_stream(os.path.expanduser(self.path))
-        self._default_store = options.default_store_path()
-        self._socket = config.http.socket
+        self.settings_file = locations.absolute_settings(locations.named_settings(args.config))
+        self.working_folder = os.path.abspath(os.sep)
+        with contextlib.suppress(OSError):  # it may have been deleted
+            self.working_folder = os.getcwd()
+        self.has_default_socket = not config.http.socket
+        self._default_store = locations.default_store_path()
+        self._socket = locations.socket_path(config)
 
     def attach(self, broker: Broker) -> None:
         self._broker = broker
         broker._core.services.insert(1, self)  # early services finish a reload last
-        if self._has_file:
+        if self.settings_file:
             broker._recipe = replace(broker._recipe, read_settings=self._read)
+
+    def announce(self) -> None:
+        """Warn about the settings in force, and record them for health checks and backups."""
+        log_warnings(self._broker, self._args.config)
+        health.record_addresses(self._broker.addresses)
+        save_last_run(self._broker._core.config, self.settings_file, self.working_folder)
 
     def _read(self) -> Config:
         config = options.read_settings(self._args)
-        if config.store.path == options.default_store_path():
+        if config.store.path == locations.default_store_path():
             config = replace(config, store=replace(config.store, path=self._default_store))
         return replace(config, http=replace(config.http, socket=config.http.socket or self._socket))
 
@@ -49,7 +53,6 @@ class DaemonSettings(Service):
 
         async def finish() -> None:
             if has_changed:
-                health.record_addresses(self._broker.addresses)
-                log_warnings(self._broker, self.path)
+                self.announce()
 
         return SettingsChange(lambda: logging.getLogger().setLevel(config.log.level.upper()), finish)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
+import re
 import secrets
 import shlex
 from pathlib import Path
@@ -33,11 +34,15 @@ from broker.installation.files import (
     STORE,
     NewFiles,
     start_command,
+    store_files,
 )
+from broker.store.database import check_format
+from broker.store.repair.snapshot import open_read_only
 from broker.text_files import edit_file
 from broker.transport.base import host_port
 from broker.transport.listen import DEFAULT_PORTS
 
+CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 SETTINGS_TEMPLATE = """\
 # Run with `pybroker -c {name}`, and apply changes with `pybroker ctl reload`.
 # `pybroker settings` lists all settings.
@@ -130,8 +135,13 @@ def _create(folder: Path, hosts: list[str], args: argparse.Namespace) -> None:
     }
     with NewFiles(folder) as files:
         files.check_free(contents, "choose another folder, or renew the certificate with --renew")
+        has_store = _is_store(folder / STORE)
+        if not has_store:
+            files.check_free(store_files(STORE), "choose another folder")
         for name, (data, mode) in contents.items():
             files.write(name, data, mode)
+    if has_store:
+        print(f"note: the broker will continue with the sessions and messages in {folder / STORE}")
     host = next(each for each in hosts if not each.startswith("*"))
     connect = ["-h", host, "-p", str(args.port), "--cafile", AUTHORITY, "-u", args.user, "-P", password]
     print(
@@ -150,13 +160,23 @@ def _create(folder: Path, hosts: list[str], args: argparse.Namespace) -> None:
     )
 
 
+def _is_store(path: Path) -> bool:
+    """Return True if the folder has its own store already, as the data folder of a container may."""
+    try:
+        with open_read_only(str(path)) as database:
+            check_format(database, str(path))
+    except BrokerError:
+        return False
+    return not path.is_symlink()
+
+
 def _renew(folder: Path, hosts: list[str]) -> None:
     """Keep the key, so that one file changes, and keep the earlier names."""
     from broker.installation.authority import Pair, create_server, end_of, hosts_of
 
     if not (folder / SETTINGS).exists():
         raise ConfigError(f"{folder} has no {SETTINGS}; name the folder that `pybroker init` has set up")
-    with contextlib.chdir(folder):  # files of the same names in the working directory would win
+    with contextlib.chdir(folder):  # a file in the working directory is never the one to replace
         tls = load(SETTINGS, environ={}).tls
     if not (tls.certificate and tls.key):
         raise ConfigError(f"{folder / SETTINGS} has no tls.certificate and tls.key to renew")
@@ -165,7 +185,8 @@ def _renew(folder: Path, hosts: list[str]) -> None:
         if os.path.exists(tls.certificate):
             hosts = list(dict.fromkeys([*hosts_of(Path(tls.certificate).read_bytes(), authority), *hosts]))
         certificate = create_server(authority, hosts, Path(tls.key).read_bytes()).certificate
-        edit_file(tls.certificate, lambda _: certificate)
+        # The file may also hold the key or a chain.
+        edit_file(tls.certificate, lambda old: CERTIFICATE.sub(certificate.strip(), old, 1) or certificate)
     except OSError as error:
         raise BrokerError(f"cannot renew the certificate: {error.filename}: {error.strerror}") from None
     print(f"{tls.certificate} is now valid until {end_of(certificate)} for {', '.join(hosts)}")

@@ -9,10 +9,10 @@ import sys
 from dataclasses import replace
 from typing import get_args
 
-from broker import system
 from broker.cli import first_login, log_format
-from broker.config import CONFIG_VARIABLE, BadSetting, Config, Format, Level, from_table, load
+from broker.config import CONFIG_VARIABLE, BadSetting, Config, Format, Level, from_table
 from broker.errors import ConfigError
+from broker.installation import locations
 
 DEFAULT_LISTEN = "PYBROKER_DEFAULT_LISTEN"  # set by an image, which must not override its user's addresses
 
@@ -104,11 +104,6 @@ def _loopback_address(port: str) -> str:
     return f"tcp://127.0.0.1:{int(port)}"
 
 
-def default_store_path() -> str:
-    """Return the file that the daemon uses when `store.path` is empty."""
-    return os.path.join(system.state_folder(os.environ), "broker.db")
-
-
 def load_config(args: argparse.Namespace) -> Config:
     """Return the daemon's settings, and set up logging and the import path for them. Raises ConfigError."""
     # Warnings about the settings are held back until the log format is known.
@@ -128,36 +123,48 @@ def load_config(args: argparse.Namespace) -> Config:
     for record in warnings:
         logger.handle(record)
     if config.hooks:
-        _extend_import_path(config, args.config or os.environ.get(CONFIG_VARIABLE, ""))
+        _extend_import_path(config, locations.absolute_settings(locations.named_settings(args.config)))
     return config
 
 
 def read_settings(args: argparse.Namespace) -> Config:
     """Return the settings from the file, the variables and the flags. Raise ConfigError."""
-    environ = dict(os.environ)
-    if not environ.get("PYBROKER_LISTEN", "").strip():  # only an embedded broker can do without listeners
-        environ.pop("PYBROKER_LISTEN", None)
+    return complete_settings(locations.load_settings(args.config, assignments(args), args.listen), args.hooks)
+
+
+def assignments(args: argparse.Namespace) -> list[str]:
+    """Return the flags that set one setting, as `KEY=VALUE`."""
     flags = {"log.format": args.log_format, "log.level": args.log_level}
-    sets = [*args.sets, *(f"{key}={value}" for key, value in flags.items() if value)]
-    config = load(args.config, environ, sets, args.listen)
+    return [*args.sets, *(f"{key}={value}" for key, value in flags.items() if value)]
+
+
+def complete_settings(config: Config, hooks: list[str]) -> Config:
+    """Add the daemon's defaults and the hooks of `--hook`. Raise ConfigError."""
     # An address that was given is another object, even if it equals the default.
     if config.listen is Config().listen and (address := os.environ.get(DEFAULT_LISTEN)):
         config = replace(config, listen=from_table(Config, {"listen": address}, DEFAULT_LISTEN).listen)
     config = first_login.with_password_file(config, os.environ)
     if not config.addresses:
         raise ConfigError("listen is empty: the daemon needs an address, such as --listen 127.0.0.1:1883")
-    if not config.store.path and not config.cluster.enabled:
-        config = replace(config, store=replace(config.store, path=default_store_path()))
+    return with_hooks(locations.with_store(config, locations.default_store_path()), hooks)
+
+
+def with_hooks(config: Config, hooks: list[str]) -> Config:
+    """Add the hooks of `--hook`. Raise ConfigError."""
     try:
-        return replace(config, hooks=tuple(dict.fromkeys((*config.hooks, *args.hooks))))
+        return replace(config, hooks=tuple(dict.fromkeys((*config.hooks, *hooks))))
     except BadSetting as error:
         raise BadSetting(error.key, error.value, error.allowed, "--hook") from None
 
 
-def _extend_import_path(config: Config, config_path: str) -> None:
-    """Let hooks import from their own folder, the configuration file's folder and the working directory."""
-    hook_files = [reference.rpartition(":")[0] for reference in config.hooks if ".py:" in reference]
-    folders = [os.path.dirname(file) for file in (*hook_files, os.path.expanduser(config_path))]
-    for folder in map(os.path.abspath, (*folders, os.curdir)):
-        if folder not in sys.path:
-            sys.path.append(folder)
+def describe_unused_settings(args: argparse.Namespace, command: str) -> str | None:
+    """A daemon reads only settings that are named, because a stray file could open ports and run hooks."""
+    file = locations.nearby_settings(args.config)
+    return file and f"the {file} of this folder was not read; to use it, run `{command} -c {file}`"
+
+
+def _extend_import_path(config: Config, settings_file: str | None) -> None:
+    folders = locations.import_folders(config, settings_file, os.getcwd())
+    if sys.path[:1] == [os.getcwd()] != folders[:1]:  # `python -m broker` has put it before the others
+        del sys.path[0]
+    sys.path += [folder for folder in folders if folder not in sys.path]

@@ -22,11 +22,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from broker.installation.archive import restore_backup
+    from broker.installation.restoring import restore_backup
 
     folder = Path(args.folder).expanduser()
-    names = restore_backup(Path(args.file).expanduser(), folder)
+    names, warnings = restore_backup(Path(args.file).expanduser(), folder)
     print(f"restored {', '.join(names)} in {folder}")
+    for warning in warnings:
+        print(f"warning: {warning}")
     if AUTHORITY_KEY in names:
         print(f"if the name or address has changed, run: pybroker init --renew {shlex.quote(str(folder))}")
     print(f"start the broker with: {start_command(folder)}")

@@ -23,8 +23,7 @@ from collections.abc import Callable
 from functools import partial
 
 from broker import Broker, Config, system
-from broker.cli import first_login, health, log_format, privileges, systemd
-from broker.cli.audit import log_warnings
+from broker.cli import first_login, log_format, privileges, systemd
 from broker.cli.banner import (
     describe_front_ends,
     describe_http,
@@ -32,9 +31,10 @@ from broker.cli.banner import (
     describe_store,
     example_command,
 )
-from broker.cli.daemon_settings import DaemonSettings, with_socket
-from broker.cli.options import add_config_options, load_config
+from broker.cli.daemon_settings import DaemonSettings
+from broker.cli.options import add_config_options, describe_unused_settings, load_config
 from broker.errors import BrokerError, ConfigError, StoreError
+from broker.installation.locations import with_socket
 from broker.transport.loop import new_event_loop
 
 log = logging.getLogger("broker")
@@ -53,12 +53,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    config = with_socket(load_config(args))
+    config = load_config(args)
     settings = DaemonSettings(args, config)
+    config = with_socket(config)
     system.raise_descriptor_limit()
     privileges.change_user(config.user)
     if config.log.file:
         log_format.add_file(config.log.file, config.log.format)
+    if unused := describe_unused_settings(args, "pybroker"):
+        log.warning("%s", unused)
     if config.store.import_from or config.bridges:
         _check_addresses_are_free(config)
     first_login.create_first_login(config, os.environ)
@@ -121,8 +124,7 @@ async def _serve(config: Config, daemon_settings: DaemonSettings) -> None:
             advice = advice.replace("--listen", "--http")
         raise BrokerError(f"{error.strerror or error}{advice}") from error
     _stop_on_signal(broker)
-    log_warnings(broker, daemon_settings.path)
-    health.record_addresses(broker.addresses)
+    daemon_settings.announce()
     privileges.warn_if_root(config)
     listeners = dict(zip(broker.addresses, config.listener_settings, strict=True))
     for url, settings in listeners.items():

@@ -24,6 +24,11 @@ def read_text(path: str) -> str:
             data = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise UnreadableFile(f"{path}: cannot be read: {error.strerror}") from None
+    return decode_text(data, path)
+
+
+def decode_text(data: bytes, path: str) -> str:
+    """Like `read_text`, for the contents of *path*."""
     if len(data) > MAX_FILE_BYTES:
         raise ConfigError(f"{path}: too large for a configuration file (over {MAX_FILE_BYTES >> 20} MiB)")
     return _decode(data, path).replace("\r\n", "\n").replace("\r", "\n")
@@ -31,9 +36,13 @@ def read_text(path: str) -> str:
 
 def read_toml(path: str) -> dict[str, Any]:
     """Return the document in *path*. Raises ConfigError."""
+    return parse_toml(read_text(path), path)
+
+
+def parse_toml(text: str, path: str) -> dict[str, Any]:
+    """Like `read_toml`, for the text of *path*."""
     import tomllib
 
-    text = read_text(path)
     try:
         return tomllib.loads(text, parse_float=_parse_float)
     except (ValueError, RecursionError) as error:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import MISSING
 from typing import Any, NamedTuple, TypeVar
 
-from broker.config.file import read_toml
+from broker.config.file import parse_toml, read_toml
 from broker.config.paths import resolve_path
 from broker.config.root import Config, every_setting, sections
 from broker.config.schema import BadSetting, Section, Setting, key_prefix, settings_below, settings_of
@@ -63,6 +63,17 @@ def load(
     path = path or environ.get(CONFIG_VARIABLE)
     given = _from_file(os.fspath(path)) if path else {}
     given |= _from_environ(environ, given)
+    return _build_with_flags(given, sets, listen)
+
+
+def from_text(
+    text: str, source: str, folder: str = "", sets: Iterable[str] = (), listen: Iterable[str] = ()
+) -> Config:
+    """Like `load`, for TOML text and without the environment. *source* appears in errors."""
+    return _build_with_flags(_read_table(Config, parse_toml(text, source), source, folder, ""), sets, listen)
+
+
+def _build_with_flags(given: dict[str, Given], sets: Iterable[str], listen: Iterable[str]) -> Config:
     given |= _from_sets(sets)
     if addresses := tuple(listen):
         given["listen"] = Given(addresses, "--listen")

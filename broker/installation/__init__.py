@@ -1,1 +1,1 @@
-"""Creates, backs up and restores the files of a broker: settings, users, rules, keys and the store."""
+"""Finds, creates, backs up and restores the files of a broker: settings, users, rules, keys and the store."""

@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
-import gzip
 import io
 import os
-import shutil
+import re
 import tarfile
 import tempfile
-import zlib
-from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
+from itertools import chain, count
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple, TypeVar
 
-from broker import system
-from broker.config import Config, load
-from broker.config.file import read_toml
+from broker.config import Config
+from broker.config.file import decode_text
+from broker.config.loading import from_text
 from broker.config.paths import IN_MEMORY
 from broker.config.schema import PATH, Section, settings_of
+from broker.config.settings_text import format_settings
 from broker.errors import BrokerError, ConfigError
-from broker.installation.files import AUTHORITY, AUTHORITY_KEY, SECRET_MODE, SETTINGS, NewFiles
-from broker.installation.settings_text import format_settings
+from broker.installation.discovery import Installation
+from broker.installation.files import AUTHORITY, AUTHORITY_KEY, SECRET_MODE, SETTINGS, NewFiles, store_files
+from broker.installation.hook_modules import find_hook_modules
+from broker.installation.locations import import_folders, store_file
 from broker.store import repair
 from broker.text_files import read_file
 
@@ -46,19 +47,31 @@ class Layout:
         self._home = home
         self.names: dict[str, str] = {}  # by absolute path
         self.inputs: dict[str, str] = {}  # those of them that are copied
+        self._files = {PurePosixPath(SETTINGS), PurePosixPath(ORIGINAL_SETTINGS)}
+        self._taken = set(self._files)  # also the folders that settings name
+        self._folders: set[PurePosixPath] = set()
 
-    def name_of(self, path: str) -> str:
+    def name_of(self, path: str, root: Path | None = None) -> str:
+        """*root* takes the place of the settings' folder."""
         source = Path(os.path.abspath(path))
+        root = root or self._home
         if str(source) not in self.names:
-            is_inside = self._home is not None and source.is_relative_to(self._home) and source != self._home
-            name = source.relative_to(self._home or "").as_posix() if is_inside else source.name
-            taken = {SETTINGS, ORIGINAL_SETTINGS, *self.names.values()}
-            candidates = (f"{number}/{name}" for number in range(2, len(taken) + 2))
-            self.names[str(source)] = next(each for each in (name, *candidates) if each not in taken)
+            name = source.relative_to(root).as_posix() if root and root in source.parents else source.name
+            candidates = chain([name], (f"{number}/{name}" for number in count(2)))
+            free = next(each for each in map(PurePosixPath, candidates) if self._is_free(each, source))
+            self._taken.add(free)
+            self._folders.update(free.parents)
+            self.names[str(source)] = str(free)
+            if not source.is_dir():
+                self._files.add(free)
         return self.names[str(source)]
 
-    def add_input(self, path: str) -> str:
-        name = self.name_of(path)
+    def _is_free(self, name: PurePosixPath, source: Path) -> bool:
+        hides_folder = name in self._folders and not source.is_dir()
+        return not (name in self._taken or hides_folder) and self._files.isdisjoint(name.parents)
+
+    def add_input(self, path: str, root: Path | None = None) -> str:
+        name = self.name_of(path, root)
         self.inputs[os.path.abspath(path)] = name
         return name
 
@@ -76,48 +89,50 @@ class Layout:
                 changes[name] = ""
             elif key == "hooks":
                 changes[name] = tuple(map(self._relocate_hook, value))
+            elif key == "listen":
+                changes[name] = tuple(map(self._relocate_address, value))
+            elif key == "listeners.address":
+                changes[name] = self._relocate_address(value)
             elif setting.resolver is PATH and isinstance(value, str) and value not in ("", IN_MEMORY):
                 changes[name] = self.name_of(value) if key in OUTPUTS else self.add_input(value)
         return replace(section, **changes)
+
+    def _relocate_address(self, url: str) -> str:
+        return f"unix:{self.name_of(url.removeprefix('unix:'))}" if url.startswith("unix:") else url
 
     def _relocate_hook(self, reference: str) -> str:
         module, _, name = reference.rpartition(":")
         return f"{self.add_input(module)}:{name}" if module.endswith(".py") else reference
 
 
-def create_backup(config: Config, settings_file: str | None, target: Path) -> Summary:
-    """Write a backup of a broker that may be running. *config* has the daemon's store. Raise BrokerError."""
-    home = None if settings_file is None else Path(os.path.realpath(os.path.dirname(settings_file)))
+def create_backup(installation: Installation, target: Path) -> Summary:
+    """Write a backup of a broker that may be running. Raise BrokerError if one of its files is missing."""
+    config, settings_file, _ = installation
+    home = None if settings_file is None else Path(settings_file).parent
     layout = Layout(home)
+    notes = [*_describe_omissions(config), *_add_hook_modules(installation, layout, home)]
     relocated = layout.relocate(config)
     for name in (AUTHORITY, AUTHORITY_KEY):  # no setting names them
         if home is not None and (home / name).exists():
             layout.add_input(str(home / name))
-    has_store = not config.cluster.enabled and config.store.path != IN_MEMORY
-    notes = _describe_omissions(config)
-    if has_store and not os.path.exists(config.store.path):
-        if settings_file is None:
-            raise BrokerError(
-                f"there is no store at {config.store.path}; give the broker's settings with -c FILE"
-            )
-        notes.append(f"there is no store at {config.store.path} yet")
-        has_store = False
+    notes += [f"{url} moves into the restored folder" for url in config.addresses if url.startswith("unix:")]
     with NewFiles(target.parent) as files:
         files.check_free([target.name], "choose another name")
+        if os.path.realpath(target) in store_files(os.path.realpath(config.store.path)):
+            raise BrokerError(f"the store needs the name {target}; choose another name")
         with tempfile.TemporaryDirectory(prefix=f"{target.name}-part", dir=target.parent) as scratch:
             with (
                 files.open(f"{os.path.basename(scratch)}/archive", SECRET_MODE) as file,
                 tarfile.open(fileobj=file, mode="w:gz", compresslevel=COMPRESSION_LEVEL) as archive,
             ):
-                notes += _add_settings(archive, config, relocated, layout, settings_file)
-                for path, name in layout.inputs.items():
-                    _add_input(archive, Path(path), name)
-                if has_store:
+                notes += _add_settings(archive, relocated, settings_file)
+                for name, path in _list_inputs(layout, config).items():
+                    _add_bytes(archive, name, _read(path), path.stat().st_mode & 0o644)
+                if store_file(config):
                     repair.backup(config.store.path, f"{scratch}/store")
                     archive.add(f"{scratch}/store", relocated.store.path)
                 names = archive.getnames()
-            os.rename(f"{scratch}/archive", target)  # it appears only once it is complete
-        system.sync_folder(target.parent)
+            files.rename(f"{scratch}/archive", target.name)  # it appears only once it is complete
     return Summary(names, notes)
 
 
@@ -127,17 +142,27 @@ def _describe_omissions(config: Config) -> list[str]:
         notes.append("sessions, messages and bans are in NATS; save them with `pybroker cluster backup`")
     if config.message_log.path:
         notes.append(f"the message log in {config.message_log.path} is not included")
-    if config.hooks:
-        notes.append("of your hooks, only the .py files that the settings name are included")
+    if config.store.path == IN_MEMORY and not config.cluster.enabled:
+        notes.append("sessions, messages and bans are not included, because the broker keeps them in memory")
     return notes
 
 
-def _add_settings(
-    archive: tarfile.TarFile, config: Config, relocated: Config, layout: Layout, settings_file: str | None
-) -> list[str]:
+def _add_hook_modules(installation: Installation, layout: Layout, home: Path | None) -> list[str]:
+    """Put each module where the restored broker imports it from, and return notes about the rest."""
+    hooks = installation.config.hooks
+    modules = find_hook_modules(hooks, import_folders(*installation))
+    hook_folders = {Path(hook.rpartition(":")[0]).parent for hook in hooks if ".py:" in hook}
+    for file, folder in modules.files.items():
+        keeps_place = folder in hook_folders and home in folder.parents
+        layout.add_input(str(file), home if keeps_place else folder)
+    notes = [f"hooks import {name}, which is not included" for name in sorted(modules.elsewhere)]
+    return [*notes, "files that hooks open outside their packages are not included"] if hooks else []
+
+
+def _add_settings(archive: tarfile.TarFile, relocated: Config, settings_file: str | None) -> list[str]:
     """Add the operator's own text if it means the same in any folder, or else the effective settings."""
     text = b"" if settings_file is None else _read(Path(settings_file))
-    if settings_file is not None and _is_portable(settings_file, config, layout):
+    if settings_file is not None and _is_portable(text, relocated):
         _add_bytes(archive, SETTINGS, text, SECRET_MODE)
         return []
     _add_bytes(archive, SETTINGS, format_settings(relocated).encode(), SECRET_MODE)
@@ -147,37 +172,25 @@ def _add_settings(
     return [f"{SETTINGS} has the settings in force with relative paths; yours are in {ORIGINAL_SETTINGS}"]
 
 
-def _is_portable(settings_file: str, config: Config, layout: Layout) -> bool:
-    """Return True if the file alone gives *config*, and spells each path as the archive names it."""
-    if config.store.import_from or load(settings_file, environ={}) != config:
+def _is_portable(text: bytes, relocated: Config) -> bool:
+    """Return True if the text alone gives the settings in force, with the archive's names for its paths."""
+    try:
+        plain = re.sub(r"""(["':])\./""", r"\1", decode_text(text, SETTINGS))  # "./a" is "a"
+        return from_text(plain, SETTINGS) == relocated
+    except ConfigError:  # it needs flags, or has been edited since the broker read it
         return False
-    unspelled = dict(layout.names)
-    home = os.path.realpath(os.path.dirname(settings_file))
-    for text in _strings_in(read_toml(settings_file)):
-        literal = text.rpartition(":")[0] if ".py:" in text else text
-        path = os.path.abspath(os.path.join(home, os.path.expanduser(literal)))
-        if path in layout.names and layout.names[path] != PurePosixPath(literal).as_posix():
-            return False
-        unspelled.pop(path, None)
-    return set(unspelled.values()) <= {AUTHORITY, AUTHORITY_KEY}
 
 
-def _strings_in(value: object) -> Iterator[str]:
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, dict | list):
-        for each in value.values() if isinstance(value, dict) else value:
-            yield from _strings_in(each)
-
-
-def _add_input(archive: tarfile.TarFile, path: Path, name: str) -> None:
+def _list_inputs(layout: Layout, config: Config) -> dict[str, Path]:
     """Links are followed, as with the files of Let's Encrypt. A folder holds certificate authorities."""
-    if path.is_dir():
-        for each in sorted(path.iterdir()):
-            if each.is_file():
-                _add_input(archive, each, f"{name}/{each.name}")
-    else:
-        _add_bytes(archive, name, _read(path), path.stat().st_mode & 0o644)
+    files: dict[str, Path] = {}
+    for path, name in layout.inputs.items():
+        if os.path.isdir(path):
+            files |= {f"{name}/{each.name}": each for each in sorted(Path(path).iterdir()) if each.is_file()}
+        else:
+            files[name] = Path(path)
+    store = store_files(os.path.abspath(config.store.path))  # it may lie in such a folder, or in a package
+    return {name: path for name, path in files.items() if str(path) not in store}
 
 
 def _read(path: Path) -> bytes:
@@ -193,32 +206,3 @@ def _add_bytes(archive: tarfile.TarFile, name: str, data: bytes, mode: int) -> N
     member.mode = mode
     member.mtime = int(datetime.now(UTC).timestamp())
     archive.addfile(member, io.BytesIO(data))
-
-
-def restore_backup(source: Path, folder: Path) -> list[str]:
-    """Unpack a backup beside no files of the same names, and return their names. Raise BrokerError."""
-    try:
-        with gzip.open(source) as stream:
-            while stream.read(1 << 20):  # only the end of the file has its checksum
-                pass
-        archive = tarfile.open(source, "r:gz")  # noqa: SIM115
-        members = archive.getmembers()
-    except (gzip.BadGzipFile, EOFError, zlib.error, tarfile.TarError) as error:
-        raise BrokerError(f"{source} is damaged, or was not made by `pybroker backup`: {error}") from None
-    except OSError as error:
-        raise BrokerError(f"cannot read {source}: {error.strerror}") from None
-    names = [member.name for member in members]
-    with archive, NewFiles(folder) as files:
-        if SETTINGS not in names or not all(map(_is_plain_file, members)):
-            raise BrokerError(f"{source} was not made by `pybroker backup`")
-        # SQLite would apply a leftover WAL to the restored store.
-        files.check_free([*names, *(f"{name}-wal" for name in names)], "restore into an empty folder")
-        for member in members:
-            with files.open(member.name, member.mode & 0o644 | SECRET_MODE) as file:
-                shutil.copyfileobj(archive.extractfile(member) or io.BytesIO(), file)
-    return names
-
-
-def _is_plain_file(member: tarfile.TarInfo) -> bool:
-    path = PurePosixPath(member.name.replace("\\", "/"))
-    return member.isfile() and not (path.is_absolute() or ".." in path.parts or Path(member.name).drive)

@@ -15,8 +15,8 @@ from broker import Broker, Config, __version__
 from broker.__main__ import main
 from broker.cli.banner import describe_listener, example_command
 from broker.cli.main import COMMANDS, parse_arguments
-from broker.cli.options import default_store_path
 from broker.config import Protocol, changed_settings, every_setting, load
+from broker.installation.locations import default_store_path
 from tests.store.contents import write_fixed
 
 LOCAL = "clients of this machine, without authentication"

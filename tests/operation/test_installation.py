@@ -16,7 +16,7 @@ import pytest
 from broker import Broker
 from broker.cli.main import main
 from broker.config import load
-from broker.installation.settings_text import format_settings
+from broker.config.settings_text import format_settings
 from tests.auth.support import entry, login
 
 

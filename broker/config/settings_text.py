@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import MISSING
 
-from broker.config import Config
+from broker.config.root import Config
 from broker.config.schema import Default, Section, settings_of, to_toml
 
 
