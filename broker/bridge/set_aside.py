@@ -11,6 +11,7 @@ from broker.bridge.context import BridgeContext
 from broker.errors import MqttError
 from broker.packet.message import Message
 from broker.queue_storage import Logs, Record
+from broker.queue_storage.copies import without_expiry
 
 MAX_MESSAGES: Final = 10_000
 MAX_BYTES: Final = 64 << 20
@@ -82,7 +83,7 @@ class SetAside:
         try:
             async for entry in self.entries(index, index):
                 if retry:
-                    self._backlog.add_again(entry.message)
+                    self._backlog.add_again(without_expiry(entry.message))
                 self._removed.add(entry.offset)
                 count += 1
         finally:

@@ -360,6 +360,11 @@ class Log:
                 self.trim_finished(offset)  # which also makes the size exact
                 check_fits(self.name, retention, *extent, client_name)
 
+    def check_room_after(self, unread: Unread, count: int, size: int) -> None:
+        """Like `check_room`, but also protect the records from *unread* on, whatever the overflow setting."""
+        check_fits(self.name, self.retention, *self._extent(unread.offset, count, size), unread.client_name)
+        self.check_room(count, size)
+
     def _first_protected(self) -> Unread:
         retention = self.retention
         unread = None

@@ -214,7 +214,8 @@ class Queues(LogAdministration):
     ) -> int:
         """Give dead letters back, each to the consumer for which it failed. Return their number.
 
-        *index* and *consumer* select some of them. Raise QuotaExceeded if the queue fills up meanwhile.
+        *index* and *consumer* select some of them. Raise QuotaExceeded if the queue fills up meanwhile,
+        or Conflict if a consumer has been deleted. The dead letters that cannot be given back are kept.
         """
         self._check(writing=True)
         self._log_name(queue)

@@ -6,10 +6,12 @@ import contextlib
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from broker.errors import StoreUnavailable
+from broker.diagnostics import quote
+from broker.errors import Conflict, QuotaExceeded, StoreUnavailable
 from broker.locks import KeyedLocks
 from broker.packet.message import Message
 from broker.queue_storage import Append, Log, Logs, Record
+from broker.queue_storage.policy import Unread
 from broker.queues.messages import DEAD_TIME, moved_dead_letter, read_dead_letter, retry_copy
 from broker.queues.names import QUEUE, dead_log_name
 from broker.store_time import StoreTime
@@ -26,7 +28,7 @@ class DeadLetter:
         consumer: The client, or `$share/<group>`. It is empty in a dead letter of version 0.2.0.
         reason: `rejected`, `maximum_deliveries`, `packet_too_large` or `not_authorized`.
         timestamp: When it became a dead letter.
-        message: The message as it was published.
+        message: The message as it was published, but without an expiry.
         offset: Its position in the dead-letter queue.
     """
 
@@ -82,42 +84,100 @@ async def retry_dead_letters(logs: Logs, queue: str, index: int | None, consumer
     log = await _dead_log(logs, queue)
     if log is None:
         return 0
-    cursors = logs.clients.cursors_on([QUEUE + queue])
-    unnamed = consumer or (cursors[0].client_name if len(cursors) == 1 else "")
-
-    def make_retry(record: Record) -> Message | None:
-        letter = _describe(record, queue, log.storage.time)
-        if letter is None or index not in (None, letter.index):
-            return None
-        name = letter.consumer or unnamed
-        return retry_copy(letter.message, name, 0) if name and consumer in (None, name) else None
-
     async with _locks.lock(log):
+        retry = DeadLetterRetry(logs, log, queue, index, consumer)
+        try:
+            await retry.run()
+        except (Conflict, QuotaExceeded) as error:
+            text = f"moved {retry.count} dead letters back and kept the others: {error}"
+            raise type(error)(text) from None
+        finally:
+            await logs.sync()
+        return retry.count
+
+
+class DeadLetterRetry:
+    """One pass over a dead-letter queue. It moves a job only if its consumer can receive it."""
+
+    def __init__(self, logs: Logs, log: Log, queue: str, index: int | None, consumer: str | None) -> None:
+        self._logs = logs
+        self._log = log
+        self._queue = queue
+        self._index = index
+        self._consumer = consumer
+        self._cursors = {cursor.client_name: cursor for cursor in logs.clients.cursors_on([QUEUE + queue])}
+        self._unnamed = consumer or (next(iter(self._cursors)) if len(self._cursors) == 1 else "")
+        self._deleted_consumer = ""
+        self._unread: Unread | None = None  # of the slowest consumer that gets a job back
+        self.count = 0
+
+    async def run(self) -> None:
+        log = self._log
         end = log.newest + 1
         start = log.oldest
-        count = 0
         while start < end and (records := [each for each in await log.read(start) if each.offset < end]):
-            matches = [record.offset for record in records if make_retry(record)]
+            matches = [record.offset for record in records if self._make_retry(record)]
             start = records[-1].offset + 1
             while matches and log.oldest <= matches[-1] and not log.deleted:
                 page = [each for each in await log.read(log.oldest) if each.offset <= matches[-1]]
-                await _move_page(logs, log, QUEUE + queue, [(each, make_retry(each)) for each in page])
+                await self._move_page(page)
                 if not page or log.oldest <= page[-1].offset:
                     break
-            count += len(matches)
-        await logs.sync()
-        return count
+        if self._deleted_consumer:
+            raise Conflict(
+                f"{quote(self._deleted_consumer)} is no longer a consumer of the queue {quote(self._queue)}; "
+                "subscribe with that name, and retry again"
+            )
 
+    def _make_retry(self, record: Record) -> Message | None:
+        """Return the copy for the queue and note its consumer. Return None for a record that stays."""
+        letter = _describe(record, self._queue, self._log.storage.time)
+        if letter is None or self._index not in (None, letter.index):
+            return None
+        name = letter.consumer or self._unnamed
+        if not name or self._consumer not in (None, name):
+            return None
+        if name not in self._cursors:  # every other consumer would skip the copy
+            self._deleted_consumer = name
+            return None
+        unread = Unread(self._cursors[name].ack_floor + 1, name)
+        self._unread = min(unread, self._unread or unread)
+        return retry_copy(letter.message, name, 0)
 
-async def _move_page(logs: Logs, log: Log, queue_log: str, page: list[tuple[Record, Message | None]]) -> None:
-    appends: list[tuple[int, Append]] = []
-    try:
-        for record, retry in page:
-            name = log.name if retry is None else queue_log
-            message = moved_dead_letter(record, log.storage.time) if retry is None else retry
-            appends.append((record.offset, logs.append([name], message, owned=retry is None)))
-    finally:  # the queue may have refused one
-        for _, append in appends:
-            await append.wait()
-        if appends:
-            await log.trim(appends[-1][0] + 1, is_moved=True)
+    async def _move_page(self, page: list[Record]) -> None:
+        """Move the records that fit. Room is checked first, because a cluster refuses an append too late."""
+        target = self._logs.get(QUEUE + self._queue)
+        moves: list[tuple[Record, Message | None]] = []
+        count = size = 0
+        try:
+            for record in page:
+                retry = self._make_retry(record)
+                if retry is not None and target is not None and self._unread is not None:
+                    count += 1
+                    size += record.size
+                    target.check_room_after(self._unread, count, size)
+                moves.append((record, retry))
+        finally:
+            await self._move(moves)
+
+    async def _move(self, moves: list[tuple[Record, Message | None]]) -> None:
+        appends: list[tuple[int, Append]] = []
+        try:
+            for record, retry in moves:
+                name = self._log.name if retry is None else QUEUE + self._queue
+                message = moved_dead_letter(record, self._log.storage.time) if retry is None else retry
+                appends.append((record.offset, self._logs.append([name], message, owned=retry is None)))
+        finally:  # the queue may have refused one
+            await self._delete_originals(appends)
+
+    async def _delete_originals(self, appends: list[tuple[int, Append]]) -> None:
+        """Delete the records up to the first whose copy is not stored."""
+        end = 0
+        try:
+            for offset, append in appends:
+                await append.wait()
+                end = offset + 1
+                self.count += not append.owned
+        finally:
+            if end:
+                await self._log.trim(end, is_moved=True)

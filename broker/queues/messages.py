@@ -9,6 +9,7 @@ from broker.packet.message import ENCODED_TOPICS, Message
 from broker.packet.properties import Place, properties_size, property_block
 from broker.packet.wire import varint_bytes
 from broker.queue_storage import Log, Record
+from broker.queue_storage.copies import without_expiry
 from broker.queues.names import DELAY_PROPERTY, INTEGER, QUEUE, dead_log_name
 from broker.store_time import StoreTime
 
@@ -46,6 +47,8 @@ class MessageBuilder:
         stored = record.message
         if stored.properties and read_retry(stored):
             stored = without_pairs(stored, RETRY)
+        if stored.expires_at is not None and self._is_dead_letter(stored):
+            stored = without_expiry(stored)  # releases up to 0.4.0 stored it with the job's deadline
         topic_name = self._log_name if stored.topic_name.startswith(QUEUE) else stored.topic_name
         message = Message(
             topic_name, stored.payload, qos, False, stored.properties, stored.client_id, stored.expires_at
@@ -68,6 +71,10 @@ class MessageBuilder:
         message.properties = {"user_property": pairs}
         message.preset(wire, record.size + self._properties_size)
         return message
+
+    def _is_dead_letter(self, stored: Message) -> bool:
+        queues = (value for name, value in _pairs(stored) if name == "dead-queue")
+        return self._log_name in map(dead_log_name, queues)
 
     def encode_run(self, records: list[Record], first_packet_id: int, is_v5: bool) -> bytes:
         """Return what `build` would give for first deliveries of plain records, as QoS 1 PUBLISH packets."""
@@ -106,7 +113,7 @@ def dead_letter(queue: str, record: Record, reason: str, consumer: str) -> Messa
 
     An ordinary topic is kept, so that `can_read` protects the copy as it does the original.
     """
-    message = without_pairs(record.message, RETRY)
+    message = without_expiry(without_pairs(record.message, RETRY))
     if message.topic_name.startswith(QUEUE):
         message.topic_name = dead_log_name(queue)
     _add_pairs(message, list(zip(DEAD_FIELDS, (queue, str(record.offset), reason, consumer), strict=True)))
@@ -114,9 +121,9 @@ def dead_letter(queue: str, record: Record, reason: str, consumer: str) -> Messa
 
 
 def read_dead_letter(message: Message) -> tuple[Message, dict[str, str]]:
-    """Return the original message, and the User Properties that `dead_letter` has added."""
+    """Return the original message without its expiry, and the User Properties that `dead_letter` added."""
     fields = {name: value for name, value in _pairs(message) if name in (*DEAD_FIELDS, DEAD_TIME)}
-    return without_pairs(message, *DEAD_FIELDS, DEAD_TIME), fields
+    return without_expiry(without_pairs(message, *DEAD_FIELDS, DEAD_TIME)), fields
 
 
 def moved_dead_letter(record: Record, time: StoreTime) -> Message:

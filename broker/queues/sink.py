@@ -190,6 +190,10 @@ class LogSink(TopicSink):
         if sum(map(len, names)) > MAX_DELAYED_NAMES_LENGTH:
             raise refusal(InvalidOption, "the list of queues is too long for a delayed message")
         if not is_accepted:
+            interval = message.properties.get("message_expiry_interval")
+            if interval is not None and interval <= delay:
+                text = f"the message would expire after {interval} s, before its delay of {delay:g} s ends"
+                raise refusal(InvalidOption, text)
             self._logs.check_append(names, stored)  # when it is due, it can no longer be refused
         return [delay_log_name(delay)], delayed(stored, self._core.store_time.now() + delay, names), None
 

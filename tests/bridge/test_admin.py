@@ -104,6 +104,18 @@ def test_messages_that_are_set_aside_can_be_listed_retried_and_deleted(site, sta
     assert main(["store", "verify", str(tmp_path / "db")]) == 0
 
 
+def test_a_retried_message_loses_its_expiry(site, start, ctl):
+    remote = site.scripted(lambda packet: 0x87)
+    edge = start(remote.port)
+    edge.publish("a/x", "late", qos=1, properties={"message_expiry_interval": 3600})
+    wait_until(lambda: gauge(edge, "set_aside"))
+    packets = []
+    remote.judge = lambda packet: packets.append(packet) or 0
+    assert "moved 1 " in ctl(edge, "set-aside", "up", "--retry", "all")
+    wait_until(lambda: remote.accepted == [b"late"])
+    assert "message_expiry_interval" not in packets[-1].properties
+
+
 def test_the_room_for_messages_that_are_set_aside_is_limited(site, start, monkeypatch, caplog):
     monkeypatch.setattr("broker.bridge.set_aside.MAX_MESSAGES", 3)
     edge = start(site.scripted(lambda packet: 0x87).port)
