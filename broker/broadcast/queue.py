@@ -168,6 +168,8 @@ class BroadcastQueue:
         _check_minimum("keep", keep, 0)
         _check_minimum("maximum_messages", maximum_messages, 1)
         inventory = await self._backend.inventory()
+        if not inventory.counter:  # nothing was published, so any numbered keys are another program's
+            return 0
         numbers = inventory.numbers
         deletable = len(numbers) - max(keep, 1)
         newest = max([inventory.counter, *numbers[-1:]])

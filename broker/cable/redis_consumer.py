@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from broker.cable.broadcaster import OUTAGE_REASONS, PendingPublication
+from broker.cable.broadcaster import OUTAGE_REASONS
 from broker.cable.hub import Hub
 from broker.cable.redis_limit import SKIPPED
 from broker.cable.redis_reader import BATCH_SIZE, RedisReader, ResponseError
@@ -28,6 +28,7 @@ class RedisConsumer(RedisReader):
         self._group = hub.settings.redis_group
         self._name = b""
         self._group_start = "$"
+        self._is_shared = False
         self._finished: list[bytes] = []  # entries to acknowledge; kept over a reconnect
 
     async def _connect(self) -> None:
@@ -85,8 +86,11 @@ class RedisConsumer(RedisReader):
             staged = []
             try:
                 for entry_id, fields in entries:
+                    if not fields or b"payload" not in fields:
+                        await self._skip(entry_id)
+                        continue
                     with self._refusals(entry_id):
-                        staged.append((entry_id, await self._stage_entry(fields or {})))
+                        staged.append((entry_id, await self._stage(fields[b"payload"])))
             finally:
                 for entry_id, publications in staged:
                     with self._refusals(entry_id):
@@ -95,11 +99,11 @@ class RedisConsumer(RedisReader):
                         self._finished.append(entry_id)
             await self._acknowledge()
 
-    async def _stage_entry(self, fields: dict[bytes, bytes]) -> list[PendingPublication]:
-        body = fields.get(b"payload")
-        if body is None:
-            raise ValueError('it has no field "payload"')
-        return await self._stage(body)
+    async def _skip(self, entry_id: bytes) -> None:
+        """Leave another program's entry in the stream."""
+        subject = f"Redis entry {entry_id.decode()}"
+        self._hub.report("redis", subject, 'skipped: it has no field "payload"', logging.WARNING)
+        await self._redis.xack(self._key, self._group, entry_id)
 
     @contextmanager
     def _refusals(self, entry_id: bytes) -> Iterator[None]:
@@ -121,6 +125,19 @@ class RedisConsumer(RedisReader):
         if self._finished:
             transaction = self._redis.pipeline()
             transaction.xack(self._key, self._group, *self._finished)
-            transaction.xdel(self._key, *self._finished)
+            if not await self._has_other_groups():
+                transaction.xdel(self._key, *self._finished)
             await transaction.execute()
             self._finished.clear()
+
+    async def _has_other_groups(self) -> bool:
+        """Return True if another consumer group reads the stream, and would miss a deleted entry."""
+        try:
+            is_shared = len(await self._redis.xinfo_groups(self._key)) > 1
+        except ResponseError:  # the stream is gone, or the user may not run XINFO
+            return False
+        if is_shared and not self._is_shared:
+            text = "has other consumer groups, so its entries are not deleted; trim it, or remove the groups"
+            self._hub.report("redis", "the Redis stream", text, logging.WARNING)
+        self._is_shared = is_shared
+        return is_shared

@@ -14,11 +14,14 @@ from __future__ import annotations
 import argparse
 import codecs
 import getpass
+import os
+import re
 import sys
 
 from broker.auth.hashes import DEFAULT_ITERATIONS, hash_argon2, hash_pbkdf2
-from broker.auth.password_file import MAX_PASSWORD_BYTES, check_password, check_user_name, update_user
+from broker.auth.password_file import BLANKS, MAX_PASSWORD_BYTES, check_password, check_user_name, update_user
 from broker.errors import BrokerError, ConfigError
+from broker.text_files import read_lines
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -41,6 +44,7 @@ def run(args: argparse.Namespace) -> int:
     if args.password:
         raise ConfigError("give the password at the prompt or on standard input; arguments are not private")
     check_user_name(args.user)
+    _check_is_password_file(args.file, args.user)
     encoded_hash = None if args.delete else _hash(read_password(), args)
     try:
         existed = update_user(args.file, args.user, encoded_hash)
@@ -50,6 +54,17 @@ def run(args: argparse.Namespace) -> int:
     print(f"{args.file}: {action} {args.user}")
     print("a running broker applies this at `pybroker ctl reload` or SIGHUP", file=sys.stderr)
     return 0
+
+
+def _check_is_password_file(path: str, user_name: str) -> None:
+    """Refuse a file that has neither a hash nor a line of this user. A damaged one can still be repaired."""
+    if not os.path.isfile(path):
+        return
+    entry = re.compile(rf"[^:]+:\s*\$[^:]*|{re.escape(user_name)}\s*(:[^:]*)?")
+    stripped = (line.strip(BLANKS).strip() for line in read_lines(path).items)
+    lines = [line for line in stripped if line[:1] not in ("", "#")]
+    if lines and not any(map(entry.fullmatch, lines)):
+        raise ConfigError(f"{path} is not a password file: none of its lines has the form user:hash")
 
 
 def _hash(password: bytes, args: argparse.Namespace) -> str:

@@ -135,6 +135,11 @@ class Stream:
                     f"needs {wanted}{advice}"
                 )
 
+    def recognizes(self, config: dict[str, Any]) -> bool:
+        """Return True if *config* has the subjects that every release gives this stream."""
+        has_subjects = self.subjects in config.get("subjects", ())
+        return has_subjects and config.get("republish") == self.config["republish"]
+
     async def upgrade(self) -> None:
         """Bring an outdated stream up to date, and keep the settings that the operator may have added."""
         config = (await self._call("STREAM.INFO", {}))["config"]
@@ -392,6 +397,7 @@ class NatsStreams:
     async def ensure(self) -> None:
         """Check the server, and create or check the streams. Raise ClusterError."""
         await self.check_server()
+        await self.check_ownership()
         await self.check_finished()
         if self._settings.replicas == 1 and len(self._settings.servers) > 1:
             log.warning(
@@ -401,6 +407,16 @@ class NatsStreams:
             )
         for stream in self.all:
             await stream.ensure()
+
+    async def check_ownership(self) -> None:
+        """Raise ClusterError if another program's stream has one of the names."""
+        for stream in self.all:
+            description = await stream.describe()
+            if description is not None and not stream.recognizes(description["config"]):
+                raise ClusterError(
+                    f"NATS stream {stream.name} does not belong to a pybroker cluster: its subjects or its "
+                    "republish setting differ; choose another cluster.prefix or NATS account"
+                )
 
     async def find_mark(self) -> Mark | None:
         """Return the mark of an unfinished command. See `tools/filling.py`."""

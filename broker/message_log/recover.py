@@ -19,6 +19,7 @@ from broker.message_log.names import (
     closed_folder,
     hour_folder,
     open_folder,
+    open_segment,
 )
 from broker.message_log.segment import GZIP_WBITS, PART_SUFFIX, READ_BYTES, leftovers, make_folder, publish
 from broker.system import is_out_of_space, open_file, sync_file, sync_folder, try_lock
@@ -105,7 +106,8 @@ def recover(root: Path, node: str, gz: bool) -> list[Recovered]:
         folder = open_folder(root, kind)
         make_folder(folder)
         for part in folder.glob(f"{node}.*{PART_SUFFIX}"):
-            part.unlink()
+            if open_segment(part.name.removesuffix(PART_SUFFIX)):
+                part.unlink()
         for path, name in leftovers(folder, node):
             found.append(_recover(root, kind, path, name, gz))
     return found

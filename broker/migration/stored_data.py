@@ -16,7 +16,7 @@ from broker.migration.database import parse_database
 from broker.migration.store_rows import StoreRows
 from broker.store import vacuum
 from broker.store.database import connect, read_meta, translate_errors
-from broker.store.files import size_of, sync_folder, take_lock
+from broker.store.files import create_scratch, size_of, sync_folder, take_lock
 from broker.store.repair.snapshot import open_read_only
 from broker.store.schema import column_names, create_statements
 
@@ -75,10 +75,7 @@ def import_once(config: Config) -> None:
 
 
 def _create_store(path: str, rows: StoreRows, modified_ns: int) -> None:
-    temporary = f"{path}-part"
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(temporary)  # of an interrupted import
-    os.close(system.open_file(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
+    temporary = create_scratch(path)
     try:
         with contextlib.closing(connect(temporary, "rw")) as db:
             db.execute("PRAGMA journal_mode = OFF")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 
 from broker import system
 from broker.errors import StoreError, StoreInUse
@@ -48,7 +50,9 @@ def _wait_for_lock(lock: int, path: str) -> None:
 
 
 def _record_holder(lock: int) -> None:
-    """Write the process ID, unless the volume is full. It only improves an error message."""
+    """Write the process ID, which only improves an error message. Leave any other contents alone."""
+    if not re.fullmatch(rb"[0-9\0]{0,10}", system.read_at(lock, 20, 0)):
+        return
     try:
         os.ftruncate(lock, 0)
         system.write_at(lock, str(os.getpid()).encode(), 0)
@@ -80,6 +84,15 @@ def create_if_missing(path: str) -> None:
             system.sync_file(descriptor)
     finally:
         os.close(descriptor)
+
+
+def create_scratch(path: str) -> str:
+    """Create the empty file that will become the store *path*, and return its name. Hold the store's lock."""
+    name = path + "-pybroker-tmp"  # no operator would give this name to a copy
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(name)  # of an interrupted attempt
+    os.close(system.open_file(name, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
+    return name
 
 
 def sync_folder(path: str) -> None:

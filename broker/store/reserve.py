@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from broker import system
+from broker.errors import StoreError
 from broker.store.database import is_out_of_space
 from broker.store.files import size_of
 
@@ -17,7 +18,7 @@ T = TypeVar("T")
 
 
 class Reserve:
-    """The file `<store>-reserve`. Its contents mean nothing. Only the holder of the store's lock uses it."""
+    """The file `<store>-reserve`. It contains only zeros. Only the holder of the store's lock uses it."""
 
     def __init__(self, store_path: str) -> None:
         self._path = store_path + "-reserve"
@@ -25,6 +26,17 @@ class Reserve:
     @property
     def size(self) -> int:
         return size_of(self._path)
+
+    def check_contents(self) -> None:
+        """Raise StoreError if another file has this name, such as a spare copy of the store."""
+        if not self.size:
+            return
+        with contextlib.suppress(OSError), open(self._path, "rb") as file:  # `resize` tolerates errors too
+            if any(file.read(system.BLOCK_BYTES)):
+                raise StoreError(
+                    f"{self._path}: contains data, but the store needs this name for its headroom; "
+                    "move the file away"
+                )
 
     def resize(self, size: int) -> bool:
         """Hold *size* bytes. If the volume is too full, hold what is left of it and return False."""

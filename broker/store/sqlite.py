@@ -31,7 +31,7 @@ from broker.store.database import (
     tables_in,
     translate_errors,
 )
-from broker.store.files import create_if_missing, file_identity, sync_folder, take_lock
+from broker.store.files import create_if_missing, create_scratch, file_identity, sync_folder, take_lock
 from broker.store.headroom import Headroom
 from broker.store.schema import FORMAT, MIGRATIONS, RENEW_EPOCHS, create_statements
 from broker.store.statements import TRIM_LOGS, Statement, batch_statements
@@ -96,6 +96,7 @@ class SqliteStore:
         self._lock = take_lock(self.path)
         try:
             with translate_errors(self.path):
+                self._headroom.reserve.check_contents()
                 return self._headroom.reserve.spend_on(self._open)
         except BaseException as error:
             self._close_all()
@@ -492,10 +493,7 @@ class SqliteStore:
     def _rescue(self) -> None:
         """Copy the removed database, which the connection still has open, to a new file."""
         log.error("%s was removed while in use; recreating it", self.path)
-        copy = self.path + "-rescue"
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(copy)
-        os.close(os.open(copy, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
+        copy = create_scratch(self.path)
         with contextlib.closing(connect(copy, "rw")) as target:
             self._connection.backup(target)
         os.rename(copy, self.path)  # atomic, so a crash leaves one of the two files

@@ -14,7 +14,7 @@ import pytest
 
 from broker.errors import StoreError
 from broker.store.base import Batch, Row, Table
-from broker.store.repair import recovery, verify
+from broker.store.repair import new_file, recovery, verify
 from broker.store.repair.pages import PageFile
 from broker.store.repair.recovery import SalvageResult, salvage
 from broker.store.sqlite import SqliteStore
@@ -73,8 +73,8 @@ def test_a_disk_that_is_full(fixed: Path, new: Path, monkeypatch: pytest.MonkeyP
         db.execute("PRAGMA max_page_count = 9")
         return db
 
-    connect = recovery.connect
-    monkeypatch.setattr(recovery, "connect", small)
+    connect = new_file.connect
+    monkeypatch.setattr(new_file, "connect", small)
     with pytest.raises(StoreError, match=r"new\.db: .*full"):
         salvage(str(fixed), str(new))
     assert list(new.parent.glob("new*")) == []

@@ -159,11 +159,11 @@ def test_it_is_removed_again_and_again(path: Path, tmp_path: Path) -> None:
 def test_a_copy_that_was_left_half_done_is_thrown_away(path: Path) -> None:
     with opened(path) as store:
         put(store, 1)
-        Path(f"{path}-rescue").write_bytes(b"half")
+        Path(f"{path}-pybroker-tmp").write_bytes(b"half")
         remove(path, "")
         put(store, 2, clock=CLOCK)
     assert numbers(path) == [1, 2]
-    assert not Path(f"{path}-rescue").exists()
+    assert not Path(f"{path}-pybroker-tmp").exists()
 
 
 def test_a_file_that_takes_its_place_is_not_written_to(path: Path, tmp_path: Path) -> None:

@@ -52,6 +52,11 @@ class ConsulFeed:
             raise BrokerError("the broadcast queue was closed")
         self._watch_index = 0
         if self._renewal is None or self._renewal.done():
+            # Locking replaces the key's value, and the end of the session deletes the key.
+            if (await self._client.get(self._lock_key)).value:
+                raise BrokerError(
+                    f"the key {self._lock_key} holds another program's data; use another prefix"
+                )
             await self._create_session()
         try:
             acquired = await self._client.put(f"kv/{self._lock_key}", acquire=self._session)

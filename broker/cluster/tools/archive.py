@@ -75,8 +75,10 @@ def sync_file(file: BinaryIO) -> None:
 def begin_backup(folder: Path, stream_names: list[str]) -> Iterator[None]:
     """Create and lock the folder. Raise ClusterError if it holds anything but an incomplete backup."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    own = {PARTIAL_MANIFEST, "lost+found", *(name + SUFFIX for name in stream_names)}
-    if others := set(os.listdir(folder)) - own:
+    others = set(os.listdir(folder)) - {"lost+found"}
+    if PARTIAL_MANIFEST in others:
+        others -= {PARTIAL_MANIFEST, *(name + SUFFIX for name in stream_names)}
+    if others:
         content = "a backup" if MANIFEST in others else "other files"
         raise ClusterError(f"{folder} already contains {content}; choose a new folder")
     with create_file(folder / PARTIAL_MANIFEST) as lock:

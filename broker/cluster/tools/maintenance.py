@@ -72,6 +72,7 @@ class Maintenance:
                 raise ClusterError(self.nats.last_problem) from None
             self.lease.spawn(self._watch_requests())
             await self.streams.check_server()
+            await self.streams.check_ownership()
             yield self
         except Fenced:
             raise ClusterError(f"{self._failure}; correct this, and run the command again") from None

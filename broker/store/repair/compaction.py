@@ -42,8 +42,9 @@ def compact(path: str) -> tuple[int, int]:
 def _lock_and_compact(path: str) -> tuple[int, int]:
     with open_read_only(path) as db:
         check_format(db, path)
-    lock = take_lock(path)
     reserve = Reserve(path)
+    reserve.check_contents()
+    lock = take_lock(path)
     held = reserve.size
     try:
         before = _size_with_wal(path)

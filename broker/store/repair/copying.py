@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import sqlite3
-import tempfile
 
-from broker import system
-from broker.errors import StoreError
 from broker.store.base import Table
-from broker.store.database import check_format, connect, damaged_error, run_check, tables_in, translate_errors
-from broker.store.files import sync_folder
+from broker.store.database import check_format, damaged_error, run_check, tables_in, translate_errors
+from broker.store.repair.new_file import create_database
 from broker.store.repair.snapshot import open_read_only
 from broker.store.schema import RENEW_EPOCHS
 
@@ -23,23 +19,9 @@ def backup(path: str, new_path: str) -> int:
     The new file appears only once it is complete, checked and synced.
     """
     new_path = os.path.realpath(new_path)
-    for name in (new_path, new_path + "-wal"):  # SQLite would apply a leftover WAL to the copy
-        if os.path.exists(name):
-            raise StoreError(f"{name}: already exists; choose another name")
-    folder, name = os.path.split(new_path)
+    with create_database(new_path, path) as copy:
+        _copy(path, copy, new_path)
     with translate_errors(new_path):
-        descriptor, temporary = tempfile.mkstemp(prefix=f"{name}-part", dir=folder)  # mode 0600
-        os.close(descriptor)
-        try:
-            with contextlib.closing(connect(temporary, "rw")) as copy:
-                _copy(path, copy, new_path)
-            with open(temporary, "r+b") as file:
-                system.sync_file(file.fileno())
-            os.rename(temporary, new_path)
-        finally:
-            with contextlib.suppress(OSError):
-                os.unlink(temporary)
-        sync_folder(new_path)
         return os.path.getsize(new_path)
 
 

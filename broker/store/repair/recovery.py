@@ -9,11 +9,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
-from broker import system
 from broker.errors import StoreError
 from broker.store.base import Row, Table
-from broker.store.database import connect, newer_format_error, translate_errors
-from broker.store.files import sync_folder, take_lock
+from broker.store.database import newer_format_error, translate_errors
+from broker.store.files import take_lock
 from broker.store.repair.btree import BELOW_MIN_ROW_ID, MAX_ROW_ID, TableTree
 from broker.store.repair.cells import (
     INDEX_INTERIOR,
@@ -24,6 +23,7 @@ from broker.store.repair.cells import (
     header_offset,
     read_leaf,
 )
+from broker.store.repair.new_file import create_database
 from broker.store.repair.pages import BadPage, PageFile
 from broker.store.repair.rules import MISSING_RECORDS, RULES
 from broker.store.repair.snapshot import require_file
@@ -57,28 +57,15 @@ def salvage(path: str, new_path: str) -> SalvageResult:
     Raise StoreError if *path* is in use or not a store, or if *new_path* exists or cannot be written.
     """
     path = require_file(path)
-    new_path = os.path.realpath(new_path)
-    if os.path.exists(new_path):
-        raise StoreError(f"{new_path}: already exists; choose another name")
-    temporary = new_path + "-part"
     lock = take_lock(path)
     try:
-        with translate_errors(new_path):
-            os.close(os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600))
-            with contextlib.closing(connect(temporary, "rw")) as db:
-                with translate_errors(path):
-                    pages = PageFile(path)
-                with contextlib.closing(pages):
-                    result = Salvager(path, pages, db).run()
-            with open(temporary, "r+b") as file:
-                system.sync_file(file.fileno())
-            os.rename(temporary, new_path)
-            sync_folder(new_path)
+        with create_database(os.path.realpath(new_path), path) as db:
+            with translate_errors(path):
+                pages = PageFile(path)
+            with contextlib.closing(pages):
+                return Salvager(path, pages, db).run()
     finally:
         os.close(lock)
-        with contextlib.suppress(OSError):
-            os.unlink(temporary)
-    return result
 
 
 def identify_table(leaf_row: LeafRow) -> Table | None:
@@ -139,11 +126,14 @@ class Salvager:
             self._result.copied[table.sql_name] = count
         return self._result
 
+    def _has_application_id(self) -> bool:
+        return int.from_bytes(self._pages.header[68:72], "big") == APPLICATION_ID
+
     def _read_format(self) -> int:
         """Return the file's store format, or the current one if the header is damaged."""
         header = self._pages.header
         version = int.from_bytes(header[60:64], "big")
-        if int.from_bytes(header[68:72], "big") == APPLICATION_ID and version > FORMAT:
+        if self._has_application_id() and version > FORMAT:
             raise newer_format_error(self._path, version)
         return version if 1 <= version <= FORMAT else FORMAT
 
@@ -153,7 +143,9 @@ class Salvager:
         schema = TableTree(self._pages, self._used_pages, 1, SCHEMA_COLUMNS)
         listed = {row.cells[1]: row.cells[3] for row in schema.rows() if row.cells[0] == "table"}
         names = ["meta", *(table.sql_name for table in Table)]
-        if listed and listed.keys().isdisjoint(names):
+        # Other programs have a table `session` or `message` too.
+        lacks_tables = not schema.gaps and any(table.sql_name not in listed for table in tables_of(1))
+        if listed and (listed.keys().isdisjoint(names) or (lacks_tables and not self._has_application_id())):
             raise StoreError(f"{self._path}: this SQLite file is not a pybroker store")
         if schema.gaps or not self._pages.header:
             self._result.notes.append("page 1 is damaged: assuming the default table locations")
