@@ -256,8 +256,8 @@ def redis_entry(fields, *other_groups):
 
 def row(name, command, preparations, *outcomes):
     """*outcomes* are OK or the pattern of an error: for the first run, and for the others if they differ."""
-    needs_process = "{" in command or command.startswith("serve")
-    marks = [pytest.mark.full] if needs_process else []
+    is_slow = "{" in command or command.startswith(("serve", "init", "backup", "restore"))
+    marks = [pytest.mark.full] if is_slow else []
     return pytest.param(command, preparations, outcomes[0], outcomes[-1], id=name, marks=marks)
 
 
