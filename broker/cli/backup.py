@@ -38,7 +38,7 @@ def run(args: argparse.Namespace) -> int:
         raise BrokerError(f"the broker at {args.url} is too old to name its files; use -c FILE instead")
     else:
         installation = search.find_stopped(lambda config: complete_settings(config, args.hooks))
-        source = installation.settings_file or "the defaults"
+        source = installation.settings_file or args.config or "the defaults"
         notes.append(
             f"no running broker named its files; used {source}, and this command's flags and variables"
         )

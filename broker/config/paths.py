@@ -6,7 +6,6 @@ import contextlib
 import logging
 import os
 import re
-from pathlib import Path
 
 from broker.config.file import read_text
 from broker.errors import ConfigError
@@ -74,6 +73,8 @@ def _belongs_elsewhere(path: str, folder: str) -> bool:
 
 
 def _settings_in(folder: str) -> set[str]:
+    from pathlib import Path  # a plain broker starts without it
+
     files = filter(os.path.isfile, Path(folder).glob("*.toml"))
     return {os.path.realpath(file) for file in files if file.name != "pyproject.toml"}
 
