@@ -72,7 +72,6 @@ __path__ += [
 ]
 
 if TYPE_CHECKING:
-    from broker.accounts import User
     from broker.acl.hook import AclFile
     from broker.app.remote import RemoteBroker
     from broker.background import BackgroundBroker
@@ -84,6 +83,7 @@ if TYPE_CHECKING:
     from broker.hook.dedup import Dedup
     from broker.management import SessionInfo, SubscriptionInfo
     from broker.message_log.hook import MessageLog
+    from broker.operations.accounts import User
     from broker.queues.remote import RemoteQueues
     from broker.reloading import ReloadResult
 else:  # type checkers would accept any name from a module that has __getattr__
@@ -102,7 +102,7 @@ else:  # type checkers would accept any name from a module that has __getattr__
         "RemoteQueues": "broker.queues.remote",
         "SessionInfo": "broker.management",
         "SubscriptionInfo": "broker.management",
-        "User": "broker.accounts",
+        "User": "broker.operations.accounts",
     }
 
     def __getattr__(name: str) -> object:

@@ -8,7 +8,7 @@ import errno
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
@@ -32,13 +32,13 @@ from broker.embedding.payloads import Payload
 from broker.embedding.program import DEFAULT_MAXIMUM, LocalSubscriptions, build_message
 from broker.embedding.recipe import Recipe, make_recipe
 from broker.embedding.signals import stop_on_signals
-from broker.errors import BrokerError, ConfigError, MqttError, ReasonCode, StoreInUse
+from broker.errors import BrokerError, ReasonCode, StoreInUse
 from broker.hook.base import HookBase, Notes
 from broker.hook.cancellation import cancel_task
 from broker.listeners import Listeners
 from broker.mqtt.client import Client
 from broker.mqtt.server import MqttServer
-from broker.mqtt.session_lifecycle import delete_session
+from broker.operations.service import Operations
 from broker.packet.message import Message
 from broker.packet.packets import Properties
 from broker.queues.policy import QueuePolicy
@@ -58,12 +58,12 @@ from broker.timing import monotonic, sleep
 from broker.transport.base import Listener
 
 if TYPE_CHECKING:
-    from broker.accounts import Accounts, Audience, User
     from broker.asgi import AsgiApplication
     from broker.broadcast import BroadcastQueue
     from broker.cable.service import CableApi, CableService
     from broker.device_info import DeviceInfo
     from broker.management import Management, SessionInfo, SubscriptionInfo
+    from broker.operations.accounts import Audience, User
     from broker.queues.api import Queues, Streams
     from broker.reloading import ReloadResult
 
@@ -121,7 +121,6 @@ class Broker:
         self._process_id = 0  # of the process in which that loop runs
         self._start_deadline: asyncio.Timeout | None = None  # set while a start can be interrupted
         self._starting: asyncio.Future[None] | None = None  # done when start() has returned or raised
-        self._reloading = asyncio.Lock()  # keeps a slow reload from undoing a later one
         self._stop_requested = False  # for a run() whose thread has not got as far as start()
         self._stopping: asyncio.Event | None = None
         self._stop: asyncio.Task[None] | None = None  # shared by all callers of stop()
@@ -141,6 +140,8 @@ class Broker:
         self._core = build_core(recipe.resolved_config, hooks, recipe.clock, recipe.wall)
         self._recipe = recipe
         self.config = config
+        self._operations = Operations(self._core, partial(add_bridge_service, self._core))
+        self._core.services.append(self._operations)
         self._admin = None
         if config.http.listen or config.http.socket or config.cluster.enabled:
             from broker.admin.service import AdminService
@@ -346,7 +347,6 @@ class Broker:
         self._mqtt_server.start_accepting()
         self._stop = None
         self._stopping = asyncio.Event()
-        self._reloading = asyncio.Lock()
         self._process_id = os.getpid()
         self._loop = asyncio.get_running_loop()
         self._starting = self._loop.create_future()
@@ -650,45 +650,22 @@ class Broker:
         """Close a client's connection, or return False if it has none. An MQTT 5.0 client is sent *reason*.
 
         With 0x9C and 0x9D, *server_reference* names other servers as `host[:port]`, separated by spaces.
+        In a cluster, ask every node, and raise BrokerError if one does not answer.
         """
-        if loop := self._other_loop():
-            call = self.disconnect(client_id, reason, server_reference=server_reference)
-            return await await_in_loop(loop, call)
         if not isinstance(reason, int):
             raise wrong_type("reason", "a ReasonCode", reason)
-        self._core.flush_pending()
-        client = self._core.access.find(client_id)
-        if client is None:
-            return False
-        client.end(
-            MqttError("disconnected by the broker's program", reason, server_reference=server_reference)
-        )
-        if isinstance(client, Client):
-            await self._mqtt_server.wait_for_cleanup(client)
-        return True
+        arguments = {"client_id": client_id, "reason": reason, "server_reference": server_reference}
+        return await self._in_loop(lambda: self._operations.end_client("disconnect", **arguments))
 
     async def disconnect_user(self, user_name: str, *, delete_sessions: bool = False) -> int:
         """Close all connections of a user, including logins in progress. Return their number.
 
         With *delete_sessions*, also end the user's sessions, so that no message is kept for them. The user
         can connect again unless the login refuses it, so withdraw the credentials first.
+        In a cluster, do so on every node, and raise BrokerError if one does not answer.
         """
-        if loop := self._other_loop():
-            return await await_in_loop(loop, self.disconnect_user(user_name, delete_sessions=delete_sessions))
         check_text("user_name", user_name)
-        core = self._core
-        core.flush_pending()
-        connected = filter(None, map(core.access.find, core.access.client_ids()))
-        clients = [each for each in {*self._mqtt_server, *connected} if each.user_name == user_name]
-        for client in clients:
-            client.end(MqttError("disconnected by the broker's program", ReasonCode.ADMINISTRATIVE_ACTION))
-        if delete_sessions:
-            client_ids = [each.client_id for each in core.sessions if each.user_name == user_name]
-            await asyncio.gather(*map(self.delete_session, client_ids))
-        for client in clients:
-            if isinstance(client, Client):
-                await self._mqtt_server.wait_for_cleanup(client)
-        return len(clients)
+        return await self._in_loop(self._operations.disconnect_user, user_name, delete_sessions)
 
     async def reload(self, config: Config | None = None) -> ReloadResult:
         """Read the settings file again, and the passwords, access rules, keys and certificates that it names.
@@ -698,10 +675,6 @@ class Broker:
         whose credentials are no longer valid are disconnected. If anything is broken, raise ConfigError and
         change nothing.
         """
-        if loop := self._other_loop():
-            return await await_in_loop(loop, self.reload(config))
-        from broker.reloading import Reloader
-
         if not isinstance(config, Config | None):
             raise wrong_type("config", "a Config", config)
 
@@ -713,33 +686,7 @@ class Broker:
             self.config = merged
             self._recipe = replace(self._recipe, config=merged, resolved_config=self._core.config)
 
-        async def reload() -> ReloadResult:
-            reloader = Reloader(self._core, partial(add_bridge_service, self._core))
-            try:
-                result = await reloader.reload(self.config, read_settings, remember)
-            except ConfigError as error:
-                self._core.access.reload_error = str(error)
-                raise
-            self._core.access.reload_error = ""
-            return result
-
-        return await self._change_alone(reload)
-
-    async def _change_alone(self, change: Callable[[], Awaitable[T]]) -> T:
-        """Run a change of the settings or files after the earlier ones. Once begun, it is not cancelled."""
-
-        async def run() -> T:
-            return await change()
-
-        async with self._reloading:
-            task = asyncio.create_task(run())
-            try:
-                await wait_despite_cancellation(task)
-            except asyncio.CancelledError:
-                if not task.cancelled():
-                    task.exception()  # nobody is left to receive it
-                raise
-            return task.result()
+        return await self._in_loop(self._operations.reload, lambda: self.config, read_settings, remember)
 
     def ask_again(self, client_id: str | None = None) -> None:
         """Apply changed permissions to one client, or to all clients, including their queued messages."""
@@ -752,79 +699,62 @@ class Broker:
         """Close a client's connection and end its session. Return False if there is no session.
 
         A pending will is published, and shared messages go to other members. If one of the client's own hooks
-        makes this call, the session ends when that hook has returned.
+        makes this call, the session ends when that hook has returned. See `disconnect` for clusters.
         """
-        if loop := self._other_loop():
-            return await await_in_loop(loop, self.delete_session(client_id))
-        self._core.journal.check_open()
-        session = self._core.sessions.get(client_id)
-        if session is None:
-            return False
-        client = self._core.clients.get(client_id)
-        ending = delete_session(self._core, session)
-        if client is not None:
-            await self.disconnect(client_id)
-        else:  # the wait is limited because it may be for the hook that is calling
-            await asyncio.wait([ending], timeout=self.config.capacity.grace_time)
-        await self._core.journal.drain(self.config.capacity.grace_time)
-        return True
+        return await self._in_loop(lambda: self._operations.end_client("delete_session", client_id=client_id))
 
     # ---- users, rules and bans
 
-    def _accounts(self, listener: str) -> Accounts:
-        from broker.accounts import Accounts
-
-        return Accounts(self._core, listener)
-
-    async def _change_accounts(self, listener: str, change: Callable[[Accounts], Awaitable[None]]) -> None:
-        await self._in_loop(self._change_alone, lambda: change(self._accounts(listener)))
+    async def _change_users(self, action: str, listener: str, **arguments: object) -> None:
+        await self._in_loop(lambda: self._operations.change_users(action, listener=listener, **arguments))
 
     async def list_users(self, *, listener: str = "") -> list[User]:
         """Return the users in the password file, and those that only have rules in the ACL file.
 
         Here and in the next methods, *listener* is the address of a listener that has files of its own.
         """
-        return await self._in_loop(lambda: self._management.list_users(self._accounts(listener)))
+        return await self._in_loop(lambda: self._management.list_users(self._operations.accounts(listener)))
 
     async def add_user(
         self, user_name: str, password: str | bytes, rules: Sequence[str] = (), *, listener: str = ""
     ) -> None:
-        """Add a user to the password file, and give it *rules* as `set_rules` does. It can connect at once.
+        """Add a user to the password file, and add *rules* to any that it has. It can connect at once.
 
         Raise AlreadyExists, ConfigError for an invalid argument or file, and BrokerError if the broker has
-        no such file or cannot write it.
+        no such file or cannot write it. In a cluster, change every node, and raise if one does not answer.
         """
-        from broker.accounts import hash_password
-
-        encoded = await hash_password(password)
-        await self._change_accounts(listener, lambda accounts: accounts.add_user(user_name, encoded, rules))
+        await self._change_users("add_user", listener, user_name=user_name, password=password, rules=rules)
 
     async def set_password(self, user_name: str, password: str | bytes, *, listener: str = "") -> None:
         """Change a user's password, and disconnect its clients. Raise NotFound, or as `add_user` does."""
-        from broker.accounts import hash_password
-
-        encoded = await hash_password(password)
-        await self._change_accounts(listener, lambda accounts: accounts.set_password(user_name, encoded))
+        await self._change_users("set_password", listener, user_name=user_name, password=password)
 
     async def delete_user(self, user_name: str, *, listener: str = "") -> None:
-        """Remove a user's password and rules, and disconnect its clients. Raise as `set_password` does."""
-        await self._change_accounts(listener, lambda accounts: accounts.delete_user(user_name))
+        """Remove a user's password and rules, and end its sessions. Raise as `set_password` does.
+
+        A user that could also log in another way, such as with a certificate, keeps its `deny` rules. It is
+        banned until it is added or granted a topic again.
+        """
+        await self._change_users("delete_user", listener, user_name=user_name)
 
     async def set_rules(self, user_name: str, rules: Sequence[str], *, listener: str = "") -> None:
         """Replace a user's rules in the ACL file, and apply them to its clients. Raise as `add_user` does.
 
         Each rule is `read`, `write`, `readwrite` or `deny` and a Topic Filter, as in `"read sensors/#"`.
         """
-        check_text("user_name", user_name)
-        await self._change_accounts(listener, lambda accounts: accounts.set_rules(user_name, rules))
+        await self._change_users(
+            "set_rules", listener, user_name=user_name, rules=rules, keep=False, remove=[]
+        )
 
     async def set_common_rules(self, audience: Audience, rules: Sequence[str], *, listener: str = "") -> None:
         """Replace the rules for `"anonymous"` clients, or the patterns for `"everyone"`. See `set_rules`."""
-        from broker.accounts import AUDIENCES
+        from broker.operations.accounts import AUDIENCES
 
         if audience not in AUDIENCES:
             raise ValueError(f'audience must be "everyone" or "anonymous", got {audience!r}')
-        await self._change_accounts(listener, lambda accounts: accounts.set_rules(AUDIENCES[audience], rules))
+        await self._change_users(
+            "set_common_rules", listener, audience=audience, rules=rules, keep=False, remove=[]
+        )
 
     async def list_bans(self) -> list[Ban]:
         """Return the bans that are in force."""

@@ -23,7 +23,7 @@ from broker.topic.name import check_topic_filter, check_topic_name, split_share
 from broker.topic.subscription import Subscription
 
 if TYPE_CHECKING:
-    from broker.accounts import Accounts, User
+    from broker.operations.accounts import Accounts, User
 
 T = TypeVar("T")
 

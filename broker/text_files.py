@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import errno
 import os
 import stat
 import zlib
@@ -123,10 +124,18 @@ def edit_lines(path: str, change: Callable[[Lines], None]) -> None:
 
     def change_bytes(data: bytes) -> bytes:
         lines = Lines.decode(data, path)
+        before = list(lines.items)
         change(lines)
-        return lines.encode()
+        return data if lines.items == before else lines.encode()
 
-    edit_file(path, change_bytes)
+    try:
+        edit_file(path, change_bytes)
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EPERM, errno.EROFS) or not os.path.exists(path):
+            raise
+        data = read_file(path)
+        if change_bytes(data) != data:  # a file that needs no change may be read-only
+            raise
 
 
 def edit_file(path: str, change: Callable[[bytes], bytes]) -> None:

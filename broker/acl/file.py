@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from broker.acl.rules import EVERYONE, Rule, Subject
 from broker.diagnostics import quote
 from broker.errors import ConfigError, TopicFilterInvalid
-from broker.text_files import Lines, edit_lines, in_steps, is_text, read_lines
+from broker.text_files import Lines, in_steps, is_text, read_lines
 from broker.topic.name import check_topic_filter
 
 ACCESS_WORDS = ("read", "write", "readwrite", "deny")
@@ -61,48 +63,70 @@ def normalize_rule(rule: str) -> str:
         raise ConfigError(f"invalid rule {quote(rule)}: {error}") from None
 
 
-def replace_rules(
-    path: str, subject: Subject, rules: Sequence[str], old: Collection[str] | None = None
-) -> None:
-    """Put normalized *rules* in the place of *old*, or else of all that *subject* has.
+class RuleEdit(NamedTuple):
+    """Puts normalized `rules` in the place of `old`, or else of all that a subject has."""
+
+    rules: Sequence[str]
+    old: Collection[str] | None = None
+
+
+def rules_by_subject(lines: Lines, path: str) -> defaultdict[Subject, set[str]]:
+    """Return the normalized rules in a file. Raise ConfigError."""
+    found: defaultdict[Subject, set[str]] = defaultdict(set)
+    for _, subject, rule in _subject_lines(lines, path):
+        if rule:
+            found[subject].add(rule)
+    return found
+
+
+def _subject_lines(lines: Lines, path: str) -> Iterator[tuple[int, Subject, str]]:
+    """Yield the number, the subject and the normalized rule of each line. A `user` line has an empty rule."""
+    user_name = None
+    for number, keyword, rest in _statements(lines, path):
+        if keyword == "user":
+            user_name = rest
+            yield number, user_name, ""
+        else:
+            words = SEPARATOR.split(rest, 1)
+            rule = " ".join(words) if len(words) > 1 else f"readwrite {rest}"
+            yield number, EVERYONE if keyword == "pattern" else user_name, rule
+
+
+def edit_rules(lines: Lines, path: str, edits: Mapping[Subject, RuleEdit]) -> dict[Subject, list[str]]:
+    """Change the rules of any number of subjects in one pass. Return the rules that each has lost.
 
     Comments stay, and so does each rule that remains. A user's name must be printable and trimmed. Raise
-    OSError or BrokerError.
+    ConfigError.
     """
-
-    def change(lines: Lines) -> None:
-        missing = dict.fromkeys(rules)
-        obsolete: set[int] = set()
-        last = first_user = 0  # the numbers of the subject's last line, and of the first `user` line
-        user_name = None
-        for number, keyword, rest in _statements(lines, path):
-            if keyword == "user":
-                user_name = rest
-                first_user = first_user or number
-            if subject != (EVERYONE if keyword == "pattern" else user_name):
-                continue
-            last = number
-            if keyword == "user":
-                is_kept = bool(rules) or old is not None
-            else:
-                words = SEPARATOR.split(rest, 1)
-                rule = " ".join(words) if len(words) > 1 else f"readwrite {rest}"
-                is_kept = missing.pop(rule, False) is None or (old is not None and rule not in old)
-            if not is_kept:
-                obsolete.add(number)
-        added = [f"{'pattern' if subject is EVERYONE else 'topic'} {rule}" for rule in missing]
-        if not last and subject is None and first_user:
-            last = _start_of_comment(lines.items, first_user - 1)
-        elif not last:
-            last = len(lines.items)
-            if added and isinstance(subject, str):
-                added.insert(0, f"user {subject}")
-            if added and lines.items and lines.items[-1].strip():
-                added.insert(0, "")
-        lines.items[last:last] = [lines.new_line(line) for line in added]
-        _delete_lines(lines.items, obsolete)
-
-    edit_lines(path, change)
+    is_found = {subject: dict.fromkeys(edit.rules, False) for subject, edit in edits.items()}
+    removed: dict[Subject, list[str]] = {subject: [] for subject in edits}
+    obsolete: set[int] = set()
+    last_numbers: dict[Subject, int] = {}  # new rules go after these lines
+    for number, subject, rule in _subject_lines(lines, path):
+        if not rule and None not in last_numbers:  # anonymous rules must precede the first user
+            last_numbers[None] = _start_of_comment(lines.items, number - 1)
+        if subject not in edits:
+            continue
+        last_numbers[subject] = number
+        rules, old = edits[subject]
+        if rule in is_found[subject]:
+            is_found[subject][rule] = True
+        elif rule and (old is None or rule in old):
+            removed[subject].append(rule)
+            obsolete.add(number)
+        elif old is None and not rules:
+            obsolete.add(number)
+    inserted: defaultdict[int, list[str]] = defaultdict(list)
+    blocks = []
+    for subject in sorted(edits, key=lambda each: each is not None):
+        keyword = "pattern" if subject is EVERYONE else "topic"
+        added = [f"{keyword} {rule}" for rule, found in is_found[subject].items() if not found]
+        if subject in last_numbers:
+            inserted[last_numbers[subject]] += added
+        elif added:
+            blocks.append([f"user {subject}", *added] if isinstance(subject, str) else added)
+    _rewrite(lines, obsolete, inserted, blocks)
+    return removed
 
 
 def _start_of_comment(items: list[str], position: int) -> int:
@@ -112,16 +136,21 @@ def _start_of_comment(items: list[str], position: int) -> int:
     return position
 
 
-def _delete_lines(items: list[str], numbers: set[int]) -> None:
-    """Delete lines, and the blank line that only set them apart from the others."""
-    if not numbers:
-        return
-    first = min(numbers) - 1
-    items[first:] = [
-        line for number, line in enumerate(in_steps(items[first:]), first + 1) if number not in numbers
-    ]
-    if first and not items[first - 1].strip() and not "".join(items[first : first + 1]).strip():
-        del items[first - 1]
+def _rewrite(
+    lines: Lines, obsolete: set[int], inserted: Mapping[int, list[str]], blocks: list[list[str]]
+) -> None:
+    """Delete lines, insert others after the lines with the given numbers, and append blocks."""
+    items = [*map(lines.new_line, inserted.get(0, ()))]
+    for number, line in enumerate(in_steps(lines.items), 1):
+        if number not in obsolete:
+            items.append(line)
+        items += map(lines.new_line, inserted.get(number, ()))
+        ends_block = number in obsolete and not "".join(lines.items[number : number + 1]).strip()
+        if ends_block and items and not items[-1].strip():  # this line only set the deleted ones apart
+            items.pop()
+    for block in blocks:
+        items += map(lines.new_line, ["", *block] if items and items[-1].strip() else block)
+    lines.items[:] = items
 
 
 def _split_keyword(line: str) -> tuple[str, str]:

@@ -7,15 +7,15 @@ import json
 import logging
 from collections.abc import Iterator
 
-from broker.admin.controls import Controls
 from broker.core.cluster import ClusterNode
 from broker.core.slices import Step
+from broker.core.state import Core
 from broker.diagnostics import quote
 from broker.errors import MqttError
+from broker.operations.node_requests import FINGERPRINTS_COMMAND
 
 log = logging.getLogger("broker.cluster")
 
-COMMAND = "access_files"
 CHECK_SECONDS = 15
 ANSWER_SECONDS = 5
 KINDS = {"passwords": "passwords (auth.password_file)", "rules": "access rules (acl.file)"}
@@ -24,17 +24,19 @@ KINDS = {"passwords": "passwords (auth.password_file)", "rules": "access rules (
 class AccessFileCheck:
     """Compares digests of what the nodes have loaded. Comments and the order of lines do not count."""
 
-    def __init__(self, cluster: ClusterNode, broker: Controls) -> None:
+    def __init__(self, cluster: ClusterNode, core: Core) -> None:
         self._cluster = cluster
-        self._broker = broker
+        self._core = core
         self._versions: list[object] = []  # of the contents that `_digests` describe
         self._digests: dict[str, str] = {}
         self._check_at = 0.0
         self.warnings: list[str] = []
-        cluster.on_command(COMMAND, self._answer)
+        cluster.on_command(FINGERPRINTS_COMMAND, self._answer)
 
     async def _own_digests(self) -> dict[str, str]:
-        accounts = self._broker._accounts("")
+        from broker.operations.accounts import Accounts
+
+        accounts = Accounts(self._core)
         versions = accounts.versions()
         if not self._digests or list(map(id, versions)) != list(map(id, self._versions)):
             digests = await asyncio.to_thread(accounts.fingerprints)
@@ -50,7 +52,7 @@ class AccessFileCheck:
         if self._cluster.problem():
             return self.warnings
         try:
-            answers = await self._cluster.ask_all(COMMAND, timeout=ANSWER_SECONDS)
+            answers = await self._cluster.ask_all(FINGERPRINTS_COMMAND, timeout=ANSWER_SECONDS)
         except MqttError:  # the node has just been fenced
             return self.warnings
         others = dict(map(json.loads, answers.values()))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import asdict
 
-from broker.admin.controls import Controls
 from broker.admin.openapi import BOOLEAN, INTEGER, STRING, nullable, record
 from broker.admin.paging import PAGING, Pager, contains, page_of
 from broker.admin.routing import API, Field, Json, not_found, route
@@ -13,6 +12,7 @@ from broker.core.access import ConnectedClient
 from broker.core.state import Core
 from broker.management import describe_session, describe_subscription
 from broker.mqtt.client import Client
+from broker.operations.disconnection import Disconnector
 from broker.packet.enums import Version
 from broker.session.session import Session
 from broker.topic.subscription import Subscription
@@ -47,9 +47,9 @@ SUBSCRIPTION = record(
 
 
 class ClientRoutes:
-    def __init__(self, core: Core, broker: Controls, pager: Pager) -> None:
+    def __init__(self, core: Core, disconnector: Disconnector, pager: Pager) -> None:
         self._core = core
-        self._broker = broker
+        self._disconnector = disconnector
         self._pager = pager
 
     @route(
@@ -82,7 +82,7 @@ class ClientRoutes:
     @route("DELETE", API + "/clients/{client_id}", scope="owner")
     async def disconnect_client(self, client_id: str) -> None:
         """Close a client's connection. A persistent session stays."""
-        if not await self._broker.disconnect(client_id):
+        if not await self._disconnector.disconnect(client_id):
             raise not_found("connected client", client_id)
 
     @route(
@@ -119,7 +119,7 @@ class ClientRoutes:
     @route("DELETE", API + "/sessions/{client_id}", scope="owner")
     async def delete_session(self, client_id: str) -> None:
         """Disconnect a client, and delete its subscriptions and queued messages."""
-        if not await self._broker.delete_session(client_id):
+        if not await self._disconnector.delete_session(client_id):
             raise not_found("session", client_id)
 
     @route(

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Protocol
 
 from broker.packet.message import Message
 
 if TYPE_CHECKING:
-    from broker.accounts import Accounts
     from broker.reloading import ReloadResult
 
 
@@ -18,10 +16,6 @@ class Controls(Protocol):
 
     async def publish(self, topic_name: str, payload: bytes, *, qos: int, retain: bool) -> int: ...
 
-    async def disconnect(self, client_id: str) -> bool: ...
-
-    async def delete_session(self, client_id: str) -> bool: ...
-
     async def list_retained(self, topic_filter: str) -> list[Message]: ...
 
     async def get_retained(self, topic_name: str) -> Message | None: ...
@@ -29,9 +23,3 @@ class Controls(Protocol):
     async def delete_retained(self, topic_name: str) -> bool: ...
 
     async def reload(self) -> ReloadResult: ...
-
-    def _accounts(self, listener: str) -> Accounts: ...
-
-    async def _change_accounts(
-        self, listener: str, change: Callable[[Accounts], Awaitable[None]]
-    ) -> None: ...

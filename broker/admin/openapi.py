@@ -33,7 +33,7 @@ def _with_nodes(schema: Json, scope: Scope) -> Json:
     if scope == "pages":
         item = in_cluster(schema["properties"]["items"]["items"], node=STRING)
         return in_cluster(schema, items=array(item), unreachable=array(STRING))
-    if scope == "all":
+    if scope in ("all", "cluster"):
         return in_cluster(schema, nodes=array(STRING), warnings=array(STRING))
     return in_cluster(schema, node=STRING) if scope == "owner" else schema
 

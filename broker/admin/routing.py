@@ -9,38 +9,13 @@ from typing import Any, Literal, TypeVar
 from urllib.parse import parse_qsl, unquote
 
 from broker.diagnostics import quote
-from broker.errors import (
-    BrokerError,
-    ConfigError,
-    Conflict,
-    MqttError,
-    NotFound,
-    QuotaExceeded,
-    ReasonCode,
-    SessionActive,
-    StoreError,
-    StoreUnavailable,
-)
 from broker.transport.http11 import HttpError, Request
 from broker.web.json_text import JsonError, parse
 
 API = "/api/v1"
-# The first matching class decides.
-ERROR_STATUSES = {
-    StoreUnavailable: 503,
-    StoreError: 503,
-    QuotaExceeded: 429,
-    SessionActive: 409,
-    Conflict: 409,
-    NotFound: 404,
-    MqttError: 400,
-    ConfigError: 422,
-    BrokerError: 409,
-}
 
 Json = dict[str, Any]
 Handler = Callable[..., Awaitable[Any]]
-Prepare = Callable[[Json], Awaitable[Json]]
 H = TypeVar("H", bound=Handler)
 # Where a route runs in a cluster:
 Scope = Literal[
@@ -49,6 +24,7 @@ Scope = Literal[
     "owner",  # on the node that has the client
     "pages",  # on one node after the other, as one list
     "all",  # on every node
+    "cluster",  # on this node, whose handler reaches the others by itself
 ]
 
 
@@ -112,7 +88,6 @@ class Route:
     fields: Sequence[Field]  # in the body of a POST, otherwise in the query
     is_public: bool
     scope: Scope
-    prepare: Prepare | None = None  # rewrites the arguments once, on the node that got the request
 
     @property
     def placeholder(self) -> str:
@@ -170,12 +145,11 @@ def route(
     *fields: Field,
     public: bool = False,
     scope: Scope = "node",
-    prepare: Prepare | None = None,
 ) -> Callable[[H], H]:
     """Mark a method as a handler. Its docstring is its summary in the OpenAPI document."""
 
     def mark(handler: H) -> H:
-        vars(handler)["route"] = Route(method, path, result, fields, public, scope, prepare)
+        vars(handler)["route"] = Route(method, path, result, fields, public, scope)
         return handler
 
     return mark
@@ -204,17 +178,6 @@ class RouteTable:
         if request.method not in by_method:
             raise method_not_allowed(by_method)
         return by_method[request.method]
-
-
-def error_status(error: BrokerError) -> int:
-    if isinstance(error, HttpError):
-        return error.status
-    if isinstance(error, MqttError) and error.reason in (
-        ReasonCode.SERVER_UNAVAILABLE,
-        ReasonCode.SERVER_BUSY,
-    ):
-        return 503
-    return next(status for kind, status in ERROR_STATUSES.items() if isinstance(error, kind))
 
 
 def method_not_allowed(methods: Iterable[str]) -> HttpError:

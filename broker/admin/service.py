@@ -29,7 +29,7 @@ from broker.admin.paging import Pager
 from broker.admin.queues import QueueRoutes
 from broker.admin.rates import RateHistory
 from broker.admin.reload import ReloadRoutes
-from broker.admin.routing import API, Json, RouteTable, error_status, method_not_allowed, route
+from broker.admin.routing import API, Json, RouteTable, method_not_allowed, route
 from broker.admin.status import StatusRoutes
 from broker.admin.streams import StreamRoutes
 from broker.admin.trace import TraceRoutes
@@ -44,6 +44,7 @@ from broker.core.state import Core
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import BrokerError
 from broker.mqtt.server import MqttServer
+from broker.operations.service import Operations
 from broker.queues.service import QueueService
 from broker.timing import sleep
 from broker.transport import tls
@@ -53,6 +54,7 @@ from broker.transport.listen import SocketListener
 from broker.transport.proxy import TrustedProxies
 from broker.transport.websocket import read_head
 from broker.web.http import HttpCall, Response, json_response
+from broker.web.statuses import error_status
 
 log = logging.getLogger("broker.admin")
 
@@ -70,7 +72,7 @@ COMMON_HEADERS = (
 
 
 class AdminService(Service):
-    """Must be the first service: it then answers during shutdown, and its sink sees every message.
+    """Must precede the front ends: it then answers during shutdown, and its sink sees every message.
 
     A cluster node has this service even without `http.listen`, to answer the requests of other nodes.
     """
@@ -110,8 +112,9 @@ class AdminService(Service):
         core = self._core
         queues = next(each for each in core.services if isinstance(each, QueueService))
         mqtt_server = next(each for each in core.services if isinstance(each, MqttServer))
+        operations = next(each for each in core.services if isinstance(each, Operations))
         capacity = CapacityRoutes(core, mqtt_server)
-        self._access_files = None if core.cluster is None else AccessFileCheck(core.cluster, self._broker)
+        self._access_files = None if core.cluster is None else AccessFileCheck(core.cluster, core)
         self._status = StatusRoutes(
             core, self._broker, mqtt_server, queues.logs, capacity, self._access_files
         )
@@ -120,9 +123,9 @@ class AdminService(Service):
                 self._status,
                 ReloadRoutes(self._broker),
                 capacity,
-                ClientRoutes(core, self._broker, self._pager),
+                ClientRoutes(core, operations.local, self._pager),
                 DeviceRoutes(core, self._pager),
-                UserRoutes(core, self._broker, self._pager),
+                UserRoutes(core, operations, self._pager),
                 BanRoutes(core, self._pager),
                 self._rates,
                 MessageRoutes(core, self._broker, self._pager),
@@ -137,17 +140,11 @@ class AdminService(Service):
                 self,
             ]
         )
-        cluster = core.cluster
-        self._forwarder = (
-            Forwarder(cluster, self._broker, self._routes, self._status.transition, core.store_time.now)
-            if cluster
-            else None
-        )
+        if operations.nodes is not None:
+            self._forwarder = Forwarder(operations.nodes, self._routes, self._status.transition)
 
     async def start(self) -> None:
         self._rates.clear()
-        if self._forwarder is not None:  # before the listeners admit a user who has been removed
-            await self._forwarder.missed_changes.apply()
         await self._open_socket(self._core.config.http.socket)
         if not self._core.config.http.listen:
             return
@@ -197,8 +194,6 @@ class AdminService(Service):
     def sweep(self, now: float) -> Iterable[Step]:
         self._rates.sweep(now)
         self._expire(now)
-        if self._forwarder is not None and self._forwarder.missed_changes.may_exist:
-            return [self._forwarder.missed_changes.apply()]
         return () if self._access_files is None else self._access_files.sweep(now)
 
     def gauges(self) -> dict[str, int]:
@@ -273,14 +268,13 @@ class AdminService(Service):
         arguments = found.arguments(request, body)
         if not is_read and (transition := self._status.transition()):
             raise HttpError(503, transition)
-        if found.prepare is not None:
-            arguments = await found.prepare(arguments)
         self._core.flush_pending()
-        result = await (self._forwarder.call(found, arguments) if self._forwarder else handler(**arguments))
+        forwarder = self._forwarder
+        result = await (forwarder.call(found, handler, arguments) if forwarder else handler(**arguments))
         if not is_read:
             level = logging.DEBUG if request.path == f"{API}/publish" else logging.INFO
             log.log(level, "%s %s from %s", request.method, quote(request.path), call.peer.address)
-        if found.scope == "all" and self._access_files is not None:
+        if found.scope in ("all", "cluster") and self._access_files is not None:
             result["warnings"] = [*result.get("warnings", ()), *await self._access_files.compare()]
         if result is None:
             return Response(204)

@@ -11,7 +11,6 @@ from broker.admin.capacity import CapacityRoutes
 from broker.admin.controls import Controls
 from broker.admin.drops import drop_causes
 from broker.admin.installation import DESCRIPTION, describe_installation
-from broker.admin.nodes import known_nodes
 from broker.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, in_cluster, nullable, record
 from broker.admin.problems import ProblemFinder
 from broker.admin.queues import lags_by_queue
@@ -21,6 +20,7 @@ from broker.core.service import Problem
 from broker.core.state import Core
 from broker.listeners import Listeners
 from broker.mqtt.server import MqttServer
+from broker.operations.node_requests import known_nodes
 from broker.queue_storage import Logs
 from broker.stats import SYS_PREFIX
 from broker.sys_topics import current_values

@@ -4,26 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from broker.admin.controls import Controls
 from broker.admin.openapi import BOOLEAN, INTEGER, STRING, array, nullable, record
 from broker.admin.paging import PAGING, Pager, contains, page_of
 from broker.admin.routing import API, Field, Json, not_found, route
 from broker.core.ban_service import BanService
 from broker.core.bans import KINDS, Ban, BanKind
 from broker.core.state import Core
+from broker.operations.service import Operations
 
 if TYPE_CHECKING:
-    from broker.accounts import Audience, User
-    from broker.acl.rules import Subject
+    from broker.operations.accounts import User
 
 MAX_BAN_SECONDS = 100 * 366 * 24 * 3600
 USER = record(user_name=STRING, has_password=BOOLEAN, rules=array(STRING), connections=INTEGER)
 ACCESS = record(
     password_file=nullable(STRING), acl_file=nullable(STRING), everyone=array(STRING), anonymous=array(STRING)
 )
-DONE = record(status=STRING)
+DONE = record(status=STRING, notes=array(STRING), warnings=array(STRING)) | {"required": ["status"]}
 BAN = record(kind={**STRING, "enum": KINDS}, value=STRING, reason=STRING, expires_in=nullable(INTEGER))
 
 LISTENER = Field("listener", "The address of a listener that has files of its own.", "")
@@ -39,23 +38,16 @@ BAN_KIND = Field("kind", "What the ban names.", "address", choices=KINDS)
 BAN_VALUE = Field("value", "An IP address or network, a user name or a client ID.")
 
 
-async def _hash_password(arguments: Json) -> Json:
-    """Hash it once, so that all nodes of a cluster write the same line and none is sent the password."""
-    from broker.accounts import hash_password
-
-    return arguments | {"password": await hash_password(arguments["password"])}
-
-
 class UserRoutes:
-    def __init__(self, core: Core, broker: Controls, pager: Pager) -> None:
+    def __init__(self, core: Core, operations: Operations, pager: Pager) -> None:
         self._core = core
-        self._broker = broker
+        self._operations = operations
         self._pager = pager
 
     @route("GET", f"{API}/users", page_of(USER), Field("search", "Part of a name.", ""), LISTENER, *PAGING)
     async def list_users(self, search: str, listener: str, limit: int, cursor: str) -> Json:
         """List the users in the password file, and those that only have access rules."""
-        accounts = self._broker._accounts(listener)
+        accounts = self._operations.accounts(listener)
 
         def select(user_name: str) -> Iterator[User]:
             if contains(search, user_name) and (user := accounts.find_user(user_name)):
@@ -66,60 +58,37 @@ class UserRoutes:
     @route("GET", API + "/users/{user_name}", USER, LISTENER)
     async def get_user(self, user_name: str, listener: str) -> Json:
         """Describe a user."""
-        user = self._broker._accounts(listener).find_user(user_name)
+        user = self._operations.accounts(listener).find_user(user_name)
         if user is None:
             raise not_found("user", user_name)
         return asdict(user)
 
-    @route(
-        "POST",
-        f"{API}/users",
-        DONE,
-        USER_NAME,
-        PASSWORD,
-        RULES,
-        LISTENER,
-        scope="all",
-        prepare=_hash_password,
-    )
-    async def add_user(self, user_name: str, password: str, rules: list[str], listener: str) -> Json:
-        """Add a user to the password file, and its rules to the ACL file."""
-        await self._broker._change_accounts(listener, lambda each: each.add_user(user_name, password, rules))
-        return {"status": "added"}
+    @route("POST", f"{API}/users", DONE, USER_NAME, PASSWORD, RULES, LISTENER, scope="cluster")
+    async def add_user(self, **arguments: Any) -> Json:
+        """Add a user to the password file, and its rules to any that the ACL file has for it."""
+        return await self._operations.change_users("add_user", **arguments)
 
-    @route("DELETE", API + "/users/{user_name}", DONE, LISTENER, scope="all")
-    async def delete_user(self, user_name: str, listener: str) -> Json:
-        """Remove a user's password and rules, and disconnect its clients."""
-        await self._broker._change_accounts(listener, lambda each: each.delete_user(user_name))
-        return {"status": "removed"}
+    @route("DELETE", API + "/users/{user_name}", DONE, LISTENER, scope="cluster")
+    async def delete_user(self, **arguments: Any) -> Json:
+        """Remove a user's password, rules and sessions. Ban it if it could log in without that password."""
+        return await self._operations.change_users("delete_user", **arguments)
 
-    @route(
-        "POST", f"{API}/passwords", DONE, USER_NAME, PASSWORD, LISTENER, scope="all", prepare=_hash_password
-    )
-    async def set_password(self, user_name: str, password: str, listener: str) -> Json:
-        """Change a user's password, and disconnect its clients."""
-        await self._broker._change_accounts(listener, lambda each: each.set_password(user_name, password))
-        return {"status": "changed"}
+    @route("POST", f"{API}/passwords", DONE, USER_NAME, PASSWORD, LISTENER, scope="cluster")
+    async def set_password(self, **arguments: Any) -> Json:
+        """Change a user's password, and disconnect the clients that used the old one."""
+        return await self._operations.change_users("set_password", **arguments)
 
-    @route("POST", f"{API}/rules", DONE, USER_NAME, *CHANGE_OF_RULES, LISTENER, scope="all")
-    async def set_rules(
-        self, user_name: str, rules: list[str], keep: bool, remove: list[str], listener: str
-    ) -> Json:
+    @route("POST", f"{API}/rules", DONE, USER_NAME, *CHANGE_OF_RULES, LISTENER, scope="cluster")
+    async def set_rules(self, **arguments: Any) -> Json:
         """Replace or change a user's access rules."""
-        return await self._change_rules(user_name, rules, remove if keep else None, listener)
-
-    async def _change_rules(
-        self, subject: Subject, rules: list[str], old: list[str] | None, listener: str
-    ) -> Json:
-        await self._broker._change_accounts(listener, lambda each: each.set_rules(subject, rules, old))
-        return {"status": "changed"}
+        return await self._operations.change_users("set_rules", **arguments)
 
     @route("GET", f"{API}/common-rules", ACCESS, LISTENER)
     async def get_common_rules(self, listener: str) -> Json:
         """Name the files, and list the patterns for every client and the rules for anonymous ones."""
-        from broker.accounts import AUDIENCES
+        from broker.operations.accounts import AUDIENCES
 
-        accounts = self._broker._accounts(listener)
+        accounts = self._operations.accounts(listener)
         rules = {audience: accounts.rules_of(subject) for audience, subject in AUDIENCES.items()}
         return {"password_file": accounts.password_path, "acl_file": accounts.acl_path, **rules}
 
@@ -130,15 +99,11 @@ class UserRoutes:
         Field("audience", "Whose rules to replace.", choices=("everyone", "anonymous")),
         *CHANGE_OF_RULES,
         LISTENER,
-        scope="all",
+        scope="cluster",
     )
-    async def set_common_rules(
-        self, audience: Audience, rules: list[str], keep: bool, remove: list[str], listener: str
-    ) -> Json:
+    async def set_common_rules(self, **arguments: Any) -> Json:
         """Replace or change the patterns for every client, or the rules for anonymous ones."""
-        from broker.accounts import AUDIENCES
-
-        return await self._change_rules(AUDIENCES[audience], rules, remove if keep else None, listener)
+        return await self._operations.change_users("set_common_rules", **arguments)
 
 
 class BanRoutes:

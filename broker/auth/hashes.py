@@ -77,10 +77,10 @@ def parse_hash(text: str) -> PasswordHash:
     raise ValueError(f"{problem}; set the password with `pybroker passwd`")
 
 
-def hash_pbkdf2(password: bytes, iterations: int = DEFAULT_ITERATIONS) -> str:
-    """Return a `$7$` hash with a new salt. Raise ValueError."""
+def hash_pbkdf2(password: bytes, iterations: int = DEFAULT_ITERATIONS, salt: bytes | None = None) -> str:
+    """Return a `$7$` hash, by default with a new salt. Raise ValueError."""
     _check_iterations(iterations)
-    salt = os.urandom(SALT_BYTES)
+    salt = os.urandom(SALT_BYTES) if salt is None else salt[:SALT_BYTES]
     digest = hashlib.pbkdf2_hmac("sha512", password, salt, iterations)
     return f"$7${iterations}${base64.b64encode(salt).decode()}${base64.b64encode(digest).decode()}"
 

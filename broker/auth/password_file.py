@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from broker.auth.hashes import PasswordHash, parse_hash
 from broker.diagnostics import quote
 from broker.errors import AlreadyExists, ConfigError, NotFound
@@ -62,31 +64,56 @@ def check_password(password: bytes) -> None:
         raise ConfigError(f"the password must have 1 to {MAX_PASSWORD_BYTES} bytes")
 
 
-def update_user(path: str, user_name: str, encoded_hash: str | None, *, is_new: bool | None = None) -> bool:
+def update_user(path: str, user_name: str, encoded_hash: str | None) -> bool:
     """Set a user's hash, or remove the user if it is None. Return True if the user existed.
 
-    *is_new* requires that the user does not exist (True), or does (False). Other lines are kept even if they
-    are invalid, so that a broken file can be repaired one user at a time. Raise OSError or BrokerError.
+    Raise OSError or BrokerError.
     """
-    positions: list[int] = []
+    previous = None
 
     def change(lines: Lines) -> None:
-        items = lines.items
-        positions[:] = (
-            position
-            for position, line in enumerate(in_steps(items))
-            if user_name in line and _split(line)[0] == user_name
-        )
-        # Nodes that share one file each write the same line.
-        if positions and is_new and _split(items[positions[0]])[1] != encoded_hash:
-            raise AlreadyExists(f"{path} has a user {quote(user_name)} already")
-        if not positions and (encoded_hash is None or is_new is False):
-            raise NotFound(f"{path} has no user {quote(user_name)}")
-        line = lines.new_line(f"{user_name}:{encoded_hash}")
-        for position in reversed(positions):
-            del items[position]
-        if encoded_hash is not None:
-            items.insert(positions[0] if positions else len(items), line)
+        nonlocal previous
+        previous = set_user(lines, path, user_name, encoded_hash, False if encoded_hash is None else None)
 
     edit_lines(path, change)
-    return bool(positions)
+    return previous is not None
+
+
+def set_user(
+    lines: Lines, path: str, user_name: str, encoded_hash: str | None, is_new: bool | None
+) -> str | None:
+    """Set or remove one hash, and return the previous one.
+
+    *is_new* requires that the user does not exist (True), or does (False). Raise AlreadyExists or NotFound.
+    """
+    previous = edit_users(lines, {user_name: encoded_hash}).get(user_name)
+    if is_new and previous not in (None, encoded_hash):  # nodes that share a file each write the same line
+        raise AlreadyExists(f"{path} has a user {quote(user_name)} already")
+    if is_new is False and previous is None:
+        raise NotFound(f"{path} has no user {quote(user_name)}")
+    return previous
+
+
+def edit_users(lines: Lines, wanted: Mapping[str, str | None]) -> dict[str, str]:
+    """Give users their hashes, and remove those with None. Return the hashes that they had.
+
+    Other lines are kept even if they are invalid, so that a broken file can be repaired one user at a time.
+    """
+    previous: dict[str, str] = {}
+    new_lines = {name: lines.new_line(f"{name}:{encoded}") for name, encoded in wanted.items() if encoded}
+    items = []
+    for line in in_steps(lines.items):
+        user_name, encoded = _split(line)
+        if user_name not in wanted:
+            items.append(line)
+            continue
+        previous.setdefault(user_name, encoded)
+        if user_name in new_lines:
+            items.append(new_lines.pop(user_name))
+    lines.items[:] = [*items, *new_lines.values()]
+    return previous
+
+
+def hashes_by_user(lines: Lines) -> dict[str, str]:
+    """Return the hashes in a file, without checking them."""
+    return dict(map(_split, in_steps(lines.items)))

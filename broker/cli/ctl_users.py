@@ -118,18 +118,18 @@ def _user(broker: RemoteBroker, args: argparse.Namespace) -> Output:
         raise ConfigError("to change the rules of a user that exists, use `pybroker ctl rules`")
     if args.change == "delete":
         result = broker.call("DELETE", _user_path(args.name), listener=args.listener)
-        return result, [f"removed {args.name}{_on_nodes(result)}, and disconnected its clients"]
+        return result, [f"removed {args.name}{_on_nodes(result)}", *result.get("notes", ())]
     files = broker.call("GET", "/common-rules", listener=args.listener)  # fails before anything is typed
     password = secrets.token_hex(RANDOM_PASSWORD_BYTES) if args.random else _read_text_password()
     body = {"user_name": args.name, "password": password, "listener": args.listener}
     if args.change == "add":
         result = broker.call("POST", "/users", body | {"rules": args.rules})
-        lines = [f"added {args.name}{_on_nodes(result)}"]
-        if files["acl_file"] and not (args.rules or files["everyone"]):
+        lines = [f"added {args.name}{_on_nodes(result)}", *result.get("notes", ())]
+        if files["acl_file"] and not (args.rules or files["everyone"] or "notes" in result):
             lines.append("it has no topics of its own yet; grant some with `pybroker ctl rules`")
     else:
         result = broker.call("POST", "/passwords", body)
-        lines = [f"changed the password of {args.name}{_on_nodes(result)}, and disconnected its clients"]
+        lines = [f"changed the password of {args.name}{_on_nodes(result)}; the old one no longer works"]
     if args.random:
         return result | {"password": password}, [*lines, f"password: {password}"]
     return result, lines
@@ -165,6 +165,7 @@ def _rules(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     subject = _describe_subject(broker, args) if args.rules else {"rules": []}
     listed = ", ".join(subject["rules"]) or "none"
     lines = [f"the rules of {args.audience or args.name}{_on_nodes(result)} are now: {listed}"]
+    lines += result.get("notes", ())
     if common["password_file"] and not subject.get("has_password", True):
         lines.append(f"warning: {args.name} is not in the password file")
     if args.audience == "everyone" and any(rule.startswith("deny ") for rule in args.rules):
@@ -197,7 +198,7 @@ def _ban_subject(args: argparse.Namespace) -> dict[str, Any]:
 
 def _ban(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     ban = broker.call("POST", "/bans", _ban_subject(args) | {"seconds": args.seconds, "reason": args.reason})
-    period = f"for {describe_duration(args.seconds)}" if args.seconds else "until you lift the ban"
+    period = f"for {describe_duration(args.seconds)}" if ban["expires_in"] else "until you lift the ban"
     return ban, [f"banned the {NOUNS[ban['kind']]} {ban['value']} {period}"]
 
 

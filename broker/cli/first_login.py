@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import logging
 import os
 from collections.abc import Mapping
@@ -19,6 +21,7 @@ USER = "PYBROKER_LOGIN_USER"
 PASSWORD = "PYBROKER_LOGIN_PASSWORD"
 PASSWORD_FILE = "PYBROKER_LOGIN_PASSWORD_FILE"
 VARIABLES = (USER, PASSWORD, PASSWORD_FILE)
+DONE_SUFFIX = ".first-login"
 
 
 def with_password_file(config: Config, environ: Mapping[str, str]) -> Config:
@@ -48,16 +51,34 @@ def create_first_login(config: Config, environ: Mapping[str, str]) -> None:
         if password and not (user_name in hashes and hashes[user_name].matches(password)):
             text = "%s and its password are ignored, because %s has users; change them with `pybroker passwd`"
             log.warning(text, USER, path)
+        _mark_done(path)
+        return
+    if os.path.exists(path) and os.path.exists(path + DONE_SUFFIX):
+        log.warning("%s is ignored, because all users were removed; delete %s to start anew", USER, path)
         return
     check_user_name(user_name)
     if not password:
         raise ConfigError(f"{USER} needs a password in {PASSWORD}, or in the file that {PASSWORD_FILE} names")
     try:
         os.makedirs(os.path.dirname(path) or os.curdir, 0o700, exist_ok=True)
-        update_user(path, user_name, hash_pbkdf2(password))
+        update_user(path, user_name, hash_pbkdf2(password, salt=_cluster_salt(config, user_name)))
     except OSError as error:
         raise BrokerError(f"cannot add {USER} to {path}: {error.strerror}") from None
     log.info("added the user %s to %s (%s)", quote(user_name), path, USER)
+    _mark_done(path)
+
+
+def _mark_done(path: str) -> None:
+    """Leave a mark, so that a restart does not undo the removal of the last user."""
+    with contextlib.suppress(OSError), open(path + DONE_SUFFIX, "x"):  # the folder may be read-only
+        pass
+
+
+def _cluster_salt(config: Config, user_name: str) -> bytes | None:
+    """Return the same salt on every node and at every start, so that all recognize the line as the same."""
+    if not config.cluster.enabled:
+        return None
+    return hashlib.sha256(ascii((config.cluster.prefix, user_name)).encode()).digest()
 
 
 def _read_password(environ: Mapping[str, str]) -> bytes:

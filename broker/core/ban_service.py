@@ -17,6 +17,7 @@ from broker.extension import replaceable
 log = logging.getLogger("broker.access")
 
 NOTE_PREFIX = "$ban/"
+REMOVAL_REASON = "the user was removed"
 
 
 class BanService(Service):
@@ -40,6 +41,8 @@ class BanService(Service):
         if key not in self.table.entries and len(self.table.entries) >= MAX_BANS:
             raise QuotaExceeded(f"there are {MAX_BANS} bans already; replace addresses with their networks")
         value = key.partition("/")[2]
+        if seconds is not None and self._is_removal(key):  # its end would let the user back in
+            seconds = None
         log.info("banned the %s %s%s", NOUNS[kind], quote(value), f" for {seconds:.0f} s" if seconds else "")
         try:
             await self.save(key, encode_ban(reason, self._core.store_time.now() + (seconds or inf)))
@@ -56,6 +59,21 @@ class BanService(Service):
             raise NotFound(f"there is no ban of the {NOUNS[kind]} {quote(value)}")
         log.info("lifted the ban of the %s %s", NOUNS[kind], quote(value))
         await self.save(key, b"")
+
+    async def ban_removed_user(self, user_name: str) -> None:
+        """Ban a user for good. An earlier ban keeps its reason, so `lift_removal` leaves it alone."""
+        earlier = self.table.describe(ban_key("user_name", user_name))
+        await self.add("user_name", user_name, None, REMOVAL_REASON if earlier is None else earlier.reason)
+
+    async def lift_removal(self, user_name: str) -> bool:
+        """Lift the ban that `ban_removed_user` has made. Return False if there is none."""
+        is_removed = self._is_removal(f"user_name/{user_name}")
+        if is_removed:
+            await self.remove("user_name", user_name)
+        return is_removed
+
+    def _is_removal(self, key: str) -> bool:
+        return self.table.entries.get(key) == (REMOVAL_REASON, inf)
 
     @replaceable
     async def save(self, key: str, stored: bytes) -> None:

@@ -1,13 +1,17 @@
 """Users, rules, bans and online events cover all nodes."""
 
 import json
+import os
 
 import pytest
 
+from broker import AlreadyExists, BrokerError, NotFound
+from broker.cli.main import main
 from tests.auth.support import entry
 from tests.cluster.harness import KEPT
 from tests.cluster.test_admin import Admin
 from tests.support.nats import WAIT_SECONDS, wait_for
+from tests.support.releases import unpack_release
 
 ANN = {"user_name": "ann", "password": b"ann-secret"}
 
@@ -32,19 +36,103 @@ def test_change_applies_on_all_nodes(cluster, tmp_path, capsys, second_folder):
     wait_for(lambda: admin.column("clients", "client_id") == ["lamp"], "the removed user to leave")
 
 
-@pytest.mark.parametrize("is_edited", [False, True])
-def test_node_catches_up_with_changes_that_are_newer_than_its_files(cluster, tmp_path, capsys, is_edited):
-    settings = files(tmp_path / "b")
-    admin = Admin(cluster, files(tmp_path / "a"))
-    admin.request("POST", "users", {"user_name": "eve", "password": "x", "rules": ["read a"]})
-    admin.ctl(capsys, "user", "delete", "ann")
-    if is_edited:
-        (tmp_path / "b/passwords").write_text(entry("ann"))
-    late = cluster.node(settings, name="b")
-    late.connect("plug", reason=0 if is_edited else 0x87, **ANN)
-    late.connect("lamp", reason=0x87 if is_edited else 0, user_name="eve", password=b"x")
-    assert ("differ" in admin.ctl(capsys, "nodes").out) == is_edited
-    assert f"pybroker_cluster_differing_files {2 * is_edited}" in admin.get("/metrics")
+def users_of(node):
+    return {each.user_name: each.rules for each in node.run(node.broker.list_users()) if each.has_password}
+
+
+def remove_line(path, start):
+    path.write_text("".join(each for each in path.read_text().splitlines(True) if not each.startswith(start)))
+
+
+def test_changes_survive_when_every_node_starts_from_a_template(cluster, tmp_path):
+    first, second = (cluster.node(files(tmp_path / name), name=name) for name in "ab")
+    first.run(first.broker.delete_user("bob"))
+    second.run(second.broker.add_user("cy", "x", ["read a"]))
+    first.run(first.broker.set_rules("ann", ["deny b", "read #"]))
+    first.stop()
+    second.stop()
+    node = cluster.node(files(tmp_path / "c"), name="c")
+    assert users_of(node) == {"ann": ["deny b", "read #"], "cy": ["read a"]}
+    node.connect("plug", reason=0x87, user_name="bob", password=b"bob-secret")
+    node.connect("lamp", user_name="cy", password=b"x")
+
+    (tmp_path / "c/passwords").write_text(entry("ann") + entry("bob") + entry("dee"))
+    assert "lacked the cluster's changes for 'bob', 'cy'" in node.run(node.broker.reload()).warnings[0]
+    assert users_of(node).keys() == {"ann", "cy", "dee"}
+
+    (tmp_path / "c/passwords").write_text(entry("dee").replace("dee:", "bob:"))
+    assert "has new passwords for 'bob'" in node.run(node.broker.reload()).warnings[1]
+    assert users_of(node).keys() == {"bob", "cy"}
+
+
+def test_edits_by_hand_count_whatever_the_time_of_the_file(cluster, tmp_path):
+    node = cluster.node(files(tmp_path / "a"), name="a")
+    node.run(node.broker.delete_user("bob"))
+    node.run(node.broker.add_user("cy", "x"))
+    node.stop()
+    path = tmp_path / "a/passwords"
+    path.write_text(path.read_text() + entry("bob"))
+    remove_line(path, "cy:")
+    os.utime(path, (0, 0))
+    assert users_of(cluster.node(files(tmp_path / "a"), name="a")).keys() == {"ann", "bob"}
+    assert users_of(cluster.node(files(tmp_path / "b"), name="b")).keys() == {"ann"}
+
+
+def test_python_calls_reach_the_other_nodes(cluster, tmp_path):
+    first, second = (cluster.node(files(tmp_path / name), name=name) for name in "ab")
+    broker = first.broker
+    for call, result, sessions in (
+        (lambda: broker.disconnect("plug"), True, 1),
+        (lambda: broker.delete_session("plug"), True, 0),
+        (lambda: broker.disconnect_user("ann", delete_sessions=True), 1, 0),
+        (lambda: broker.delete_user("ann"), None, 0),
+    ):
+        client = second.connect("plug", **ANN, **KEPT)
+        assert first.run(call()) == result
+        client.expect("DISCONNECT")
+        assert len(second.run(second.broker.list_sessions())) == sessions
+    second.connect("plug", reason=0x87, **ANN)
+    assert not first.run(broker.disconnect("plug"))
+    with pytest.raises(NotFound):
+        first.run(broker.delete_user("ann"))
+    with pytest.raises(AlreadyExists):
+        first.run(broker.add_user("bob", "x"))
+
+
+@pytest.mark.full
+def test_python_call_raises_if_a_node_does_not_answer(cluster):
+    doomed = cluster.daemon(name="b")
+    node = cluster.node(name="a")
+    doomed.kill()
+    with pytest.raises(BrokerError, match="node 'b' does not answer"):
+        node.run(node.broker.disconnect_user("ann"))
+
+
+@pytest.mark.full
+def test_first_login_is_the_same_on_all_nodes(cluster, tmp_path, monkeypatch):
+    monkeypatch.setenv("PYBROKER_LOGIN_USER", "ann")
+    monkeypatch.setenv("PYBROKER_LOGIN_PASSWORD", "x")
+    for name in "ab":
+        cluster.daemon({"auth.password_file": tmp_path / name}, name=name)
+    assert (tmp_path / "a").read_text() == (tmp_path / "b").read_text()
+
+
+@pytest.mark.full
+def test_changes_pass_between_this_release_and_0_4_0(cluster, tmp_path):
+    control = f"unix:{tmp_path / 'control'}"
+    settings = cluster.settings | files(tmp_path / "old") | {"http.socket": tmp_path / "control"}
+    flags = [f"--set={key}={value}" for key, value in settings.items()]
+    old = cluster.serve("--listen=127.0.0.1:0", *flags, root=unpack_release("61cd20dc", tmp_path / "source"))
+    old.wait_ready()
+    assert main(["ctl", "user", "delete", "bob", "--url", control]) == 0
+    assert main(["ctl", "user", "add", "cy", "--random", "--read", "a", "--url", control]) == 0
+    new = cluster.node(files(tmp_path / "a"), name="a")
+    assert users_of(new) == {"ann": ["readwrite #"], "cy": ["read a"]}
+    assert main(["ctl", "user", "delete", "ann", "--url", control]) == 0
+    new.run(new.broker.add_user("dee", "x"))
+    old.connect("lamp", user_name="dee", password=b"x")
+    old.kill()
+    assert users_of(cluster.node(files(tmp_path / "b"), name="b")) == {"cy": ["read a"], "dee": []}
 
 
 def test_missing_file_is_not_replaced_by_one_change(cluster, tmp_path):
@@ -63,6 +151,7 @@ def test_different_files_are_reported(cluster, tmp_path, capsys):
     for action in ("reload", "nodes", "status"):
         output = admin.ctl(capsys, action).out
         assert "passwords (auth.password_file) of 'b' differ" in output and "acl.file" not in output
+    assert "pybroker_cluster_differing_files 1" in admin.get("/metrics")
     (tmp_path / "b/passwords").write_text("# copied\n" + entry("ann"))
     assert "warning" not in admin.ctl(capsys, "reload").out
 

@@ -1,9 +1,5 @@
 """Nodes and servers are restarted or upgraded one at a time, under load."""
 
-import io
-import subprocess
-import tarfile
-
 import pytest
 
 from tests.cluster.commands import leave_subscribed
@@ -14,7 +10,7 @@ from tests.cluster.test_long_backlogs import SMALL, metric, publish, receive_unt
 from tests.cluster.test_sessions import resume
 from tests.cluster.traffic import Traffic
 from tests.support.nats import wait_for
-from tests.support.tools import require, require_tool
+from tests.support.releases import unpack_release
 
 RELEASE_COMMIT = "4fcafdd"  # 0.3.0
 STREAMS = ("MQ_LOG", "MQ_SHARED", "MQ_STATE", "MQ_STREAMS")
@@ -24,12 +20,7 @@ pytestmark = pytest.mark.full
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
     """The source tree of 0.3.0."""
-    folder = tmp_path_factory.mktemp("release")
-    archived = subprocess.run([require_tool("git"), "archive", RELEASE_COMMIT], cwd=ROOT, capture_output=True)
-    require(archived.returncode == 0, "a clone with the history of release 0.3.0")
-    with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as archive:
-        archive.extractall(folder)
-    return folder
+    return unpack_release(RELEASE_COMMIT, tmp_path_factory.mktemp("release"))
 
 
 def serve(cluster, root, settings=None):

@@ -3,15 +3,18 @@
 import asyncio
 import logging
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from broker import AlreadyExists, BackgroundBroker, BrokerError, ConfigError, NotFound, User
 from broker.auth.password_file import read_passwords
-from broker.packet.packets import Disconnect, Publish
+from broker.packet.packets import Disconnect, Publish, Will
 from tests.auth.support import PASSWORDS, REFUSED, connected, entry, login, make_broker
 from tests.support.peer import Clock, run_async
+from tests.support.tools import require, require_tool
 
 BOTH = PASSWORDS + 'acl.file = "rules"\n'
 RULES = "# guests\ntopic read public/#\n\n# the hub\nuser ann\ntopic #\n# why not\ntopic deny locks/#\n"
@@ -182,3 +185,50 @@ def test_blocking_calls():
         broker.ban(client_id="c")
         assert [user.user_name for user in broker.list_users()] == ["ann"]
         assert [ban.value for ban in broker.list_bans()] == ["c"]
+
+
+@run_async
+async def test_removal_sends_the_wills_that_the_user_was_allowed_and_ends_its_sessions():
+    Path("rules").write_text("pattern plant/#\nuser ann\ntopic write own\ntopic deny plant/locks\n")
+    async with make_broker(BOTH) as broker:
+        for topic in ("own", "plant/locks"):
+            will = Will(topic, b"gone", retain=True, properties={"will_delay_interval": 3600})
+            await login(broker, "ann", "ann-secret", will=will, properties={"session_expiry_interval": 7200})
+        await broker.delete_user("ann")
+        assert await broker.list_sessions() == []
+        assert [each.topic_name for each in await broker.list_retained()] == ["own"]
+
+
+@run_async
+async def test_user_of_another_listener_keeps_its_restrictions(caplog):
+    Path("other").write_text(entry("ann"))
+    async with make_broker(BOTH + '[[listeners]]\naddress = 0\nauth.password_file = "other"') as broker:
+        await broker.set_common_rules("everyone", ["#"])
+        await broker.delete_user("ann")
+        async with connected(broker, "ann", "ann-secret", listener=1) as client:
+            assert [await client.publish(topic, qos=1) for topic in ("a", "locks/1")] == [0x10, REFUSED]
+    assert "'ann' can still use another listener" in caplog.text
+
+
+IN_A_CONTAINER = """
+import subprocess, pytest
+from broker import BackgroundBroker, BrokerError
+
+subprocess.run("touch passwords; mount -B host passwords; mount -B -r rules rules", shell=True, check=True)
+with BackgroundBroker("broker.toml", listen="127.0.0.1:0") as broker:
+    broker.add_user("eve", "x")
+    broker.delete_user("eve")
+    assert broker.reload().warnings == []
+    subprocess.run(["sed", "-i", "/^bob:/d", "host"], check=True)
+    assert "passwords was replaced outside this container" in broker.reload().warnings[0]
+    with pytest.raises(BrokerError, match="mount the file's folder"):
+        broker.add_user("eve", "x")
+"""
+
+
+def test_mounted_files_that_are_read_only_or_replaced():
+    unshare = [require_tool("unshare", install="util-linux"), "--map-root-user", "--mount"]
+    require(subprocess.call([*unshare, "true"]) == 0, "a kernel that allows user namespaces")
+    Path("broker.toml").write_text(BOTH)
+    Path("passwords").rename("host")
+    subprocess.run([*unshare, sys.executable, "-c", IN_A_CONTAINER], check=True)

@@ -23,6 +23,11 @@ function edits(shown, text) {
   return { keep: true, rules: wanted.filter(rule => !shown.includes(rule)), remove: shown.filter(rule => !wanted.includes(rule)) };
 }
 
+// Follow a confirmation with what else the broker did.
+function report(text, { notes = [], warnings = [] }) {
+  return [text, ...notes.map(note => `${note[0].toUpperCase()}${note.slice(1)}.`), ...warnings.map(warning => `Warning: ${warning}.`)].join(" ");
+}
+
 function describeRules({ rules }) {
   if (!files.acl_file) return "every topic";
   return rules.length ? rules.map(rule => html("span", { class: "mono lines rule" }, rule)) : "none of its own";
@@ -60,7 +65,9 @@ function openDialog(user) {
   rulesForm.elements.rules.value = user.rules.join("\n");
   byId("user-password").elements.user_name.value = user.user_name;
   rulesForm.hidden = !files.acl_file;
-  byId("user-password").hidden = !user.has_password;
+  byId("user-password").hidden = !files.password_file;
+  byId("user-password").querySelector("button").textContent = user.has_password ? "Change password" : "Set password";
+  byId("user-result").value = "";
   dialog.showModal();
 }
 
@@ -100,28 +107,31 @@ export async function refresh() {
 onSearch(byId("user-search"), () => users.restart());
 byId("user-close").onclick = () => dialog.close();
 onSubmit(addForm, async ({ user_name, password, rules }) => {
-  await call("POST", "users", { user_name: user_name.trim(), password, rules: toRules(rules) });
+  const result = await call("POST", "users", { user_name: user_name.trim(), password, rules: toRules(rules) });
   addForm.reset();
   await users.restart();
-  return `Added ${user_name}.`;
+  return report(`Added ${user_name}.`, result);
 });
 onSubmit(rulesForm, async ({ rules }) => {
-  await call("POST", "rules", { user_name: selected.user_name, ...edits(selected.rules, rules) });
+  const result = await call("POST", "rules", { user_name: selected.user_name, ...edits(selected.rules, rules) });
   selected = await get(`users/${encodeURIComponent(selected.user_name)}`).catch(() => ({ ...selected, rules: toRules(rules) }));
   rulesForm.elements.rules.value = selected.rules.join("\n");
   await users.refresh();
-  return "The rules are in force.";
+  return report("The rules are in force.", result);
 });
 onSubmit(byId("user-password"), async ({ password }) => {
-  await call("POST", "passwords", { user_name: selected.user_name, password });
+  const { user_name, has_password } = selected;
+  const result = await call("POST", has_password ? "passwords" : "users", { user_name, password });
+  selected.has_password = true;
   byId("user-password").reset();
-  return "Changed. The user's clients were disconnected.";
+  return report(has_password ? "Changed. Clients with the old password were disconnected." : "The password is set.", result);
 });
 onSubmit(byId("user-remove"), async () => {
-  if (!confirm("Remove this user with its rules, and disconnect its clients?")) return;
-  await call("DELETE", `users/${encodeURIComponent(selected.user_name)}`);
+  if (!confirm("Remove this user with its rules and sessions, and disconnect its clients?")) return;
+  const result = await call("DELETE", `users/${encodeURIComponent(selected.user_name)}`);
   dialog.close();
-  await users.refresh();
+  byId("user-result").value = report(`Removed ${selected.user_name}.`, result);
+  await refresh();
 });
 onSubmit(commonForm, async values => {
   for (const audience of ["everyone", "anonymous"]) {

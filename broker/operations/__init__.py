@@ -1,0 +1,1 @@
+"""What an operator does to a broker: changing users and settings, and disconnecting clients."""

@@ -1,0 +1,295 @@
+"""Reads and writes the users in a running broker's password file, and the rules in its ACL file.
+
+A change edits one file in a worker thread. The broker then reads that file as a reload would, including
+whatever else has been written to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from broker.acl.file import RuleEdit, edit_rules
+from broker.acl.hook import AclFile
+from broker.acl.rules import EVERYONE, Subject
+from broker.auth import Authenticator
+from broker.auth.password_file import set_user
+from broker.auth.passwords import Passwords
+from broker.core.reload import prepare_all
+from broker.core.revocation import forget_permissions, recheck_sessions
+from broker.core.state import Core
+from broker.diagnostics import quote
+from broker.errors import BrokerError, ConfigError, NotFound
+from broker.listeners import Listeners
+from broker.operations.mounts import check_not_replaced
+from broker.reloading import apply_user_changes
+from broker.text_files import Lines, edit_lines, in_steps
+
+Audience = Literal["everyone", "anonymous"]
+AUDIENCES: dict[str, Subject] = {"everyone": EVERYONE, "anonymous": None}
+MAX_LISTED = 10
+UNCHANGED = ": nothing was changed"
+SAVED = ": your change is saved and will then apply"
+NO_PASSWORD_FILE = (
+    "this broker has no password file; set auth.password_file and reload, or run `pybroker init`"
+)
+NO_ACL_FILE = "this broker has no ACL file, so every user may use every topic; set acl.file and reload"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class User:
+    """A user at the time it was listed.
+
+    Attributes:
+        user_name: The User Name.
+        has_password: Whether it is in the password file. Otherwise it only has rules.
+        rules: Its own lines of the ACL file without the word `topic`, such as `read sensors/#`.
+        connections: The number of its connections.
+    """
+
+    user_name: str
+    has_password: bool
+    rules: list[str]
+    connections: int
+
+
+class ChangedLine(NamedTuple):
+    """A password or a rule that was written or deleted."""
+
+    subject: Subject
+    rule: str  # empty for a password
+    value: str | None  # the hash or the rule, or None if the line was deleted
+    hashes: Sequence[str] = ()  # the user's, before and after
+
+
+class Accounts:
+    """The files of one listener. The caller holds the lock of reloads while it makes a change."""
+
+    def __init__(self, core: Core, listener: str = "") -> None:
+        """Without *listener*, use the top-level files, or else the only ones. Raise NotFound."""
+        self._core = core
+        listeners = next(each for each in core.services if isinstance(each, Listeners))
+        authenticators = [*listeners.authenticators.values()]
+        authenticators += [hook for hook in core.hooks.all if isinstance(hook, Authenticator)]
+        readers = [each.passwords for each in authenticators if each.passwords is not None]
+        acl_files = [*core.access.grants.sources.files.values()] if core.access.grants else []
+        acls = [each for each in (*acl_files, *core.hooks.all) if isinstance(each, AclFile)]
+        password_path = core.config.auth.password_file or _only({each.path for each in readers})
+        acl_path = core.config.acl.file or _only({each.path for each in acls})
+        self._policies = [each.policy for each in listeners.endpoints]
+        if core.access.unbound_listeners or not self._policies:
+            self._policies.append(core.access.default_policy)
+        self._all_policies = self._policies
+        if listener:
+            endpoint = next((e for e in listeners.endpoints if listener in (e.url, e.settings.address)), None)
+            if endpoint is None:
+                addresses = ", ".join(each.url for each in listeners.endpoints)
+                raise NotFound(f"there is no listener {quote(listener)}; choose from {addresses}")
+            password_path = endpoint.settings.auth.password_file
+            acl_path = endpoint.acl_path
+            self._policies = [endpoint.policy]
+        self._is_ambiguous = not listener and bool((readers and not password_path) or (acls and not acl_path))
+        self._readers: list[Passwords] = [each for each in readers if each.path == password_path]
+        self._other_readers = [each for each in readers if each.path != password_path]
+        self.changed_lines: list[ChangedLine] = []
+        self._acls = [each for each in acls if acl_path and each.is_at(acl_path)]
+
+    # ---- reading
+
+    @property
+    def password_path(self) -> str | None:
+        return self._readers[0].path if self._readers else None
+
+    @property
+    def acl_path(self) -> str | None:
+        return self._acls[0].path if self._acls else None
+
+    def user_names(self) -> Iterator[str]:
+        """Yield the users in the order of the password file, and then those that only have rules."""
+        hashes = self._readers[0].hashes if self._readers else {}
+        yield from hashes
+        if self._acls:
+            yield from (name for name in self._acls[0].rule_set.user_names() if name not in hashes)
+
+    def find_user(self, user_name: str) -> User | None:
+        has_password = bool(self._readers) and user_name in self._readers[0].hashes
+        rules = self.rules_of(user_name)
+        if not (has_password or rules):
+            return None
+        connections = self._core.access.users.get(user_name, 0)
+        return User(user_name=user_name, has_password=has_password, rules=rules, connections=connections)
+
+    def rules_of(self, subject: Subject) -> list[str]:
+        found = self._acls[0].rule_set.rules_of(subject) if self._acls else ()
+        return [f"{rule.access} {rule.topic_filter}" for rule in found]
+
+    def hash_of(self, user_name: str) -> str | None:
+        return self._readers[0].hashes.get(user_name) if self._readers else None
+
+    def other_password_files(self, user_name: str) -> list[str]:
+        """Return the files of other listeners that have a user of this name."""
+        return sorted({each.path for each in self._other_readers if user_name in each.hashes})
+
+    def other_login_methods(self, user_name: str, *, anywhere: bool = False) -> list[str]:
+        """Return the ways to get this name without a password file, on this listener or *anywhere*."""
+        hooks = self._core.hooks
+        of_hooks = [each for each in hooks.all if isinstance(each, Authenticator)]
+        methods = set()
+        for policy in self._all_policies if anywhere else self._policies:
+            verifiers = [
+                each for each in (policy.authenticator, *of_hooks) if isinstance(each, Authenticator)
+            ]
+            found = {
+                "a certificate": policy.name_source != "connect",
+                "a pre-shared key": policy.has_psk_logins and user_name in policy.revoked.current_keys,
+                "a token": any(each.settings.jwt.enabled for each in verifiers),
+                "the HTTP callback": any(each.settings.http.url for each in verifiers),
+                "a login hook": hooks.on_auth.is_handled or (hooks.authenticates and not verifiers),
+                "an unverified name": not (self._core.access.verifies_names or hooks.verifies_users),
+                "a cable login": self._core.access.protects_cable,
+            }
+            methods |= {method for method, is_possible in found.items() if is_possible}
+        return sorted(methods)
+
+    def versions(self) -> list[object]:
+        """Return objects that are replaced whenever a file is read again."""
+        return [*(each.hashes for each in self._readers), *(each.rule_set for each in self._acls)]
+
+    def fingerprints(self) -> dict[str, str]:
+        """Return a digest of the users and one of the rules, whatever their order. Call it in a thread."""
+        users = self._readers[0].hashes.items() if self._readers else ()
+        rules = (rule[1:] for rule in self._acls[0].rule_set.iterate()) if self._acls else ()
+        return {"passwords": _digest(users), "rules": _digest(rules)}
+
+    # ---- changing
+
+    async def write_password(
+        self, user_name: str, encoded_hash: str | None, is_new: bool | None = None
+    ) -> None:
+        """Set or remove a user's hash, and apply the file. See `set_user`."""
+        path = self.require_password_file()
+        loaded = self.hash_of(user_name)  # a node that shares the file may have changed it already
+
+        def change(lines: Lines) -> list[ChangedLine]:
+            previous = set_user(lines, path, user_name, encoded_hash, is_new)
+            hashes = [each for each in (loaded, previous, encoded_hash) if each]
+            return [ChangedLine(user_name, "", encoded_hash, hashes)] if hashes else []
+
+        await self._edit(path, change)
+        if self._acls and not is_new:  # a user who was added by hand must not come without its rules
+            with contextlib.suppress(ConfigError):
+                await self._read_rules("")
+        await self._read_passwords(SAVED)
+
+    async def write_rules(
+        self, subject: Subject, rules: Sequence[str], old: Sequence[str] | None
+    ) -> list[str]:
+        """Apply a `RuleEdit`, and return the rules that it has removed."""
+        path = self.require_acl_file()
+        edits = {subject: RuleEdit(rules, None if old is None else set(old))}
+
+        def change(lines: Lines) -> list[ChangedLine]:
+            removed = [ChangedLine(subject, rule, None) for rule in edit_rules(lines, path, edits)[subject]]
+            return [*(ChangedLine(subject, rule, rule) for rule in rules), *removed]
+
+        changed = await self._edit(path, change)
+        await self._read_rules(SAVED)
+        return [each.rule for each in changed if each.value is None]
+
+    async def read_again(self, outcome: str = "") -> None:
+        """Apply what other programs have written to the files. Raise ConfigError, ending in *outcome*."""
+        for path in filter(None, (self.acl_path, self.password_path)):
+            _check_exists(path)
+        if self._acls:  # first, so that a new user never lacks its `deny` rules
+            await self._read_rules(outcome)
+        if self._readers:
+            await self._read_passwords(outcome)
+
+    def require_password_file(self) -> str:
+        return self._require(self.password_path, NO_PASSWORD_FILE)
+
+    def require_acl_file(self) -> str:
+        return self._require(self.acl_path, NO_ACL_FILE)
+
+    def _require(self, path: str | None, advice: str) -> str:
+        if path is None:
+            raise BrokerError(
+                "the listeners have different files; name one" if self._is_ambiguous else advice
+            )
+        return path
+
+    async def _edit(self, path: str, change: Callable[[Lines], list[ChangedLine]]) -> list[ChangedLine]:
+        changed: list[ChangedLine] = []
+
+        def attempt(lines: Lines) -> None:
+            changed[:] = change(lines)
+            if changed:
+                check_not_replaced(path)
+
+        _check_exists(path)
+        try:
+            await asyncio.to_thread(edit_lines, path, attempt)
+        except OSError as error:
+            raise _write_error(path, error) from None
+        self.changed_lines += changed
+        return changed
+
+    async def _read_passwords(self, outcome: str) -> None:
+        await self._read(self._readers, outcome)
+        await apply_user_changes(self._core)
+
+    async def _read_rules(self, outcome: str) -> None:
+        await self._read(self._acls, outcome)
+        forget_permissions(self._core)
+        await self._core.slicer.add(recheck_sessions(self._core))
+
+    async def _read(self, readers: Sequence[object], outcome: str) -> None:
+        try:
+            apply = await asyncio.to_thread(prepare_all, readers)
+        except ConfigError as error:
+            raise ConfigError(f"{error}; repair that line and reload{outcome}") from None
+        self._core.flush_pending()
+        apply()
+
+
+def check_writable(path: str) -> None:
+    """Raise BrokerError if a change to this file would fail, before another one is changed for it."""
+    _check_exists(path)
+    check_not_replaced(path)
+    try:
+        os.close(os.open(path, os.O_RDWR))
+    except OSError as error:
+        raise _write_error(path, error) from None
+
+
+def _check_exists(path: str) -> None:
+    if not os.path.exists(path):  # a new file would have only one change, and lock all other users out
+        raise ConfigError(f"{path} is missing; put it back, or create an empty one")
+
+
+def _write_error(path: str, error: OSError) -> BrokerError:
+    return BrokerError(f"the broker cannot write {path}: {error.strerror}")
+
+
+def _digest(items: Iterable[object]) -> str:
+    total = sum(int.from_bytes(hashlib.sha256(ascii(each).encode()).digest()) for each in in_steps(items))
+    return hashlib.sha256(str(total).encode()).hexdigest()[:12]
+
+
+def _only(paths: set[str]) -> str:
+    return paths.pop() if len(paths) == 1 else ""
+
+
+def is_denial(rule: str) -> bool:
+    return rule.startswith("deny ")
+
+
+def list_briefly(texts: Sequence[str]) -> str:
+    """Quote the first few texts, and count the rest."""
+    more = f" and {len(texts) - MAX_LISTED} more" if len(texts) > MAX_LISTED else ""
+    return ", ".join(map(quote, texts[:MAX_LISTED])) + more

@@ -1,0 +1,222 @@
+"""Changes users and their rules on this node. Adding never deletes, and removing never grants.
+
+A name is the same user under every login method, and the password file decides only one of them. So a user
+who could also log in with a certificate, a key, a token, a callback or a hook is removed with a ban. Its
+`deny` rules stay, because the patterns would otherwise give it more than it had once the ban is gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+from broker.acl.file import normalize_rule
+from broker.acl.rules import EVERYONE, Subject
+from broker.auth.hashes import hash_pbkdf2
+from broker.auth.password_file import check_password, check_user_name
+from broker.core.ban_service import BanService
+from broker.diagnostics import quote
+from broker.embedding.arguments import check_text, wrong_type
+from broker.errors import AlreadyExists, BrokerError, ConfigError, NotFound
+from broker.mqtt.state import MqttState
+from broker.operations.accounts import AUDIENCES, UNCHANGED, Accounts, check_writable, is_denial, list_briefly
+from broker.operations.disconnection import Disconnector
+
+log = logging.getLogger("broker.access")
+
+MAX_RULES = 10_000  # in one change
+
+
+async def prepare_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a change as `UserChanges` takes them. Raise TypeError or ConfigError.
+
+    The password is hashed here, so that all nodes write the same line and none is sent the password.
+    """
+    prepared = dict(arguments)
+    if "user_name" in arguments:
+        check_text("user_name", arguments["user_name"])
+    for name in arguments.keys() & {"rules", "remove"}:
+        prepared[name] = normalize_rules(arguments[name])
+    if "password" in arguments:
+        prepared["password"] = await _hash_password(arguments["password"])
+    return prepared
+
+
+async def _hash_password(password: str | bytes) -> str:
+    if not isinstance(password, str | bytes):
+        raise wrong_type("password", "a string or bytes", password)
+    try:
+        data = password.encode(errors="surrogateescape") if isinstance(password, str) else password
+    except UnicodeError:
+        raise ConfigError("the password is not valid Unicode") from None
+    check_password(data)
+    return await asyncio.to_thread(hash_pbkdf2, data)
+
+
+def normalize_rules(rules: Sequence[str]) -> list[str]:
+    """Return the rules as they are written to a file. Raise TypeError or ConfigError."""
+    if not isinstance(rules, list | tuple) or not all(isinstance(each, str) for each in rules):
+        raise wrong_type("rules", 'a list of strings such as "read sensors/#"', rules)
+    if len(rules) > MAX_RULES:
+        raise ConfigError(f"one change may have at most {MAX_RULES} rules")
+    return list(dict.fromkeys(map(normalize_rule, rules)))
+
+
+class UserChanges:
+    """One change. The caller holds the lock of reloads, and each *password* is a hash."""
+
+    def __init__(self, core: MqttState, listener: str) -> None:
+        self._core = core
+        self._bans = next(each for each in core.services if isinstance(each, BanService))
+        self.accounts = Accounts(core, listener)
+        self.report: dict[str, Any] = {"status": "changed"}  # with `notes` and `warnings`, if there are any
+
+    def _note(self, text: str) -> None:
+        log.info("%s", text)
+        self.report.setdefault("notes", []).append(text)
+
+    def _warn(self, text: str) -> None:
+        log.warning("%s", text)
+        self.report.setdefault("warnings", []).append(text)
+
+    async def add_user(self, user_name: str, password: str, rules: Sequence[str]) -> None:
+        """Write the rules first, so that a crash cannot leave a user without its `deny` rules."""
+        accounts = self.accounts
+        check_user_name(user_name)
+        path = accounts.require_password_file()
+        rules = normalize_rules(rules)
+        if rules:
+            accounts.require_acl_file()
+        await accounts.read_again(UNCHANGED)  # another program may have added the user
+        if accounts.hash_of(user_name) not in (None, password):
+            raise AlreadyExists(f"{path} has a user {quote(user_name)} already")
+        check_writable(path)
+        earlier = [each for each in accounts.rules_of(user_name) if each not in rules]
+        if rules:
+            await accounts.write_rules(user_name, rules, [])
+        await accounts.write_password(user_name, password, is_new=True)
+        self.report["status"] = "added"
+        log.info("added the user %s with %s", quote(user_name), _summarize(rules))
+        if earlier:
+            self._note(f"{quote(user_name)} keeps {_summarize(earlier)}, which the ACL file already had")
+        await self._readmit(user_name)
+
+    async def set_password(self, user_name: str, password: str) -> None:
+        check_user_name(user_name)
+        await self.accounts.write_password(user_name, password, is_new=False)
+        log.info("changed the password of the user %s", quote(user_name))
+
+    async def delete_user(self, user_name: str) -> None:
+        """Cut the user off first, even if the ACL file is broken. Its wills still need its rules."""
+        accounts = self.accounts
+        clients = Disconnector(self._core)
+        methods = accounts.other_login_methods(user_name)
+        elsewhere = accounts.other_login_methods(user_name, anywhere=True)
+        elsewhere += [f"its password in {path}" for path in accounts.other_password_files(user_name)]
+        is_cut_off = bool(methods) or not elsewhere
+        sessions = clients.sessions_of(user_name) if is_cut_off else []
+        if not (accounts.find_user(user_name) or sessions):
+            await self._require_user(user_name, methods)
+        if accounts.password_path and accounts.hash_of(user_name):
+            check_writable(accounts.password_path)
+        try:
+            if methods:  # first, because a callback decides about a name that has no password
+                await self._ban(user_name, methods)
+        finally:
+            if accounts.password_path:
+                await accounts.write_password(user_name, None)
+        self.report["status"] = "removed"
+        log.info("removed the user %s", quote(user_name))
+        if not is_cut_off:
+            self._warn(f"{quote(user_name)} can still use another listener with {' or '.join(elsewhere)}")
+        elif self._core.journal.ready or not self._core.journal.has_store:
+            await clients.disconnect_user(user_name, delete_sessions=True)
+            if sessions:
+                self._note(f"ended the sessions of {quote(user_name)}: {list_briefly(sessions)}")
+        if accounts.acl_path:
+            try:
+                await self._delete_rules(user_name, keeps_denials=bool(elsewhere))
+            except BrokerError as error:
+                raise type(error)(f"the user can no longer log in, but its rules remain: {error}") from None
+
+    async def _require_user(self, user_name: str, methods: list[str]) -> None:
+        await self.accounts.read_again(UNCHANGED)
+        if self.accounts.find_user(user_name):
+            return
+        if not methods:
+            raise NotFound(f"{self.accounts.require_password_file()} has no user {quote(user_name)}")
+        raise NotFound(
+            f"there is no user {quote(user_name)} with a password, rules or a session; to keep that name "
+            f"from logging in with {' or '.join(methods)}, use `pybroker ctl ban --user`"
+        )
+
+    async def _ban(self, user_name: str, methods: list[str]) -> None:
+        is_stored = self._core.journal.has_store or self._core.cluster is not None
+        try:
+            await self._bans.ban_removed_user(user_name)
+        except BrokerError:
+            if not self._bans.table.describe(f"user_name/{user_name}"):
+                raise
+            is_stored = False
+        self._note(f"banned {quote(user_name)}, which could otherwise log in with {' or '.join(methods)}")
+        if not is_stored:
+            self._warn(f"the ban of {quote(user_name)} is not stored, so a restart ends it (store.path)")
+
+    async def _delete_rules(self, user_name: str, keeps_denials: bool) -> None:
+        await self.accounts.read_again()
+        kept = [each for each in self.accounts.rules_of(user_name) if keeps_denials and is_denial(each)]
+        if removed := await self.accounts.write_rules(user_name, kept, None):
+            self._note(f"removed {_summarize(removed)} of {quote(user_name)}")
+        if kept:
+            self._note(f"kept {_summarize(kept)} of {quote(user_name)}, which restrict its other logins")
+
+    async def _readmit(self, user_name: str) -> None:
+        if await self._bans.lift_removal(user_name):
+            self._warn(
+                f"lifted the ban from the removal of {quote(user_name)}, so any earlier certificate, key or "
+                "token with that name is accepted again"
+            )
+        elif self._bans.table.describe(f"user_name/{user_name}"):
+            self._warn(f"{quote(user_name)} is banned; lift that with `pybroker ctl unban --user`")
+
+    async def set_rules(
+        self, user_name: str, rules: Sequence[str], keep: bool = False, remove: Sequence[str] = ()
+    ) -> None:
+        """With *keep*, remove only the rules in *remove*, which the caller has seen."""
+        _check_rule_user(user_name)
+        await self._change_rules(user_name, f"the user {quote(user_name)}", rules, remove if keep else None)
+        if not all(map(is_denial, normalize_rules(rules))):  # this is how a user without a password is added
+            await self._readmit(user_name)
+
+    async def set_common_rules(
+        self, audience: str, rules: Sequence[str], keep: bool = False, remove: Sequence[str] = ()
+    ) -> None:
+        subject = AUDIENCES[audience]
+        whom = "every client" if subject is EVERYONE else "anonymous clients"
+        await self._change_rules(subject, whom, rules, remove if keep else None)
+
+    async def _change_rules(
+        self, subject: Subject, whom: str, rules: Sequence[str], old: Sequence[str] | None
+    ) -> None:
+        old = None if old is None else normalize_rules(old)
+        removed = await self.accounts.write_rules(subject, normalize_rules(rules), old)
+        log.info("gave %s %s", whom, _summarize(self.accounts.rules_of(subject)))
+        if grants := [each for each in removed if not is_denial(each)]:
+            self._note(f"removed {_summarize(grants)} of {whom}")
+        if denials := [each for each in removed if is_denial(each)]:
+            self._warn(f"removed {_summarize(denials)} of {whom}, so other rules may now grant those topics")
+
+
+def _check_rule_user(user_name: str) -> None:
+    """Unlike a password file, an ACL file can hold a name with a colon, such as that of a certificate."""
+    if not user_name or not user_name.isprintable() or user_name != user_name.strip():
+        raise ConfigError(
+            f"invalid user name {quote(user_name)}: it must not be empty, start or end with a space, "
+            "or contain control characters"
+        )
+
+
+def _summarize(rules: Sequence[str]) -> str:
+    return f"the rules {list_briefly(rules)}" if rules else "no rules"

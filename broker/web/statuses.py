@@ -1,0 +1,41 @@
+"""The HTTP status for each of the broker's errors."""
+
+from __future__ import annotations
+
+from broker.errors import (
+    BrokerError,
+    ConfigError,
+    Conflict,
+    MqttError,
+    NotFound,
+    QuotaExceeded,
+    ReasonCode,
+    SessionActive,
+    StoreError,
+    StoreUnavailable,
+)
+from broker.transport.http11 import HttpError
+
+# The first matching class decides.
+ERROR_STATUSES = {
+    StoreUnavailable: 503,
+    StoreError: 503,
+    QuotaExceeded: 429,
+    SessionActive: 409,
+    Conflict: 409,
+    NotFound: 404,
+    MqttError: 400,
+    ConfigError: 422,
+    BrokerError: 409,
+}
+
+
+def error_status(error: BrokerError) -> int:
+    if isinstance(error, HttpError):
+        return error.status
+    if isinstance(error, MqttError) and error.reason in (
+        ReasonCode.SERVER_UNAVAILABLE,
+        ReasonCode.SERVER_BUSY,
+    ):
+        return 503
+    return next(status for kind, status in ERROR_STATUSES.items() if isinstance(error, kind))

@@ -1,0 +1,19 @@
+"""The source of earlier releases, from the repository's history."""
+
+import subprocess
+from pathlib import Path
+
+from tests.support.tools import require, require_tool
+
+ROOT = Path(__file__).parents[2]
+
+
+def unpack_release(commit, folder):
+    """Put the package `broker` of a commit in *folder*, and return the folder."""
+    archive = subprocess.run(
+        [require_tool("git"), "archive", commit, "broker"], cwd=ROOT, capture_output=True
+    )
+    require(archive.returncode == 0, "a clone with its whole history")
+    folder.mkdir(exist_ok=True)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    return folder
