@@ -17,6 +17,7 @@ from spark import command, report
 from spark.errors import DONE, LOSS, UNREADABLE, Refused
 from spark.hours import time_ago
 from spark.interval import trigger_seconds
+from spark.page.file import check_replaceable
 from spark.pipeline import IDLE_SECONDS, SUFFIXES, Pipeline
 from spark.session import carried_out
 
@@ -70,6 +71,7 @@ class Runner:
         self._options = options
         self._began = time.monotonic()
         self._output: Path = options.output or Path(f"report.{SUFFIXES[options.format]}")
+        check_replaceable(self._output)
         self._pause = max(trigger_seconds(options.trigger), IDLE_SECONDS)
         self._period: str | None = options.last or (FOLLOWED_PERIOD if options.follow else None)
         self._period_start()

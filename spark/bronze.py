@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Collection, Mapping
+from copy import deepcopy
 from typing import Any
 
 from pyspark.errors import PythonException
@@ -14,6 +15,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 
 from spark.errors import LOSS, UNREADABLE, Refused
 from spark.hours import key_of
+from spark.log.epochs import Epochs
 from spark.log.frame import read_steps, stream_files, to_bronze
 from spark.log.listing import LogUnreadable, Positions
 from spark.log.options import Options
@@ -40,6 +42,11 @@ def ingest_progress(lake: Lake, kind: str) -> Progress:
     return Progress(checkpoint_of(lake, kind) / "progress")
 
 
+def deletions(lake: Lake, kind: str) -> Progress:
+    """The progress of `spark.delete`. Its position lies after the last record of the deleted days."""
+    return Progress(lake.root / "bronze" / f"_deleted-{kind}")
+
+
 def ingest_table(lake: Lake, kind: str) -> Table:
     """Return bronze/<kind>. The tables of ingest share a format."""
     other = BRONZE_TABLES["events" if kind == "messages" else "messages"]
@@ -52,6 +59,10 @@ def ends_of(rows: DataFrame) -> Positions:
     return {node: (epoch, offset + 1) for node, (epoch, offset) in last}
 
 
+def _refusal(error: Lost) -> Refused:
+    return Refused(str(error).replace("failOnDataLoss=false", "`failOnDataLoss=False`"), LOSS)
+
+
 class Ingest:
     """Ingests one kind of record. The caller holds the job's lock."""
 
@@ -61,6 +72,7 @@ class Ingest:
         self._as_json = as_json
         self._checkpoint = checkpoint_of(lake, kind)
         self.progress = ingest_progress(lake, kind)
+        self._known_epochs: dict[str, Any] = {}
         self._bronze = ingest_table(lake, kind)
         lake.check_format(self._bronze)
         self._lines = lake.table(LINES_TABLE, like=self._bronze)
@@ -79,6 +91,18 @@ class Ingest:
             raise Refused(f"{self._checkpoint} can be continued only by spark.ingest --source files")
         if not self.progress.exists:
             self._start(resume)
+        lacks_epochs = "epochs" not in self.progress.notes
+        if lacks_epochs:
+            self._recall_epochs()
+        self._known_epochs = deepcopy(self.progress.notes["epochs"])  # saved only with a finished batch
+        self._planner.epochs = self._epochs = Epochs(self._known_epochs)
+        if lacks_epochs or self._planner.options.consumer:  # retention must not take a skipped epoch for read
+            try:
+                self._planner.segments(self.progress.position)
+            except Lost as error:
+                raise _refusal(error) from error
+        if lacks_epochs:
+            self.progress.save()
         self._planner.commit(self.progress.position)  # a killed run may not have
 
     def compare_with_table(self) -> None:
@@ -107,15 +131,16 @@ class Ingest:
         start = self.progress.position
         try:
             end = self._planner.next_end(start, max_records)
-            if end == start and self.progress.batch:
+            steps = [] if end == start else self._planner.steps_between(start, end)
+            steps += self._planner.take_skipped()
+            if end == start and not steps and self.progress.batch:
                 return False
-            steps = self._planner.steps_between(start, end)
+            self._epochs.cover_steps(steps)
             records = read_steps(self._lake.session, self._planner.rows, steps) if steps else None
             with tuned_for(self._lake.session, sum(step.count for step in steps)):
                 self._run_batch(records, end, self.progress.is_repeating, began)
         except Lost as error:
-            message = str(error).replace("failOnDataLoss=false", "`failOnDataLoss=False`")
-            raise Refused(message, LOSS) from error
+            raise _refusal(error) from error
         except LogUnreadable as error:
             raise Refused(str(error), UNREADABLE) from error
         except PythonException as error:  # a segment may go between the plan and the task
@@ -161,7 +186,26 @@ class Ingest:
                 self.progress.adopt_tables(end)
             else:
                 self.progress.position = self._planner.beginning()
-        self.progress.save()
+
+    def _recall_epochs(self) -> None:
+        """For a checkpoint that does not list its epochs, take them from the tables and the options."""
+        epochs = Epochs(self.progress.notes.setdefault("epochs", {}))
+        position = self.progress.position
+        segments = self._planner.log.segments()
+        for unwanted in (self._planner.beginning(), deletions(self._lake, self._kind).position):
+            epochs.cover_before(
+                segments, {node: min(at, position[node]) for node, at in unwanted.items() if node in position}
+            )
+        for node, (epoch, offset) in position.items():
+            epochs.cover(node, epoch, offset)
+        lost = f"if(kind = '{self._kind}', offset + lost, 0)"
+        with self._lake.locked(DERIVED, BRONZE):
+            for table, end in ((self._bronze, "offset + 1"), (self._lines, lost), (self._gaps, lost)):
+                if (rows := table.find()) is not None:
+                    for node, epoch, offset in (
+                        rows.groupBy("node", "epoch").agg(F.max(F.expr(end))).collect()
+                    ):
+                        epochs.cover(node, epoch, offset or 0)
 
     def _run_batch(self, records: DataFrame | None, end: Positions, may_repeat: bool, began: float) -> None:
         line = {"kind": self._kind, "batch": self.progress.batch, "rows": 0, "bad": 0, "gaps": 0, "age": None}
@@ -178,6 +222,7 @@ class Ingest:
                 finally:
                     records.unpersist()
                 line |= counts
+            self.progress.notes["epochs"] = deepcopy(self._known_epochs)
             self.progress.finish(end, hours)
         gaps = [f"{line['gaps']} gaps in the log"] if line["gaps"] else []
         announce(line | {"seconds": round(time.monotonic() - began, 3)}, *gaps, as_json=self._as_json)

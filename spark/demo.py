@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gzip
 import json
 import math
 import os
@@ -24,6 +25,9 @@ from spark.tools import samples
 HOST = "127.0.0.1"
 START_SECONDS = 120
 SAMPLES_PER_SECOND = 400
+GATEWAY = "demo-gateway"
+MARK_FILE = "_pybroker-demo"
+FILES = ("broker.db", "broker.log", "log", "tables", "report.html")
 
 
 def parser() -> argparse.ArgumentParser:
@@ -37,6 +41,24 @@ def parser() -> argparse.ArgumentParser:
     add("--messages", type=int, default=2000, help="from the sample devices; default: %(default)s")
     add("--once", action="store_true", help="stop after the first report; the default without a terminal")
     return result
+
+
+def claim_folder(folder: Path) -> None:
+    """Raise Refused rather than publish samples into the store, the log or the tables of a real broker."""
+    taken = [folder / name for name in FILES if (folder / name).exists()]
+    if taken and not (folder / MARK_FILE).exists() and not has_demo_log(folder):
+        raise Refused(f"{taken[0]} does not belong to the demo: move it away, or choose another --folder")
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / MARK_FILE).touch()
+
+
+def has_demo_log(folder: Path) -> bool:
+    """Recognize the unmarked folder of an earlier release by the gateway in its first segments."""
+    for file in sorted(folder.glob("log/v1/closed/kind=messages/*/*/*.jsonl*"))[:3]:
+        data = gzip.decompress(file.read_bytes()) if file.suffix == ".gz" else file.read_bytes()
+        if f'"{GATEWAY}"'.encode() in data:
+            return True
+    return False
 
 
 def available_port(preferred: int) -> int:
@@ -75,7 +97,7 @@ def publish_backlog(port: int) -> None:
     """Upload a day of readings at once, from a room and a freezer that share a topic."""
     now = int(time.time())
     with Line(Address(HOST, port)) as line:
-        line.connect("demo-gateway")
+        line.connect(GATEWAY)
         window = Window(line, 100)
         for moment in range(now - 86_400, now, 300):
             room = 20 + 2 * math.sin(moment / 86_400 * math.tau)
@@ -106,7 +128,7 @@ def run(options: argparse.Namespace) -> int:
     needs_java()
     keep_spark_on_loopback()
     folder = options.folder.absolute()
-    folder.mkdir(parents=True, exist_ok=True)
+    claim_folder(folder)
     port = available_port(options.port)
     http = available_port(options.http)
     report = folder / "report.html"

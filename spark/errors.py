@@ -8,6 +8,7 @@ DONE, LOSS, USAGE, UNREADABLE = range(4)
 FLAGS = {
     **{name: f"--{name}" for name in ("out", "database", "since", "until", "before", "after", "series")},
     "max_records": "--max-records",
+    "output": "--output",
     "rules": "--schemas",
     "topics": "--topic",
     "clients": "--client",
@@ -26,3 +27,7 @@ class Refused(Exception):
     def with_flags(self) -> str:
         """Return the message as a command prints it."""
         return re.sub(r"`([\w=]+)`", lambda found: FLAGS.get(found[1], found[0]), str(self))
+
+
+class Foreign(Refused):
+    """Other data has a place that the pipeline would write to."""

@@ -10,8 +10,7 @@ from typing import Any
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.bronze import ends_of, ingest_table
-from spark.gold.refresh import deletions
+from spark.bronze import deletions, ends_of, ingest_table
 from spark.gold.tables import GOLD_TABLES
 from spark.hours import by_days, condition, key_of, moved, values_of
 from spark.progress import furthest

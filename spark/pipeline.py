@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,12 +18,14 @@ from pyspark.sql import DataFrame, SparkSession
 
 from spark import maintenance
 from spark.bronze import Ingest, ingest_table
+from spark.claim import check_places, mark_places
 from spark.errors import UNREADABLE, Refused
 from spark.gold.refresh import Gold, writers
 from spark.gold.summary import summary
 from spark.gold.tables import GOLD_TABLES
 from spark.hours import HOUR_FORMAT, hour_key, period_keys, time_ago
 from spark.page.document import document
+from spark.page.file import check_replaceable, write_report
 from spark.page.text import doubts, text
 from spark.schema import KINDS
 from spark.session import (
@@ -39,10 +40,10 @@ from spark.session import (
 from spark.silver.job import Decoder, fingerprints
 from spark.silver.rules import DEFAULT, Rule, check_filter, load_rules
 from spark.silver.tables import Silver, decode_progress
-from spark.storage import Location, write_whole
+from spark.storage import Location
 from spark.tables import GAPS_TABLE, LINES_TABLE
 from spark.tables.base import Table
-from spark.tables.lake import DERIVED, CatalogLake, open_lake
+from spark.tables.lake import DERIVED, open_lake
 from spark.upgrade import upgrade
 
 SUFFIXES = {"html": "html", "json": "json", "table": "txt"}
@@ -107,17 +108,19 @@ class Pipeline:
         self._compared: set[str] = set()
         self._said: dict[str, object] = {}
         self._is_opened = False
+        self._is_marked = False
         load_rules(self._rule_file, zone)
 
     def run(self, log: str | Location, **options: Any) -> dict[str, Any]:
         """Ingest what is new in *log*, decode it, update gold, and return the report."""
+        self.check_rules()
         self.ingest(log, **options)
         self.decode()
         return self.report()
 
     def table(self, name: str) -> DataFrame:
         """Return a table by its name, such as `bronze/messages`, `silver/points` or `gold/values`."""
-        with self.step():
+        with self.step(writes=False):
             tables = self._tables()
             if (table := tables.get(name.replace("/", "_"))) is None:
                 raise Refused(f"there is no table {name}; the tables are {', '.join(sorted(tables))}")
@@ -201,6 +204,8 @@ class Pipeline:
         """
         began = time.monotonic()
         period = period_keys(since, until)
+        if output is not None:
+            check_replaceable(Path(output))
         suffix = Path(output or "").suffix[1:]
         format = format or next(
             (name for name, each in SUFFIXES.items() if each == suffix), "html" if output else "json"
@@ -221,7 +226,7 @@ class Pipeline:
     def compact(self, after: str = "2h", *, since: str | None = None, dry_run: bool = False) -> None:
         """Merge the files of the hours that ended at least *after* ago, and delete long replaced files."""
         until = time_ago("`after`", after).strftime(HOUR_FORMAT)
-        with self.step(), self.lake.job("compact"):
+        with self.step(writes=not dry_run), self.lake.job("compact"):
             maintenance.compact(
                 self.lake, since and hour_key("`since`", since, False), until, dry_run, self._json_lines
             )
@@ -248,7 +253,7 @@ class Pipeline:
                 check_filter(topic_filter)
         except ValueError as error:
             raise Refused(f"`topics`: {error}") from error
-        with self.step():
+        with self.step(writes=not dry_run):
             if before:
                 counts = maintenance.delete_days(self.lake, _first_kept_day(str(before)), dry_run)
             else:
@@ -262,7 +267,7 @@ class Pipeline:
 
     def check_rules(self) -> None:
         """Raise Refused if the rule file cannot be used."""
-        with self.step():
+        with self.step(writes=False):
             self._current_decoder()
 
     def marks(self) -> dict[str, list[Any]]:
@@ -270,18 +275,24 @@ class Pipeline:
         return {name: job.mark for name, job in writers(self.lake).items()}
 
     @contextmanager
-    def step(self) -> Iterator[None]:
-        """Give the session the settings that the jobs need, and upgrade the tables of an earlier release."""
+    def step(self, writes: bool = True) -> Iterator[None]:
+        """Give the session the settings that the jobs need, and upgrade the tables of an earlier release.
+
+        Raise Foreign if other data is in the way. If the step *writes*, mark the pipeline's places.
+        """
         settings = dict(SETTINGS)
         for key, default in CLUSTER_DEFAULTS.items():
             if self.session.conf.get(key, None) in (None, default):
                 settings[key] = parallelism(self.session)
         with temporary_settings(self.session, settings):
+            self.lake.forget_tables()
             if not self._is_opened:
+                check_places(self.lake)
                 upgrade(self.lake)
-                if isinstance(self.lake, CatalogLake):
-                    self._tables()  # registers those that the catalog has forgotten
                 self._is_opened = True
+            if writes and not self._is_marked:
+                mark_places(self.lake)
+                self._is_marked = True
             try:
                 yield
             except (Py4JError, PySparkException, ConnectionError) as error:
@@ -363,15 +374,3 @@ def render(report: Mapping[str, Any], format: str) -> str:
     if format == "json":
         return json.dumps(report, indent=1) + "\n"
     return document(dict(report)) if format == "html" else text(dict(report))
-
-
-def write_report(output: Path, content: str) -> None:
-    try:
-        if output.is_file() and not output.is_symlink() and os.access(output.parent, os.W_OK):
-            mode = output.stat().st_mode
-            write_whole(output, content)  # a browser may be reading the previous report
-            output.chmod(mode)
-        else:
-            output.write_text(content, "utf-8")
-    except OSError as error:
-        raise Refused(f"cannot write the report: {error}") from error

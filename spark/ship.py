@@ -14,11 +14,12 @@ import sys
 import time
 from collections.abc import Sequence
 from importlib.util import find_spec
+from pathlib import Path
 
 from spark.errors import DONE, UNREADABLE, Refused
 from spark.interval import trigger_seconds
 from spark.log.consumers import tell, told
-from spark.log.listing import NODE, VERSION, Log, LogUnreadable, Positions
+from spark.log.listing import CLOSED, NODE, VERSION, Log, LogUnreadable, Positions
 from spark.log.plan import ends
 from spark.s3 import S3Path
 from spark.schema import KINDS
@@ -41,7 +42,13 @@ class Shipper:
         log = self._log
         if self._copied is None:
             folder = f"{VERSION}/closed/kind={log.kind}"
-            self._copied = {f"{folder}/{name}" for name in list_files(self._target / folder)}
+            present = list_files(self._target / folder)
+            for name, size in list_files(log.root / folder).items():
+                if CLOSED.fullmatch(name.rpartition("/")[2]) and present.get(name, size) != size:
+                    raise Refused(
+                        f"{self._target / folder / name} differs from the segment in the log: move it away"
+                    )
+            self._copied = {f"{folder}/{name}" for name in present}
         segments = []
         open_nodes = set()
         for segment in log.segments():
@@ -87,7 +94,10 @@ def run(arguments: argparse.Namespace) -> None:
     pause = trigger_seconds(arguments.trigger)
     if not re.fullmatch(NODE, arguments.consumer):
         raise Refused(f"invalid --consumer {arguments.consumer!r}: use up to 64 letters, digits, - and _")
-    if arguments.log == arguments.to:
+    if (
+        len({each.resolve() if isinstance(each, Path) else each for each in (arguments.log, arguments.to)})
+        == 1
+    ):
         raise Refused("--log and --to are the same location")
     if S3Path in (type(arguments.log), type(arguments.to)) and find_spec("pyarrow") is None:
         raise Refused("s3:// needs pyarrow: run pip install pyarrow")

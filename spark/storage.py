@@ -22,6 +22,7 @@ from spark.s3 import S3Path, S3Settings
 
 Location = Path | S3Path | HadoopPath
 
+MARK_FILE = "_pybroker"  # readers of Parquet skip names with an underscore
 ANY_URL = re.compile(r"[a-z][a-z0-9+.-]+:/", re.IGNORECASE)
 FILE_URL = re.compile(r"file:(?://(?:localhost)?)?(/(?!/).*)", re.IGNORECASE)
 S3_URL = re.compile(r"s3://([a-z0-9][a-z0-9._-]*(?:/[^?#%]*)?)", re.IGNORECASE)
@@ -132,6 +133,20 @@ def write_durably(path: Location, text: str) -> None:
     make_folder(path.parent)
     write_whole(path, text)
     sync(path.parent)
+
+
+def is_marked(folder: Location) -> bool:
+    return (folder / MARK_FILE).exists()
+
+
+def mark(folder: Location) -> None:
+    """Mark *folder* as the pipeline's, and create it if necessary."""
+    if not is_marked(folder):
+        try:
+            write_durably(folder / MARK_FILE, "")
+        except OSError:
+            if not is_marked(folder):  # by another job, at the same moment
+                raise
 
 
 def make_folder(folder: Location) -> None:

@@ -70,13 +70,17 @@ def upgrade(lake: Lake) -> None:
 def _old_checkpoints(lake: Lake) -> Iterator[str]:
     for kind in KINDS:
         names = list_names(checkpoint_of(lake, kind))
-        if "first.json" in names or ("offsets" in names and "progress" not in names):
+        if "first.json" in names or (
+            "offsets" in names and "progress" not in names and lake.predates_marks()
+        ):
             yield kind
 
 
 def _has_old_silver(lake: Lake) -> bool:
     marker = lake.root / FORMAT_FILE
-    return marker.read_bytes() != b"3\n" if marker.exists() else bool(list_names(lake.root / "silver"))
+    if marker.exists():
+        return marker.read_bytes() != b"3\n"
+    return lake.predates_marks() and bool(list_names(lake.root / "silver"))
 
 
 def _read_json(file: Location) -> Any:

@@ -20,6 +20,7 @@ from spark.schema import bronze_columns, ddl
 from spark.session import DONE, UNREADABLE, Ending, Refused, announce, watch
 from spark.tables import BRONZE_TABLES
 from spark.tables.lake import FolderLake, Lake
+from spark.tables.ownership import check_vacant
 
 
 def run(lake: Lake, ending: Ending, trigger: str | None, watermark: str) -> int:
@@ -29,6 +30,8 @@ def run(lake: Lake, ending: Ending, trigger: str | None, watermark: str) -> int:
         raise Refused("--live needs tables in a local or mounted folder")
     if (found := lake.table(BRONZE_TABLES["messages"]).format) != "parquet":
         raise Refused(f"--live follows the files of a parquet table; this one is a {found} table")
+    if not (out / "_checkpoints" / "report-live").exists():
+        check_vacant(out / "gold" / "live_rates")
     listener = Told()
     session.streams.addListener(listener)
     try:

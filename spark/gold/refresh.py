@@ -3,8 +3,9 @@
 An hour has changed if a job says so, or if its files are not those that gold was made from. Only the hours
 of the report's period are listed for that, so the cost does not grow with older history.
 
-`gold/_days/<date>.json` has the digest, the accounts and the decoding balance of each hour. The progress
-has each day's total, from which the audit covers all days without reading them.
+`gold/_days/<date>.json` has the digest, the accounts and the decoding balance of each hour, and the gold
+tables that have its rows. If one of them has lost those, all hours are examined. The progress has each
+day's total, from which the audit covers all days without reading them.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType
 
-from spark.bronze import ingest_progress, ingest_table
+from spark.bronze import deletions, ingest_progress, ingest_table
 from spark.gold import audit, delivery, traffic, values
 from spark.gold.audit import Account
 from spark.gold.tables import GOLD_TABLES
@@ -30,17 +31,12 @@ from spark.progress import Progress, before, furthest
 from spark.schema import KINDS
 from spark.session import tuned_for
 from spark.silver.tables import Silver, decode_progress
-from spark.storage import write_durably
+from spark.storage import list_names, write_durably
 from spark.tables import GAPS_TABLE, LINES_TABLE
 from spark.tables.base import Table, struct_type
 from spark.tables.lake import Lake
 
 DAYS_AT_ONCE = 31
-
-
-def deletions(lake: Lake, kind: str) -> Progress:
-    """The progress of `spark.delete`. Its position lies after the last record of the deleted days."""
-    return Progress(lake.root / "bronze" / f"_deleted-{kind}")
 
 
 def writers(lake: Lake) -> dict[str, Progress]:
@@ -84,6 +80,12 @@ class Gold:
             stop = until and max([until, *(moved(hour, 1) for hour in touched)])
         else:
             start = stop = None
+        incomplete = self._incomplete_hours(start, stop)
+        if (start or stop) and (
+            incomplete or not all(self.table(name).exists() for name in notes.get("tables", ()))
+        ):
+            start = stop = None
+            incomplete = self._incomplete_hours(start, stop)
         digests = self._digests(start, stop)
         days = days_of(digests) | {day for day in totals if is_within(day, start, stop)}
         entries = {hour: entry for day in days for hour, entry in self._load(day).items()}
@@ -95,16 +97,20 @@ class Gold:
             for hour in known | digests.keys()
             if entries.get(hour, {}).get("digest") != digests.get(hour)
         }
-        stale |= (touched | (known - entries.keys())) & (known | digests.keys())
+        stale |= (touched | incomplete | (known - entries.keys())) & (known | digests.keys())
         stale |= {
             moved(hour, 1) for hour in stale
         } & digests.keys()  # a drop may follow its message by an hour
         for hours in by_days(stale, DAYS_AT_ONCE):
             computed = self._compute(hours, entries)
+            stored = self._stored_keys(min(hours), moved(max(hours), 1))
             for hour in hours:
                 entries.pop(hour, None)
                 if hour in digests:
-                    entries[hour] = computed[hour] | {"digest": digests[hour]}
+                    entries[hour] = computed[hour] | {
+                        "digest": digests[hour],
+                        "tables": _tables_with(hour, stored),
+                    }
             self._save(days_of(hours), entries)
         self.computed = stale
         by_day = defaultdict(list)
@@ -122,8 +128,27 @@ class Gold:
         with tuned_for(self.lake.session, 0):
             self._audit(totals.values())
         notes |= {name: job.mark for name, job in jobs.items()}
+        notes["tables"] = [name for name in GOLD_TABLES if self.table(name).exists()]
         self._progress.save()
         (self.lake.root / "gold" / "_made_from.json").unlink(missing_ok=True)  # of earlier releases
+
+    def _stored_keys(self, since: str | None, until: str | None) -> dict[str, Collection[str]]:
+        return {name: self.table(name).partitions(since, until) for name in GOLD_TABLES}
+
+    def _incomplete_hours(self, since: str | None, until: str | None) -> set[str]:
+        """Return the hours that a gold table has lost, or may have: 0.4.0 did not list the tables."""
+        stored = self._stored_keys(since, until)
+        if not stored["audit"]:
+            self._progress.notes.pop("audit", None)
+        days = (name.removesuffix(".json") for name in list_names(self.lake.root / "gold" / "_days"))
+        return {
+            hour
+            for day in days
+            if is_within(day, since, until)
+            for hour, entry in self._load(day).items()
+            if is_within(hour, since, until)
+            and ("tables" not in entry or set(entry["tables"]).difference(_tables_with(hour, stored)))
+        }
 
     def _digests(self, since: str | None, until: str | None) -> dict[str, str]:
         parts = defaultdict(list)
@@ -272,6 +297,10 @@ class Gold:
             rows = self.lake.session.range(0, 1, 1, 1).select(F.inline(F.from_json(text, ArrayType(schema))))
             self.table("audit").overwrite([""], rows)
             self._progress.notes["audit"] = digest
+
+
+def _tables_with(hour: str, stored: Mapping[str, Collection[str]]) -> list[str]:
+    return [name for name, keys in stored.items() if hour in keys or hour[:10] in keys]
 
 
 def _records(entries: Mapping[str, Any], hours: Iterable[str]) -> int:

@@ -42,7 +42,9 @@ class Hole(NamedTuple):
     high: int | None
     why: str  # begins with GAP or DATA_LOSS of spark.schema
 
-    count = 0  # it takes no room in a batch
+    @property
+    def count(self) -> int:
+        return 0  # it takes no room in a batch
 
 
 Step = Piece | Hole

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from spark.log.consumers import tell, told
+from spark.log.epochs import Epochs
 from spark.log.listing import Log, Positions, Segment
 from spark.log.moments import position_at
 from spark.log.options import Options, positions
@@ -21,6 +22,8 @@ class Planner:
         self.log = Log(options.path, options.kind, nodes=options.nodes)
         self.rows = Rows(self.log, decode=options.decode, fail_on_data_loss=options.fail_on_data_loss)
         self._target: Positions | None = None
+        self.epochs: Epochs | None = None  # of a reader that can store more than its position
+        self._skipped: list[Step] = []
 
     def beginning(self) -> Positions:
         segments = self.log.segments()
@@ -53,7 +56,7 @@ class Planner:
 
     def next_end(self, start: Positions, max_rows: int | None) -> Positions:
         """Return where the batch that begins at *start* ends. A new node is read from the next batch on."""
-        segments = self.log.segments(start)
+        segments = self.segments(start)
         last = self._end(segments) if self._target is None else self._target
         goal = {node: max(at, last.get(node, at)) for node, at in start.items()}
         new = {node: at for node, at in starts(segments).items() if node in last and node not in start}
@@ -63,7 +66,22 @@ class Planner:
         return (goal if max_rows is None else limited(found, start, max_rows)) | new
 
     def steps_between(self, start: Positions, end: Positions) -> list[Step]:
-        return self._steps(self.log.segments(start), start, end)
+        return self._steps(self.segments(start), start, end)
+
+    def segments(self, start: Positions) -> list[Segment]:
+        """List the log and check its epochs. A segment before *start* may appear in only one listing."""
+        segments = self.log.segments(start)
+        if self.epochs is not None:
+            skipped = self.checked(self.epochs.skipped(segments, start))
+            self.epochs.cover_steps(skipped)
+            self._skipped += skipped
+        return segments
+
+    def take_skipped(self) -> list[Step]:
+        """Return the holes that listings have found since the last call."""
+        skipped = self._skipped
+        self._skipped = []
+        return skipped
 
     def commit(self, end: Positions) -> None:
         """Tell the log's retention that everything before *end* has been read."""

@@ -70,6 +70,9 @@ class Decoder:
         self._declared = declared_kinds(lake.session, rules)
         self._inferred = {rule.name for rule in rules if rule.is_inferred}
         self._has_sampled = False
+        silver = Silver(lake)
+        for rule in rules:
+            silver.rule_table(rule.name)  # refuse a name that is taken now, not at the rule's first message
 
     @contextmanager
     def _opened(self) -> Iterator[None]:
@@ -81,7 +84,7 @@ class Decoder:
             self._lake.check_format(self._silver.points)
             progress.notes["like_0_1"] = self.rules[0].like_0_1
             if not progress.exists:
-                if self._silver.points.partitions():  # the progress was lost
+                if any(table.partitions() for table in self._silver.all_tables()):  # the progress was lost
                     progress.attempted = ingest_progress(self._lake, "messages").position
                 write_durably(self._lake.root / FORMAT_FILE, "3\n")
                 progress.save()

@@ -18,6 +18,7 @@ from spark.errors import Refused
 from spark.schema import PARTITIONS, quoted
 
 IDENTITY = ["node", "epoch", "offset"]
+MARK_PROPERTY = "pybroker.table"
 TARGET_FILE_BYTES = 128 << 20
 # Metadata of the columns that a format fills in when a writer leaves them out.
 COMPUTED = ("delta.generationExpression", "delta.identity.start", "CURRENT_DEFAULT")
@@ -93,6 +94,17 @@ class Table(ABC):
 
     @abstractmethod
     def compact(self, key: str, partition: Partition) -> None: ...
+
+    @abstractmethod
+    def is_marked(self) -> bool: ...
+
+    @abstractmethod
+    def mark(self) -> None:
+        """Mark a table of an earlier release as the pipeline's. Writers mark new tables."""
+
+    def identifying_columns(self) -> Collection[str] | None:
+        """Return the stored columns that show whose table this is, or None if nothing needs to be shown."""
+        return self.schema().names if self.exists() else None
 
     def vacuum(self) -> None:
         """Delete the replaced files that the table's retention no longer covers."""

@@ -21,7 +21,7 @@ from spark.hours import condition, key_of, values_of
 from spark.s3 import S3Path
 from spark.session import crash_point
 from spark.storage import ANY_URL, Location, list_names, locate
-from spark.tables.base import TARGET_FILE_BYTES, Definition, Partition, struct_type
+from spark.tables.base import MARK_PROPERTY, TARGET_FILE_BYTES, Definition, Partition, struct_type
 from spark.tables.files import Files, FileTable, arrow_schema, read_batches, read_files, write_files
 from spark.tables.staging import Staging
 
@@ -80,13 +80,14 @@ class DeltaRsTable(FileTable):
         if not self.exists():
             # deltalake 1.6 cannot compact a table that keeps statistics for an array inside a struct.
             simple = ",".join(field.name for field in self.schema() if field.name not in ("value", "extra"))
-            limit = {"delta.dataSkippingStatsColumns": simple} if "value" in self.schema().names else None
+            limit = {"delta.dataSkippingStatsColumns": simple} if "value" in self.schema().names else {}
             deltalake().DeltaTable.create(
                 str(self.path),
                 deltalake().Schema.from_json(self.schema().json()),
                 mode="ignore",
                 partition_by=list(self.definition.partitions),
-                configuration=limit,
+                configuration=limit | {MARK_PROPERTY: self.name},
+                raise_if_key_not_exists=False,
                 storage_options=self._options,
             )
 
@@ -94,6 +95,12 @@ class DeltaRsTable(FileTable):
         if (table := self.open()) is None:
             return struct_type(self.session, self.definition.columns)
         return StructType.fromJson(json.loads(table.schema().to_json()))
+
+    def is_marked(self) -> bool:
+        return MARK_PROPERTY in self.open().metadata().configuration
+
+    def mark(self) -> None:
+        self.open().alter.set_table_properties({MARK_PROPERTY: self.name}, raise_if_not_exists=False)
 
     def append(self, rows: DataFrame, label: str) -> None:
         self.create()

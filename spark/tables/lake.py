@@ -7,17 +7,20 @@ import re
 import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 from pyspark.sql import SparkSession
 
-from spark.errors import Refused
+from spark.errors import Foreign, Refused
 from spark.hadoop import HadoopPath
 from spark.s3 import S3Path
-from spark.schema import quoted
-from spark.storage import Location, exclusive, hadoop_path, list_names, locate
+from spark.schema import KINDS, quoted
+from spark.storage import MARK_FILE, Location, exclusive, hadoop_path, is_marked, list_names, locate
 from spark.tables.base import Definition, Table, literal
 from spark.tables.delta_rs import DeltaRsTable
 from spark.tables.native import DeltaTable, IcebergTable
+from spark.tables.ownership import check_columns, check_table, check_vacant, foreign
 from spark.tables.parquet import ParquetTable, RegisteredParquetTable
 from spark.tables.staging import Staging
 
@@ -47,15 +50,41 @@ class Lake:
         return held
 
     def table(self, definition: Definition, like: Table | None = None) -> Table:
-        """Return a table. A new one gets the format of *like* if that exists, or else the chosen one."""
-        table = self._tables.get(definition.name)
+        """Return a table, or raise Foreign if other data has its place.
+
+        A new table gets the format of *like* if that exists, or else the chosen one.
+        """
+        name = definition.name
+        table = self._tables.get(name)
         if table is None:
-            stored = self._stored_format(definition.name)
-            table = self._open(definition, stored or self._new_format(definition.name, like), bool(stored))
+            stored = self._stored_format(name)
+            table = self._open(definition, stored or self._new_format(name, like), bool(stored))
             if stored:  # until then, another job may create it in another format
-                self._tables[definition.name] = table
+                # Bronze may be restored or copied alone. Ingest compares it with the checkpoint.
+                self._check_stored(table, name.startswith("bronze/") or self.predates_marks())
+                self._tables[name] = table
+            else:
+                try:
+                    self._check_new(table)
+                except Foreign:
+                    if self._stored_format(name) is None:
+                        raise
+                    return self.table(definition)  # another job has just created it
         table.definition = definition
         return table
+
+    def forget_tables(self) -> None:
+        """Check each table again at its next use, because a user may have removed or replaced it."""
+        self._tables.clear()
+
+    def predates_marks(self) -> bool:
+        """Return True if an earlier release has worked here, and its tables may still be unmarked."""
+        return not is_marked(self.root) and any(
+            {"progress", "first.json"} & {*list_names(self.root / "_checkpoints" / f"ingest-{kind}")}
+            or (self.root / "silver" / "_format").exists()
+            or self._stored_format(f"bronze/{kind}")
+            for kind in KINDS
+        )
 
     def check_format(self, table: Table) -> None:
         if self.format not in (None, table.format):
@@ -99,6 +128,12 @@ class Lake:
     def _open(self, definition: Definition, format: str, exists: bool) -> Table:
         raise NotImplementedError
 
+    def _check_new(self, table: Table) -> None:
+        raise NotImplementedError
+
+    def _check_stored(self, table: Table, may_be_unmarked: bool) -> None:
+        raise NotImplementedError
+
 
 class FolderLake(Lake):
     def __init__(self, session: SparkSession, root: Location, format: str | None) -> None:
@@ -133,6 +168,12 @@ class FolderLake(Lake):
             return DeltaTable(self.session, definition, f"delta.{quoted(hadoop_path(path))}", exists)
         return DeltaRsTable(self.session, definition, path, self.staging)
 
+    def _check_new(self, table: Table) -> None:
+        check_vacant(self.root / table.name)
+
+    def _check_stored(self, table: Table, may_be_unmarked: bool) -> None:
+        check_table(table, self.root / table.name, may_be_unmarked)
+
     def _iceberg_catalog(self) -> str:
         """Give the session a catalog whose tables are the folders below the root."""
         name = f"pybroker_{hashlib.sha256(str(self.root).encode()).hexdigest()[:12]}"
@@ -160,6 +201,7 @@ class CatalogLake(Lake):
         if not re.fullmatch(rf"(?:{NAME_PART})(?:\.(?:{NAME_PART}))*", database):
             raise Refused(f"invalid database {database!r}: expected a name such as iot or catalog.iot")
         self.database = database
+        self._entries: dict[str, dict[str, str]] = {}  # as `_stored_format` last saw them
         if not session.catalog.databaseExists(database):
             session.sql(f"CREATE DATABASE IF NOT EXISTS {database}")
         details = {row[0]: row[1] for row in session.sql(f"DESCRIBE DATABASE {database}").collect()}
@@ -176,20 +218,51 @@ class CatalogLake(Lake):
             return "iceberg"
         return "delta" if has_delta(self.session) else "parquet"
 
+    def _identifier(self, name: str) -> str:
+        return f"{self.database}.{_flat(name)}"
+
+    def _describe(self, name: str) -> dict[str, str]:
+        """Return the catalog's entry, which is empty if it has no such table."""
+        identifier = self._identifier(name)
+        if not self.session.catalog.tableExists(identifier):
+            return {}
+        return {row[0]: row[1] for row in self.session.sql(f"DESCRIBE EXTENDED {identifier}").collect()}
+
     def _stored_format(self, name: str) -> str | None:
-        identifier = f"{self.database}.{_flat(name)}"
-        if self.session.catalog.tableExists(identifier):
-            rows = self.session.sql(f"DESCRIBE EXTENDED {identifier}").collect()
-            return next((row[1].lower() for row in rows if row[0] == "Provider"), "unknown")
+        self._entries[name] = entry = self._describe(name)
+        if entry:
+            return entry.get("Provider", "unknown").lower()
         # The default catalog of a session forgets its tables when the session ends.
-        folder = self.root / _flat(name)
-        format = format_of_folder(folder) if self._catalog == SESSION_CATALOG else None
-        if format == "delta":
-            self.session.sql(f"CREATE TABLE {identifier} USING delta LOCATION {literal(hadoop_path(folder))}")
-        return format
+        format = format_of_folder(self.root / _flat(name)) if self._catalog == SESSION_CATALOG else None
+        return None if format == "iceberg" else format  # dropping an Iceberg table may leave its files
+
+    def _check_new(self, table: Table) -> None:
+        if table.format == "parquet" or (table.format, self._catalog) == ("delta", SESSION_CATALOG):
+            check_vacant(self.root / _flat(table.name))
+            table.schema()  # registers an empty Parquet table
+
+    def _check_stored(self, table: Table, may_be_unmarked: bool) -> None:
+        """Also register the table, if the catalog has forgotten it."""
+        identifier = self._identifier(table.name)
+        folder = self.root / _flat(table.name)
+        entry = self._entries[table.name]
+        if isinstance(table, RegisteredParquetTable):
+            if entry:
+                if entry.get("Type") != "EXTERNAL" or not _is_at(entry.get("Location", ""), folder):
+                    raise foreign(identifier, f"it is not an external table in {folder}")
+                check_columns(table, identifier, entry.keys(), is_marked=True)
+            check_table(table, folder, may_be_unmarked)
+            table.schema()
+        elif entry:
+            check_table(table, identifier, may_be_unmarked)
+        else:
+            path = hadoop_path(folder)
+            unlisted = DeltaTable(self.session, table.definition, f"delta.{quoted(path)}", True)
+            check_table(unlisted, folder, may_be_unmarked)
+            self.session.sql(f"CREATE TABLE {identifier} USING delta LOCATION {literal(path)}")
 
     def _open(self, definition: Definition, format: str, exists: bool) -> Table:
-        identifier = f"{self.database}.{_flat(definition.name)}"
+        identifier = self._identifier(definition.name)
         if format == "iceberg":
             return IcebergTable(self.session, definition, identifier, exists, quoted(self._catalog))
         if format == "delta":
@@ -197,12 +270,10 @@ class CatalogLake(Lake):
                 raise Refused("Delta tables in a catalog need a session with Delta's jar and extension")
             return DeltaTable(self.session, definition, identifier, exists)
         if format != "parquet":
-            raise Refused(f"{identifier} is not a table of this pipeline: choose another database")
-        table = RegisteredParquetTable(
+            raise foreign(identifier, "it is not a Parquet, Delta or Iceberg table")
+        return RegisteredParquetTable(
             self.session, definition, self.root / _flat(definition.name), self.staging, identifier
         )
-        table.schema()
-        return table
 
 
 def open_lake(
@@ -227,12 +298,24 @@ def format_of_folder(folder: Location) -> str | None:
         return "delta"
     if "metadata" in names:
         return "iceberg"
-    is_parquet = any(name.startswith(("date=", "batch=", "part-", "_progress")) for name in names)
+    is_parquet = any(name.startswith(("date=", "batch=", "part-", "_progress", MARK_FILE)) for name in names)
     return "parquet" if is_parquet else None
 
 
 def _flat(name: str) -> str:
     return name.replace("/", "_")
+
+
+def _is_at(url: str, folder: Location) -> bool:
+    """Return True if a catalog's *url* names *folder*. A catalog may escape it, and add the default host."""
+    spellings = {url.rstrip("/"), unquote(url).rstrip("/")}
+    if isinstance(folder, Path):
+        return any(Path(each.removeprefix("file:")).resolve() == folder.resolve() for each in spellings)
+    wanted = urlsplit(str(folder))
+    return any(
+        each.path == wanted.path and wanted.hostname in (None, each.hostname)
+        for each in map(urlsplit, spellings)
+    )
 
 
 def _locate_folder(url: str) -> Location:

@@ -12,7 +12,16 @@ from pyspark.sql.types import DataType, StructField, StructType
 from spark.hours import condition, is_within, key_of
 from spark.schema import quoted
 from spark.session import crash_point
-from spark.tables.base import Definition, Partition, Table, column_ddl, literal, struct_type, type_ddl
+from spark.tables.base import (
+    MARK_PROPERTY,
+    Definition,
+    Partition,
+    Table,
+    column_ddl,
+    literal,
+    struct_type,
+    type_ddl,
+)
 
 NEEDS_COLUMN_MAPPING = re.compile(r"[ ,;{}()\n\t=]")
 
@@ -26,6 +35,7 @@ class NativeTable(Table):
         super().__init__(session, definition)
         self.identifier = identifier
         self._exists = exists
+        self._mark = f"{literal(MARK_PROPERTY)} = {literal(self.name)}"
 
     def exists(self) -> bool:
         return self._exists
@@ -33,16 +43,23 @@ class NativeTable(Table):
     def create(self) -> None:
         if not self.exists():
             schema = self.schema()
-            properties = self._properties(schema)
+            properties = ", ".join(filter(None, (self._mark, self._properties(schema))))
             self.session.sql(
                 f"CREATE TABLE IF NOT EXISTS {self.identifier} {self._layout_clause(schema)}"
-                + (f" TBLPROPERTIES ({properties})" if properties else "")
+                f" TBLPROPERTIES ({properties})"
             )
             self._exists = True
 
     def schema(self) -> StructType:
         rows = self.find()
         return struct_type(self.session, self.definition.columns) if rows is None else rows.schema
+
+    def is_marked(self) -> bool:
+        properties = self.session.sql(f"SHOW TBLPROPERTIES {self.identifier}").collect()
+        return any(key == MARK_PROPERTY for key, _ in properties)
+
+    def mark(self) -> None:
+        self.session.sql(f"ALTER TABLE {self.identifier} SET TBLPROPERTIES ({self._mark})")
 
     def partitions(self, since: str | None = None, until: str | None = None) -> dict[str, Partition]:
         if not self.exists():

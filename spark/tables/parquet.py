@@ -7,13 +7,24 @@ import uuid
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 
+from pyarrow import ArrowInvalid
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructField, StructType
 
 from spark.hours import days_of, folder_of, key_in, values_of
-from spark.storage import Location, hadoop_path, list_files, list_names, make_folder, write_durably
+from spark.storage import (
+    Location,
+    hadoop_path,
+    is_marked,
+    list_files,
+    list_names,
+    make_folder,
+    mark,
+    write_durably,
+)
 from spark.tables.base import Definition, Partition, literal, struct_type
 from spark.tables.files import Files, FileTable, columns_in, is_data_file, read_files, write_files
+from spark.tables.ownership import visible_files
 from spark.tables.staging import Staging
 
 SCHEMA_FILE = "_schema.json"  # exists once the schema has changed
@@ -39,6 +50,24 @@ class ParquetTable(FileTable):
         with suppress(FileNotFoundError):
             return StructType.fromJson(json.loads((self.path / SCHEMA_FILE).read_bytes()))
         return struct_type(self.session, self.definition.columns)
+
+    def is_marked(self) -> bool:
+        return is_marked(self.path)
+
+    def mark(self) -> None:
+        mark(self.path)
+
+    def identifying_columns(self) -> Collection[str] | None:
+        """Sample the first and the last file. A mark is enough, because replacing the folder removes it."""
+        if self.is_marked() or not (names := visible_files(self.path)):
+            return None
+        files = list(filter(is_data_file, names))
+        samples = []
+        for name in {*files[:1], *files[-1:]}:
+            with suppress(ArrowInvalid):
+                inside = (field.name for field in columns_in(self.session, [self.path / name]))
+                samples.append({*inside, *values_of(key_in(name))})
+        return set.intersection(*samples) if samples else ()
 
     def find_whole(self, keys: Collection[str] | None = None) -> DataFrame | None:
         """Include the columns that other programs have added to some files."""
@@ -109,6 +138,8 @@ class ParquetTable(FileTable):
             else:
                 files = (self.path / name for name in sizes)
                 removed |= {file.parent if self._has_batches else file for file in files}
+        if written:
+            self.mark()
         self._prepare(written)
         staging.commit(moves, removed)
         for day in days_of(old.keys() - written):

@@ -7,8 +7,10 @@ import json
 import sys
 from pathlib import Path
 
+import pytest
 from pyspark.sql import SparkSession
 
+from spark.errors import Foreign
 from tests.spark.decoding import NOON, SECOND, sparkplug
 from tests.spark.lake import Lake, is_killed
 
@@ -85,10 +87,30 @@ def respect_deletion_vectors(lake):
     assert lake.spark.table(points).schema["site"].metadata["comment"] == "where"
 
 
+def respect_other_tables(lake, format):
+    """A user's table that takes the name of a gold table is refused. Once it is gone, gold is rebuilt."""
+    pipeline = lake.pipeline()
+    pipeline.report()
+    name = f"{lake.settings['database']}.gold_values"
+    count = lake.spark.table(name).count()
+    lake.spark.sql(f"DROP TABLE {name}")
+    lake.spark.sql(f"CREATE TABLE {name} USING {format} AS SELECT 'mine' note, 7 id")
+    for job in (pipeline.report, lambda: lake.pipeline().ingest(lake.log)):
+        with pytest.raises(Foreign, match=name):
+            job()
+    assert lake.spark.table(name).collect() == [("mine", 7)]
+    lake.spark.sql(f"DROP TABLE {name}")
+    pipeline.report()
+    assert lake.spark.table(name).count() == count > 0
+
+
 if __name__ == "__main__":
     session = SparkSession.builder.getOrCreate()
     session.sparkContext.setLogLevel("ERROR")
     lake = Lake(session, Path(sys.argv[1]), **json.loads(sys.argv[2]))
     travel(lake)
-    if "database" in lake.settings and "Delta" in session.conf.get("spark.sql.extensions"):
-        respect_deletion_vectors(lake)
+    if "database" in lake.settings:
+        is_delta = "Delta" in session.conf.get("spark.sql.extensions")
+        respect_other_tables(lake, "delta" if is_delta else "iceberg")
+        if is_delta:
+            respect_deletion_vectors(lake)

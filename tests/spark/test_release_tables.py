@@ -1,6 +1,7 @@
 """Tables, checkpoints and rules written by each release; see data/make_release_tables.py."""
 
 import json
+import shutil
 import tarfile
 from itertools import count
 from pathlib import Path
@@ -19,7 +20,7 @@ FULL = pytest.mark.full
 NEW_RESULTS = {5: {"temperature": 22, "humidity": 40}, 6: "not JSON", 7: {"speed": -3, "level": -4}}
 RELEASES = [
     pytest.param(version, layout, marks=() if (version, layout) == ("0.3.0", "delta") else FULL)
-    for version in ("0.1.0", "0.2.0", "0.3.0")
+    for version in ("0.1.0", "0.2.0", "0.3.0", "0.4.0")
     for layout in ("parquet", "delta")
 ]
 
@@ -101,3 +102,12 @@ def test_gold_keeps_its_columns_and_rows(spark, tmp_path):
     before = {name: read(name) for name in names}
     lake.pipeline().report()
     assert {name: read(name) for name in names} == before
+
+
+@FULL
+def test_a_delta_table_that_was_killed_before_its_first_commit_is_recognized(spark, tmp_path):
+    lake = unpack(spark, tmp_path, "0.3.0", "delta")
+    before = lake.results()
+    shutil.rmtree(lake.out / "quarantine" / "payloads" / "_delta_log")
+    lake.decode(adopts_rules=True)
+    check_continued(lake, before)

@@ -15,7 +15,7 @@ from unittest import mock
 from deltalake import DeltaTable
 
 from broker.hook.log.line import MessageRecord, Publisher
-from spark import ingest
+from spark import ingest, report
 from spark.decode import Decoder
 from spark.gold.refresh import Gold
 from spark.session import build
@@ -62,12 +62,17 @@ def main(version):
             flags = f"--log log --out {layout} --table {layout} --kind messages --once"
             assert ingest.run(ingest.parser().parse_args(flags.split()), session) == 0
             decoder = Decoder(session, Path(layout), read_rules(DEFAULT), layout, 100)
-            if number == 2:
+            if number == 2 and version >= "0.4.0":
+                mock.patch("spark.silver.job.crash_point", side_effect=InterruptedError).start()
+            elif number == 2:
                 points = decoder.points if version == "0.1.0" else decoder.catalog["silver/points"]
                 points.commit = mock.Mock(side_effect=InterruptedError)
             with suppress(InterruptedError):
                 decoder.step()
-    Gold(lambda: session, Path("parquet")).refresh()
+    if version >= "0.4.0":
+        report.main(["--out", "parquet"])
+    else:
+        Gold(lambda: session, Path("parquet")).refresh()
     for commit in Path("delta").rglob("_delta_log/*.json"):
         commit.write_text(commit.read_text().replace(str(Path.cwd()), ""))
     with tarfile.open(f"release-{version}.tar.xz", "w:xz") as archive:
