@@ -32,7 +32,7 @@ RULES = Field("rules", "Rules such as `read sensors/#`, with read, write, readwr
 CHANGE_OF_RULES = (
     Field("rules", RULES.description, is_list=True),
     Field("keep", "Keep the present rules too, except those in `remove`.", False),
-    Field("remove", "The rules to remove, if the others are kept.", ()),
+    Field("remove", "The rules to remove. The others are then kept.", ()),
 )
 BAN_KIND = Field("kind", "What the ban names.", "address", choices=KINDS)
 BAN_VALUE = Field("value", "An IP address or network, a user name or a client ID.")

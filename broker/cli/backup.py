@@ -15,6 +15,7 @@ import argparse
 from pathlib import Path
 
 from broker.cli.options import add_config_options, assignments, complete_settings, with_hooks
+from broker.config import Config
 from broker.errors import BrokerError, ConfigError
 
 
@@ -47,4 +48,22 @@ def run(args: argparse.Namespace) -> int:
     print(f"saved {', '.join(summary.names)} in {target} ({target.stat().st_size} bytes)")
     for note in (*notes, *summary.notes):
         print(f"note: {note}")
+    try:
+        _check_files(installation.config)
+    except ConfigError as error:  # the archive stays, because its store is still worth having
+        raise BrokerError(f"this backup would not start: {error}; repair that and back up again") from None
     return 0
+
+
+def _check_files(config: Config) -> None:
+    """Read the users, rules and keys as a start does. They may have been edited since the last one."""
+    from broker.acl.file import read_rules
+    from broker.auth import Authenticator
+    from broker.listener_tls import load_tls
+
+    for auth in {config.auth, *(each.auth for each in config.listener_settings)}:
+        if auth.enabled:
+            Authenticator(auth)
+    for path in {each.file for each in (config.acl, *config.listener_acls) if each.file}:
+        read_rules(path)
+    load_tls(config)

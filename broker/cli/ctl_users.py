@@ -197,9 +197,18 @@ def _ban_subject(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _ban(broker: RemoteBroker, args: argparse.Namespace) -> Output:
-    ban = broker.call("POST", "/bans", _ban_subject(args) | {"seconds": args.seconds, "reason": args.reason})
+    subject = _ban_subject(args)
+    similar = broker.items("/bans", search=subject["value"])
+    earlier = next((each for each in similar if subject.items() <= each.items()), None)
+    ban = broker.call("POST", "/bans", subject | {"seconds": args.seconds, "reason": args.reason})
     period = f"for {describe_duration(args.seconds)}" if ban["expires_in"] else "until you lift the ban"
-    return ban, [f"banned the {NOUNS[ban['kind']]} {ban['value']} {period}"]
+    lines = [f"banned the {NOUNS[ban['kind']]} {ban['value']} {period}"]
+    if args.seconds and ban["expires_in"] is None:
+        lines.append("--for does not apply, because the user was removed")
+    elif earlier is not None:
+        left = "no end" if earlier["expires_in"] is None else f"{_time_left(earlier['expires_in'])} left"
+        lines.append(f"this replaces a ban with {left}")
+    return ban, lines
 
 
 def _unban(broker: RemoteBroker, args: argparse.Namespace) -> Output:

@@ -38,11 +38,15 @@ class BanService(Service):
             raise ConfigError(f"the duration of a ban must be more than 0 seconds, got {seconds}")
         if len(reason) > MAX_TEXT_CHARACTERS:
             raise ConfigError(f"the reason has at most {MAX_TEXT_CHARACTERS} characters")
+        earlier = self.table.describe(key)
+        if earlier is not None and earlier.reason.endswith(REMOVAL_REASON):  # its end would readmit the user
+            return await self._put(kind, key, None, _with_removal(reason))
+        return await self._put(kind, key, seconds, reason)
+
+    async def _put(self, kind: BanKind, key: str, seconds: float | None, reason: str) -> Ban:
         if key not in self.table.entries and len(self.table.entries) >= MAX_BANS:
             raise QuotaExceeded(f"there are {MAX_BANS} bans already; replace addresses with their networks")
         value = key.partition("/")[2]
-        if seconds is not None and self._is_removal(key):  # its end would let the user back in
-            seconds = None
         log.info("banned the %s %s%s", NOUNS[kind], quote(value), f" for {seconds:.0f} s" if seconds else "")
         try:
             await self.save(key, encode_ban(reason, self._core.store_time.now() + (seconds or inf)))
@@ -62,18 +66,16 @@ class BanService(Service):
 
     async def ban_removed_user(self, user_name: str) -> None:
         """Ban a user for good. An earlier ban keeps its reason, so `lift_removal` leaves it alone."""
-        earlier = self.table.describe(ban_key("user_name", user_name))
-        await self.add("user_name", user_name, None, REMOVAL_REASON if earlier is None else earlier.reason)
+        key = ban_key("user_name", user_name)
+        earlier = self.table.describe(key)
+        await self._put("user_name", key, None, _with_removal(earlier.reason) if earlier else REMOVAL_REASON)
 
     async def lift_removal(self, user_name: str) -> bool:
         """Lift the ban that `ban_removed_user` has made. Return False if there is none."""
-        is_removed = self._is_removal(f"user_name/{user_name}")
+        is_removed = self.table.entries.get(f"user_name/{user_name}") == (REMOVAL_REASON, inf)
         if is_removed:
             await self.remove("user_name", user_name)
         return is_removed
-
-    def _is_removal(self, key: str) -> bool:
-        return self.table.entries.get(key) == (REMOVAL_REASON, inf)
 
     @replaceable
     async def save(self, key: str, stored: bytes) -> None:
@@ -106,3 +108,8 @@ class BanService(Service):
             elif key in table.entries:
                 table.next_expiry = min(table.next_expiry, table.entries[key][1])
                 yield None
+
+
+def _with_removal(reason: str) -> str:
+    """Return the reason of an operator's ban of a user who has also been removed."""
+    return reason if reason.endswith(REMOVAL_REASON) else f"{reason or 'banned'}; {REMOVAL_REASON}"

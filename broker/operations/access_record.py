@@ -21,6 +21,7 @@ from broker.core.state import Core
 from broker.errors import BrokerError, NotFound
 from broker.operations.accounts import Accounts, ChangedLine, list_briefly
 from broker.operations.file_update import Entry, FileUpdate, digest_hash
+from broker.operations.node_requests import Unrecorded
 from broker.operations.old_access_record import apply_old_requests, find_old_requests
 from broker.text_files import in_steps
 
@@ -62,7 +63,7 @@ class AccessRecord:
         try:
             await self._share(KIND, records)
         except BrokerError as error:
-            raise BrokerError(f"the change is in force, but NATS has not recorded it: {error}") from None
+            raise Unrecorded(f"NATS has not recorded the change, so repeat it later: {error}") from None
 
     async def _share(self, kind: str, records: dict[str, bytes]) -> None:
         items = list(records.items())

@@ -36,6 +36,10 @@ class NodeUnreachable(HttpError):
         super().__init__(503, f"node {quote(node['name'])} does not answer")
 
 
+class Unrecorded(BrokerError):
+    """A change is in force on this node, but other nodes will not catch up with it."""
+
+
 class NodeRequests:
     """Sends requests, and answers those of the other nodes. The sender has authorised them."""
 
@@ -77,6 +81,8 @@ class NodeRequests:
                 done.append(node["name"])
             except BrokerError as error:
                 failures.insert(0 if node["is_self"] else len(failures), (node, error))
+                if isinstance(error, Unrecorded):
+                    done.append(node["name"])
 
         own, *others = sorted(known_nodes(self.cluster), key=lambda node: not node["is_self"])
         remote = asyncio.gather(*(call(node) for node in others if node["state"] == "live"))

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from broker.config import Config
 from broker.core.service import Problem, Service
 from broker.core.slices import Step
-from broker.errors import BrokerError, ConfigError
+from broker.diagnostics import quote
+from broker.errors import AlreadyExists, BrokerError, ConfigError
 from broker.mqtt.state import MqttState
 from broker.operations.disconnection import Disconnector
 from broker.threads import wait_despite_cancellation
@@ -36,6 +37,7 @@ USER_CHANGES = {
     "set_rules": ("POST", "/api/v1/rules"),
     "set_common_rules": ("POST", "/api/v1/common-rules"),
 }
+GET_USER = ("GET", "/api/v1/users/{user_name}")
 DISCONNECTIONS = ("disconnect", "disconnect_user", "delete_session")  # the methods of `Disconnector`
 CATCH_UP = "access_record"
 
@@ -121,6 +123,8 @@ class Operations(Service):
         return await _finish(self._change_all_files(self.nodes, action, arguments))
 
     async def _change_all_files(self, nodes: NodeRequests, action: str, arguments: Json) -> Json:
+        if action == "add_user":
+            await _check_is_new(nodes, arguments["user_name"], arguments["listener"])
         report = await nodes.call_all(USER_CHANGES[action], arguments)
         with contextlib.suppress(BrokerError):  # a node that misses this catches up at a sweep
             await asyncio.gather(self._catch_up(), nodes.cluster.ask_all(CATCH_UP, timeout=5))
@@ -179,6 +183,17 @@ class Operations(Service):
         """Run a change of the settings or files after the earlier ones."""
         async with self._lock:
             return await _finish(change())
+
+
+async def _check_is_new(nodes: NodeRequests, user_name: str, listener: str) -> None:
+    """Raise AlreadyExists if another node has such a user, who would otherwise get the new one's rules."""
+    for node in nodes.cluster.describe_nodes():
+        try:
+            user = await nodes.call(node, GET_USER, {"user_name": user_name, "listener": listener})
+        except BrokerError:  # it has none, or the change itself reports the node
+            continue
+        if user["has_password"] and not node["is_self"]:
+            raise AlreadyExists(f"node {quote(node['name'])} has a user {quote(user_name)} already")
 
 
 async def _finish(work: Coroutine[Any, Any, T]) -> T:

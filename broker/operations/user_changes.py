@@ -186,7 +186,9 @@ class UserChanges:
     ) -> None:
         """With *keep*, remove only the rules in *remove*, which the caller has seen."""
         _check_rule_user(user_name)
-        await self._change_rules(user_name, f"the user {quote(user_name)}", rules, remove if keep else None)
+        await self._change_rules(
+            user_name, f"the user {quote(user_name)}", rules, remove if keep or remove else None
+        )
         if not all(map(is_denial, normalize_rules(rules))):  # this is how a user without a password is added
             await self._readmit(user_name)
 
@@ -195,7 +197,7 @@ class UserChanges:
     ) -> None:
         subject = AUDIENCES[audience]
         whom = "every client" if subject is EVERYONE else "anonymous clients"
-        await self._change_rules(subject, whom, rules, remove if keep else None)
+        await self._change_rules(subject, whom, rules, remove if keep or remove else None)
 
     async def _change_rules(
         self, subject: Subject, whom: str, rules: Sequence[str], old: Sequence[str] | None

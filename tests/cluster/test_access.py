@@ -135,6 +135,18 @@ def test_changes_pass_between_this_release_and_0_4_0(cluster, tmp_path):
     assert users_of(cluster.node(files(tmp_path / "b"), name="b")) == {"cy": ["read a"], "dee": []}
 
 
+def test_refused_or_partial_request_grants_nothing(cluster, tmp_path):
+    settings = files(tmp_path / "b")
+    (tmp_path / "b/passwords").write_text(entry("ivy"))
+    other = cluster.node(settings, name="b")
+    admin = Admin(cluster, files(tmp_path / "a"))
+    admin.request("POST", "rules", {"user_name": "ivy", "rules": ["deny a", "read b"]})
+    admin.request("POST", "rules", {"user_name": "ivy", "rules": [], "remove": ["read b"]})
+    assert admin.request("POST", "users", {"user_name": "ivy", "password": "x", "rules": ["#"]})[0] == 409
+    other.run(other.broker.reload())
+    assert users_of(other) == {"ivy": ["deny a"]}
+
+
 def test_missing_file_is_not_replaced_by_one_change(cluster, tmp_path):
     admin = Admin(cluster, files(tmp_path / "a"))
     (tmp_path / "a/rules").unlink()

@@ -11,6 +11,7 @@ import pytest
 
 from broker import AlreadyExists, BackgroundBroker, BrokerError, ConfigError, NotFound, User
 from broker.auth.password_file import read_passwords
+from broker.cli.main import main
 from broker.packet.packets import Disconnect, Publish, Will
 from tests.auth.support import PASSWORDS, REFUSED, connected, entry, login, make_broker
 from tests.support.peer import Clock, run_async
@@ -232,3 +233,20 @@ def test_mounted_files_that_are_read_only_or_replaced():
     Path("broker.toml").write_text(BOTH)
     Path("passwords").rename("host")
     subprocess.run([*unshare, sys.executable, "-c", IN_A_CONTAINER], check=True)
+
+
+@pytest.mark.parametrize("steps", ["delete ban ban", "ban delete ban", "ban delete delete"])
+@run_async
+async def test_timed_ban_never_readmits_a_removed_user(steps):
+    async with make_broker(BOTH + f'auth.jwt.secret = "{"s" * 40}"') as broker:
+        for step in steps.split():
+            await (broker.ban(user_name="ann", seconds=600) if step == "ban" else broker.delete_user("ann"))
+        assert [ban.expires_in for ban in await broker.list_bans()] == [None]
+
+
+@pytest.mark.parametrize("name", ["passwords", "rules"])
+def test_backup_that_would_not_start_fails(name, capsys):
+    Path("broker.toml").write_text(BOTH + 'store.path = ":memory:"')
+    Path(name).write_text("joe:plain")
+    assert main(["backup", "-c", "broker.toml", "saved.tgz"]) == 1
+    assert f"{name}, line 1" in capsys.readouterr().err
