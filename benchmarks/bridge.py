@@ -27,7 +27,7 @@ from tables import markdown
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
-from broker.mqtt_client import OutgoingConnection, connect  # noqa: E402
+from broker.outgoing.mqtt import OutgoingConnection, connect  # noqa: E402
 from broker.packet.packets import Connect, Publish, SubscribeRequest  # noqa: E402
 
 TURN_SECONDS = 0.25

@@ -33,8 +33,8 @@ import peers
 from backlog import LOAD_CORE, TIMEOUT_SECONDS, VERSION, Client, Server, statistic
 from mqttload import compare
 
-from broker.admin.remote import RemoteBroker
 from broker.auth.hashes import hash_pbkdf2
+from broker.operations.admin.remote import RemoteBroker
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Pingreq, Pubcomp, Publish, Pubrel, Will
 

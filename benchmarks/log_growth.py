@@ -26,14 +26,14 @@ from collections.abc import AsyncIterator
 from broker import Broker, Config
 from broker.config import Queues
 from broker.packet.message import Message
-from broker.queue_storage import Logs, Reader
-from broker.queue_storage.storage import LogStorage
+from broker.queues.storage import Logs, Reader
+from broker.queues.storage.storage import LogStorage
+from broker.runtime.store_time import StoreTime
 from broker.store.base import Batch, Fsync, FsyncPolicy, Row, Table
 from broker.store.budget import ByteBudget
 from broker.store.chunks import MAX_CHUNK_RECORDS, Chunk, Record, encode_record
 from broker.store.journal import Journal
 from broker.store.sqlite import SqliteStore
-from broker.store_time import StoreTime
 
 GOAL = 1.5
 RUNS = 5

@@ -18,10 +18,11 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 
-from broker import Version, system
+from broker import Version
 from broker.auth.hashes import hash_pbkdf2
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Publish, Subscribe, SubscribeRequest
+from broker.runtime import system
 
 VERSION = Version.MQTT_3_1_1
 PASSWORD = b"benchmark"

@@ -23,11 +23,11 @@ from statistics import median
 from typing import Any
 
 from broker import Broker, Capacity, Config, Limits, Queues, RemoteQueues, Version
-from broker.futures import cancel_and_wait
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Packet, Puback, Publish, Subscribe, SubscribeRequest
 from broker.packet.raw import packet_bounds
 from broker.packet.reader import PacketReader
+from broker.runtime.futures import cancel_and_wait
 from broker.transport.base import Connection
 from broker.transport.memory import MemoryListener
 

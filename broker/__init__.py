@@ -59,10 +59,10 @@ from broker.errors import (
 )
 from broker.hook.base import AuthStep, ClientInfo, HookBase, LoginHook
 from broker.hook.restrictions import Permissions
-from broker.lazy import import_on_access
 from broker.packet.enums import QoS, Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, SubscribeRequest
+from broker.runtime.lazy import import_on_access
 
 # Python prefers this package to a project's own `broker` folder that has no __init__.py. Keep that usable.
 __path__ += [
@@ -72,36 +72,36 @@ __path__ += [
 ]
 
 if TYPE_CHECKING:
-    from broker.acl.hook import AclFile
+    from broker.app.background_remote import BackgroundRemoteBroker
     from broker.app.remote import RemoteBroker
+    from broker.auth.acl.hook import AclFile
     from broker.background import BackgroundBroker
-    from broker.background_remote import BackgroundRemoteBroker
     from broker.broadcast import BroadcastQueue
     from broker.core.bans import Ban
-    from broker.device_info import DeviceInfo
     from broker.embedding.blocking import BlockingSubscription
     from broker.hook.dedup import Dedup
-    from broker.management import SessionInfo, SubscriptionInfo
     from broker.message_log.hook import MessageLog
     from broker.operations.accounts import User
+    from broker.operations.device_info import DeviceInfo
+    from broker.operations.management import SessionInfo, SubscriptionInfo
+    from broker.operations.reloading import ReloadResult
     from broker.queues.remote import RemoteQueues
-    from broker.reloading import ReloadResult
 else:  # type checkers would accept any name from a module that has __getattr__
     _LAZY_CLASSES = {
-        "AclFile": "broker.acl.hook",
+        "AclFile": "broker.auth.acl.hook",
         "BackgroundBroker": "broker.background",
-        "BackgroundRemoteBroker": "broker.background_remote",
+        "BackgroundRemoteBroker": "broker.app.background_remote",
         "Ban": "broker.core.bans",
         "BlockingSubscription": "broker.embedding.blocking",
         "BroadcastQueue": "broker.broadcast",
         "Dedup": "broker.hook.dedup",
-        "DeviceInfo": "broker.device_info",
+        "DeviceInfo": "broker.operations.device_info",
         "MessageLog": "broker.message_log.hook",
-        "ReloadResult": "broker.reloading",
+        "ReloadResult": "broker.operations.reloading",
         "RemoteBroker": "broker.app.remote",
         "RemoteQueues": "broker.queues.remote",
-        "SessionInfo": "broker.management",
-        "SubscriptionInfo": "broker.management",
+        "SessionInfo": "broker.operations.management",
+        "SubscriptionInfo": "broker.operations.management",
         "User": "broker.operations.accounts",
     }
 

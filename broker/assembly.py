@@ -11,8 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from broker.broadcast_service import BroadcastService
-from broker.certificate_watch import CertificateWatch
+from broker.broadcast.service import BroadcastService
 from broker.config import VERSION, Config
 from broker.config.limits import maximum_qos2_3x, maximum_stored_bytes
 from broker.core.absent_members import AbsentMembers, RemovedMembers
@@ -22,6 +21,7 @@ from broker.core.ban_service import BanService
 from broker.core.bans import BanTable
 from broker.core.device_events import DeviceEvents
 from broker.core.distribution import LocalDistributor
+from broker.core.drop_reporter import DropReporter
 from broker.core.housekeeping import Housekeeping
 from broker.core.pending import PendingMessages
 from broker.core.publishing import PublishPipeline
@@ -34,20 +34,26 @@ from broker.core.sink import SinkRegistry
 from broker.core.slices import Slicer
 from broker.core.state import Core
 from broker.core.subscriptions import Subscriptions
-from broker.drop_reporter import DropReporter
 from broker.hook.base import HookBase
 from broker.hook.hooks import Hooks
 from broker.hook.inspection import check_hooks
 from broker.hook.login import REPLY_PREFIX
 from broker.hook.payload_limit import PayloadLimit
-from broker.listeners import Listeners
 from broker.mqtt.client import Client
 from broker.mqtt.handlers.connect import limit_properties
+from broker.mqtt.listeners import Listeners
 from broker.mqtt.server import MqttServer
 from broker.mqtt.state import MqttState
+from broker.operations.certificate_watch import CertificateWatch
+from broker.operations.sys_topics import SysTopics
+from broker.operations.topic_rules import enforce, read_sources
 from broker.packet.message import Message
 from broker.packet.wire import Seen
 from broker.queues.service import QueueService
+from broker.runtime.store_time import NOTE_KEY, StoreTime, decode_note
+from broker.runtime.threads import acquire_in_thread
+from broker.runtime.timing import sleep
+from broker.runtime.unix_time import unix_time
 from broker.session.context import SessionContext
 from broker.session.directory import SessionDirectory
 from broker.session.flow_control import FlowControl
@@ -59,15 +65,9 @@ from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
-from broker.store_time import NOTE_KEY, StoreTime, decode_note
-from broker.sys_topics import SysTopics
-from broker.threads import acquire_in_thread
-from broker.timing import sleep
 from broker.topic.tree import SubscriptionTree
-from broker.topic_rules import enforce, read_sources
 from broker.transport.busy_poller import BusyPoller
 from broker.transport.iteration import LoopIteration
-from broker.unix_time import unix_time
 
 UNLIMITED_MESSAGES = 1_000_000_000
 OBJECT_OVERHEAD_BYTES = 300  # estimated size of the Python objects of a message or a subscription
@@ -325,7 +325,7 @@ async def open_store(core: Core) -> list[Session]:
     from broker.store.backlog_queries import read_restored_contents, read_totals
 
     if core.config.store.import_from:
-        from broker.migration.stored_data import import_once
+        from broker.operations.migration.stored_data import import_once
 
         await acquire_in_thread(partial(import_once, core.config), lambda: None)
     stored_clock = await acquire_in_thread(journal.store.open, journal.store.close)

@@ -20,7 +20,7 @@ from broker.embedding.thread import BrokerThread, stop_at_exit
 from broker.errors import BrokerError
 from broker.hook.base import HookBase
 from broker.packet.message import Message
-from broker.timing import monotonic
+from broker.runtime.timing import monotonic
 
 P = ParamSpec("P")
 T = TypeVar("T")

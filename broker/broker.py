@@ -18,7 +18,7 @@ from broker.app.application import DEFAULT_ATTEMPTS, DEFAULT_CONCURRENCY, Applic
 from broker.app.requests import DEFAULT_TIMEOUT_SECONDS, Requests
 from broker.app.service import HandlerService
 from broker.assembly import add_bridge_service, build_core, build_services, open_store
-from broker.broadcast_service import BroadcastService
+from broker.broadcast.service import BroadcastService
 from broker.config import Config
 from broker.core.ban_service import BanService
 from broker.core.bans import Ban, BanKind
@@ -35,17 +35,15 @@ from broker.embedding.signals import stop_on_signals
 from broker.errors import BrokerError, ReasonCode, StoreInUse
 from broker.hook.base import HookBase, Notes
 from broker.hook.cancellation import cancel_task
-from broker.listeners import Listeners
 from broker.mqtt.client import Client
+from broker.mqtt.listeners import Listeners
 from broker.mqtt.server import MqttServer
 from broker.operations.service import Operations
 from broker.packet.message import Message
 from broker.packet.packets import Properties
 from broker.queues.policy import QueuePolicy
 from broker.queues.service import QueueService
-from broker.stats import Stats
-from broker.store.notes import ScopedNotes
-from broker.threads import (
+from broker.runtime.threads import (
     await_in_loop,
     block_on_loop,
     call_in_loop,
@@ -54,18 +52,20 @@ from broker.threads import (
     runs_in_other_thread,
     wait_despite_cancellation,
 )
-from broker.timing import monotonic, sleep
+from broker.runtime.timing import monotonic, sleep
+from broker.stats import Stats
+from broker.store.notes import ScopedNotes
 from broker.transport.base import Listener
 
 if TYPE_CHECKING:
-    from broker.asgi import AsgiApplication
     from broker.broadcast import BroadcastQueue
     from broker.cable.service import CableApi, CableService
-    from broker.device_info import DeviceInfo
-    from broker.management import Management, SessionInfo, SubscriptionInfo
+    from broker.mqtt.asgi import AsgiApplication
     from broker.operations.accounts import Audience, User
+    from broker.operations.device_info import DeviceInfo
+    from broker.operations.management import Management, SessionInfo, SubscriptionInfo
+    from broker.operations.reloading import ReloadResult
     from broker.queues.api import Queues, Streams
-    from broker.reloading import ReloadResult
 
 log = logging.getLogger("broker")
 
@@ -144,7 +144,7 @@ class Broker:
         self._core.services.append(self._operations)
         self._admin = None
         if config.http.listen or config.http.socket or config.cluster.enabled:
-            from broker.admin.service import AdminService
+            from broker.operations.admin.service import AdminService
 
             self._admin = AdminService(self._core, self)
             self._core.services.append(self._admin)
@@ -217,13 +217,13 @@ class Broker:
 
         Its clients never count as local, so they need a login hook or `[auth]`.
         """
-        from broker.asgi import AsgiApplication
+        from broker.mqtt.asgi import AsgiApplication
 
         return AsgiApplication(self, self._core, self._mqtt_server)
 
     @cached_property
     def _management(self) -> Management:
-        from broker.management import Management
+        from broker.operations.management import Management
 
         return Management(self._core)
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from broker.auth.workers import Workers
 from broker.embedding.arguments import check_callable
-from broker.timing import thread_time
+from broker.runtime.timing import thread_time
 
 EMPTY = inspect.Parameter.empty
 CPU_DECAY = 0.9  # for each call

@@ -12,10 +12,10 @@ from broker.auth.throttle import LoginThrottle
 from broker.auth.workers import Workers, count_hash_threads
 from broker.config import Config
 from broker.errors import NotAuthorized
-from broker.futures import resolve
 from broker.hook.base import ClientInfo, LoginHook, login_refusal
 from broker.hook.restrictions import Permissions
 from broker.packet.packets import Connect
+from broker.runtime.futures import resolve
 
 THREADS = 4
 FIRST_CALL_SECONDS = 0.5

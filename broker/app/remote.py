@@ -28,7 +28,7 @@ from broker.packet.packets import Properties
 from broker.queues.handler_names import HANDLER_GROUP, SHARED, handler_log_name
 from broker.queues.names import QUEUE
 from broker.queues.remote import RemoteQueues, RemoteSession
-from broker.threads import (
+from broker.runtime.threads import (
     await_in_loop,
     call_in_loop,
     running_loop,

@@ -7,12 +7,12 @@ from contextlib import suppress
 
 from broker.app.requests import Requests
 from broker.errors import ReasonCode
-from broker.futures import cancel_and_wait, resolve
-from broker.locks import KeyedLocks
-from broker.mqtt_client import ConnectionEnded, OutgoingConnection
+from broker.outgoing.mqtt import ConnectionEnded, OutgoingConnection
 from broker.packet.message import Message
 from broker.packet.packets import Publish, SubscribeRequest
 from broker.queues.remote_links import JobPublisher, Server, error_for
+from broker.runtime.futures import cancel_and_wait, resolve
+from broker.runtime.locks import KeyedLocks
 
 NO_RETAINED = 2  # a value of the Retain Handling option
 

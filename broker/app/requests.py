@@ -7,13 +7,13 @@ import os
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-from broker.diagnostics import quote
 from broker.embedding.arguments import check_text
 from broker.errors import ReasonCode
-from broker.futures import resolve
 from broker.hook.login import REPLY_PREFIX
-from broker.locks import KeyedLocks
 from broker.packet.message import Message
+from broker.runtime.diagnostics import quote
+from broker.runtime.futures import resolve
+from broker.runtime.locks import KeyedLocks
 from broker.topic.name import check_topic_name
 
 DEFAULT_TIMEOUT_SECONDS = 10.0

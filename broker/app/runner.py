@@ -17,13 +17,13 @@ from typing import Any, Protocol
 from broker.app.conversion import InvalidValue
 from broker.app.handler import Handler
 from broker.auth.workers import Workers
-from broker.backoff import Backoff
-from broker.diagnostics import LogLimiter, quote
 from broker.embedding.payloads import encode_result
 from broker.errors import BrokerError
-from broker.futures import cancel_and_wait, fail, resolve
 from broker.packet.message import Message
-from broker.timing import sleep
+from broker.runtime.backoff import Backoff
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.futures import cancel_and_wait, fail, resolve
+from broker.runtime.timing import sleep
 
 log = logging.getLogger("broker.handlers")
 

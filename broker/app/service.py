@@ -12,8 +12,8 @@ from broker.core.service import Service
 from broker.queues.handler_names import EMBEDDED, HANDLER_GROUP, SHARED, handler_log_name
 from broker.queues.names import ReadOptions
 from broker.queues.service import QueueService
-from broker.threads import runs_in_other_thread, submit, wait_for_result
-from broker.timing import monotonic, sleep
+from broker.runtime.threads import runs_in_other_thread, submit, wait_for_result
+from broker.runtime.timing import monotonic, sleep
 
 if TYPE_CHECKING:
     from broker.app.handler import Handler

@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass
 from types import ModuleType
 
-from broker.extras import needs_extra
+from broker.runtime.extras import needs_extra
 
 DEFAULT_ITERATIONS = 210_000
 MAX_ITERATIONS = 10_000_000

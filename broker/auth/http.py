@@ -13,7 +13,7 @@ from broker.auth.workers import Workers
 from broker.errors import BrokerError, ConfigError
 from broker.outgoing.http import HttpConnection
 from broker.outgoing.tls import tls_context
-from broker.timing import monotonic
+from broker.runtime.timing import monotonic
 
 MAX_ANSWER_BYTES = 1 << 20
 

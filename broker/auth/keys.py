@@ -14,9 +14,9 @@ from typing import Any
 from broker.auth.http import NoAnswer, WebService
 from broker.config.file import read_text
 from broker.errors import ConfigError, MqttError, ReasonCode
-from broker.extras import needs_extra
 from broker.outgoing.health import Health
-from broker.timing import sleep
+from broker.runtime.extras import needs_extra
+from broker.runtime.timing import sleep
 
 try:
     import jwt

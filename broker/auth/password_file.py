@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from broker.auth.hashes import PasswordHash, parse_hash
-from broker.diagnostics import quote
 from broker.errors import AlreadyExists, ConfigError, NotFound
-from broker.text_files import Lines, edit_lines, in_steps, is_text, read_lines
+from broker.runtime.diagnostics import quote
+from broker.runtime.text_files import Lines, edit_lines, in_steps, is_text, read_lines
 
 BLANKS = " \t\ufeff"  # a byte order mark ends up inside a file when files are joined
 MAX_PASSWORD_BYTES = 65535  # [MQTT5 3.1.3.6]

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from broker.auth.hashes import parse_hash
 from broker.auth.password_file import read_encoded_hashes
 from broker.auth.workers import Workers
-from broker.diagnostics import quote
 from broker.errors import NotAuthorized
 from broker.hook.login import Login
-from broker.text_files import in_steps
+from broker.runtime.diagnostics import quote
+from broker.runtime.text_files import in_steps
 
 MAX_REFUSED_DIGESTS = 100_000
 

@@ -18,11 +18,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from broker.diagnostics import LogLimiter
 from broker.errors import MqttError, ReasonCode
 from broker.hook.login import LoginExpired
-from broker.slots import Slots
-from broker.timing import sleep
+from broker.runtime.diagnostics import LogLimiter
+from broker.runtime.slots import Slots
+from broker.runtime.timing import sleep
 from broker.transport.base import host_of
 
 SLOTS_PER_ADDRESS = 8

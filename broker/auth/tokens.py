@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from broker.auth.workers import Workers
 from broker.config import JwtAuth
 from broker.errors import ConfigError, NotAuthorized
-from broker.extras import needs_extra
 from broker.hook.login import Login, LoginExpired, TopicRules
 from broker.hook.restrictions import read_expiry, read_rules
+from broker.runtime.extras import needs_extra
 
 try:
     import jwt

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from broker.slots import Slots
+from broker.runtime.slots import Slots
 
 T = TypeVar("T")
 

@@ -13,9 +13,9 @@ from broker.core.sink import TopicSink
 from broker.core.source import SYS, Sender, Source
 from broker.errors import MqttError, QuotaExceeded, StoreUnavailable, TopicNameInvalid
 from broker.packet.message import Message, as_message
-from broker.queue_storage import Log, Logs, Record
-from broker.queue_storage.registry import PRIVATE
-from broker.timing import sleep
+from broker.queues.storage import Log, Logs, Record
+from broker.queues.storage.registry import PRIVATE
+from broker.runtime.timing import sleep
 from broker.topic.name import MAXIMUM_LENGTH
 
 LOG_PREFIX: Final = PRIVATE + "bridge/"

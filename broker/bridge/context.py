@@ -11,11 +11,11 @@ from broker.bridge.rules import build_rules
 from broker.config.bridge import Bridge
 from broker.core.source import Sender
 from broker.core.state import Core
-from broker.diagnostics import LogLimiter
 from broker.hook.base import ClientInfo
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Properties
+from broker.runtime.diagnostics import LogLimiter
 
 log = logging.getLogger("broker.bridge")
 

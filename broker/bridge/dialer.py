@@ -10,7 +10,7 @@ from broker.bridge.context import BridgeContext, log
 from broker.bridge.progress import MAX_PUBLISH_ID
 from broker.config.bridge import Bridge, parse_remote_address
 from broker.errors import ConfigError, ReasonCode
-from broker.mqtt_client import ConnectRefused, OutgoingConnection, connect, tls_context
+from broker.outgoing.mqtt import ConnectRefused, OutgoingConnection, connect, tls_context
 from broker.packet.packets import Connect, Will
 from broker.packet.raw import MAX_PACKET_ID
 from broker.session.session import NEVER_EXPIRES_INTERVAL

@@ -5,15 +5,15 @@ from __future__ import annotations
 from math import ceil
 from typing import Final
 
-from broker.bounded import BoundedCache
 from broker.bridge.context import LOOP_DIGEST_BYTES, LOOP_PROPERTY, RETAIN, BridgeContext
 from broker.config import Limits
 from broker.errors import MqttError, PacketTooLarge
-from broker.mqtt_client import ServerLimits
+from broker.outgoing.mqtt import ServerLimits
 from broker.packet.message import Message
 from broker.packet.properties import Place, property_block, read_block
 from broker.packet.wire import VARINT_MAX, decode_text, string_bytes, varint_bytes
-from broker.queue_storage import Record
+from broker.queues.storage import Record
+from broker.runtime.bounded import BoundedCache
 
 MAX_CACHED_TOPICS: Final = 10_000
 MAX_CACHED_TOPIC_LENGTH: Final = 300

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from broker.backoff import Backoff
 from broker.bridge.backlog import BridgeBacklog
 from broker.bridge.context import BridgeContext, log
 from broker.bridge.dialer import Dialer, load_tls_files
@@ -21,15 +20,16 @@ from broker.bridge.set_aside import SetAside
 from broker.config.bridge import Bridge
 from broker.core.receipt import Receipt
 from broker.core.state import Core
-from broker.diagnostics import quote
 from broker.errors import BrokerError, ReasonCode
-from broker.futures import cancel_and_wait
-from broker.mqtt_client import ConnectRefused, OutgoingConnection, ServerLimits, describe_reason
-from broker.mqtt_client.connection import FIRST_FAILURE_CODE
+from broker.outgoing.mqtt import ConnectRefused, OutgoingConnection, ServerLimits, describe_reason
+from broker.outgoing.mqtt.connection import FIRST_FAILURE_CODE
 from broker.packet.message import Message
 from broker.packet.packets import Publish, SubscribeRequest
-from broker.queue_storage import Logs
-from broker.timing import sleep
+from broker.queues.storage import Logs
+from broker.runtime.backoff import Backoff
+from broker.runtime.diagnostics import quote
+from broker.runtime.futures import cancel_and_wait
+from broker.runtime.timing import sleep
 
 STABLE_SECONDS: Final = 10.0  # a connection that lasts this long resets the back-off
 TICK_SECONDS: Final = 0.25

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from broker.bridge.context import RETAIN
 from broker.bridge.progress import Flight, Progress
-from broker.queue_storage import Record
+from broker.queues.storage import Record
 
 
 def supersede_retained(progress: Progress, record: Record) -> None:

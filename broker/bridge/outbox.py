@@ -11,9 +11,9 @@ from broker.bridge.progress import NEW, Flight, Stage
 from broker.bridge.retries import Failure, Retries
 from broker.bridge.set_aside import SetAside
 from broker.bridge.watchdog import DISCARD_TIMEOUT_SECONDS, SHORTEST_TIMEOUT_SECONDS, Watchdog, sent_by
-from broker.diagnostics import quote
 from broker.errors import MqttError
 from broker.packet.message import Message
+from broker.runtime.diagnostics import quote
 
 
 class Outbox:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from broker.mqtt_client import OutgoingConnection
+from broker.outgoing.mqtt import OutgoingConnection
 from broker.store.journal import Journal
 
 

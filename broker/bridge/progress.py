@@ -13,7 +13,7 @@ from enum import IntEnum
 from typing import Final
 
 from broker.bridge.context import BridgeContext
-from broker.queue_storage import Log, Record
+from broker.queues.storage import Log, Record
 
 MAX_PUBLISH_ID: Final = 60_000  # higher Packet Identifiers are for the connection's own requests
 

@@ -18,7 +18,6 @@ from broker.bridge.context import BridgeContext
 from broker.bridge.output import GatedOutput
 from broker.bridge.retries import PATIENCE_SECONDS
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt
-from broker.diagnostics import quote
 from broker.errors import (
     AcknowledgeOnly,
     MqttError,
@@ -29,14 +28,15 @@ from broker.errors import (
 )
 from broker.hook.base import Hold
 from broker.hook.validation import future_error
-from broker.mqtt_client import InvalidPublish, OutgoingConnection
-from broker.mqtt_client.connection import Incoming
+from broker.outgoing.mqtt import InvalidPublish, OutgoingConnection
+from broker.outgoing.mqtt.connection import Incoming
 from broker.packet.codec import encode
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Pubcomp, Publish
 from broker.packet.properties import copied
+from broker.runtime.diagnostics import quote
+from broker.runtime.timing import sleep
 from broker.store.journal import FutureWaiter
-from broker.timing import sleep
 from broker.topic.name import check_topic_name
 
 MAX_RETRY_DELAY_SECONDS: Final = 1.0

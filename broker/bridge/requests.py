@@ -13,10 +13,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from broker.backoff import Backoff
 from broker.bridge.context import BridgeContext
-from broker.mqtt_client import ConnectionEnded, OutgoingConnection, describe_reason
-from broker.mqtt_client.errors import UNRELATED_CODES
+from broker.outgoing.mqtt import ConnectionEnded, OutgoingConnection, describe_reason
+from broker.outgoing.mqtt.errors import UNRELATED_CODES
+from broker.runtime.backoff import Backoff
 
 TIMEOUT_SECONDS: Final = 5.0  # sending begins even if the remote broker ignores a request
 RETRY_DELAYS: Final = Backoff(first=60.0, maximum=3600.0, factor=4.0)  # each attempt may cost the connection

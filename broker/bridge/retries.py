@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from broker.backoff import Backoff
 from broker.bridge.pace import Pace
 from broker.bridge.progress import Flight, Stage
 from broker.errors import ReasonCode
+from broker.runtime.backoff import Backoff
 
 PATIENCE_SECONDS: Final = 10.0
 QUOTA_PATIENCE_SECONDS: Final = 300.0

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from broker.bounded import BoundedCache
 from broker.config.bridge import Bridge
+from broker.runtime.bounded import BoundedCache
 from broker.topic.match import match
 
 MAX_CACHED_TOPICS: Final = 10_000

@@ -14,15 +14,15 @@ from broker.bridge.output import GatedOutput
 from broker.bridge.progress import NEW, Flight, Stage
 from broker.bridge.retries import FAILURE_BY_CODE, Failure
 from broker.config.limits import DEFAULT_QOS_2_WINDOW_3X
-from broker.diagnostics import quote
 from broker.errors import MqttError, ReasonCode
-from broker.futures import resolve
-from broker.mqtt_client import OutgoingConnection, describe_reason
-from broker.mqtt_client.connection import FIRST_FAILURE_CODE, Acknowledgement
-from broker.mqtt_client.errors import UNRELATED_CODES
+from broker.outgoing.mqtt import OutgoingConnection, describe_reason
+from broker.outgoing.mqtt.connection import FIRST_FAILURE_CODE, Acknowledgement
+from broker.outgoing.mqtt.errors import UNRELATED_CODES
 from broker.packet.codec import encode
 from broker.packet.packets import Pubcomp, Pubrec, Pubrel
-from broker.queue_storage import Reader, Record
+from broker.queues.storage import Reader, Record
+from broker.runtime.diagnostics import quote
+from broker.runtime.futures import resolve
 
 RECORDS_PER_STEP: Final = 256
 MAX_WINDOW_BYTES: Final = 16 << 20

@@ -12,8 +12,8 @@ from broker.bridge.link import Link
 from broker.config import Bridge, Config
 from broker.core.service import Problem, Service, SettingsChange
 from broker.core.state import Core
-from broker.futures import cancel_and_wait
-from broker.queue_storage import Logs
+from broker.queues.storage import Logs
+from broker.runtime.futures import cancel_and_wait
 
 
 class BridgeService(Service):

@@ -10,8 +10,8 @@ from broker.bridge.backlog import BridgeBacklog
 from broker.bridge.context import BridgeContext
 from broker.errors import MqttError
 from broker.packet.message import Message
-from broker.queue_storage import Logs, Record
-from broker.queue_storage.copies import without_expiry
+from broker.queues.storage import Logs, Record
+from broker.queues.storage.copies import without_expiry
 
 MAX_MESSAGES: Final = 10_000
 MAX_BYTES: Final = 64 << 20

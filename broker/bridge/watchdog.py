@@ -8,7 +8,7 @@ from math import inf
 from typing import Final
 
 from broker.bridge.progress import Flight
-from broker.mqtt_client import OutgoingConnection
+from broker.outgoing.mqtt import OutgoingConnection
 
 DISCARD_TIMEOUT_SECONDS: Final = 1.5  # enough to suspect the link, but not to blame a message
 SHORTEST_TIMEOUT_SECONDS: Final = 8.0

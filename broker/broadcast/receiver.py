@@ -11,8 +11,8 @@ from typing import Literal, TypeVar
 
 from broker.broadcast.backend import BrokerStopped, Feed, FeedBacklog, LockLost, ReceiverActive, Start
 from broker.broadcast.retry import make_backoff, retry
-from broker.threads import wait_despite_cancellation
-from broker.timing import monotonic, sleep
+from broker.runtime.threads import wait_despite_cancellation
+from broker.runtime.timing import monotonic, sleep
 
 T = TypeVar("T")
 OnError = Literal["skip", "retry", "stop"]

@@ -6,9 +6,9 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from broker.backoff import Backoff
 from broker.broadcast.backend import QueueUnavailable
 from broker.outgoing.health import Health
+from broker.runtime.backoff import Backoff
 
 T = TypeVar("T")
 log = logging.getLogger("broker.broadcast")

@@ -17,9 +17,9 @@ from broker.errors import MqttError, NotAuthorized
 from broker.hook.login import LoginExpired, TopicRules
 from broker.hook.restrictions import read_rules
 from broker.packet.packets import Connect
+from broker.runtime.unix_time import unix_time
 from broker.transport.base import Peer
 from broker.transport.http11 import Request
-from broker.unix_time import unix_time
 from broker.web.http import credentials, find_token
 
 CLOSE_FRAME_START = b"\x88"

@@ -12,7 +12,7 @@ from broker.errors import AcknowledgeOnly, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.base import ClientInfo
 from broker.packet.message import Message
 from broker.queues.sink import StreamPublisher
-from broker.timing import sleep
+from broker.runtime.timing import sleep
 
 PUBLICATIONS_PER_STEP = 100  # a longer array lets other clients run in between
 PUBLICATIONS_PER_PART = 1000

@@ -17,8 +17,8 @@ from math import inf
 
 from broker.cable.controller import CallDiscarded, CallNotSent, Connection
 from broker.config import Cable
+from broker.runtime.timing import monotonic
 from broker.store.budget import ByteBudget
-from broker.timing import monotonic
 
 CALL_OVERHEAD_BYTES = 4000  # estimated memory of a waiting task and its Connection
 BUDGET_DIVISOR = 8  # each line may take an eighth of the memory budget

@@ -16,11 +16,11 @@ from broker.cable.streams import CableStreams
 from broker.cable.timers import Timers
 from broker.cable.tokens import CableTokens
 from broker.core.state import Core
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, NotAuthorized
-from broker.extension import replaceable
 from broker.hook.cancellation import wait_for_hook
-from broker.queue_storage import Logs
+from broker.queues.storage import Logs
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.extension import replaceable
 
 logger = logging.getLogger("broker.cable")
 

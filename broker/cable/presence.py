@@ -9,7 +9,7 @@ from sys import getsizeof
 
 from broker.cable.protocol import CommandError, presence_body
 from broker.cable.streams import CableStreams
-from broker.extension import replaceable
+from broker.runtime.extension import replaceable
 from broker.web.json_text import dump
 
 MEMBER_OVERHEAD_BYTES = 600

@@ -8,19 +8,19 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
-from broker.backoff import Backoff
 from broker.cable.broadcaster import BodyParser, PendingPublication, stage
 from broker.cable.hub import Hub, logger
 from broker.cable.protocol import BROADCASTER
 from broker.cable.publications import RemoteDisconnect
 from broker.cable.redis_limit import SKIPPED, limit_replies
 from broker.errors import ConfigError, MqttError
-from broker.extras import needs_extra
 from broker.hook.base import ClientInfo
 from broker.hook.cancellation import cancel_task
 from broker.outgoing.health import Health
 from broker.outgoing.sockets import open_socket
 from broker.outgoing.tls import accept_private_authorities
+from broker.runtime.backoff import Backoff
+from broker.runtime.extras import needs_extra
 
 try:
     from redis.asyncio import Connection, ConnectionPool, Redis

@@ -22,7 +22,7 @@ from broker.cable.redis_reader import (
     ResponseError,
 )
 from broker.errors import MqttError
-from broker.timing import monotonic
+from broker.runtime.timing import monotonic
 
 POLL_SECONDS = 0.5  # an idle subscriber renews the lease this often
 PING_SECONDS = 5

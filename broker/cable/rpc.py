@@ -8,20 +8,20 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from broker.backoff import Backoff
 from broker.cable.calls import check_wanted
 from broker.cable.controller import CallNotSent, Channel, Connection, Controller, ControllerError
 from broker.cable.hub import Hub, logger
 from broker.cable.protocol import parse_object
 from broker.cable.publications import optional
 from broker.cable.signing import derive_key
-from broker.diagnostics import quote
 from broker.errors import ConfigError
-from broker.extras import needs_extra
-from broker.locks import KeyedLocks
 from broker.outgoing.health import Health
 from broker.outgoing.tls import tls_context
-from broker.timing import monotonic, sleep
+from broker.runtime.backoff import Backoff
+from broker.runtime.diagnostics import quote
+from broker.runtime.extras import needs_extra
+from broker.runtime.locks import KeyedLocks
+from broker.runtime.timing import monotonic, sleep
 from broker.web.json_text import dump, is_json, parse
 
 try:

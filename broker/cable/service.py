@@ -21,8 +21,8 @@ from broker.core.slices import Step
 from broker.core.state import Core
 from broker.errors import BrokerError, ConfigError
 from broker.outgoing.health import Health
-from broker.queue_storage import Logs
-from broker.threads import await_in_loop, running_loop
+from broker.queues.storage import Logs
+from broker.runtime.threads import await_in_loop, running_loop
 from broker.transport.websocket import Handler
 from broker.web.json_text import dump
 from broker.web.service import WebService

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, Protocol
 
 from broker.cable.signing import signature
 from broker.core.state import Core
-from broker.diagnostics import LogLimiter
-from broker.extension import replaceable
+from broker.runtime.diagnostics import LogLimiter
+from broker.runtime.extension import replaceable
 from broker.store.notes import ScopedNotes
 from broker.web.json_text import dump
 

@@ -16,16 +16,16 @@ from broker.cable.protocol import EXTENDED, SUBPROTOCOLS, CommandError, frame
 from broker.cable.sessions import Owner, Session
 from broker.cable.signing import sid_digest
 from broker.cable.subscription import Command, Subscription
-from broker.diagnostics import quote
 from broker.errors import MqttError, ReasonCode
 from broker.hook.base import ClientInfo
 from broker.hook.login import LoginExpired
 from broker.packet.packets import SubscribeRequest
-from broker.timing import sleep
+from broker.runtime.diagnostics import quote
+from broker.runtime.timing import sleep
+from broker.runtime.unix_time import unix_time
 from broker.transport.base import Peer, RawConnection
 from broker.transport.frames import CloseCode, text_frame
 from broker.transport.http11 import Request
-from broker.unix_time import unix_time
 from broker.web.json_text import JsonError, split_object, string_value
 from broker.web.service import TEMPORARY_REFUSALS
 from broker.web.socket import SocketGroup, WebSocket

@@ -23,11 +23,11 @@ from broker.core.receipt import MATCHED, Receipt
 from broker.core.sink import TopicSink
 from broker.core.source import Source
 from broker.core.state import Core
-from broker.extension import replaceable
 from broker.hook.base import ClientInfo
 from broker.packet.message import Message
-from broker.queue_storage import Log, Logs, Reader, Record
 from broker.queues.sink import StreamPublisher
+from broker.queues.storage import Log, Logs, Reader, Record
+from broker.runtime.extension import replaceable
 from broker.transport.frames import text_frame
 from broker.web.json_text import dump
 

@@ -33,10 +33,10 @@ from broker.cable.protocol import (
 from broker.cable.publications import Publication
 from broker.cable.streams import Feed, Recipient
 from broker.core.source import Sender
-from broker.diagnostics import quote
 from broker.errors import MqttError, NotAuthorized, ReasonCode, StoreUnavailable
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
+from broker.runtime.diagnostics import quote
 from broker.topic.name import has_wildcard
 from broker.transport.frames import text_frame
 from broker.web.json_text import dump, string_value

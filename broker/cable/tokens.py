@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from broker.config import Cable
 from broker.errors import ConfigError, NotAuthorized
-from broker.extras import needs_extra
+from broker.runtime.extras import needs_extra
 
 
 class Token(NamedTuple):

@@ -11,7 +11,7 @@ from ssl import SSLContext
 from typing import Any, Generic, Self, TypeVar
 
 from broker.errors import BrokerError
-from broker.web.client import ClientSocket
+from broker.outgoing.websocket import ClientSocket
 from broker.web.json_text import check_depth, dump, split_object, string_value
 
 MAX_UNACCEPTED_CHANNELS = 10_000

@@ -11,7 +11,7 @@ from broker.core.receipt import Receipt
 from broker.core.source import SYS
 from broker.core.state import Core
 from broker.packet.message import Message, as_message
-from broker.unix_time import unix_time
+from broker.runtime.unix_time import unix_time
 from broker.web.json_text import dump
 
 PREFIX = "$SYS/channels"

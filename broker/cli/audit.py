@@ -18,9 +18,9 @@ from broker.config.bridge import parse_remote_address
 from broker.config.file import read_text
 from broker.config.http import placeholder_warnings
 from broker.core.listener_policy import ListenerPolicy
-from broker.diagnostics import quote
 from broker.errors import MqttError
-from broker.listeners import Listeners
+from broker.mqtt.listeners import Listeners
+from broker.runtime.diagnostics import quote
 from broker.transport.listen import Address, parse_address
 
 log = logging.getLogger("broker")

@@ -26,8 +26,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from broker.installation.archive import create_backup
-    from broker.installation.discovery import Search, ask_socket
+    from broker.operations.installation.archive import create_backup
+    from broker.operations.installation.discovery import Search, ask_socket
 
     if args.url and not args.url.startswith("unix:"):
         raise ConfigError("--url must be unix:PATH, because a backup is made on the broker's machine")
@@ -57,9 +57,9 @@ def run(args: argparse.Namespace) -> int:
 
 def _check_files(config: Config) -> None:
     """Read the users, rules and keys as a start does. They may have been edited since the last one."""
-    from broker.acl.file import read_rules
     from broker.auth import Authenticator
-    from broker.listener_tls import load_tls
+    from broker.auth.acl.file import read_rules
+    from broker.mqtt.listener_tls import load_tls
 
     for auth in {config.auth, *(each.auth for each in config.listener_settings)}:
         if auth.enabled:

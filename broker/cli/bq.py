@@ -29,11 +29,11 @@ import threading
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TypeVar
 
-from broker import system
 from broker.broadcast import BroadcastQueue, PublishTimeout, ReceiverActive, envelope
 from broker.broadcast.consul.publisher import MAX_MESSAGE_BYTES, check_size
 from broker.cli import log_format
 from broker.errors import BrokerError, ConfigError, PacketTooLarge
+from broker.runtime import system
 
 T = TypeVar("T")
 

@@ -16,7 +16,6 @@ import argparse
 import asyncio
 import os
 
-from broker.certificate_watch import CertificateWatch, read_certificates
 from broker.cli import privileges
 from broker.cli.audit import describe_bridges, describe_permissions, log_warnings
 from broker.cli.banner import describe_front_ends, describe_http, describe_listener, describe_store
@@ -26,8 +25,9 @@ from broker.cli.serve import create_broker, loop_factory
 from broker.config import PATH, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
 from broker.errors import ConfigError
-from broker.installation.locations import default_store_path
-from broker.listener_tls import warn_about_unused_tls
+from broker.mqtt.listener_tls import warn_about_unused_tls
+from broker.operations.certificate_watch import CertificateWatch, read_certificates
+from broker.operations.installation.locations import default_store_path
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -33,7 +33,7 @@ from broker.cli import ctl_bridges, ctl_capacity, ctl_dead, ctl_devices, ctl_nod
 from broker.cli.ctl_target import find_broker
 
 if TYPE_CHECKING:
-    from broker.admin.remote import RemoteBroker
+    from broker.operations.admin.remote import RemoteBroker
 
 MAX_COLUMN_WIDTH = 60
 PATHS = {"consumers": "/queue-clients"}  # where the API has another name

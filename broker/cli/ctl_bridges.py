@@ -12,7 +12,7 @@ from urllib.parse import quote
 from broker.cli.ctl_capacity import Table
 
 if TYPE_CHECKING:
-    from broker.admin.remote import RemoteBroker
+    from broker.operations.admin.remote import RemoteBroker
 
 AddAction = Callable[[str, str, object], argparse.ArgumentParser]
 Output = tuple[Any, list[str]]

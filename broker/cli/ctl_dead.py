@@ -12,7 +12,7 @@ from broker.cli.ctl_bridges import AddAction, Output, index_or_all
 from broker.cli.ctl_capacity import Table
 
 if TYPE_CHECKING:
-    from broker.admin.remote import RemoteBroker
+    from broker.operations.admin.remote import RemoteBroker
 
 COLUMNS = ("index", "consumer", "reason", "time", "topic", "size", "payload")
 

@@ -12,10 +12,10 @@ from urllib.parse import quote
 
 from broker.cli.ctl_bridges import AddAction, Output, index_or_all
 from broker.cli.ctl_capacity import Table
-from broker.diagnostics import describe_duration
+from broker.runtime.diagnostics import describe_duration
 
 if TYPE_CHECKING:
-    from broker.admin.remote import RemoteBroker
+    from broker.operations.admin.remote import RemoteBroker
 
 Device = Mapping[str, Any]
 

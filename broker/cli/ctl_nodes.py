@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from broker.admin.remote import RemoteBroker
+    from broker.operations.admin.remote import RemoteBroker
 
 SUMMARY = "list the nodes of the cluster"
 

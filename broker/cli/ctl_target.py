@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 from broker.config import load
 from broker.config.http import DEFAULT_HTTP_PORT, parse_http_address
 from broker.errors import BrokerError, ConfigError
-from broker.installation.files import AUTHORITY
+from broker.operations.installation.files import AUTHORITY
 from broker.transport.listen import Address
 
 if TYPE_CHECKING:
-    from broker.admin.remote import RemoteBroker
+    from broker.operations.admin.remote import RemoteBroker
 
 LOOPBACK_FOR_WILDCARD = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
 HTTP_ADVICE = "start the broker with --http PORT, and give that address with --url"
@@ -22,8 +22,8 @@ HTTP_ADVICE = "start the broker with --http PORT, and give that address with --u
 
 def find_broker(url: str, settings_file: str | None, cafile: str | None) -> RemoteBroker:
     """Return a client for `--url`, or else for the installation's broker. Raise BrokerError."""
-    from broker.admin.remote import RemoteBroker
-    from broker.installation.discovery import Search, ask, describe_settings
+    from broker.operations.admin.remote import RemoteBroker
+    from broker.operations.installation.discovery import Search, ask, describe_settings
 
     if url.startswith("unix:"):
         return RemoteBroker(url, advice="check that the broker runs, and run this as its user or as root")

@@ -11,10 +11,10 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from broker.errors import BrokerError, ConfigError
-from broker.timing import sleep_blocking
+from broker.runtime.timing import sleep_blocking
 
 if TYPE_CHECKING:
-    from broker.admin.remote import RemoteBroker
+    from broker.operations.admin.remote import RemoteBroker
 
 SUMMARY = "follow the packets of a client or a topic until Ctrl-C"
 POLL_SECONDS = 0.2

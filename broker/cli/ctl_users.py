@@ -10,17 +10,17 @@ from math import ceil
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from broker.acl.file import ACCESS_WORDS
+from broker.auth.acl.file import ACCESS_WORDS
 from broker.cli.ctl_bridges import AddAction, Output, index_or_all
 from broker.cli.ctl_capacity import Table
 from broker.cli.passwd import read_password
 from broker.config.units import SECONDS
 from broker.core.bans import NOUNS
-from broker.diagnostics import describe_duration
 from broker.errors import ConfigError
+from broker.runtime.diagnostics import describe_duration
 
 if TYPE_CHECKING:
-    from broker.admin.remote import RemoteBroker
+    from broker.operations.admin.remote import RemoteBroker
 
 RULE_HELP = {
     "read": "may receive these topics",

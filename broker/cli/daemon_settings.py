@@ -12,8 +12,8 @@ from broker import Broker, Config
 from broker.cli import health, options
 from broker.cli.audit import log_warnings
 from broker.core.service import Service, SettingsChange
-from broker.installation import locations
-from broker.installation.last_run import save_last_run
+from broker.operations.installation import locations
+from broker.operations.installation.last_run import save_last_run
 
 
 class DaemonSettings(Service):

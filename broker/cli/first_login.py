@@ -9,11 +9,11 @@ import os
 from collections.abc import Mapping
 from dataclasses import replace
 
-from broker import system
 from broker.config import Config
 from broker.config.file import read_text
-from broker.diagnostics import quote
 from broker.errors import BrokerError, ConfigError
+from broker.runtime import system
+from broker.runtime.diagnostics import quote
 
 log = logging.getLogger("broker")
 

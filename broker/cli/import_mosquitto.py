@@ -29,7 +29,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from broker.migration.mosquitto import translate_file  # the daemon does not need it
+    from broker.operations.migration.mosquitto import translate_file  # the daemon does not need it
 
     text, report = translate_file(args.file, os.path.abspath(args.directory or os.path.dirname(args.file)))
     print(text, end="")

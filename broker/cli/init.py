@@ -25,7 +25,7 @@ from broker.auth.password_file import check_user_name
 from broker.config import load
 from broker.config.http import DEFAULT_HTTP_PORT
 from broker.errors import BrokerError, ConfigError
-from broker.installation.files import (
+from broker.operations.installation.files import (
     AUTHORITY,
     AUTHORITY_KEY,
     PUBLIC_MODE,
@@ -36,9 +36,9 @@ from broker.installation.files import (
     start_command,
     store_files,
 )
+from broker.runtime.text_files import edit_file
 from broker.store.database import check_format
 from broker.store.repair.snapshot import open_read_only
-from broker.text_files import edit_file
 from broker.transport.base import host_port
 from broker.transport.listen import DEFAULT_PORTS
 
@@ -100,7 +100,7 @@ def _port(text: str) -> int:
 
 
 def run(args: argparse.Namespace) -> int:
-    from broker.installation.hosts import normalize_host, own_hosts
+    from broker.operations.installation.hosts import normalize_host, own_hosts
 
     folder = Path(args.folder).expanduser()
     hosts = list(dict.fromkeys([*map(normalize_host, args.host), *own_hosts()]))
@@ -112,7 +112,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _create(folder: Path, hosts: list[str], args: argparse.Namespace) -> None:
-    from broker.installation.authority import create_authority, create_server, end_of
+    from broker.operations.installation.authority import create_authority, create_server, end_of
 
     check_user_name(args.user)
     if args.port == args.http:
@@ -172,7 +172,7 @@ def _is_store(path: Path) -> bool:
 
 def _renew(folder: Path, hosts: list[str]) -> None:
     """Keep the key, so that one file changes, and keep the earlier names."""
-    from broker.installation.authority import Pair, create_server, end_of, hosts_of
+    from broker.operations.installation.authority import Pair, create_server, end_of, hosts_of
 
     if not (folder / SETTINGS).exists():
         raise ConfigError(f"{folder} has no {SETTINGS}; name the folder that `pybroker init` has set up")

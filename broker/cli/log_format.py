@@ -10,8 +10,8 @@ import sys
 from datetime import UTC, datetime
 from functools import lru_cache
 
-from broker import system
 from broker.errors import ConfigError
+from broker.runtime import system
 
 # Any other attribute of a record was passed with `extra=`.
 STANDARD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}

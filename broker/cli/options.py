@@ -12,7 +12,7 @@ from typing import get_args
 from broker.cli import first_login, log_format
 from broker.config import CONFIG_VARIABLE, BadSetting, Config, Format, Level, from_table
 from broker.errors import ConfigError
-from broker.installation import locations
+from broker.operations.installation import locations
 
 DEFAULT_LISTEN = "PYBROKER_DEFAULT_LISTEN"  # set by an image, which must not override its user's addresses
 

@@ -21,7 +21,7 @@ import sys
 from broker.auth.hashes import DEFAULT_ITERATIONS, hash_argon2, hash_pbkdf2
 from broker.auth.password_file import BLANKS, MAX_PASSWORD_BYTES, check_password, check_user_name, update_user
 from broker.errors import BrokerError, ConfigError
-from broker.text_files import read_lines
+from broker.runtime.text_files import read_lines
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

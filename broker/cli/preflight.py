@@ -7,11 +7,12 @@ import os
 import socket
 from pathlib import Path
 
-from broker import Config, system
+from broker import Config
 from broker.config.http import parse_http_address
 from broker.config.paths import IN_MEMORY
 from broker.errors import BrokerError, ConfigError, MqttError, StoreError
-from broker.listener_tls import load_tls
+from broker.mqtt.listener_tls import load_tls
+from broker.runtime import system
 from broker.store.database import check_format, is_empty
 from broker.store.repair.snapshot import open_read_only
 from broker.topic.name import check_topic_filter
@@ -24,7 +25,7 @@ def check_environment(config: Config) -> None:
     uses_epoll(config.transport.engine)
     addresses = [(url, parse_address(url)) for url in config.addresses]
     if config.http.listen:
-        from broker.admin.service import load_certificate
+        from broker.operations.admin.service import load_certificate
 
         load_certificate(config)
         addresses.append((config.http.listen, parse_http_address(config.http.listen)))
@@ -44,7 +45,7 @@ def check_environment(config: Config) -> None:
 
 def describe_import(config: Config) -> str | None:
     """Return what the next start would import from mosquitto, if anything. Raise StoreError."""
-    from broker.migration.stored_data import is_pending, read_source, warn_if_not_imported
+    from broker.operations.migration.stored_data import is_pending, read_source, warn_if_not_imported
 
     if not is_pending(config):
         warn_if_not_imported(config)

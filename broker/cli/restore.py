@@ -13,7 +13,7 @@ import argparse
 import shlex
 from pathlib import Path
 
-from broker.installation.files import AUTHORITY_KEY, start_command
+from broker.operations.installation.files import AUTHORITY_KEY, start_command
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -22,7 +22,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from broker.installation.restoring import restore_backup
+    from broker.operations.installation.restoring import restore_backup
 
     folder = Path(args.folder).expanduser()
     names, warnings = restore_backup(Path(args.file).expanduser(), folder)

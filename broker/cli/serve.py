@@ -22,7 +22,7 @@ import signal
 from collections.abc import Callable
 from functools import partial
 
-from broker import Broker, Config, system
+from broker import Broker, Config
 from broker.cli import first_login, log_format, privileges, systemd
 from broker.cli.banner import (
     describe_front_ends,
@@ -34,7 +34,8 @@ from broker.cli.banner import (
 from broker.cli.daemon_settings import DaemonSettings
 from broker.cli.options import add_config_options, describe_unused_settings, load_config
 from broker.errors import BrokerError, ConfigError, StoreError
-from broker.installation.locations import with_socket
+from broker.operations.installation.locations import with_socket
+from broker.runtime import system
 from broker.transport.loop import new_event_loop
 
 log = logging.getLogger("broker")
@@ -79,7 +80,7 @@ def _check_addresses_are_free(config: Config) -> None:
     An import happens only once, and a bridge would take over the other broker's remote session.
     """
     from broker.cli.preflight import find_used_address
-    from broker.migration.stored_data import is_pending
+    from broker.operations.migration.stored_data import is_pending
 
     if url := find_used_address(config):
         advice = f"; stop mosquitto first, so that it saves {config.store.import_from} before the import"

@@ -6,7 +6,7 @@ import logging
 import os
 import socket
 
-from broker import system
+from broker.runtime import system
 
 log = logging.getLogger("broker")
 

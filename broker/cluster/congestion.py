@@ -17,9 +17,9 @@ from broker.cluster.commands import Commands
 from broker.cluster.lease import Lease
 from broker.core.state import Core
 from broker.packet.message import Message
+from broker.runtime.timing import monotonic, sleep
 from broker.session.flow_control import PacedSubscriber
 from broker.store.order import Action
-from broker.timing import monotonic, sleep
 from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree
 

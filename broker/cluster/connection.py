@@ -25,12 +25,12 @@ from typing import Any, NamedTuple
 from broker.cluster.errors import ClusterError, NoAnswer, NoResponders
 from broker.cluster.lease import Lease
 from broker.config.cluster import Cluster
-from broker.diagnostics import LogLimiter
 from broker.errors import ConfigError, QuotaExceeded
-from broker.extras import needs_extra
-from broker.futures import fail, resolve
 from broker.outgoing.tls import tls_context
-from broker.timing import monotonic, sleep
+from broker.runtime.diagnostics import LogLimiter
+from broker.runtime.extras import needs_extra
+from broker.runtime.futures import fail, resolve
+from broker.runtime.timing import monotonic, sleep
 from broker.transport.tls import load_chain
 
 try:

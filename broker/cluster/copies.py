@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
-from broker.diagnostics import quote
-from broker.timing import monotonic
+from broker.runtime.diagnostics import quote
+from broker.runtime.timing import monotonic
 
 LASTING_SECONDS = 10.0  # longer than an election, after which all followers seem to be behind
 SILENT_NANOSECONDS = 3e9  # a follower answers its leader every second

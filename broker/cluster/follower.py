@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from broker.cluster.connection import Stored
 from broker.cluster.streams import Bounds, Stream
-from broker.futures import resolve
+from broker.runtime.futures import resolve
 
 MAX_BUFFERED_BYTES = 16 << 20  # further records are read from the stream when their turn comes
 RECORD_OVERHEAD_BYTES = 300

@@ -25,12 +25,12 @@ from broker.cluster.records import Record, SharedRecords
 from broker.cluster.sequencer import Sequencer
 from broker.cluster.streams import name_hash
 from broker.core.state import Core
-from broker.futures import resolve
 from broker.mqtt.client import Client
 from broker.packet.enums import Version
 from broker.packet.message import Message, encode_publish
+from broker.runtime.futures import resolve
+from broker.runtime.timing import sleep
 from broker.session.session import Session
-from broker.timing import sleep
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscriber, Subscription
 from broker.topic.tree import SubscriptionTree

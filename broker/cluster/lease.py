@@ -15,8 +15,8 @@ from math import inf
 from typing import Any, TypeVar
 
 from broker.cluster.errors import Fenced
-from broker.futures import fail
-from broker.timing import monotonic
+from broker.runtime.futures import fail
+from broker.runtime.timing import monotonic
 
 log = logging.getLogger("broker.cluster")
 

@@ -21,7 +21,7 @@ from broker.cluster.connection import NatsConnection
 from broker.cluster.errors import ClusterError, NoAnswer, WriteConflict
 from broker.cluster.lease import PATIENCE_LEASES
 from broker.cluster.records import Record, SharedRecords
-from broker.timing import monotonic, sleep
+from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 

@@ -25,9 +25,9 @@ from broker.core.receipt import MATCHED, Receipt
 from broker.core.source import SYS, Source
 from broker.core.state import Core
 from broker.errors import MqttError
-from broker.futures import fail
 from broker.hook.base import Hold
 from broker.packet.message import Message
+from broker.runtime.futures import fail
 from broker.store.order import Action
 
 FRAMING_BYTES = 64  # the headers of an entry, and of the batch or record around it

@@ -20,7 +20,7 @@ from broker.cluster.members import KIND as NODE_KIND
 from broker.cluster.records import Record, Records
 from broker.cluster.snapshot import Snapshots
 from broker.cluster.streams import NatsStreams
-from broker.timing import monotonic, sleep
+from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 

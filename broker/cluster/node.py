@@ -33,11 +33,11 @@ from broker.cluster.sequencer import POLL_SECONDS, Sequencer
 from broker.cluster.snapshot import Snapshots
 from broker.cluster.streams import NatsStreams
 from broker.core.cluster import ClusterNode, CommandHandler
-from broker.diagnostics import quote
 from broker.errors import MqttError, ReasonCode
 from broker.mqtt.state import MqttState
+from broker.runtime.diagnostics import quote
+from broker.runtime.timing import monotonic, sleep
 from broker.store.budget import Shortage
-from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 

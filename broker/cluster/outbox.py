@@ -16,11 +16,11 @@ from broker.cluster.connection import NatsConnection
 from broker.cluster.entries import Addressee
 from broker.cluster.lease import Lease
 from broker.cluster.tick import Tick
-from broker.futures import resolve
 from broker.hook.base import Hold
 from broker.packet.message import Message
+from broker.runtime.futures import resolve
+from broker.runtime.timing import monotonic
 from broker.store.budget import ByteBudget
-from broker.timing import monotonic
 
 MAX_WAITING_BYTES = 8 << 20  # above this, publishers are not read
 MAX_BATCH_BYTES = 256 << 10  # a larger message has a batch to itself

@@ -25,8 +25,8 @@ from broker.core.source import Source
 from broker.core.state import Core
 from broker.errors import QuotaExceeded
 from broker.packet.message import Message
+from broker.runtime.timing import monotonic, sleep
 from broker.store.budget import CLIENT_RESERVE_BYTES, SMALL_MESSAGE_BYTES, DiskSpace, Shortage
-from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 

@@ -16,7 +16,7 @@ from broker.cluster.connection import Stored
 from broker.cluster.errors import ClusterError
 from broker.cluster.follower import Follower
 from broker.cluster.streams import Stream, name_hash
-from broker.timing import sleep
+from broker.runtime.timing import sleep
 
 log = logging.getLogger("broker.cluster")
 

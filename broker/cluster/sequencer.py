@@ -24,7 +24,7 @@ from broker.cluster.trimming import Trimmer
 from broker.core.state import Core
 from broker.hook.base import Hold
 from broker.packet.message import Message
-from broker.timing import monotonic, sleep
+from broker.runtime.timing import monotonic, sleep
 
 TIME_SLICE_SECONDS = 0.01
 POLL_SECONDS = 1.0

@@ -23,7 +23,7 @@ from broker.cluster.entries import HEADER_BYTES, entry_end, has_payload, topic_o
 from broker.cluster.errors import ClusterError, WriteConflict
 from broker.cluster.records import Records
 from broker.cluster.streams import NatsStreams
-from broker.timing import monotonic, sleep
+from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 

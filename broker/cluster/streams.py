@@ -16,7 +16,7 @@ from broker.cluster.connection import LARGE_WRITE_BYTES, RETRY_SECONDS, Msg, Nat
 from broker.cluster.copies import Copies
 from broker.cluster.errors import ClusterError, Fenced, NoAnswer, NoResponders, WriteConflict
 from broker.config.cluster import Cluster
-from broker.timing import monotonic, sleep
+from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 

@@ -14,8 +14,8 @@ import asyncio
 from collections.abc import Callable
 from math import inf
 
-from broker.futures import resolve
-from broker.timing import monotonic
+from broker.runtime.futures import resolve
+from broker.runtime.timing import monotonic
 
 MAX_FRUITLESS_WAITS = 4  # in a row; a wait is fruitless if no entry comes in its second half
 MIN_REST_SECONDS = 0.25  # without pacing; this doubles while waiting stays fruitless

@@ -24,7 +24,7 @@ from broker.cluster.members import Members
 from broker.cluster.retained import RetainedMessages
 from broker.cluster.snapshot import Snapshots
 from broker.cluster.streams import DUPLICATE_IN_PROGRESS, Bounds, Stream
-from broker.timing import sleep
+from broker.runtime.timing import sleep
 
 TRIM_FILL = 3 / 4
 PAUSE_FILL = 7 / 8

@@ -6,7 +6,7 @@ import re
 from typing import Any
 
 from broker.errors import ConfigError, UnreadableFile
-from broker.text_files import detect_encoding
+from broker.runtime.text_files import detect_encoding
 
 MAX_FILE_BYTES = 16 << 20
 

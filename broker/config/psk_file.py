@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from broker.diagnostics import quote
 from broker.errors import ConfigError
-from broker.text_files import read_lines
+from broker.runtime.diagnostics import quote
+from broker.runtime.text_files import read_lines
 
 MAX_IDENTITY_BYTES = 256  # both limits are OpenSSL's
 MAX_KEY_BYTES = 512

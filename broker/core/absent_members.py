@@ -15,7 +15,7 @@ from typing import Final
 
 from broker.core.service import Service
 from broker.core.state import Core
-from broker.diagnostics import quote
+from broker.runtime.diagnostics import quote
 from broker.session.session import Session
 
 log = logging.getLogger("broker")

@@ -19,7 +19,6 @@ from broker.core.login_log import LOGIN_REASONS, LoginLog
 from broker.core.permissions import PermissionCache
 from broker.core.rate_limits import RateLimiter
 from broker.core.source import Source
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import (
     ClientIdentifierNotValid,
     ImplementationSpecificError,
@@ -33,8 +32,9 @@ from broker.hook.hooks import Hooks
 from broker.hook.login import CertificateLogin, Login, LoginExpired, TopicRules
 from broker.packet.packets import Connect
 from broker.packet.wire import string_bytes
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.timing import sleep
 from broker.stats import Stats
-from broker.timing import sleep
 from broker.transport.base import Peer
 
 

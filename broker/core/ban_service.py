@@ -10,9 +10,9 @@ from broker.core.bans import MAX_BANS, MAX_TEXT_CHARACTERS, NOUNS, Ban, BanKind,
 from broker.core.service import Service
 from broker.core.slices import Step
 from broker.core.state import Core
-from broker.diagnostics import quote
 from broker.errors import ConfigError, NotFound, QuotaExceeded
-from broker.extension import replaceable
+from broker.runtime.diagnostics import quote
+from broker.runtime.extension import replaceable
 
 log = logging.getLogger("broker.access")
 

@@ -10,8 +10,8 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from math import inf
 from typing import Final, Literal, get_args
 
-from broker.diagnostics import quote
 from broker.errors import ConfigError
+from broker.runtime.diagnostics import quote
 from broker.transport.base import host_of
 
 BanKind = Literal["address", "user_name", "client_id"]

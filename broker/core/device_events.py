@@ -10,8 +10,8 @@ from broker.core.devices import MAX_TEXT_CHARACTERS, Visit
 from broker.core.publishing import PublishPipeline
 from broker.core.sink import SinkRegistry
 from broker.core.source import SYS
-from broker.extension import replaceable
 from broker.packet.message import Message
+from broker.runtime.extension import replaceable
 from broker.topic.tree import SubscriptionTree
 
 EVENT_PREFIX: Final = "$SYS/clients/"

@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterable, Iterator
 
 from broker.core.slices import Slicer
 from broker.errors import ImplementationSpecificError, MqttError, StoreError, StoreUnavailable
-from broker.futures import fail, resolve
 from broker.packet.message import Message
+from broker.runtime.futures import fail, resolve
 from broker.session.session import Session
 from broker.store.base import Row
 from broker.store.journal import Journal

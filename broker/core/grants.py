@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple, Protocol
 
-from broker.diagnostics import quote
 from broker.hook.base import ClientInfo, HookBase
 from broker.hook.login import Action, TopicRules, join_topic, move_topic
+from broker.runtime.diagnostics import quote
 
 
 class RuleFile(TopicRules, Protocol):

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator
 from broker.core.service import Problem, Service
 from broker.core.slices import Step
 from broker.core.state import Core
-from broker.futures import cancel_and_wait
+from broker.runtime.futures import cancel_and_wait
+from broker.runtime.timing import sleep
 from broker.store.retained_rows import MAX_DELAY_SECONDS
-from broker.timing import sleep
 
 log = logging.getLogger("broker")
 

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Callable
 from math import inf
 
-from broker.diagnostics import quote
 from broker.errors import ReasonCode
+from broker.runtime.diagnostics import quote
 
 log = logging.getLogger("broker.client.login")
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from broker.diagnostics import quote
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.base import ClientInfo
 from broker.hook.dispatch import HookCaller
 from broker.hook.validation import HookMethod, hook_failure_error, invalid_result_error, raise_if_refusal
+from broker.runtime.diagnostics import quote
 
 # cached permissions over all connections; the cache is cleared when full
 MAX_CACHED_PERMISSIONS: Final = 16_384

@@ -21,11 +21,11 @@ from typing import Any, Final
 
 from broker.core.admission import Admission
 from broker.core.distribution import Distributor
+from broker.core.drop_reporter import DropReporter
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_receipts
 from broker.core.router import Router
 from broker.core.sink import NO_SINKS, SinkRegistry, Sinks, apply_retain_policy
 from broker.core.source import Source
-from broker.drop_reporter import DropReporter
 from broker.errors import AcknowledgeOnly, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.base import Hold
 from broker.hook.hooks import Hooks

@@ -10,13 +10,13 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
-from broker.bounded import BoundedCache
 from broker.core.access import Access
 from broker.core.grants import Grant
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import NotAuthorized
 from broker.hook.base import ClientInfo
 from broker.hook.hooks import Hooks
+from broker.runtime.bounded import BoundedCache
+from broker.runtime.diagnostics import LogLimiter, quote
 from broker.session.session import Session
 from broker.topic.subscription import Subscriber
 from broker.topic.tree import Route, SubscriptionTree

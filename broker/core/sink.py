@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from broker.bounded import BoundedCache
 from broker.core.receipt import Receipt
 from broker.core.source import Source
 from broker.packet.message import Message
+from broker.runtime.bounded import BoundedCache
 
 MAX_CACHED_TOPICS: Final = 10_000
 MAX_CACHED_TOPIC_LENGTH: Final = 300

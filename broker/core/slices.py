@@ -15,9 +15,9 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Generic, TypeVar
 
-from broker.futures import fail, resolve
+from broker.runtime.futures import fail, resolve
+from broker.runtime.timing import monotonic
 from broker.store.journal import Journal
-from broker.timing import monotonic
 
 log = logging.getLogger("broker")
 

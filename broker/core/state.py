@@ -19,6 +19,7 @@ from broker.core.slices import Slicer
 from broker.core.subscriptions import Subscriptions
 from broker.hook.hooks import Hooks
 from broker.packet.packets import Connect
+from broker.runtime.store_time import StoreTime
 from broker.session.flow_control import FlowControl
 from broker.session.manager import SessionManager
 from broker.session.session import Session
@@ -27,7 +28,6 @@ from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
-from broker.store_time import StoreTime
 from broker.topic.tree import SubscriptionTree
 from broker.transport.iteration import LoopIteration
 

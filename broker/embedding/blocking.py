@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Self
 
-from broker.diagnostics import quote
 from broker.embedding.local import LocalSubscription
 from broker.packet.message import Message
-from broker.timing import monotonic
+from broker.runtime.diagnostics import quote
+from broker.runtime.timing import monotonic
 
 log = logging.getLogger("broker")
 

@@ -10,11 +10,11 @@ from contextlib import suppress
 from types import TracebackType
 
 from broker.errors import BrokerError
-from broker.futures import resolve
 from broker.packet.message import Message
+from broker.runtime.futures import resolve
+from broker.runtime.threads import block_on_loop, call_in_loop, runs_in_other_thread
 from broker.session.flow_control import CEILING_MARGIN_BYTES, MESSAGE_OVERHEAD_BYTES, FlowControl
 from broker.store.budget import ByteBudget
-from broker.threads import block_on_loop, call_in_loop, runs_in_other_thread
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
 

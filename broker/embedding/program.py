@@ -9,7 +9,6 @@ from itertools import chain, count
 from typing import Any
 
 from broker.core.state import Core
-from broker.diagnostics import quote
 from broker.embedding.arguments import check_qos, check_text, wrong_type
 from broker.embedding.local import LocalSubscription
 from broker.embedding.payloads import Payload, encode_payload
@@ -17,7 +16,8 @@ from broker.errors import ProtocolError
 from broker.packet.message import Message, as_message, travelling
 from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.properties import Place, property_block
-from broker.threads import running_loop
+from broker.runtime.diagnostics import quote
+from broker.runtime.threads import running_loop
 from broker.topic.name import check_topic_filter, split_share
 from broker.topic.subscription import Subscription
 

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
-from broker import system
+from broker.runtime import system
 
 
 @contextmanager

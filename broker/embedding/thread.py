@@ -13,8 +13,8 @@ from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
 from broker.errors import BrokerError
-from broker.threads import other_process_error, submit, wait_for_result
-from broker.timing import monotonic
+from broker.runtime.threads import other_process_error, submit, wait_for_result
+from broker.runtime.timing import monotonic
 from broker.transport.epoll import EpollConnection
 from broker.transport.tcp import TcpConnection
 

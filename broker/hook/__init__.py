@@ -1,3 +1,3 @@
-from broker.lazy import import_on_access
+from broker.runtime.lazy import import_on_access
 
 __getattr__ = import_on_access(__name__)

@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import CoroutineType
 from typing import Any, Final, Generic, TypeVar, TypeVarTuple
 
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import AcknowledgeOnly, BadAuthenticationMethod, MqttError
 from broker.hook.base import AuthStep, ClientInfo, Hold, HookBase, Origin
 from broker.hook.cancellation import wait_for_hook
@@ -39,7 +38,8 @@ from broker.hook.validation import (
     validate_message,
 )
 from broker.packet.message import Message
-from broker.timing import monotonic, sleep
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.timing import monotonic, sleep
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")

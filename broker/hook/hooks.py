@@ -13,7 +13,6 @@ from contextvars import copy_context
 from types import CoroutineType
 from typing import Any
 
-from broker.diagnostics import quote
 from broker.errors import MqttError
 from broker.hook import dispatch
 from broker.hook.base import EVENTS, BrokerApi, ClientInfo, HookBase, Origin
@@ -31,7 +30,8 @@ from broker.hook.validation import (
     validate_request,
 )
 from broker.packet.message import Message
-from broker.timing import monotonic
+from broker.runtime.diagnostics import quote
+from broker.runtime.timing import monotonic
 
 log = logging.getLogger("broker.hook")
 

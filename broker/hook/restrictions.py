@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple
 
-from broker.diagnostics import quote
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.login import REPLY_PREFIX, Action, Login, TopicRules
+from broker.runtime.diagnostics import quote
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter, has_wildcard
 

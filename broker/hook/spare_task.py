@@ -12,7 +12,7 @@ from asyncio.tasks import _enter_task, _leave_task  # documented in "Extending a
 from collections.abc import Awaitable
 from typing import Any
 
-from broker.futures import resolve
+from broker.runtime.futures import resolve
 
 
 class IdleTask:

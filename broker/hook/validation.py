@@ -10,12 +10,12 @@ from collections.abc import Callable, Sequence
 from math import isfinite
 from typing import Any, Final, TypeVar
 
-from broker.diagnostics import LogLimiter
 from broker.errors import AcknowledgeOnly, ImplementationSpecificError, MqttError, NotAuthorized, ReasonCode
 from broker.hook.base import AuthStep, Hold, HookBase
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
 from broker.packet.properties import Place, property_block
+from broker.runtime.diagnostics import LogLimiter
 from broker.topic.name import check_topic_name
 
 log = logging.getLogger("broker.hook")

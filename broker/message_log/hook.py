@@ -17,10 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from broker.bounded import BoundedCache
 from broker.config import MessageLog as Settings
 from broker.errors import ConfigError, ImplementationSpecificError, MqttError, QuotaExceeded, ReasonCode
-from broker.futures import fail, resolve
 from broker.hook.base import BrokerApi, ClientInfo, Hold, HookBase, Origin, SessionState
 from broker.hook.login import is_known_user
 from broker.message_log.line import NO_PUBLISHER, MessageRecord, Publisher, format_event, format_message
@@ -34,10 +32,12 @@ from broker.message_log.segment import Disk
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
-from broker.store_time import StoreTime
-from broker.system import is_out_of_space
-from broker.threads import acquire_in_thread, wait_despite_cancellation
-from broker.timing import monotonic
+from broker.runtime.bounded import BoundedCache
+from broker.runtime.futures import fail, resolve
+from broker.runtime.store_time import StoreTime
+from broker.runtime.system import is_out_of_space
+from broker.runtime.threads import acquire_in_thread, wait_despite_cancellation
+from broker.runtime.timing import monotonic
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter
 

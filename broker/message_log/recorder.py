@@ -14,7 +14,7 @@ from broker.message_log.line import format_gap
 from broker.message_log.names import HOUR, OpenSegment
 from broker.message_log.room import NoRoom
 from broker.message_log.segment import Disk, Segment
-from broker.timing import monotonic, sleep_blocking
+from broker.runtime.timing import monotonic, sleep_blocking
 
 log = logging.getLogger("broker.log")
 

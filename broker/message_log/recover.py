@@ -22,7 +22,7 @@ from broker.message_log.names import (
     open_segment,
 )
 from broker.message_log.segment import GZIP_WBITS, PART_SUFFIX, READ_BYTES, leftovers, make_folder, publish
-from broker.system import is_out_of_space, open_file, sync_file, sync_folder, try_lock
+from broker.runtime.system import is_out_of_space, open_file, sync_file, sync_folder, try_lock
 
 log = logging.getLogger("broker.log")
 

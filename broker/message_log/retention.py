@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from broker.message_log.names import KINDS, ClosedSegment, closed_segments
 from broker.message_log.recover import VERSION
-from broker.store_time import StoreTime
+from broker.runtime.store_time import StoreTime
 
 log = logging.getLogger("broker.log")
 

@@ -6,7 +6,7 @@ import errno
 import os
 from pathlib import Path
 
-from broker import system
+from broker.runtime import system
 from broker.store.headroom import protected_bytes
 
 

@@ -6,9 +6,9 @@ from binascii import b2a_base64, crc32
 from json.encoder import encode_basestring_ascii as quoted
 from typing import Any
 
-from broker.bounded import BoundedCache
 from broker.message_log.line import FLAGS, properties_text
 from broker.packet.properties import Place, read_properties
+from broker.runtime.bounded import BoundedCache
 
 MAX_CACHED_TEXTS = 10_000  # for topics, and as many for property blocks
 MAX_CACHED_TOPIC_BYTES = 256

@@ -21,7 +21,7 @@ from broker.message_log.names import (
     open_folder,
     open_segment,
 )
-from broker.system import open_file, sync_data, sync_folder
+from broker.runtime.system import open_file, sync_data, sync_folder
 
 log = logging.getLogger("broker.log")
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 
-from broker.diagnostics import quote
 from broker.hook.base import ClientInfo, HookBase
 from broker.mqtt.client import Client
 from broker.mqtt.packet_text import describe_packet
 from broker.mqtt.tracing import Trace
 from broker.packet.packets import Connect, Packet, SubscribeRequest
+from broker.runtime.diagnostics import quote
 
 packet_log = logging.getLogger("broker.packet")
 subscription_log = logging.getLogger("broker.subscription")

@@ -23,7 +23,6 @@ from typing import Any, Final
 
 from broker.config import Protocol
 from broker.core.devices import Visit
-from broker.diagnostics import quote
 from broker.errors import (
     DisconnectedByClient,
     MqttError,
@@ -51,6 +50,7 @@ from broker.packet.message import Message, encode_publish
 from broker.packet.packets import NO_PROPERTIES, Connack, Packet, Properties
 from broker.packet.payloads import payload_bytes
 from broker.packet.reader import PacketReader, Readers
+from broker.runtime.diagnostics import quote
 from broker.session.alias import OutboundAliases, encode_aliased
 from broker.session.backlog import Backlog
 from broker.session.session import Session

@@ -13,15 +13,15 @@ import asyncio
 import logging
 from typing import Final
 
-from broker.diagnostics import quote
 from broker.errors import ImplementationSpecificError, MqttError, StreamEnded
 from broker.mqtt.client import HANDLER_RUNNING, NEW, Client
 from broker.mqtt.client_state import Pause, ReadState
 from broker.mqtt.fastlane.runs import ACK_BYTES, FIRST_BYTES, MAX_LANE_PACKET_BYTES, PUBACK
 from broker.mqtt.output import NO_BACKPRESSURE
 from broker.mqtt.refusal import check_first_bytes
+from broker.runtime.diagnostics import quote
+from broker.runtime.timing import monotonic, sleep
 from broker.stats import Stats
-from broker.timing import monotonic, sleep
 from broker.transport.base import FramingError
 
 log = logging.getLogger("broker.client")

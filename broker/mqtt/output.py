@@ -23,17 +23,17 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol
 
 from broker.config import Limits
-from broker.futures import resolve
 from broker.hook.base import ClientInfo
 from broker.hook.validation import future_error
 from broker.packet.message import Message
+from broker.runtime.futures import resolve
+from broker.runtime.timing import sleep
 from broker.session.context import ignore
 from broker.session.record import StoredRun
 from broker.stats import Stats
 from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget
 from broker.store.journal import Journal
 from broker.store.order import Action
-from broker.timing import sleep
 from broker.transport.base import Connection, Octets
 from broker.transport.iteration import LoopIteration
 

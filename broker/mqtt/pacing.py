@@ -9,7 +9,7 @@ from broker.core.rate_limits import InputRate
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
 from broker.packet.packets import Packet, Publish, Subscribe, Unsubscribe
-from broker.timing import monotonic, sleep
+from broker.runtime.timing import monotonic, sleep
 
 Dispatch = Callable[[Client, Packet], Awaitable[None] | None]
 

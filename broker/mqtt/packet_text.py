@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from broker.diagnostics import quote
 from broker.errors import ReasonCode
 from broker.packet.enums import Version
 from broker.packet.packets import (
@@ -21,6 +20,7 @@ from broker.packet.packets import (
     Unsuback,
     Unsubscribe,
 )
+from broker.runtime.diagnostics import quote
 
 MAX_ITEMS = 20  # filters or Reason Codes
 MAX_PROPERTY_CHARACTERS = 200

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 from broker.core.rate_limits import limits_input
 from broker.core.service import Service
 from broker.core.slices import SlicedQueue, Step
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, QuotaExceeded, ServerShuttingDown
 from broker.hook.cancellation import cancel_task
 from broker.hook.eager import ResumedCoroutine
@@ -33,9 +32,10 @@ from broker.mqtt.sweep_schedule import SweepSchedule
 from broker.packet.enums import Version
 from broker.packet.packets import Disconnect, Packet, Pingreq, Puback, Pubcomp, Pubrec
 from broker.packet.reader import Readers, TopicNames
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.timing import sleep
 from broker.session.session import Session
 from broker.session.survey import BacklogSurvey
-from broker.timing import sleep
 from broker.transport.base import Connection, Peer
 
 if TYPE_CHECKING:

@@ -17,7 +17,6 @@ from broker.core.slices import Step
 from broker.core.source import Sender
 from broker.core.stored_rules import delete_login_rules, restore_login_rules
 from broker.core.will_permissions import restore_will_permissions, save_will_permission
-from broker.diagnostics import log_event, quote
 from broker.errors import (
     DisconnectedByClient,
     MqttError,
@@ -32,10 +31,11 @@ from broker.mqtt.client import Client
 from broker.mqtt.refusal import describe
 from broker.mqtt.state import MqttState
 from broker.packet.packets import Connect
+from broker.runtime.diagnostics import log_event, quote
+from broker.runtime.timing import sleep
 from broker.session.context import NEVER
 from broker.session.session import Session
 from broker.session.will import will_deadline
-from broker.timing import sleep
 
 log = logging.getLogger("broker.client")
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 
 from broker.core.rate_limits import TakeoverLimiter
 from broker.core.state import Core
-from broker.locks import KeyedLocks
 from broker.mqtt.client import Client
 from broker.packet.packets import Properties
+from broker.runtime.locks import KeyedLocks
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)

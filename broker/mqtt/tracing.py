@@ -14,12 +14,12 @@ from typing import Any
 from broker.core.receipt import UNMATCHED, Receipt
 from broker.core.sink import SinkRegistry, TopicSink
 from broker.core.source import Source
-from broker.diagnostics import quote
 from broker.mqtt.client import Client, ClientContext, no_fast_lane
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Packet
 from broker.packet.reader import PacketReader
+from broker.runtime.diagnostics import quote
 from broker.transport.base import Octets
 
 log = logging.getLogger("broker.client")

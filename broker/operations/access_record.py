@@ -15,7 +15,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from broker.acl.rules import EVERYONE
+from broker.auth.acl.rules import EVERYONE
 from broker.core.cluster import ClusterNode
 from broker.core.state import Core
 from broker.errors import BrokerError, NotFound
@@ -23,7 +23,7 @@ from broker.operations.accounts import Accounts, ChangedLine, list_briefly
 from broker.operations.file_update import Entry, FileUpdate, digest_hash
 from broker.operations.node_requests import Unrecorded
 from broker.operations.old_access_record import apply_old_requests, find_old_requests
-from broker.text_files import in_steps
+from broker.runtime.text_files import in_steps
 
 log = logging.getLogger("broker.cluster")
 

@@ -14,21 +14,21 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from broker.acl.file import RuleEdit, edit_rules
-from broker.acl.hook import AclFile
-from broker.acl.rules import EVERYONE, Subject
 from broker.auth import Authenticator
+from broker.auth.acl.file import RuleEdit, edit_rules
+from broker.auth.acl.hook import AclFile
+from broker.auth.acl.rules import EVERYONE, Subject
 from broker.auth.password_file import set_user
 from broker.auth.passwords import Passwords
 from broker.core.reload import prepare_all
 from broker.core.revocation import forget_permissions, recheck_sessions
 from broker.core.state import Core
-from broker.diagnostics import quote
 from broker.errors import BrokerError, ConfigError, NotFound
-from broker.listeners import Listeners
+from broker.mqtt.listeners import Listeners
 from broker.operations.mounts import check_not_replaced
-from broker.reloading import apply_user_changes
-from broker.text_files import Lines, edit_lines, in_steps
+from broker.operations.reloading import apply_user_changes
+from broker.runtime.diagnostics import quote
+from broker.runtime.text_files import Lines, edit_lines, in_steps
 
 Audience = Literal["everyone", "anonymous"]
 AUDIENCES: dict[str, Subject] = {"everyone": EVERYONE, "anonymous": None}

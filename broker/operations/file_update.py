@@ -9,12 +9,12 @@ from collections import defaultdict
 from operator import attrgetter
 from typing import NamedTuple
 
-from broker.acl.file import RuleEdit, edit_rules, rules_by_subject
-from broker.acl.rules import EVERYONE, Subject
+from broker.auth.acl.file import RuleEdit, edit_rules, rules_by_subject
+from broker.auth.acl.rules import EVERYONE, Subject
 from broker.auth.password_file import edit_users, hashes_by_user
 from broker.errors import BrokerError
 from broker.operations.accounts import ChangedLine, is_denial
-from broker.text_files import Lines, edit_lines, read_lines
+from broker.runtime.text_files import Lines, edit_lines, read_lines
 
 COMMENT = "# pybroker cluster revision: "  # mosquitto_passwd needs a colon in every line
 COMMENT_PATTERN = re.compile(re.escape(COMMENT) + r"([0-9]{1,20})\s*")

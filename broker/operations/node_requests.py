@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from broker.core.cluster import ClusterNode
-from broker.diagnostics import quote
 from broker.errors import AlreadyExists, BrokerError, ConfigError, NotFound
+from broker.runtime.diagnostics import quote
 from broker.transport.http11 import HttpError
 from broker.web.statuses import error_status
 

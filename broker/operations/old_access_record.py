@@ -12,7 +12,7 @@ import logging
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from broker.acl.rules import Subject
+from broker.auth.acl.rules import Subject
 from broker.core.cluster import ClusterNode
 from broker.core.state import Core
 from broker.errors import BrokerError
@@ -20,7 +20,7 @@ from broker.operations.accounts import AUDIENCES, Accounts, is_denial, list_brie
 from broker.operations.file_update import revision_of
 from broker.operations.node_requests import FINGERPRINTS_COMMAND
 from broker.operations.user_changes import normalize_rules
-from broker.text_files import read_lines
+from broker.runtime.text_files import read_lines
 
 log = logging.getLogger("broker.cluster")
 

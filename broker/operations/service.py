@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from broker.config import Config
 from broker.core.service import Problem, Service
 from broker.core.slices import Step
-from broker.diagnostics import quote
 from broker.errors import AlreadyExists, BrokerError, ConfigError
 from broker.mqtt.state import MqttState
 from broker.operations.disconnection import Disconnector
-from broker.threads import wait_despite_cancellation
+from broker.runtime.diagnostics import quote
+from broker.runtime.threads import wait_despite_cancellation
 
 if TYPE_CHECKING:
     from broker.operations.access_record import AccessRecord
     from broker.operations.accounts import Accounts
     from broker.operations.node_requests import NodeRequests
-    from broker.reloading import ReloadResult
+    from broker.operations.reloading import ReloadResult
 
 log = logging.getLogger("broker")
 
@@ -159,7 +159,7 @@ class Operations(Service):
     ) -> ReloadResult:
         """Reload this node after the earlier changes. *running* returns the settings that it then has."""
         from broker.operations.mounts import find_replaced_files
-        from broker.reloading import Reloader
+        from broker.operations.reloading import Reloader
 
         core = self._core
 

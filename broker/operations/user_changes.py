@@ -12,17 +12,17 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
-from broker.acl.file import normalize_rule
-from broker.acl.rules import EVERYONE, Subject
+from broker.auth.acl.file import normalize_rule
+from broker.auth.acl.rules import EVERYONE, Subject
 from broker.auth.hashes import hash_pbkdf2
 from broker.auth.password_file import check_password, check_user_name
 from broker.core.ban_service import BanService
-from broker.diagnostics import quote
 from broker.embedding.arguments import check_text, wrong_type
 from broker.errors import AlreadyExists, BrokerError, ConfigError, NotFound
 from broker.mqtt.state import MqttState
 from broker.operations.accounts import AUDIENCES, UNCHANGED, Accounts, check_writable, is_denial, list_briefly
 from broker.operations.disconnection import Disconnector
+from broker.runtime.diagnostics import quote
 
 log = logging.getLogger("broker.access")
 

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from broker.backoff import Backoff
-from broker.diagnostics import INTERVAL_SECONDS
-from broker.timing import monotonic, sleep
+from broker.runtime.backoff import Backoff
+from broker.runtime.diagnostics import INTERVAL_SECONDS
+from broker.runtime.timing import monotonic, sleep
 
 MIN_FAILURES: Final = 2  # in a row, before the service is listed as a problem
 FORGET_AFTER_SECONDS: Final = 300.0  # a service that is not being asked is not known to fail

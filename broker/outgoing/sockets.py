@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import chain, zip_longest
 from typing import Any, Final
 
-from broker.timing import monotonic
+from broker.runtime.timing import monotonic
 
 ATTEMPT_DELAY_SECONDS: Final = 0.25  # [RFC 8305 5]
 

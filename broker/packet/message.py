@@ -8,7 +8,6 @@ from json import loads
 from math import ceil
 from typing import Any, Final
 
-from broker.bounded import BoundedCache
 from broker.packet import raw as raw_packets
 from broker.packet.enums import Version
 from broker.packet.packets import NO_PROPERTIES, Properties, PropertyBlock
@@ -24,6 +23,7 @@ from broker.packet.raw import MAX_PACKET_ID as LAST_IDENTIFIER
 from broker.packet.raw import packet_id_bytes as halves
 from broker.packet.raw import topic_size
 from broker.packet.wire import Seen, TopicNames, read_varint, string_bytes, varint_bytes
+from broker.runtime.bounded import BoundedCache
 
 # The names from packet.raw and packet.properties are also part of this module's public interface.
 __all__ = [

@@ -1,4 +1,4 @@
-"""Queues and streams, built on `queue_storage/`. They join the core as a sink, a provider and a service.
+"""Queues and streams, built on `queues/storage/`. They join the core as a sink, a provider and a service.
 
     publish -> sink -> log -> Consumer -> Member -> Feed -> MQTT session or Python iterator
 
@@ -7,6 +7,6 @@ it; a group's consumer has several. A *feed* holds all members of one subscriber
 Subscribers pull, so a slow one costs no memory and never slows a publisher.
 """
 
-from broker.lazy import import_on_access
+from broker.runtime.lazy import import_on_access
 
 __getattr__ = import_on_access(__name__)

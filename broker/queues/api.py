@@ -10,7 +10,6 @@ from itertools import count
 from broker.embedding.arguments import check_text
 from broker.errors import PacketTooLarge, TopicNameInvalid
 from broker.packet.packets import Properties
-from broker.queue_storage import QueueClient
 from broker.queues.arguments import build_job, check_client_name, check_group, check_index, queue_log_names
 from broker.queues.dead_letters import DeadLetter, read_dead_letters, retry_dead_letters
 from broker.queues.descriptions import ClientDescription, QueueDescription, describe_client, describe_log
@@ -34,6 +33,7 @@ from broker.queues.names import (
 from broker.queues.policy import QueuePolicy
 from broker.queues.service import QueueService
 from broker.queues.sink import ProgramAppend
+from broker.queues.storage import QueueClient
 from broker.topic.name import check_topic_name
 
 

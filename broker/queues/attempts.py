@@ -11,8 +11,8 @@ from collections import OrderedDict
 from dataclasses import dataclass
 
 from broker.config.schema import Default
-from broker.extension import replaceable
-from broker.queue_storage import Cursor
+from broker.queues.storage import Cursor
+from broker.runtime.extension import replaceable
 
 MAX_REMEMBERED_RECORDS = 100_000
 SUSPECT_AFTER_LOSSES = 2  # a record that went unanswered this often is delivered alone

@@ -6,10 +6,10 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Container
 
-from broker.extension import replaceable
-from broker.queue_storage import Cursor, Lease, Reader, Record
-from broker.queue_storage.storage import RECORD_OVERHEAD_BYTES, memory_cost
 from broker.queues.names import QUEUE
+from broker.queues.storage import Cursor, Lease, Reader, Record
+from broker.queues.storage.storage import RECORD_OVERHEAD_BYTES, memory_cost
+from broker.runtime.extension import replaceable
 from broker.store.budget import ByteBudget
 
 READ_AHEAD_BYTES = 8 << 20

@@ -13,18 +13,18 @@ from math import inf
 
 from broker.config.schema import Default
 from broker.core.state import Core
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError
-from broker.extension import replaceable
 from broker.packet.message import Message
-from broker.queue_storage import Cursor, Lease, Logs, Record
 from broker.queues.attempts import SUSPECT_AFTER_LOSSES, AttemptHistory, Attempts, chances_left
 from broker.queues.backlog import CursorBacklog
 from broker.queues.handler_names import SHARED, handler_filter
 from broker.queues.messages import MessageBuilder, dead_letter, delayed, read_retry, retry_copy
 from broker.queues.names import GROUP, QUEUE, Target, dead_log_name, delay_log_name
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
+from broker.queues.storage import Cursor, Lease, Logs, Record
 from broker.queues.topic_order import TopicOrder
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.extension import replaceable
 
 MAX_SKIPS_PER_TAKE = 256  # expired or refused records passed over before the event loop gets a turn
 MAX_RESTING_RECORDS = 10_000  # with this many waiting for a retry, no new record is delivered

@@ -6,15 +6,15 @@ import contextlib
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from broker.diagnostics import quote
 from broker.errors import Conflict, QuotaExceeded, StoreUnavailable
-from broker.locks import KeyedLocks
 from broker.packet.message import Message
-from broker.queue_storage import Append, Log, Logs, Record
-from broker.queue_storage.policy import Unread
 from broker.queues.messages import DEAD_TIME, moved_dead_letter, read_dead_letter, retry_copy
 from broker.queues.names import QUEUE, dead_log_name
-from broker.store_time import StoreTime
+from broker.queues.storage import Append, Log, Logs, Record
+from broker.queues.storage.policy import Unread
+from broker.runtime.diagnostics import quote
+from broker.runtime.locks import KeyedLocks
+from broker.runtime.store_time import StoreTime
 
 _locks = KeyedLocks()  # by log
 

@@ -16,14 +16,14 @@ from contextlib import suppress
 from typing import Any
 
 from broker.errors import BrokerError, StoreUnavailable
-from broker.futures import cancel_and_wait
-from broker.queue_storage import Log
 from broker.queues.consumer import Assignment, ConsumerContext, Member
 from broker.queues.feed import Feed
 from broker.queues.membership import Membership
 from broker.queues.messages import read_delayed
 from broker.queues.names import DELAYS, ReadOptions, Target, delay_log_name
-from broker.timing import sleep
+from broker.queues.storage import Log
+from broker.runtime.futures import cancel_and_wait
+from broker.runtime.timing import sleep
 
 GROUP_NAME = "@delay"
 MOVES_PER_TURN = 100

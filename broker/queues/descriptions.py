@@ -6,8 +6,8 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from broker.queue_storage import Cursor, Log, Logs, QueueClient
 from broker.queues.names import QUEUE
+from broker.queues.storage import Cursor, Log, Logs, QueueClient
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import struct
 
 from broker.core.state import Core
-from broker.queue_storage import QueueClient, QueueClients
 from broker.queues.names import GROUP
+from broker.queues.storage import QueueClient, QueueClients
 from broker.store.notes import ScopedNotes
 
 TIME = struct.Struct("<d")

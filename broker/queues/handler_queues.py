@@ -8,9 +8,9 @@ from typing import Any
 
 from broker.core.service import Problem
 from broker.errors import StoreUnavailable
-from broker.queue_storage import Log, Logs
 from broker.queues.handler_names import EMBEDDED, HANDLER_GROUP, handler_filter
 from broker.queues.names import GROUP, QUEUE, dead_log_name
+from broker.queues.storage import Log, Logs
 
 logger = logging.getLogger("broker.queues")
 

@@ -15,8 +15,8 @@ from broker.queues.consumer import Assignment, Member
 from broker.queues.feed import Feed
 from broker.queues.names import QUEUE, ReadOptions, Target, format_seconds, parse_start
 from broker.queues.service import QueueService
-from broker.threads import call_in_loop
-from broker.timing import sleep
+from broker.runtime.threads import call_in_loop
+from broker.runtime.timing import sleep
 
 MESSAGES_PER_TURN = 100  # a program that never waits still lets the broker run after this many
 

@@ -9,10 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
-from broker.diagnostics import quote
 from broker.errors import MqttError, NotAuthorized
-from broker.extension import replaceable
-from broker.queue_storage import Cursor, Leases, Log, QueueClient
 from broker.queues.consumer import Consumer, ConsumerContext, Member
 from broker.queues.feed import PROGRAM, Feed
 from broker.queues.handler_names import handler_filter
@@ -29,6 +26,9 @@ from broker.queues.names import (
 )
 from broker.queues.overdue import check_members
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
+from broker.queues.storage import Cursor, Leases, Log, QueueClient
+from broker.runtime.diagnostics import quote
+from broker.runtime.extension import replaceable
 
 logger = logging.getLogger("broker.queues")
 

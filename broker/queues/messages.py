@@ -8,10 +8,10 @@ from typing import NamedTuple
 from broker.packet.message import ENCODED_TOPICS, Message
 from broker.packet.properties import Place, properties_size, property_block
 from broker.packet.wire import varint_bytes
-from broker.queue_storage import Log, Record
-from broker.queue_storage.copies import without_expiry
 from broker.queues.names import DELAY_PROPERTY, INTEGER, QUEUE, dead_log_name
-from broker.store_time import StoreTime
+from broker.queues.storage import Log, Record
+from broker.queues.storage.copies import without_expiry
+from broker.runtime.store_time import StoreTime
 
 MAX_PRESET_BYTES = 4096  # presetting copies the payload, which only an MQTT 5 subscriber needs
 OFFSET_PAIR_BYTES = 11  # without the digits

@@ -6,8 +6,8 @@ runs only for the oldest job that a member holds, and nothing is repeated unless
 
 from __future__ import annotations
 
-from broker.diagnostics import quote
 from broker.queues.consumer import Consumer, ConsumerContext, Member
+from broker.runtime.diagnostics import quote
 
 MAX_PATIENCE_FACTOR = 20  # long jobs stretch the default `ack_wait` by up to this much
 LONG_HOLD_SECONDS = 300.0  # a job that has no time limit is reported after this

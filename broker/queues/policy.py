@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from broker.config.queues import Queues, RetentionRule, Streams, parse_retention_rule
-from broker.queue_storage import LogPolicy, Retention
 from broker.queues.names import MAX_IN_FLIGHT, QUEUE
+from broker.queues.storage import LogPolicy, Retention
 from broker.topic.match import match
 
 STREAM_EXPIRY_FACTOR = 10  # an unused stream keeps its epoch for this many times its maximum age

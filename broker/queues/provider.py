@@ -7,16 +7,16 @@ from contextlib import suppress
 
 from broker.core.source import Source
 from broker.core.subscriptions import FilterProvider
-from broker.diagnostics import quote
 from broker.errors import MqttError, NotAuthorized, TopicFilterInvalid
 from broker.packet.packets import Connect, Properties
-from broker.queue_storage.session_states import RestoredState
 from broker.queues.consumer import ConsumerContext
 from broker.queues.membership import Membership
 from broker.queues.names import QUEUE, ReadOptions, Target, parse_filter, parse_options, refusal
 from broker.queues.restore import restore_feed
 from broker.queues.scheduler import Scheduler
 from broker.queues.session_feed import SessionFeed
+from broker.queues.storage.session_states import RestoredState
+from broker.runtime.diagnostics import quote
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.topic.name import split_share
 from broker.topic.subscription import Subscriber, Subscription

@@ -17,14 +17,14 @@ from typing import Any, Self, TypeVar
 
 from broker.embedding.thread import BrokerThread
 from broker.errors import BrokerError, LeaseLost, ReasonCode
-from broker.futures import resolve
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Properties, Publish
 from broker.queues.arguments import build_job, check_client_name, check_group, queue_log_names
 from broker.queues.names import DELAY_PROPERTY, QUEUE, format_seconds, parse_in_flight, parse_start
 from broker.queues.remote_links import UNSTARTED, Answer, Job, JobPublisher, Server, Subscriber
-from broker.threads import await_in_loop
-from broker.timing import monotonic
+from broker.runtime.futures import resolve
+from broker.runtime.threads import await_in_loop
+from broker.runtime.timing import monotonic
 
 T = TypeVar("T")
 Position = str | int | datetime

@@ -14,16 +14,16 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from broker import errors
-from broker.backoff import Backoff
 from broker.config.bridge import ADDRESS_FORMS, parse_remote_address
 from broker.errors import BrokerError, LeaseLost, MqttError, ReasonCode
-from broker.futures import cancel_and_wait
-from broker.mqtt_client import ConnectionEnded, ConnectRefused, OutgoingConnection, connect, describe_reason
-from broker.mqtt_client.protocol import Acknowledgement
 from broker.outgoing.health import Health
+from broker.outgoing.mqtt import ConnectionEnded, ConnectRefused, OutgoingConnection, connect, describe_reason
+from broker.outgoing.mqtt.protocol import Acknowledgement
 from broker.packet.packets import Connect, Properties, Publish, SubscribeRequest
 from broker.queues.names import GROUP
-from broker.timing import monotonic, sleep
+from broker.runtime.backoff import Backoff
+from broker.runtime.futures import cancel_and_wait
+from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.queues")
 

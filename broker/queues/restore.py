@@ -8,11 +8,11 @@ from typing import Any
 
 from broker.packet.message import Message
 from broker.packet.raw import MAX_PACKET_ID
-from broker.queue_storage import Cursor, Logs, Reader
-from broker.queue_storage.session_states import RestoredState
 from broker.queues.membership import Membership, stream_cursor
 from broker.queues.names import QUEUE, parse_filter, parse_in_flight
 from broker.queues.session_feed import SessionFeed, SessionMember, Unacknowledged
+from broker.queues.storage import Cursor, Logs, Reader
+from broker.queues.storage.session_states import RestoredState
 from broker.session.delivery import WAIT_PUBACK, WAIT_PUBREC, Delivery
 
 UNSTORED_PACKET_IDS = 20_000  # more than a session sends between two commits

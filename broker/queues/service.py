@@ -10,12 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from broker.core.service import Problem, Service
 from broker.core.state import Core
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import BrokerError
-from broker.extension import replaceable
 from broker.packet.message import Message
-from broker.queue_storage import Log, Logs
-from broker.queue_storage.storage import LogStorage
 from broker.queues.attempts import AttemptHistory
 from broker.queues.consumer import ConsumerContext
 from broker.queues.handler_queues import HandlerQueues
@@ -26,7 +22,11 @@ from broker.queues.provider import QueueProvider
 from broker.queues.sink import LogSink, ProgramAppend
 from broker.queues.standalone_membership import StandaloneMembership
 from broker.queues.status import StatusTopics
-from broker.threads import await_in_loop, running_loop
+from broker.queues.storage import Log, Logs
+from broker.queues.storage.storage import LogStorage
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.extension import replaceable
+from broker.runtime.threads import await_in_loop, running_loop
 
 if TYPE_CHECKING:
     from broker.queues.delays import Delays

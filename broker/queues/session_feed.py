@@ -13,17 +13,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
-from broker.diagnostics import quote
 from broker.errors import MqttError, ReasonCode
 from broker.packet.enums import Version
 from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.raw import MAX_PACKET_ID
-from broker.queue_storage import Log, Reader, Record
 from broker.queues.consumer import Assignment, ConsumerContext, Member, Progress
 from broker.queues.feed import Feed, Registration
 from broker.queues.membership import Membership
 from broker.queues.names import QUEUE, ReadOptions, Target, bad_option, parse_delay
 from broker.queues.scheduler import Scheduler
+from broker.queues.storage import Log, Reader, Record
+from broker.runtime.diagnostics import quote
 from broker.session.context import SessionClient
 from broker.session.delivery import DONE, WAIT_PUBCOMP, Delivery
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session

@@ -9,20 +9,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from broker.bounded import BoundedCache
 from broker.config.queues import parse_rule
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt
 from broker.core.replies import may_request_answer
 from broker.core.sink import TopicSink
 from broker.core.source import PROGRAM, Source
 from broker.core.state import Core
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import Conflict, MqttError, NotAuthorized, StoreUnavailable
-from broker.extension import replaceable
 from broker.hook.base import ClientInfo, Hold, Origin
 from broker.packet.message import Message
 from broker.packet.properties import EncodedProperties
-from broker.queue_storage import Append, Logs
 from broker.queues.handler_names import HANDLER_PREFIXES
 from broker.queues.messages import delayed
 from broker.queues.names import (
@@ -36,6 +32,10 @@ from broker.queues.names import (
     refusal,
 )
 from broker.queues.policy import QueuePolicy
+from broker.queues.storage import Append, Logs
+from broker.runtime.bounded import BoundedCache
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.extension import replaceable
 from broker.topic.match import match
 
 MAX_CACHED_TOPICS = 10_000

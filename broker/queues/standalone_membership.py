@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 
 from broker.errors import SessionActive
-from broker.queue_storage import Cursor, Lease, QueueClient
 from broker.queues.consumer import Consumer, ConsumerContext, Member
 from broker.queues.expiry import TransientClients
 from broker.queues.feed import Feed
 from broker.queues.membership import Membership, client_name, start_offset
 from broker.queues.names import OLDEST, ReadOptions
 from broker.queues.policy import QueuePolicy
+from broker.queues.storage import Cursor, Lease, QueueClient
 
 
 class StandaloneMembership(Membership):

@@ -9,10 +9,10 @@ from broker.core.source import SYS
 from broker.core.state import Core
 from broker.core.subscriptions import FilterProvider
 from broker.packet.message import Message
-from broker.queue_storage import Log, Logs, QueueClient
 from broker.queues.names import QUEUE
+from broker.queues.storage import Log, Logs, QueueClient
+from broker.runtime.timing import sleep
 from broker.session.session import Session
-from broker.timing import sleep
 from broker.topic.match import match
 from broker.topic.name import MAXIMUM_LENGTH, has_wildcard, split_share
 from broker.topic.subscription import Subscriber, Subscription

@@ -28,10 +28,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import QuotaExceeded
-from broker.futures import resolve
 from broker.packet.message import Message
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.futures import resolve
 from broker.session.allowance import Allowance
 from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget
 from broker.store.order import Action

@@ -19,10 +19,10 @@ from functools import partial
 from operator import attrgetter
 from typing import Final, TypeVar
 
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import StoreUnavailable
-from broker.futures import cancel_and_wait
 from broker.packet.message import Message
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.futures import cancel_and_wait
 from broker.session import queue_limits
 from broker.session.context import NEVER, SessionContext
 from broker.session.delivery import Delivery

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
-from broker.bounded import BoundedCache
 from broker.errors import StoreError
 from broker.packet.message import Message, Retained
+from broker.runtime.bounded import BoundedCache
 from broker.store.budget import DiskSpace
 from broker.topic.match import match
 from broker.topic.name import split_share

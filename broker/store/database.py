@@ -7,8 +7,8 @@ import sqlite3
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from broker import system
 from broker.errors import StoreError
+from broker.runtime import system
 from broker.store.base import Row, Table, full_error
 from broker.store.schema import APPLICATION_ID, COLUMNS, FORMAT, column_names, tables_of
 

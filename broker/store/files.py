@@ -6,10 +6,10 @@ import contextlib
 import os
 import re
 
-from broker import system
 from broker.errors import StoreError, StoreInUse
+from broker.runtime import system
+from broker.runtime.timing import monotonic, sleep_blocking
 from broker.store.database import translate_errors
-from broker.timing import monotonic, sleep_blocking
 
 LOCK_TIMEOUT_SECONDS = 1.0  # gives a process that is exiting time to release the lock
 

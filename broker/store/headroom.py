@@ -20,7 +20,7 @@ import os
 import sqlite3
 from collections.abc import Iterator
 
-from broker import system
+from broker.runtime import system
 from broker.store.budget import MAX_LIVE_DISK_BYTES, DiskSpace
 from broker.store.database import count_pages
 from broker.store.files import size_of

@@ -10,8 +10,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 from broker.errors import BrokerError, MqttError, ReasonCode, StoreError, StoreUnavailable
-from broker.futures import resolve
 from broker.packet.message import Message
+from broker.runtime.futures import resolve
+from broker.runtime.timing import monotonic, sleep
 from broker.store import pacing
 from broker.store.base import (
     REFUSING_ATTEMPTS,
@@ -33,7 +34,6 @@ from broker.store.pacing import DELIVERY_TABLES, FLEET_WINDOW_SECONDS, PACED_TAB
 from broker.store.postponed import Postponed
 from broker.store.rows import encode_changes, message_row
 from broker.store.writer import WriterThread
-from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.store")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from broker.extension import replaceable
+from broker.runtime.extension import replaceable
 from broker.store.base import Row, Table
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal

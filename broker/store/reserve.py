@@ -7,8 +7,8 @@ import os
 from collections.abc import Callable
 from typing import TypeVar
 
-from broker import system
 from broker.errors import StoreError
+from broker.runtime import system
 from broker.store.database import is_out_of_space
 from broker.store.files import size_of
 

@@ -14,8 +14,8 @@ import heapq
 from collections.abc import Iterator
 
 from broker.errors import QuotaExceeded
-from broker.extension import replaceable
 from broker.packet.message import Message, Plain, Retained, as_message, as_plain, plain_size, retained_size
+from broker.runtime.extension import replaceable
 from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.retained_rows import RetainedRows

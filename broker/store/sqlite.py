@@ -12,9 +12,10 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
-from broker import system
 from broker.errors import StoreError
 from broker.packet.message import MAX_PLAIN_BODY_BYTES
+from broker.runtime import system
+from broker.runtime.store_time import MAX_SECONDS
 from broker.store import chunk_queries, splitting, vacuum
 from broker.store.base import REFUSING_ATTEMPTS, Batch, Fsync, LogPoint, Row, StoreClock, Table, full_error
 from broker.store.budget import DiskSpace
@@ -36,7 +37,6 @@ from broker.store.headroom import Headroom
 from broker.store.schema import FORMAT, MIGRATIONS, RENEW_EPOCHS, create_statements
 from broker.store.statements import TRIM_LOGS, Statement, batch_statements
 from broker.store.validation import LAST_ID
-from broker.store_time import MAX_SECONDS
 
 log = logging.getLogger("broker.store")
 

@@ -6,7 +6,7 @@ import logging
 import os
 import sqlite3
 
-from broker import system
+from broker.runtime import system
 from broker.store.database import count_pages, is_out_of_space
 from broker.store.headroom import MIN_HEADROOM_BYTES
 

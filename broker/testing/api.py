@@ -20,6 +20,8 @@ from broker.embedding.thread import BrokerThread
 from broker.errors import BrokerError, ReasonCode
 from broker.hook.base import HookBase
 from broker.mqtt.refusal import CONNACK_CODES, DISCONNECT_CODES
+from broker.runtime.threads import acquire_in_thread
+from broker.runtime.timing import monotonic, sleep_blocking
 from broker.testing.applications import App
 from broker.testing.calls import Calls, in_task
 from broker.testing.driver import Driver, describe_client
@@ -28,8 +30,6 @@ from broker.testing.history import ConnectionEvent, RecordedMessage, Records, sh
 from broker.testing.matching import Expectation, PayloadPattern
 from broker.testing.results import ClientResult, EventResult, MessageResult
 from broker.testing.settings import Settings, build_config
-from broker.threads import acquire_in_thread
-from broker.timing import monotonic, sleep_blocking
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter
 from broker.transport.listen import parse_address

@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import cast
 
+from broker.app.background_remote import BackgroundRemoteBroker
 from broker.app.remote import RemoteBroker
 from broker.background import BackgroundBroker
-from broker.background_remote import BackgroundRemoteBroker
 from broker.broker import Broker
 from broker.config import Config
 from broker.embedding.arguments import wrong_type

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from broker.embedding.thread import BrokerThread
 from broker.errors import BrokerError
-from broker.threads import running_loop
+from broker.runtime.threads import running_loop
 
 __tracebackhide__ = True  # makes pytest report a failure at the line of the test
 

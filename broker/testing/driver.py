@@ -16,12 +16,12 @@ from broker.hook.base import ClientInfo, HookBase
 from broker.mqtt.client import Client
 from broker.mqtt.handlers.deadlines import keep_alive_deadline
 from broker.packet.message import Message
+from broker.runtime.timing import monotonic, sleep
 from broker.testing.applications import make_loan
 from broker.testing.calls import Unmet
 from broker.testing.faults import Fault, FaultInjector
 from broker.testing.history import MAX_SHOWN_LINES, History, shorten
 from broker.testing.settings import choose_ports
-from broker.timing import monotonic, sleep
 from broker.topic.match import match
 from broker.topic.name import has_wildcard, split_share
 

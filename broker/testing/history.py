@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from broker.config import Config
-from broker.drop_reporter import REFUSAL_REASONS, drop_explanations
+from broker.core.drop_reporter import REFUSAL_REASONS, drop_explanations
 from broker.errors import MqttError, ReasonCode
 from broker.hook.base import ClientInfo, HookBase, Origin
 from broker.packet.message import Message

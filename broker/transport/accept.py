@@ -16,9 +16,9 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from broker import system
-from broker.diagnostics import LogLimiter
-from broker.timing import monotonic
+from broker.runtime import system
+from broker.runtime.diagnostics import LogLimiter
+from broker.runtime.timing import monotonic
 
 ACCEPT_BATCH = 64  # connections accepted from one socket in one iteration of the loop
 MIN_PACED_RATE = 1000  # connections a second that a paced Acceptor takes although the loop is busy

@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
-from broker.diagnostics import quote
-from broker.futures import cancel_and_wait
+from broker.runtime.diagnostics import quote
+from broker.runtime.futures import cancel_and_wait
 from broker.transport.base import Accept, Peer, TransportOptions, host_port
 from broker.transport.http11 import HttpError, Request
 from broker.transport.memory import MemoryConnection, pipe

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
-from broker.bounded import BoundedCache
+from broker.runtime.bounded import BoundedCache
 from broker.transport.iteration import LoopIteration
 
 READ_BYTES: Final = 64 * 1024  # the size of one read, and the limit on a connection's unread input

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
-from broker.timing import monotonic
+from broker.runtime.timing import monotonic
 
 SHORT_SLEEP_SECONDS: Final = 250e-6  # after sleeps this short, polling may pay
 TRIAL_CREDIT: Final = 3  # misses that end a trial of polling

@@ -10,7 +10,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from broker.forks import keep_from_children
+from broker.runtime.forks import keep_from_children
 
 
 class EngineDescriptors:

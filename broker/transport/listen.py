@@ -17,12 +17,12 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 from urllib.parse import SplitResult, urlsplit
 
-from broker import system
-from broker.diagnostics import LogLimiter
 from broker.errors import ConfigError
-from broker.forks import keep_from_children
-from broker.futures import cancel_and_wait
-from broker.timing import sleep
+from broker.runtime import system
+from broker.runtime.diagnostics import LogLimiter
+from broker.runtime.forks import keep_from_children
+from broker.runtime.futures import cancel_and_wait
+from broker.runtime.timing import sleep
 from broker.transport.accept import Acceptor
 from broker.transport.base import (
     READ_BYTES,

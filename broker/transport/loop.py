@@ -22,7 +22,7 @@ from functools import partial
 from time import monotonic, sleep
 from typing import Final, TypeVarTuple
 
-from broker import system
+from broker.runtime import system
 
 TIMER_SLACK_SECONDS: Final = 50e-6  # by default, Linux extends every sleep by this much
 MAX_WAIT_SECONDS: Final = 3600.0

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 
-from broker.diagnostics import quote
+from broker.runtime.diagnostics import quote
 from broker.transport.base import Peer
 from broker.transport.http11 import Request
 

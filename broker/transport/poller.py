@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
-from broker.timing import monotonic
+from broker.runtime.timing import monotonic
 from broker.transport.base import READ_BYTES, Peer
 from broker.transport.descriptors import EngineDescriptors
 from broker.transport.iteration import LoopIteration

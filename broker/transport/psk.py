@@ -11,8 +11,8 @@ import ssl
 from collections.abc import Mapping
 from typing import Any
 
-from broker.diagnostics import quote
 from broker.errors import ConfigError
+from broker.runtime.diagnostics import quote
 from broker.transport.base import PreSharedKey
 from broker.transport.failures import HandshakeError
 

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from broker.diagnostics import quote
-from broker.timing import sleep
+from broker.runtime.diagnostics import quote
+from broker.runtime.timing import sleep
 from broker.transport.base import (
     Connection,
     FramingError,

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from broker.core.state import Core
-from broker.diagnostics import quote
+from broker.runtime.diagnostics import quote
 from broker.transport.base import RawConnection
 from broker.transport.http11 import BodyReader, HttpError, Request, response
 from broker.transport.origin import request_peer

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Container, Iterator
 from itertools import accumulate, count
 from typing import Any, NamedTuple, NoReturn
 
-from broker.timing import sleep
+from broker.runtime.timing import sleep
 
 MAX_DEPTH = 128
 MAX_INTEGER_DIGITS = 100

@@ -9,8 +9,8 @@ from broker.core.service import Service
 from broker.core.slices import Step
 from broker.errors import ConfigError, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.cancellation import cancel_task
+from broker.runtime.timing import sleep
 from broker.store.order import Action
-from broker.timing import sleep
 from broker.transport.base import Peer, RawConnection
 from broker.transport.http11 import HttpError, Request
 from broker.transport.origin import request_peer

@@ -15,13 +15,13 @@ from broker.core.access import GatewayClient
 from broker.core.rate_limits import InputRate, limits_input
 from broker.core.slices import SlicedQueue
 from broker.core.state import Core
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, ReasonCode
 from broker.hook.login import TopicRules
 from broker.packet.packets import Connect
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.timing import monotonic, sleep
 from broker.store.budget import SMALL_MESSAGE_BYTES
 from broker.store.order import Action
-from broker.timing import monotonic, sleep
 from broker.transport.base import Peer, RawConnection
 from broker.transport.frames import Binary, Close, CloseCode, Event, Invalid, Text
 from broker.transport.http11 import HttpError, Request

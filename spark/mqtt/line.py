@@ -10,8 +10,8 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from broker.errors import PacketTooLarge, ReasonCode
-from broker.mqtt_client import InvalidPublish, describe_reason
-from broker.mqtt_client.protocol import FIRST_FAILURE_CODE, Answer, ClientProtocol, Event
+from broker.outgoing.mqtt import InvalidPublish, describe_reason
+from broker.outgoing.mqtt.protocol import FIRST_FAILURE_CODE, Answer, ClientProtocol, Event
 from broker.packet.enums import Version
 from broker.packet.packets import Connack, Connect, Disconnect, Packet, Pingreq, Properties, Puback, Publish
 from spark.mqtt.options import Address

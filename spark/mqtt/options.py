@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from broker.errors import ConfigError
-from broker.mqtt_client import tls_context
+from broker.outgoing.mqtt import tls_context
 
 SWITCH = {"true": True, "false": False}
 

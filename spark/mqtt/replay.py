@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from broker.mqtt_client import describe_reason
+from broker.outgoing.mqtt import describe_reason
 from broker.packet.packets import Publish, Suback, Subscribe, SubscribeRequest, Unsubscribe
 from spark.mqtt.line import Gone, Line, Refused
 from spark.mqtt.options import Address

@@ -28,7 +28,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from broker.backoff import Backoff
 from broker.errors import ConfigError
 from broker.hook.log.line import NOBODY, MessageRecord, format_message
 from broker.hook.log.names import NODE
@@ -36,6 +35,7 @@ from broker.hook.log.recorder import Recorder, RecorderTerms
 from broker.hook.log.recover import lock, prepare, recover, take_epoch
 from broker.packet.enums import Version
 from broker.packet.packets import Puback, Publish, Suback, Subscribe, SubscribeRequest
+from broker.runtime.backoff import Backoff
 from spark.errors import UNREADABLE, USAGE
 from spark.mqtt.line import Line, Refused
 from spark.mqtt.options import Address, between

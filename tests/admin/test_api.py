@@ -7,9 +7,9 @@ from urllib.parse import quote, urlsplit
 import pytest
 
 from broker import HookBase, Message
+from broker.outgoing.websocket import ClientSocket
 from broker.packet.packets import Disconnect, Puback, Publish
 from broker.transport.listen import SocketListener
-from broker.web.client import ClientSocket
 from tests.admin.support import TOKEN
 from tests.end_to_end.paho import connected
 from tests.support.durable import broken_disk, recovered

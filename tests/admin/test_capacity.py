@@ -123,12 +123,12 @@ def test_refusals_and_readiness(start, monkeypatch, caplog, setting, user_name, 
     assert samples(site)[f'clients_refused_total{{cause="{cause}"}}'] == "1"
     assert site.get("status")["values"][f"refused/{cause}"] == 1
 
-    monkeypatch.setattr("broker.admin.capacity.UNREADY_SECONDS", 1000)
+    monkeypatch.setattr("broker.operations.admin.capacity.UNREADY_SECONDS", 1000)
     status, body = site.request("GET", "/ready")
     assert status == (503 if is_full else 200)
     assert not is_full or setting.partition("=")[0] in body["error"]
     site.get("/health")
-    monkeypatch.setattr("broker.admin.capacity.UNREADY_SECONDS", 0)
+    monkeypatch.setattr("broker.operations.admin.capacity.UNREADY_SECONDS", 0)
     site.get("/ready")  # clients with a session must be able to return
 
 

@@ -9,8 +9,8 @@ import pytest
 import trustme
 
 from broker import Config, ConfigError, Http
-from broker.admin.remote import RemoteBroker
 from broker.cli.main import main
+from broker.operations.admin.remote import RemoteBroker
 from tests.admin.support import TOKEN
 from tests.end_to_end.process import daemon
 
@@ -141,7 +141,7 @@ def test_daemon_prints_the_dashboard_address(ctl):
 def test_admin_package_is_not_imported_by_default():
     program = (
         "import sys, broker, broker.cli.main as cli; cli.parse_arguments([]); broker.Broker();"
-        "sys.exit('broker.admin' in sys.modules)"
+        "sys.exit('broker.operations.admin' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
 

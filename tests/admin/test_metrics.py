@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from broker import HookBase
-from broker.admin.metrics import METRICS
+from broker.operations.admin.metrics import METRICS
 from tests.admin.support import TOKEN
 from tests.support.tools import require_tool
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from broker.admin import problems
 from broker.core.service import Problem
-from broker.sys_topics import SysTopics
+from broker.operations.admin import problems
+from broker.operations.sys_topics import SysTopics
 from tests.support.peer import Peer
 
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from broker.admin import trace
+from broker.operations.admin import trace
 from broker.packet.enums import Version
 from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel
 from tests.auth.support import entry

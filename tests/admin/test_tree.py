@@ -44,7 +44,7 @@ def test_invalid_request(site, method, path):
 
 
 def test_delete_by_filter(site, monkeypatch):
-    monkeypatch.setattr("broker.admin.tree.MAX_DELETIONS", 3)
+    monkeypatch.setattr("broker.operations.admin.tree.MAX_DELETIONS", 3)
     site.connect("away", "a/d", offline=True)
     queued = site.get("sessions/away")["queued"]
     results = [site.request("DELETE", "retained?filter=a/%23")[1] for _ in range(2)]
@@ -54,7 +54,7 @@ def test_delete_by_filter(site, monkeypatch):
 
 
 def test_whole_live_payloads_are_kept_within_a_limit(site, monkeypatch):
-    monkeypatch.setattr("broker.admin.traffic.MAX_WHOLE_BYTES", 2500)
+    monkeypatch.setattr("broker.operations.admin.traffic.MAX_WHOLE_BYTES", 2500)
     site.get("topics")
     site.publish_all(["1", "2", "3"], b"x" * 1000)
     assert site.get("topics/3")["payload"] == "x" * 1000

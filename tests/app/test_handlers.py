@@ -21,10 +21,10 @@ from broker import (
     RemoteBroker,
 )
 from broker.app import runner
-from broker.backoff import Backoff
 from broker.errors import MqttError
 from broker.packet.packets import Pingreq, Puback, Publish, Suback, Subscribe, SubscribeRequest
 from broker.queues.handler_names import SHARED, handler_filter, handler_log_name
+from broker.runtime.backoff import Backoff
 from tests.app.support import ANY_PORT, application, device, start_application, until
 from tests.support.peer import Peer, memory_broker, run_async, settle
 

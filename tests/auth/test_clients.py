@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from paho.mqtt import MQTTException, publish
 
-from broker.web.client import ClientSocket, ConnectionClosed, UpgradeRefused
+from broker.outgoing.websocket import ClientSocket, ConnectionClosed, UpgradeRefused
 from tests.auth.support import PASSWORDS, make_broker, port, run_program, write_users
 from tests.end_to_end.process import FREE, ROOT, daemon
 from tests.support.peer import run_async

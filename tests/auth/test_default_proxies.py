@@ -14,8 +14,8 @@ import pytest
 
 from broker import Connect, Version
 from broker.cable import sign_stream_name
+from broker.outgoing.websocket import ClientSocket
 from broker.packet.codec import encode
-from broker.web.client import ClientSocket
 from tests.auth.support import PASSWORDS, REFUSED, make_broker, port
 from tests.auth.test_proxies import running
 from tests.cable.support import SECRET, Client, goodbye, pubsub

@@ -13,8 +13,8 @@ import trustme
 from paho.mqtt import client as mqtt
 
 from broker import HookBase
+from broker.outgoing.websocket import ClientSocket, UpgradeRefused
 from broker.transport.proxy import V2_SIGNATURE, parse_header
-from broker.web.client import ClientSocket, UpgradeRefused
 from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker, port
 from tests.end_to_end.process import ROOT
 from tests.support.peer import run_async

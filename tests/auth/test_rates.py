@@ -10,8 +10,8 @@ import pytest
 
 from broker.auth.hashes import Sha512Hash
 from broker.auth.throttle import FORGET_AFTER_SECONDS, FREE_FAILURES, SLOTS_PER_ADDRESS
+from broker.outgoing.websocket import ClientSocket
 from broker.packet.packets import Publish
-from broker.web.client import ClientSocket
 from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker
 from tests.support.peer import Clock, run_async
 

@@ -12,7 +12,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.auth import keys
-from broker.web.client import ClientSocket, UpgradeRefused
+from broker.outgoing.websocket import ClientSocket, UpgradeRefused
 from tests.auth.support import REFUSED, connected, login, make_broker, paho_client, problems
 from tests.auth.test_tokens import SECRET, SETTINGS, token
 from tests.cable.support import EXTENDED, Client, goodbye, pubsub

@@ -10,7 +10,7 @@ import pytest
 
 from broker import Config
 from broker.config import Bridge, BridgeTopic, Store
-from broker.sys_topics import current_values
+from broker.operations.sys_topics import current_values
 from tests.bridge.remote import Remote
 from tests.end_to_end.conftest import certificates as certificates
 from tests.end_to_end.conftest import loop_thread as loop_thread

@@ -12,15 +12,16 @@ import tracemalloc
 import pytest
 import trustme
 
-from broker import Config, ConfigError, HookBase, Limits, QuotaExceeded, system
+from broker import Config, ConfigError, HookBase, Limits, QuotaExceeded
 from broker.cli.main import main
 from broker.config import Bridge, Capacity, MessageLog, Streams
-from broker.mqtt_client import connect
+from broker.outgoing.mqtt import connect
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, Puback, Publish, Pubrec, SubscribeRequest
 from broker.queues.sink import StreamPublisher
+from broker.runtime import system
 from tests.bridge.conftest import free_port, gauge, topic, wait_until
 from tests.bridge.remote import INVALID_PUBLISH, Remote
 from tests.end_to_end.mosquitto import READY, Subscriber

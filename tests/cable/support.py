@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 
 from broker import Broker, CableConfig, Config
-from broker.web.client import ClientSocket, ConnectionClosed
+from broker.outgoing.websocket import ClientSocket, ConnectionClosed
 from tests.support.peer import Peer
 
 WAIT = 40

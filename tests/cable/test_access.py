@@ -10,7 +10,7 @@ import pytest
 from broker import Broker, CableConfig, Config, ConfigError, HookBase, NotAuthorized, Protocol, WebSocket
 from broker.cable import Controller, sign_stream_name
 from broker.config import Acl
-from broker.web.client import UpgradeRefused
+from broker.outgoing.websocket import UpgradeRefused
 from tests.cable.support import EXTENDED, PROXIED, SECRET, goodbye, pubsub, serve, summary, until
 from tests.support.peer import Peer, run_async
 

@@ -11,7 +11,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from broker import HookBase
-from broker.web.client import ClientSocket
+from broker.outgoing.websocket import ClientSocket
 from tests.cable.support import WAIT, Proxy, serve, until
 from tests.support.peer import run_async
 from tests.support.tools import require_tool

@@ -6,7 +6,7 @@ import json
 
 from broker import Broker
 from broker.config import load
-from broker.web.client import ClientSocket, ConnectionClosed
+from broker.outgoing.websocket import ClientSocket, ConnectionClosed
 from tests.support.peer import Clock
 
 

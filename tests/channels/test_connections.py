@@ -7,7 +7,7 @@ import pytest
 import trustme
 
 from broker import Broker, ChannelsConfig, Config, ConfigError, HookBase, NotAuthorized
-from broker.web.client import UpgradeRefused
+from broker.outgoing.websocket import UpgradeRefused
 from tests.channels.support import serving, until
 from tests.support.peer import Peer, run_async
 from tests.transport.web import masked, upgrade

@@ -6,7 +6,7 @@ import uuid
 import pytest
 
 from broker import HookBase
-from broker.web.client import ConnectionClosed
+from broker.outgoing.websocket import ConnectionClosed
 from tests.channels.support import serving
 from tests.support.peer import run_async
 

@@ -16,7 +16,7 @@ from broker.__main__ import main
 from broker.cli.banner import describe_listener, example_command
 from broker.cli.main import COMMANDS, parse_arguments
 from broker.config import Protocol, changed_settings, every_setting, load
-from broker.installation.locations import default_store_path
+from broker.operations.installation.locations import default_store_path
 from tests.store.contents import write_fixed
 
 LOCAL = "clients of this machine, without authentication"

@@ -2,7 +2,7 @@ import sys
 
 import pytest
 
-from broker.extras import needs_extra
+from broker.runtime.extras import needs_extra
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from broker.admin.metrics import CLUSTER_METRICS
 from broker.cli.main import main
+from broker.operations.admin.metrics import CLUSTER_METRICS
 from tests.admin.support import Site
 from tests.admin.test_dashboard import browser  # noqa: F401
 from tests.admin.test_metrics import unpacked_prometheus  # noqa: F401

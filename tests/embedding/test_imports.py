@@ -2,14 +2,15 @@
 
 import subprocess
 import sys
+from importlib.util import find_spec
 
 import pytest
 
 import broker
 
 UNUSED_FEATURES = """
-    acl admin asgi auth background bridge broadcast cable channels cli cluster
-    management migration testing web
+    auth background bridge broadcast.backend broadcast.queue cable channels cli cluster mqtt.asgi testing web
+    operations.accounts operations.admin operations.installation operations.management operations.migration
     config.reference hook.dedup hook.loading message_log queues.api queues.descriptions queues.local
     session.pager session.restore store.repair store.sqlite
     transport.frames transport.http11 transport.proxy transport.tls transport.websocket
@@ -44,6 +45,7 @@ def test_plain_broker_imports_no_unused_feature():
     imported = run(START_AND_STOP)
     assert "broker.broker" in imported
     unused = {*(f"broker.{name}" for name in UNUSED_FEATURES.split()), *UNUSED_LIBRARIES.split()}
+    assert [name for name in unused if find_spec(name) is None] == []
     assert not unused.intersection(imported)
 
 

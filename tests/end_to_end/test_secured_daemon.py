@@ -5,7 +5,7 @@ import http.client
 import subprocess
 from contextlib import ExitStack, asynccontextmanager, closing
 
-from broker.web.client import ClientSocket
+from broker.outgoing.websocket import ClientSocket
 from tests.cable.support import EXTENDED, Client, pubsub, summary
 from tests.end_to_end.mosquitto import pub
 from tests.end_to_end.paho import Paho, session

@@ -16,11 +16,11 @@ from broker import Broker, Capacity, Config, Protocol
 from broker.errors import StoreError
 from broker.packet import packets as mqtt
 from broker.packet.message import Message
+from broker.runtime.store_time import NOTE_KEY
 from broker.store.base import Table
 from broker.store.rows import message_row
 from broker.store.schema import COLUMNS, column_names, create_statements
 from broker.store.sqlite import SqliteStore
-from broker.store_time import NOTE_KEY
 from tests.fuzz.conversations import Listening
 from tests.fuzz.pieces import Draw, record, split_records
 from tests.fuzz.target import Target

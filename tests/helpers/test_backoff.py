@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.backoff import Backoff
+from broker.runtime.backoff import Backoff
 
 
 @pytest.mark.parametrize(("factor", "full_delays"), [(2, [1, 2, 4, 5, 5]), (1.5, [1, 1.5, 2.25, 3.375, 5])])

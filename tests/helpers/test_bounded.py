@@ -1,6 +1,6 @@
 """The cache that limits its entries and the length of its keys."""
 
-from broker.bounded import BoundedCache
+from broker.runtime.bounded import BoundedCache
 
 
 def test_full_cache_starts_again_with_the_new_entry():

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from broker.locks import KeyedLocks
+from broker.runtime.locks import KeyedLocks
 from tests.support.peer import run_async
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from broker.locks import KeyedLocks
+from broker.runtime.locks import KeyedLocks
 from tests.support.peer import run_async
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from broker.slots import Slots, mostly_newest
+from broker.runtime.slots import Slots, mostly_newest
 from tests.support.peer import run_async
 
 
@@ -32,7 +32,7 @@ async def test_overloaded_line_serves_the_newest_waiter_first(monkeypatch):
         line.release()
 
     for seconds, expected in ((3600, [0, 1, 2]), (-1, [2, 1, 0])):
-        monkeypatch.setattr("broker.slots.OVERLOAD_SECONDS", seconds)
+        monkeypatch.setattr("broker.runtime.slots.OVERLOAD_SECONDS", seconds)
         line = Slots(1)
         served = []
         await line.acquire()

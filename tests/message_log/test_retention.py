@@ -12,7 +12,7 @@ from broker.message_log.line import MessageRecord, Publisher
 from broker.message_log.names import HOUR, closed_segments
 from broker.message_log.recover import prepare
 from broker.message_log.retention import Retention, sweep
-from broker.store_time import StoreTime
+from broker.runtime.store_time import StoreTime
 from tests.message_log.files import write_segments
 from tests.support.peer import Clock
 

@@ -10,7 +10,7 @@ import pytest
 from broker import ConfigError
 from broker.config import load
 from broker.config.psk_file import read_keys
-from broker.listener_tls import load_tls
+from broker.mqtt.listener_tls import load_tls
 from tests.end_to_end.process import ROOT, daemon
 from tests.migration.support import WAIT, mosquitto, write_config
 from tests.support.ports import free_port

@@ -13,8 +13,8 @@ import pytest
 
 from broker import Broker, Config, StoreError
 from broker.config import Store
-from broker.migration.database import parse_database
-from broker.migration.store_rows import StoreRows
+from broker.operations.migration.database import parse_database
+from broker.operations.migration.store_rows import StoreRows
 from broker.packet.enums import Version
 from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel
 from broker.store.repair import verify
@@ -298,7 +298,7 @@ def test_failed_write_leaves_no_store(saved, tmp_path, monkeypatch):
 
     (tmp_path / "mosquitto.db").write_bytes(saved)
     with monkeypatch.context() as patch, pytest.raises(StoreError, match="No space"):
-        patch.setattr("broker.system.sync_file", fail)
+        patch.setattr("broker.runtime.system.sync_file", fail)
         start_once(tmp_path)
     assert sorted(each.name for each in tmp_path.iterdir()) == ["mosquitto.db", "pybroker.db-lock"]
 

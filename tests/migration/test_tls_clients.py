@@ -12,7 +12,7 @@ import trustme
 
 from broker import ConfigError
 from broker.config import load
-from broker.listener_tls import load_tls
+from broker.mqtt.listener_tls import load_tls
 from tests.migration.support import WAIT, mosquitto, write_config
 from tests.support.ports import free_port
 from tests.support.tools import require_tool

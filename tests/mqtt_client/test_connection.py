@@ -8,8 +8,8 @@ import pytest
 
 from broker import Config
 from broker.errors import PacketTooLarge
-from broker.mqtt_client import ConnectionEnded, ConnectRefused, InvalidPublish, connect, tls_context
-from broker.mqtt_client.decoder import Decoder
+from broker.outgoing.mqtt import ConnectionEnded, ConnectRefused, InvalidPublish, connect, tls_context
+from broker.outgoing.mqtt.decoder import Decoder
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Connack, Connect, Disconnect, Puback, Publish, SubscribeRequest, Will

@@ -3,8 +3,8 @@
 import pytest
 
 from broker.errors import PacketTooLarge
-from broker.mqtt_client import ConnectRefused
-from broker.mqtt_client.protocol import Answer, ClientProtocol
+from broker.outgoing.mqtt import ConnectRefused
+from broker.outgoing.mqtt.protocol import Answer, ClientProtocol
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Connack, Connect, Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel

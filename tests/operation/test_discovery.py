@@ -33,9 +33,9 @@ def run(capsys, monkeypatch, tmp_path):
     """Run a command in a shell that has none of the daemon's variables."""
     monkeypatch.setattr("broker.cli.log_format.configure", lambda level, form: None)
     monkeypatch.setattr("broker.cli.ctl_target.DEFAULT_HTTP_PORT", free_port())
-    monkeypatch.setattr("broker.system.state_folder", lambda environ: str(tmp_path / "home"))
-    monkeypatch.setattr("broker.installation.locations.SERVICE_FOLDER", str(tmp_path / "service"))
-    monkeypatch.setattr("broker.installation.locations.SERVICE_SETTINGS", str(tmp_path / "etc/broker.toml"))
+    monkeypatch.setattr("broker.runtime.system.state_folder", lambda environ: str(tmp_path / "home"))
+    monkeypatch.setattr("broker.operations.installation.locations.SERVICE_FOLDER", str(tmp_path / "service"))
+    monkeypatch.setattr("broker.operations.installation.locations.SERVICE_SETTINGS", str(tmp_path / "etc/broker.toml"))
     monkeypatch.delenv("STATE_DIRECTORY")
 
     def run(line, status=0, folder="."):
@@ -168,7 +168,7 @@ def test_restored_broker_starts_with_its_hooks_logs_and_sockets(run):
 def test_ctl_without_sockets_uses_the_folder_of_init_and_spares_the_original(run, monkeypatch):
     run(f"init a --port {free_port()} --http {free_port()}")
     write({"a/broker.toml": Path("a/broker.toml").read_text().replace("*", "127.0.0.1")})
-    monkeypatch.setattr("broker.system.has_unix_sockets", lambda: False)
+    monkeypatch.setattr("broker.runtime.system.has_unix_sockets", lambda: False)
     with serving("-c broker.toml", "a"):
         assert "reloaded" in run("ctl reload", folder="a")
         run("backup ../b.tgz", folder="a")

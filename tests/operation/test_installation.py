@@ -63,7 +63,7 @@ def test_init_explains_mistakes(run, monkeypatch):
     assert "without a scheme or a port" in run("init", "a", "--host", "tls://x:1", status=2)
     assert "invalid user name" in run("init", "a", "--user", "a\nb", status=2)
     assert "has no broker.toml" in run("init", "--renew", status=2)
-    monkeypatch.delitem(sys.modules, "broker.installation.authority", raising=False)
+    monkeypatch.delitem(sys.modules, "broker.operations.installation.authority", raising=False)
     monkeypatch.setitem(sys.modules, "cryptography", None)
     assert "pip install '.[auth]'" in run("init", "a", status=2)
     assert not os.path.exists("a")

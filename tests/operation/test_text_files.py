@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from broker import system
 from broker.auth.password_file import read_passwords, update_user
-from broker.text_files import edit_file
+from broker.runtime import system
+from broker.runtime.text_files import edit_file
 from tests.auth.support import entry, write_users
 
 

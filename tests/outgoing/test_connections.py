@@ -11,8 +11,8 @@ import pytest
 from broker import Broker, Config, Tls
 from broker.auth.http import WebService
 from broker.config import Protocol
-from broker.mqtt_client import connect
 from broker.outgoing.health import Health
+from broker.outgoing.mqtt import connect
 from broker.outgoing.sockets import open_socket, open_socket_blocking
 from broker.packet.packets import Connect
 from tests.outgoing.support import NAME

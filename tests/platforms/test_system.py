@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from broker import system
+from broker.runtime import system
 from broker.store.database import connect
 
 

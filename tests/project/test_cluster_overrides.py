@@ -62,7 +62,7 @@ def test_cluster_overrides_only_declared_methods():
 def test_every_replaceable_method_is_replaced():
     marked = {
         (cls, name)
-        for package in ("cable", "queue_storage", "queues", "store")
+        for package in ("cable", "queues", "store")
         for cls in classes_in(importlib.import_module(f"broker.{package}"))
         for name, member in vars(cls).items()
         if hasattr(function_of(member), "is_replaceable")

@@ -18,7 +18,7 @@ OPTIONAL = {
     "cable/tokens.py": {"jwt"},
     "cli/serve.py": {"uvloop"},
     "cluster/connection.py": {"nats"},
-    "installation/authority.py": {"cryptography"},
+    "operations/installation/authority.py": {"cryptography"},
     "broadcast/consul/client.py": {"aiohttp"},
 }
 

@@ -10,13 +10,13 @@ from unittest import mock
 
 from broker.errors import StoreError
 from broker.packet.message import Message
-from broker.queue_storage import LogPolicy, Logs, Reader
-from broker.queue_storage.storage import LogStorage
+from broker.queues.storage import LogPolicy, Logs, Reader
+from broker.queues.storage.storage import LogStorage
+from broker.runtime.store_time import StoreTime
 from broker.store.base import parse_fsync_policy
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
 from broker.store.sqlite import SqliteStore
-from broker.store_time import StoreTime
 from tests.support.peer import Clock
 
 

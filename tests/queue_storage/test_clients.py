@@ -3,7 +3,7 @@
 import pytest
 
 from broker.errors import LeaseLost, QuotaExceeded, SessionActive
-from broker.queue_storage.session_states import RestoredState
+from broker.queues.storage.session_states import RestoredState
 from tests.queue_storage.host import Host
 from tests.support.durable import until
 from tests.support.peer import run_async

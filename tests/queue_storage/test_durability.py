@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from broker.errors import ReasonCode, StoreError, StoreUnavailable
-from broker.queue_storage import Reader, Retention
+from broker.queues.storage import Reader, Retention
 from broker.store import repair
 from tests.queue_storage.host import Host
 from tests.store.contents import FORMATS, as_found, change, fixed_of, found_in, spoil
@@ -82,7 +82,7 @@ async def test_failed_commit_that_reached_the_file_is_undone(file):
 )
 @run_async
 async def test_epoch_changes_only_if_records_may_be_lost(file, monkeypatch, kill, reboot, renewed):
-    monkeypatch.setattr("broker.system.boot_id", lambda: "first")
+    monkeypatch.setattr("broker.runtime.system.boot_id", lambda: "first")
     async with Host(file, fsync="normal", fsync_for=("safe=always",)) as host:
         await host.append(names=["q", "safe"]).wait()
         epochs = {log.name: log.epoch for log in host.logs}
@@ -91,7 +91,7 @@ async def test_epoch_changes_only_if_records_may_be_lost(file, monkeypatch, kill
             host.logs.clients.open_cursor(client, log, 2)
         await host.logs.sync()
         if reboot:
-            monkeypatch.setattr("broker.system.boot_id", lambda: "second")
+            monkeypatch.setattr("broker.runtime.system.boot_id", lambda: "second")
         await host.restart(kill)
         assert {log.name for log in host.logs if log.epoch != epochs[log.name]} == renewed
         cursors = host.logs.clients.get("c").cursors

@@ -8,7 +8,7 @@ import pytest
 
 from broker.errors import Conflict, QuotaExceeded
 from broker.packet.message import Message
-from broker.queue_storage import Reader, Retention
+from broker.queues.storage import Reader, Retention
 from broker.store import repair
 from tests.queue_storage.host import Host
 from tests.support.durable import until
@@ -154,7 +154,7 @@ async def test_replay_joins_live_records_within_a_small_budget(file):
 @pytest.mark.parametrize("seed", range(4))
 @run_async
 async def test_random_operations_match_a_model(path, seed, monkeypatch):
-    monkeypatch.setattr("broker.queue_storage.storage.MAX_TAIL_BYTES", 20_000)
+    monkeypatch.setattr("broker.queues.storage.storage.MAX_TAIL_BYTES", 20_000)
     rng = random.Random(seed)
     model = {}  # name -> payloads by offset - 1; None where trimmed
     async with Host(path) as host:

@@ -155,7 +155,7 @@ async def test_uncommitted_appends_count_against_the_disk(tmp_path, fast_lane):
 @run_async
 async def test_failing_disk_leaves_a_gap_instead_of_refusing(tmp_path, monkeypatch, qos, step_records):
     for module in ("log", "storage"):
-        monkeypatch.setattr(f"broker.queue_storage.{module}.TRIM_STEP_RECORDS", step_records)
+        monkeypatch.setattr(f"broker.queues.storage.{module}.TRIM_STEP_RECORDS", step_records)
     async with Machine(tmp_path, settings(streams=UNLIMITED)) as machine:
         broker = machine.broker
         live, client = await connect(broker, "live"), await connect(broker)
@@ -216,7 +216,7 @@ async def test_recording_ends_long_after_its_last_reader(tmp_path, kill):
 @run_async
 async def test_large_queue_is_deleted_in_small_commits(tmp_path, monkeypatch, action, limit, value):
     for module in ("log", "storage"):
-        monkeypatch.setattr(f"broker.queue_storage.{module}.TRIM_STEP_{limit}", value)
+        monkeypatch.setattr(f"broker.queues.storage.{module}.TRIM_STEP_{limit}", value)
     async with Machine(tmp_path, settings(maximum_age=100)) as machine:
         await fill(machine.broker, "q", 100)
         await machine.stop()

@@ -17,7 +17,7 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from typing import Any
 
-from broker.bounded import BoundedCache
+from broker.runtime.bounded import BoundedCache
 
 TABLES = (dict, list, set, frozenset, deque, tuple)
 PAGE = os.sysconf("SC_PAGESIZE")

@@ -21,15 +21,15 @@ import pytest
 from broker.core.devices import MAX_REGULAR, MAX_VISITORS
 from broker.core.rate_limits import MAX_TRACKED_CLIENT_IDS
 from broker.core.sink import MAX_CACHED_TOPICS
-from broker.diagnostics import MAX_LINES_PER_INTERVAL
 from broker.errors import ReasonCode
 from broker.mqtt.client_state import MAX_INTERNED_OPTIONS
 from broker.mqtt.fastlane.properties import MAX_CACHED_PROPERTY_BLOCKS
 from broker.packet.properties import PropertyBlocks
 from broker.packet.reader import SPARE
 from broker.packet.wire import TopicNames
-from broker.refusals import MAX_CLIENTS, MAX_RECENT, Refusal
+from broker.runtime.diagnostics import MAX_LINES_PER_INTERVAL
 from broker.session.inflight import MAX_SHARED_EMPTY_TABLES
+from broker.stats import MAX_CLIENTS, MAX_RECENT, Refusal
 from broker.topic.subscription import MAX_CACHED_OPTIONS
 from broker.topic.tree import MAX_CACHED_ROUTES, MAX_COMMON_ROUTES
 from broker.transport.base import MAX_CACHED_PEERS, Peer

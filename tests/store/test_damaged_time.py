@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from broker.store_time import NOTE_KEY, Steps, encode_note
+from broker.runtime.store_time import NOTE_KEY, Steps, encode_note
 from tests.support.peer import Clock, memory_broker, run_async
 
 SET_META = "UPDATE meta SET value = ? WHERE key = ?"

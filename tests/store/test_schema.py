@@ -129,7 +129,7 @@ def test_the_document_has_the_keys_of_meta() -> None:
     keys = {key for row in tables_in(DOCUMENT)["meta"] for key in re.findall(r"`(\w+)`", row[0])}
     folder = Path(schema.__file__).parent
     program = (folder / "sqlite.py").read_text() + (folder / "statements.py").read_text()
-    program += (folder.parent / "migration" / "stored_data.py").read_text()
+    program += (folder.parent / "operations/migration" / "stored_data.py").read_text()
     assert keys == {"created", "program", "clean", "time", "wall", "probe", "boot", "imported"}
     assert all(f"'{key}'" in program or f'"{key}"' in program for key in keys)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from broker import system
+from broker.runtime import system
 from broker.store import sqlite, vacuum
 from broker.store.base import Batch, Row, Table
 from broker.store.repair import compact, verify

@@ -16,8 +16,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from broker import system
 from broker.errors import StoreError
+from broker.runtime import system
 from broker.store import repair, sqlite, statements
 from broker.store.base import Batch, Fsync, Row, StoreClock, Table
 from broker.store.schema import COLUMNS

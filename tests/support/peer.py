@@ -32,8 +32,8 @@ from broker.packet.packets import (
     SubscribeRequest,
 )
 from broker.packet.reader import PacketReader
-from broker.store_time import NOTE_KEY
-from broker.timing import monotonic, sleep
+from broker.runtime.store_time import NOTE_KEY
+from broker.runtime.timing import monotonic, sleep
 from broker.transport.base import Connection
 from broker.transport.memory import MemoryConnection, MemoryListener
 

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from broker import system
+from broker.runtime import system
 from broker.transport import loop as daemon_loop
 from broker.transport import poller
 from broker.transport.iteration import LoopIteration

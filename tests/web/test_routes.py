@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from broker import Broker
 from broker.config import load
+from broker.outgoing.websocket import ClientSocket, ConnectionClosed
 from broker.transport.frames import FrameReader, Text, text_frame
 from broker.transport.http11 import BodyReader, parse_head
-from broker.web.client import ClientSocket, ConnectionClosed
 from broker.web.http import Response, http_route
 from broker.web.service import WebService
 from broker.web.socket import WebSocket

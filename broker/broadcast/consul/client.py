@@ -11,9 +11,9 @@ from urllib.parse import quote as quote_url
 
 from broker.broadcast.backend import QueueUnavailable
 from broker.broadcast.consul import settings
-from broker.diagnostics import quote
 from broker.errors import BrokerError, ConfigError, NotAuthorized, PacketTooLarge
-from broker.extras import needs_extra
+from broker.runtime.diagnostics import quote
+from broker.runtime.extras import needs_extra
 
 REQUEST_TIMEOUT_SECONDS = 5.0
 WATCH_SECONDS = 10

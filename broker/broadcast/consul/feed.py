@@ -17,7 +17,7 @@ from broker.broadcast.consul.client import (
 )
 from broker.broadcast.consul.keys import Keys
 from broker.errors import BrokerError
-from broker.timing import sleep
+from broker.runtime.timing import sleep
 
 log = logging.getLogger("broker.broadcast")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from broker.diagnostics import quote
 from broker.errors import ConfigError
+from broker.runtime.diagnostics import quote
 
 MAX_NAME_CHARACTERS = 255
 NUMBER = re.compile(r"[1-9][0-9]{0,19}")

@@ -18,7 +18,7 @@ from broker.broadcast.consul.client import (
 from broker.broadcast.consul.keys import Keys
 from broker.broadcast.retry import retry
 from broker.errors import PacketTooLarge
-from broker.timing import sleep
+from broker.runtime.timing import sleep
 
 MAX_MESSAGE_BYTES = 380 * 1024  # fits a transaction after base64 encoding
 MAX_CONFLICT_DELAY_SECONDS = 0.05

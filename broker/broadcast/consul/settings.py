@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import NoReturn
 from urllib.parse import urlsplit
 
-from broker.diagnostics import quote
 from broker.errors import ConfigError
 from broker.outgoing.tls import tls_context
+from broker.runtime.diagnostics import quote
 
 DEFAULT_PORT = 8500
 TOKEN_HEADER = "X-Consul-Token"

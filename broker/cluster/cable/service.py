@@ -18,7 +18,7 @@ from broker.cluster.node import Node
 from broker.core.slices import Step
 from broker.core.state import Core
 from broker.errors import ConfigError, ReasonCode
-from broker.queue_storage import Logs
+from broker.queues.storage import Logs
 from broker.transport.frames import CloseCode
 
 FLUSH_SECONDS = 5  # how long a stopping node waits for its last writes

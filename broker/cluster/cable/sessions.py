@@ -14,7 +14,7 @@ from broker.cable.sessions import NOTES_OWNER, Revocation, Session, Sessions
 from broker.cluster.cable.revocations import Revocations
 from broker.cluster.cable.writer import RecordWriter
 from broker.cluster.node import Node
-from broker.diagnostics import LogLimiter
+from broker.runtime.diagnostics import LogLimiter
 from broker.store.notes import ScopedNotes
 
 KIND = "cablesession"

@@ -8,8 +8,8 @@ from broker.cable.streams import CableStreams
 from broker.cluster.node import Node
 from broker.errors import StoreUnavailable
 from broker.packet.message import Message
-from broker.queue_storage import Logs
-from broker.timing import sleep
+from broker.queues.storage import Logs
+from broker.runtime.timing import sleep
 
 EVENT = "cable_transient"
 RETRY_SECONDS = 0.25

@@ -15,12 +15,12 @@ from broker.cluster.queue_storage.log import SharedLog
 from broker.cluster.queue_storage.storage import SharedStorage
 from broker.cluster.queue_storage.writer import BlockWriter
 from broker.errors import Conflict, MqttError, QuotaExceeded
-from broker.futures import fail
 from broker.packet.message import Message
-from broker.queue_storage import Append, Retention
-from broker.queue_storage.policy import check_fits
-from broker.queue_storage.storage import RECORD_OVERHEAD_BYTES
 from broker.queues.names import refusal
+from broker.queues.storage import Append, Retention
+from broker.queues.storage.policy import check_fits
+from broker.queues.storage.storage import RECORD_OVERHEAD_BYTES
+from broker.runtime.futures import fail
 from broker.store.chunks import FULL_CHUNK_BYTES, MAX_CHUNK_RECORDS
 
 MAX_WAITING_BYTES = 8 << 20  # above this, publishers are not read

@@ -16,14 +16,14 @@ from broker.cluster.queue_storage.access import store_errors
 from broker.cluster.queue_storage.client_record import ClientRecord, CursorRecord, Outstanding, decode_client
 from broker.cluster.queue_storage.cursors import GroupCursor, OpenCursor
 from broker.cluster.records import Record
-from broker.diagnostics import LogLimiter
 from broker.errors import QuotaExceeded, StoreUnavailable
-from broker.locks import KeyedLocks
-from broker.queue_storage import Cursor, Lease, Leases, Log, QueueClient, QueueClients
-from broker.queue_storage.clients import CLIENT_OVERHEAD_BYTES, CURSOR_OVERHEAD_BYTES
-from broker.queue_storage.storage import LogStorage
 from broker.queues.feed import Feed
 from broker.queues.names import GROUP
+from broker.queues.storage import Cursor, Lease, Leases, Log, QueueClient, QueueClients
+from broker.queues.storage.clients import CLIENT_OVERHEAD_BYTES, CURSOR_OVERHEAD_BYTES
+from broker.queues.storage.storage import LogStorage
+from broker.runtime.diagnostics import LogLimiter
+from broker.runtime.locks import KeyedLocks
 
 logger = logging.getLogger("broker.cluster")
 

@@ -8,9 +8,9 @@ from collections.abc import Callable, Container
 
 from broker.cluster.queue_storage.cursors import GroupCursor, OpenCursor
 from broker.packet.message import Message
-from broker.queue_storage import Lease, Record
 from broker.queues.backlog import CursorBacklog
 from broker.queues.consumer import DEAD_LETTER_RETRY_SECONDS, Assignment, Consumer, Member
+from broker.queues.storage import Lease, Record
 from broker.store.budget import ByteBudget
 
 

@@ -8,11 +8,11 @@ from bisect import insort
 from collections.abc import Callable
 
 from broker.cluster.queue_storage.client_record import CursorRecord, Outstanding
-from broker.queue_storage import Cursor, Lease, Log
 from broker.queues.consumer import Consumer
 from broker.queues.feed import Feed
 from broker.queues.handler_names import handler_filter
-from broker.timing import monotonic
+from broker.queues.storage import Cursor, Lease, Log
+from broker.runtime.timing import monotonic
 
 TURN_SECONDS = 0.005  # the head start that each less recently served node gets for a claim
 IDLE_CLAIM_SECONDS = 0.1  # a claimed record that no member has taken by then goes back to the group

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from broker.cluster.queue_storage.blocks import Block
-from broker.queue_storage import Log, LogPolicy, Record
-from broker.queue_storage.storage import LogStorage, memory_cost
+from broker.queues.storage import Log, LogPolicy, Record
+from broker.queues.storage.storage import LogStorage, memory_cost
 from broker.store.base import LogPoint
 
 ORIGIN = LogPoint(1, 0, 0)

@@ -17,15 +17,15 @@ from broker.cluster.queue_storage.consumer import SharedConsumer
 from broker.cluster.queue_storage.cursors import OpenCursor
 from broker.cluster.queue_storage.registry import SharedLogs
 from broker.errors import MqttError, SessionActive
-from broker.queue_storage import Cursor, Log, QueueClient
-from broker.queue_storage.registry import LOGS_PER_STEP
 from broker.queues.consumer import Consumer, ConsumerContext, Member
 from broker.queues.feed import Feed
 from broker.queues.membership import Membership, client_name, log_seek, start_offset
 from broker.queues.names import GROUP, OLDEST, ReadOptions, Target
 from broker.queues.policy import QueuePolicy
 from broker.queues.session_feed import SessionFeed
-from broker.timing import sleep
+from broker.queues.storage import Cursor, Log, QueueClient
+from broker.queues.storage.registry import LOGS_PER_STEP
+from broker.runtime.timing import sleep
 
 SAVE_COMMAND = "queues-save"
 RESERVATION_SECONDS = 10.0  # a lease is given up if `join` has not followed `prepare` by then

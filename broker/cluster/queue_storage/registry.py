@@ -22,16 +22,16 @@ from broker.cluster.queue_storage.log import SharedLog
 from broker.cluster.queue_storage.storage import SharedStorage
 from broker.cluster.queue_storage.writer import BlockWriter
 from broker.errors import StoreUnavailable
-from broker.locks import KeyedLocks
 from broker.packet.message import Message
-from broker.queue_storage import Append, Log, LogPolicy, Logs
-from broker.queue_storage.registry import LOGS_PER_STEP
-from broker.queue_storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES
 from broker.queues.handler_names import handler_filter
 from broker.queues.names import QUEUE
+from broker.queues.storage import Append, Log, LogPolicy, Logs
+from broker.queues.storage.registry import LOGS_PER_STEP
+from broker.queues.storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES
+from broker.runtime.locks import KeyedLocks
+from broker.runtime.timing import sleep
 from broker.store.base import LogPoint
 from broker.store.chunks import encode_record
-from broker.timing import sleep
 
 logger = logging.getLogger("broker.cluster")
 

@@ -13,11 +13,11 @@ from broker.cluster.queue_storage.registry import SharedLogs
 from broker.cluster.queue_storage.sink import SharedSink
 from broker.errors import BrokerError
 from broker.packet.message import Message
-from broker.queue_storage.session_states import RestoredState, SessionStates
 from broker.queues.consumer import ConsumerContext
 from broker.queues.service import QueueService
 from broker.queues.session_feed import SessionFeed
 from broker.queues.sink import ProgramAppend
+from broker.queues.storage.session_states import RestoredState, SessionStates
 from broker.session.directory import SessionDirectory
 from broker.session.session import Session
 

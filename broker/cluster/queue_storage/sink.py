@@ -16,9 +16,9 @@ from broker.core.state import Core
 from broker.errors import Conflict
 from broker.hook.base import Hold
 from broker.packet.message import Message
-from broker.queue_storage import Append
 from broker.queues.policy import QueuePolicy
 from broker.queues.sink import LogSink, position_properties
+from broker.queues.storage import Append
 from broker.session.session import Session
 
 MAX_INHERITED_RELEASES = 100_000

@@ -6,14 +6,14 @@ import logging
 from collections.abc import AsyncGenerator, Set
 from contextlib import aclosing, suppress
 
-from broker.bounded import BoundedCache
 from broker.cluster.node import Node
 from broker.cluster.queue_storage.access import store_errors, unavailable
 from broker.cluster.queue_storage.blocks import Block, decode_block
 from broker.cluster.queue_storage.log import SharedLog
 from broker.cluster.streams import name_hash
-from broker.queue_storage import Record
-from broker.queue_storage.storage import LOW_MEMORY_READ_RECORDS, MAX_READ_BYTES, LogStorage, is_at_or_after
+from broker.queues.storage import Record
+from broker.queues.storage.storage import LOW_MEMORY_READ_RECORDS, MAX_READ_BYTES, LogStorage, is_at_or_after
+from broker.runtime.bounded import BoundedCache
 from broker.store.base import LogPoint
 
 logger = logging.getLogger("broker.cluster")

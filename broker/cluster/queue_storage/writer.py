@@ -14,8 +14,8 @@ from broker.cluster.queue_storage.access import store_errors, unavailable
 from broker.cluster.queue_storage.blocks import Block
 from broker.cluster.queue_storage.log import ORIGIN, SharedLog
 from broker.cluster.queue_storage.storage import SharedStorage
-from broker.locks import KeyedLocks
-from broker.timing import sleep
+from broker.runtime.locks import KeyedLocks
+from broker.runtime.timing import sleep
 
 STARVING_EVENT = "logs-starving"
 CONFLICTS_BEFORE_STARVING = 2

@@ -17,8 +17,8 @@ from broker.cluster.node import Node
 from broker.cluster.sessions.claims import Claims
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.payloads import MIN_PAYLOAD_BYTES
-from broker.diagnostics import LogLimiter, quote
-from broker.timing import monotonic, sleep
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 

@@ -7,8 +7,8 @@ import heapq
 
 from broker.cluster.node import Node
 from broker.cluster.sessions.claims import Claims
+from broker.runtime.timing import sleep
 from broker.session.session import Session
-from broker.timing import sleep
 
 # Shares of a node's memory budget.
 MIN_FILL = 1 / 4

@@ -26,13 +26,13 @@ from broker.cluster.sessions.loading import Loader, RestoreSource
 from broker.cluster.sessions.pace import Pace
 from broker.cluster.sessions.recorder import Recorder, routed_shared_subscriptions
 from broker.cluster.sessions.writer import RecordWriter
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
-from broker.futures import resolve
 from broker.mqtt.session_lifecycle import check_session_owner, detach_session, end_or_keep_session
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.futures import resolve
+from broker.runtime.timing import sleep
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.store.order import Action
-from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
 

@@ -30,14 +30,14 @@ from broker.cluster.sessions.replay import Replay
 from broker.cluster.sessions.writer import RecordWriter
 from broker.core.revocation import mark_restored_session
 from broker.core.will_permissions import restored_client_info
-from broker.diagnostics import quote
 from broker.errors import MqttError
 from broker.packet.enums import Version
+from broker.runtime.diagnostics import quote
+from broker.runtime.timing import monotonic
 from broker.session.context import NEVER
 from broker.session.session import Session
 from broker.session.will import PendingWill
 from broker.store.budget import MIN_SHARED_BYTES, ByteBudget
-from broker.timing import monotonic
 
 log = logging.getLogger("broker.cluster")
 

@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from math import inf
 
-from broker.slots import Slots, mostly_newest
-from broker.timing import monotonic
+from broker.runtime.slots import Slots, mostly_newest
+from broker.runtime.timing import monotonic
 
 MIN_CLAIMS = 16
 MAX_CLAIMS = 128

@@ -20,17 +20,17 @@ from broker.cluster.sessions.pages import MAX_PAGE_BYTES
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.spill import PAGE, Page, Spill, decode_entries, spill_subject
 from broker.core.revocation import check_paged_messages
-from broker.diagnostics import quote
 from broker.packet.message import Message
+from broker.runtime.diagnostics import quote
+from broker.runtime.slots import Slots
+from broker.runtime.timing import sleep
 from broker.session import queue_limits
 from broker.session.delivery import Delivery
 from broker.session.disk_queue import NO_LIMIT, DiskQueue
 from broker.session.optional import Recheck
 from broker.session.runs import QueuedRun
 from broker.session.session import Session
-from broker.slots import Slots
 from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget
-from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
 

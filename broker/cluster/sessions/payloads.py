@@ -20,8 +20,8 @@ from broker.cluster.node import Node
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.pages import CONCURRENT_LARGE_READS
 from broker.cluster.streams import Stream
-from broker.diagnostics import quote
-from broker.timing import monotonic, sleep
+from broker.runtime.diagnostics import quote
+from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 

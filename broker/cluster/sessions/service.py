@@ -20,10 +20,10 @@ from broker.errors import MqttError, ReasonCode, ServerShuttingDown
 from broker.hook.validation import future_error
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
+from broker.runtime.timing import sleep
 from broker.session.directory import SessionDirectory
 from broker.session.session import Session
 from broker.store.budget import SMALL_MESSAGE_BYTES
-from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
 

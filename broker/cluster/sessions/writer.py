@@ -16,13 +16,13 @@ from broker.cluster.sessions.pager import SpillPager, SpillSave
 from broker.cluster.sessions.pages import CONCURRENT_PAGES, delete_pages, write_changes
 from broker.cluster.sessions.payloads import Payloads
 from broker.cluster.sessions.recorder import Recorder
-from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, SessionTakenOver
 from broker.hook.validation import future_error
 from broker.mqtt.state import MqttState
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.timing import sleep
 from broker.session.context import NEVER
 from broker.session.session import Session
-from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
 

@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
-from broker import system
 from broker.cluster.errors import ClusterError
 from broker.cluster.tools.progress import Progress
+from broker.runtime import system
 
 SNAPSHOTS_FORMAT = 1
 RECORDS_FORMAT = 2

@@ -21,7 +21,7 @@ from broker.cluster.errors import ClusterError, NoAnswer, NoResponders
 from broker.cluster.records import HEADER
 from broker.cluster.streams import UNFINISHED, Mark, Stream
 from broker.cluster.tools.maintenance import Maintenance
-from broker.timing import sleep
+from broker.runtime.timing import sleep
 
 BOOKKEEPING_KINDS = (members.KIND, snapshot.KIND)  # nodes write these records without any client
 PROBES = 3

@@ -18,13 +18,13 @@ from broker.cluster.queue_storage.client_record import ClientRecord, CursorRecor
 from broker.cluster.streams import name_hash
 from broker.cluster.tools.import_target import Target
 from broker.cluster.tools.store_reader import StoreReader
-from broker.diagnostics import quote
 from broker.errors import MqttError
 from broker.packet.message import Message
 from broker.packet.raw import MAX_PACKET_ID
-from broker.queue_storage.registry import PRIVATE
 from broker.queues.messages import format_due
 from broker.queues.names import DELAYS, QUEUE, parse_filter
+from broker.queues.storage.registry import PRIVATE
+from broker.runtime.diagnostics import quote
 from broker.store.base import LogPoint, Row, Table
 from broker.store.chunks import (
     CHECKSUM,

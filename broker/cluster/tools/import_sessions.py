@@ -32,9 +32,9 @@ from broker.cluster.sessions.payloads import (
 from broker.cluster.tools.import_target import Target
 from broker.cluster.tools.store_reader import CACHED_CONTENTS, StoreReader
 from broker.core.will_permissions import ALLOWED, NOTE_PREFIX
-from broker.diagnostics import quote
 from broker.packet.message import Message
 from broker.queues.names import QUEUE
+from broker.runtime.diagnostics import quote
 from broker.session.delivery import Delivery, DeliveryState
 from broker.store.base import Row, Table
 from broker.topic.name import split_share

@@ -10,7 +10,7 @@ from broker.cluster.snapshot import replace_retained
 from broker.cluster.streams import Stream
 from broker.cluster.tools.maintenance import Maintenance
 from broker.cluster.tools.resize import RECORD_OVERHEAD_BYTES
-from broker.timing import sleep
+from broker.runtime.timing import sleep
 
 MAX_LISTED_LOSSES = 20
 

@@ -29,8 +29,8 @@ from broker.cluster.streams import Stream
 from broker.cluster.tools import archive
 from broker.cluster.tools.maintenance import Maintenance
 from broker.cluster.tools.resize import first_unsaved_sequence
-from broker.futures import cancel_and_wait
-from broker.timing import monotonic, sleep
+from broker.runtime.futures import cancel_and_wait
+from broker.runtime.timing import monotonic, sleep
 
 ENTRY = Struct(">QHI")  # the sequence, and the sizes of the subject and the data
 PURGED = 0  # the sequence of an entry which says that the subject's earlier records are gone

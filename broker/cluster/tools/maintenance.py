@@ -16,7 +16,7 @@ from broker.cluster.records import Records
 from broker.cluster.streams import CREATION_ADVICE, NO_STREAM, NatsStreams, Stream
 from broker.cluster.tools.progress import Progress
 from broker.config.cluster import Cluster
-from broker.timing import monotonic, sleep
+from broker.runtime.timing import monotonic, sleep
 
 POLL_SECONDS = 0.25
 TEMPORARILY_UNAVAILABLE = 10008

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from broker.timing import monotonic
+from broker.runtime.timing import monotonic
 
 REPORT_SECONDS = 2.0
 

@@ -18,7 +18,7 @@ from broker.cluster.tools.maintenance import Maintenance, refusal
 from broker.cluster.tools.progress import Progress, format_size
 from broker.cluster.tools.resize import MAX_LOG_FILL
 from broker.config.cluster import Cluster
-from broker.timing import monotonic, sleep
+from broker.runtime.timing import monotonic, sleep
 
 CHUNK_BYTES = 128 << 10
 UNPACK_BYTES_PER_SECOND = 1 << 20  # a server answers the last chunk only when it has opened the stream

@@ -27,7 +27,7 @@ from broker.cluster.tools.progress import Progress, format_size
 from broker.cluster.tools.store_reader import StoreReader, open_store
 from broker.config import Config
 from broker.core.ban_service import NOTE_PREFIX as BAN_NOTES
-from broker.diagnostics import quote
+from broker.runtime.diagnostics import quote
 from broker.store.base import Row, Table
 
 CONCURRENT_WRITES = 16

@@ -13,10 +13,11 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any
 
-from broker import system
 from broker.errors import StoreError
 from broker.packet.message import Message
-from broker.queue_storage.session_states import PART_ENCODING
+from broker.queues.storage.session_states import PART_ENCODING
+from broker.runtime import system
+from broker.runtime.store_time import NOTE_KEY, STEP_SECONDS, decode_note
 from broker.session.runs import decode_publishes, publishers_of
 from broker.store.base import Row, Table
 from broker.store.database import check_format, damaged_error, read_meta, read_rows, run_check, tables_in
@@ -24,7 +25,6 @@ from broker.store.repair.snapshot import open_read_only, require_file
 from broker.store.rows import message_of
 from broker.store.schema import COLUMNS, column_names
 from broker.store.validation import find_row_problem, is_valid_time
-from broker.store_time import NOTE_KEY, STEP_SECONDS, decode_note
 
 CACHED_CONTENTS = 16  # neighbouring sessions often have the same messages
 

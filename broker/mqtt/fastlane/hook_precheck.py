@@ -28,7 +28,7 @@ from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Publish
 from broker.packet.raw import packet_bounds
 from broker.packet.wire import TopicNames
-from broker.timing import monotonic
+from broker.runtime.timing import monotonic
 
 HOOK_SECONDS_PER_READ: Final = 0.002  # after this, the handlers run the hooks, in time slices
 

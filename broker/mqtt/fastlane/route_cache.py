@@ -24,8 +24,8 @@ from broker.mqtt.fastlane.recipients import (
     find_eligible_sessions,
 )
 from broker.packet.wire import Seen, TopicNames, decode_text
+from broker.runtime.timing import monotonic
 from broker.session.session import Session
-from broker.timing import monotonic
 from broker.topic.subscription import Subscription
 from broker.topic.tree import Route
 

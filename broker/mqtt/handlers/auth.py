@@ -8,7 +8,6 @@ from typing import Any
 
 from broker.core.access import check_user_name
 from broker.core.revocation import refresh_permissions
-from broker.diagnostics import quote
 from broker.errors import (
     BadAuthenticationMethod,
     NotAuthorized,
@@ -22,6 +21,7 @@ from broker.mqtt.handlers.subscribe import reauthorize_subscriptions
 from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
 from broker.packet.packets import Auth, Connect, Properties
+from broker.runtime.diagnostics import quote
 
 Accept = Callable[[MqttState, Client, Connect, dict[str, Any]], Awaitable[None]]
 

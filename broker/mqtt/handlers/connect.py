@@ -13,7 +13,6 @@ from broker.core.revocation import check_resumed_session, update_rights
 from broker.core.source import Sender
 from broker.core.stored_rules import save_login_rules
 from broker.core.will_permissions import save_will_permission
-from broker.diagnostics import log_event, quote
 from broker.errors import (
     ClientIdentifierNotValid,
     ImplementationSpecificError,
@@ -44,6 +43,7 @@ from broker.packet.packets import Connack, Connect, Properties, Will
 from broker.packet.properties import Place, property_block
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.packet.wire import is_portable_text
+from broker.runtime.diagnostics import log_event, quote
 from broker.session.alias import OutboundAliases
 from broker.session.session import Session
 from broker.session.will import PendingWill, will_from_connect

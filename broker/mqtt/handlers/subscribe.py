@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from broker.core.subscriptions import Prepared
-from broker.diagnostics import quote
 from broker.errors import (
     ImplementationSpecificError,
     MqttError,
@@ -27,6 +26,7 @@ from broker.mqtt.retained_feed import INITIAL_RETAINED_COST, RetainedFeed
 from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
 from broker.packet.packets import NO_PROPERTIES, Suback, Subscribe, SubscribeRequest, Unsuback, Unsubscribe
+from broker.runtime.diagnostics import quote
 from broker.session.session import Session
 from broker.topic.name import check_topic_filter, has_wildcard, split_share
 from broker.topic.subscription import Subscription

@@ -8,8 +8,8 @@ import sqlite3
 import tempfile
 from collections.abc import Iterator
 
-from broker import system
 from broker.errors import StoreError
+from broker.runtime import system
 from broker.store.database import connect, translate_errors
 from broker.store.files import sync_folder
 

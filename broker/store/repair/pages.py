@@ -10,7 +10,7 @@ import os
 import struct
 from typing import IO
 
-from broker import system
+from broker.runtime import system
 
 FILE_HEADER_BYTES = 100
 FILE_MAGIC = b"SQLite format 3\0"

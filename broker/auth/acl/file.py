@@ -1,0 +1,182 @@
+"""Reads and edits ACL files."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from broker.auth.acl.rules import EVERYONE, Rule, Subject
+from broker.errors import ConfigError, TopicFilterInvalid
+from broker.runtime.diagnostics import quote
+from broker.runtime.text_files import Lines, in_steps, is_text, read_lines
+from broker.topic.name import check_topic_filter
+
+ACCESS_WORDS = ("read", "write", "readwrite", "deny")
+BLANKS = " \t\r\v\f"  # other white space can be part of a name or a topic
+SEPARATOR = re.compile(r"[ \t]+")
+TRAILING_COMMENT = re.compile(r"[ \t]#")
+
+
+def read_rules(path: str) -> list[Rule]:
+    """Return the rules in a file. Raise ConfigError, naming the file and the line."""
+    return list(iterate_rules(path))
+
+
+def iterate_rules(path: str) -> Iterator[Rule]:
+    """Like `read_rules`, one rule at a time."""
+    user_name = None
+    for number, keyword, rest in _statements(read_lines(path, "ACL file"), path):
+        try:
+            if keyword == "user":
+                user_name = rest
+            elif keyword == "topic":
+                yield Rule(number, False, user_name, *_split_access(rest))
+            else:
+                yield Rule(number, True, None, *_split_access(rest))
+        except ValueError as error:
+            raise ConfigError(f"{path}, line {number}: {error}") from None
+
+
+def _statements(lines: Lines, path: str) -> Iterator[tuple[int, str, str]]:
+    """Yield the number, the keyword and the rest of each line that is not a comment."""
+    for number, raw_line in enumerate(in_steps(lines.items), 1):
+        line = raw_line.removeprefix("\ufeff").strip(BLANKS)  # joined files have a BOM in the middle
+        if line and not line.startswith("#"):
+            try:
+                yield number, *_split_keyword(line)
+            except ValueError as error:
+                raise ConfigError(f"{path}, line {number}: {error}") from None
+
+
+def normalize_rule(rule: str) -> str:
+    """Return a rule such as `read sensors/#` as it is written to a file. Raise ConfigError."""
+    text = rule.strip(" ")
+    try:
+        if not text.isprintable():
+            raise ValueError("it contains a control character")
+        if text in ("", *ACCESS_WORDS):
+            raise ValueError("expected read, write, readwrite or deny, and then a topic filter")
+        return " ".join(_split_access(text))
+    except ValueError as error:
+        raise ConfigError(f"invalid rule {quote(rule)}: {error}") from None
+
+
+class RuleEdit(NamedTuple):
+    """Puts normalized `rules` in the place of `old`, or else of all that a subject has."""
+
+    rules: Sequence[str]
+    old: Collection[str] | None = None
+
+
+def rules_by_subject(lines: Lines, path: str) -> defaultdict[Subject, set[str]]:
+    """Return the normalized rules in a file. Raise ConfigError."""
+    found: defaultdict[Subject, set[str]] = defaultdict(set)
+    for _, subject, rule in _subject_lines(lines, path):
+        if rule:
+            found[subject].add(rule)
+    return found
+
+
+def _subject_lines(lines: Lines, path: str) -> Iterator[tuple[int, Subject, str]]:
+    """Yield the number, the subject and the normalized rule of each line. A `user` line has an empty rule."""
+    user_name = None
+    for number, keyword, rest in _statements(lines, path):
+        if keyword == "user":
+            user_name = rest
+            yield number, user_name, ""
+        else:
+            words = SEPARATOR.split(rest, 1)
+            rule = " ".join(words) if len(words) > 1 else f"readwrite {rest}"
+            yield number, EVERYONE if keyword == "pattern" else user_name, rule
+
+
+def edit_rules(lines: Lines, path: str, edits: Mapping[Subject, RuleEdit]) -> dict[Subject, list[str]]:
+    """Change the rules of any number of subjects in one pass. Return the rules that each has lost.
+
+    Comments stay, and so does each rule that remains. A user's name must be printable and trimmed. Raise
+    ConfigError.
+    """
+    is_found = {subject: dict.fromkeys(edit.rules, False) for subject, edit in edits.items()}
+    removed: dict[Subject, list[str]] = {subject: [] for subject in edits}
+    obsolete: set[int] = set()
+    last_numbers: dict[Subject, int] = {}  # new rules go after these lines
+    for number, subject, rule in _subject_lines(lines, path):
+        if not rule and None not in last_numbers:  # anonymous rules must precede the first user
+            last_numbers[None] = _start_of_comment(lines.items, number - 1)
+        if subject not in edits:
+            continue
+        last_numbers[subject] = number
+        rules, old = edits[subject]
+        if rule in is_found[subject]:
+            is_found[subject][rule] = True
+        elif rule and (old is None or rule in old):
+            removed[subject].append(rule)
+            obsolete.add(number)
+        elif old is None and not rules:
+            obsolete.add(number)
+    inserted: defaultdict[int, list[str]] = defaultdict(list)
+    blocks = []
+    for subject in sorted(edits, key=lambda each: each is not None):
+        keyword = "pattern" if subject is EVERYONE else "topic"
+        added = [f"{keyword} {rule}" for rule, found in is_found[subject].items() if not found]
+        if subject in last_numbers:
+            inserted[last_numbers[subject]] += added
+        elif added:
+            blocks.append([f"user {subject}", *added] if isinstance(subject, str) else added)
+    _rewrite(lines, obsolete, inserted, blocks)
+    return removed
+
+
+def _start_of_comment(items: list[str], position: int) -> int:
+    """Return the position of the comment right above a line, or else that of the line."""
+    while position and items[position - 1].lstrip().startswith("#"):
+        position -= 1
+    return position
+
+
+def _rewrite(
+    lines: Lines, obsolete: set[int], inserted: Mapping[int, list[str]], blocks: list[list[str]]
+) -> None:
+    """Delete lines, insert others after the lines with the given numbers, and append blocks."""
+    items = [*map(lines.new_line, inserted.get(0, ()))]
+    for number, line in enumerate(in_steps(lines.items), 1):
+        if number not in obsolete:
+            items.append(line)
+        items += map(lines.new_line, inserted.get(number, ()))
+        ends_block = number in obsolete and not "".join(lines.items[number : number + 1]).strip()
+        if ends_block and items and not items[-1].strip():  # this line only set the deleted ones apart
+            items.pop()
+    for block in blocks:
+        items += map(lines.new_line, ["", *block] if items and items[-1].strip() else block)
+    lines.items[:] = items
+
+
+def _split_keyword(line: str) -> tuple[str, str]:
+    if not is_text(line):
+        raise ValueError("the line is not UTF-8 text; save the file as UTF-8")
+    keyword, *rest = SEPARATOR.split(line, 1)
+    if keyword not in ("user", "topic", "pattern"):
+        shown = keyword.partition(":")[0]  # never show a hash if this is the password file
+        raise ValueError(f"expected user, topic or pattern, got {quote(shown)}")
+    if not rest:
+        raise ValueError(f"expected a {'name' if keyword == 'user' else 'topic'} after {quote(keyword)}")
+    return keyword, rest[0]
+
+
+def _split_access(text: str) -> tuple[str, str]:
+    """Return the access word and the filter."""
+    *words, topic_filter = SEPARATOR.split(text, 1)
+    access = words[0] if words else "readwrite"
+    if access not in ACCESS_WORDS:
+        raise ValueError(
+            f"expected read, write, readwrite or deny, got {quote(access)}; "
+            "a topic with spaces needs one of these words, and a comment needs its own line"
+        )
+    try:
+        check_topic_filter(topic_filter.replace("$", "_", 1))  # `$share/#` is an ordinary filter here
+    except TopicFilterInvalid as error:
+        cause = "a comment needs its own line" if TRAILING_COMMENT.search(topic_filter) else error
+        raise ValueError(f"invalid topic {quote(topic_filter)}: {cause}") from None
+    return access, topic_filter

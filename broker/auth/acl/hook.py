@@ -1,0 +1,67 @@
+"""The hook behind the `acl.file` setting."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from broker.auth.acl.file import iterate_rules
+from broker.auth.acl.report import describe_rules, find_mistakes
+from broker.auth.acl.rules import RuleSet
+from broker.hook.base import ClientInfo, HookBase
+from broker.hook.login import Action, join_topic, move_topic
+from broker.runtime.diagnostics import quote
+
+
+class AclFile(HookBase):
+    """Enforces an ACL file in mosquitto's format. `Broker.reload` reads it again."""
+
+    checks_restored_wills = True
+    is_complete = True
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        """Read the file. Raise ConfigError if it is missing or invalid."""
+        self.path = os.path.abspath(os.path.expanduser(path))
+        self.rule_set = RuleSet(iterate_rules(self.path))
+
+    def is_at(self, path: str) -> bool:
+        return self.path == os.path.abspath(os.path.expanduser(path))
+
+    def may_publish(self, client: ClientInfo, topic_name: str) -> bool:
+        return self.rule_set.allows("write", client.user_name, client.client_id, topic_name)
+
+    def explain_refusal(self, client: ClientInfo, topic_name: str) -> str:
+        """Name the rule that denies the client's message, or the one that is missing."""
+        user = f"user {quote(client.user_name)}" if client.user_name else "anonymous clients"
+        if rule := self.rule_set.find_rule("write", client.user_name, client.client_id, topic_name):
+            return f"line {rule.line_number} of {self.path} denies it to {user}"
+        return f"{self.path} has no rule such as {quote(f'topic write {topic_name}')} for {user}"
+
+    def user_may_receive(self, user_name: str | None, client_id: str, topic_name: str) -> bool:
+        return self.rule_set.allows("read", user_name, client_id, topic_name)
+
+    def may_join_group(self, client: ClientInfo, group: str, queue: str) -> bool:
+        return self.decide("read", client.user_name, client.client_id, join_topic(group, queue)) is not False
+
+    def may_move_group(self, client: ClientInfo, group: str, queue: str) -> bool:
+        return self.decide("read", client.user_name, client.client_id, move_topic(group, queue)) is not False
+
+    def decide(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool | None:
+        return self.rule_set.decide(action, user_name, client_id, topic_name)
+
+    def prepare_reload(self) -> Callable[[], None]:
+        """Read the file and return a function that puts its rules in force. Raise ConfigError."""
+        rule_set = RuleSet(iterate_rules(self.path))
+
+        def apply() -> None:
+            self.rule_set = rule_set
+
+        return apply
+
+    def describe_access(self) -> list[str]:
+        """Return a summary of the rules."""
+        return describe_rules(self.rule_set.rules)
+
+    def access_warnings(self, users: frozenset[str] | None) -> list[str]:
+        """Return likely mistakes. *users* are all names that can log in, or None if they are unknown."""
+        return find_mistakes(self.path, self.rule_set.rules, users)

@@ -1,0 +1,70 @@
+"""Summarizes rules and finds likely mistakes, for `pybroker check`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from broker.auth.acl.file import ACCESS_WORDS, TRAILING_COMMENT
+from broker.auth.acl.rules import PLACEHOLDER, Rule
+from broker.runtime.diagnostics import quote
+
+MAX_LINES = 20
+MAX_RULES_PER_LINE = 8
+
+
+def describe_rules(rules: Sequence[Rule]) -> list[str]:
+    """Return one line for the patterns, one for anonymous clients and one for each user."""
+    groups: dict[str, list[str]] = {"every client": [], "anonymous clients": []}
+    for rule in rules:
+        if rule.user_name is not None:
+            subject = f"user {quote(rule.user_name)}"
+        else:
+            subject = "every client" if rule.is_pattern else "anonymous clients"
+        groups.setdefault(subject, []).append(f"{rule.access} {quote(rule.topic_filter)}")
+    lines = [
+        f"{subject}: {', '.join(_shorten(entries, MAX_RULES_PER_LINE, 'rules'))}"
+        for subject, entries in groups.items()
+        if entries
+    ]
+    return [*_shorten(lines, MAX_LINES, "users"), "whatever is not granted is denied"]
+
+
+def find_mistakes(path: str, rules: Sequence[Rule], users: frozenset[str] | None) -> list[str]:
+    """Return warnings about valid rules that probably do not do what was meant."""
+    if not rules:
+        return [f"{path} has no rules, so no client can publish or receive"]
+    first_lines: dict[str, int] = {}
+    for rule in rules:
+        for mistake in _mistakes_in(rule, users):
+            first_lines.setdefault(mistake, rule.line_number)
+    warnings = [f"{path}, line {number}: {mistake}" for mistake, number in first_lines.items()]
+    return _shorten(warnings, MAX_LINES, f"warnings about {path}")
+
+
+def _mistakes_in(rule: Rule, users: frozenset[str] | None) -> Iterator[str]:
+    topic_filter = rule.topic_filter
+    if rule.user_name is not None:
+        if TRAILING_COMMENT.search(rule.user_name) or not rule.user_name.isprintable():
+            yield f"the user name {quote(rule.user_name)} includes a comment or an invisible character"
+        elif users is not None and rule.user_name not in users:
+            yield f"user {quote(rule.user_name)} is not in the password file"
+    if topic_filter in ACCESS_WORDS:
+        yield f"{quote(topic_filter)} is taken as the topic, because nothing follows it"
+    if topic_filter.startswith(("$share/", "$stream/")) and not _may_name_group(topic_filter):
+        yield f"{quote(topic_filter)} has no effect; name the topic without $share/GROUP/ or $stream/"
+    if not rule.is_pattern and PLACEHOLDER.search(topic_filter):
+        yield f"{quote(topic_filter)} is taken literally; %u and %c work only in pattern lines"
+    if topic_filter[0] in "\"'" or not topic_filter.isprintable():
+        yield f"the topic {quote(topic_filter)} includes quotes or an invisible character"
+
+
+def _may_name_group(topic_filter: str) -> bool:
+    """Return True if the filter can match `$share/GROUP/$queue/NAME`."""
+    levels = topic_filter.split("/")
+    return levels[0] == "$share" and ("#" in levels[1:3] or levels[2:3] in (["$queue"], ["+"]))
+
+
+def _shorten(items: list[str], maximum: int, noun: str) -> list[str]:
+    if len(items) <= maximum + 1:
+        return items
+    return [*items[:maximum], f"and {len(items) - maximum} more {noun}"]

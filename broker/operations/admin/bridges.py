@@ -1,0 +1,132 @@
+"""Routes for bridges and the messages that they have set aside."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from broker.core.state import Core
+from broker.errors import StoreUnavailable
+from broker.operations.admin.messages import MESSAGE, PREVIEW_BYTES, describe_payload
+from broker.operations.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, nullable, record
+from broker.operations.admin.paging import PAGING, page_of
+from broker.operations.admin.routing import API, Field, Json, not_found, route
+from broker.transport.http11 import HttpError
+
+if TYPE_CHECKING:
+    from broker.bridge.link import Link
+    from broker.bridge.set_aside import SetAsideMessage
+
+MAX_LISTED_RETRIES = 20
+COUNTS = ("connections", "sent", "received", "queued", "queued_bytes", "retrying", "set_aside", "pace")
+BRIDGE = record(
+    name=STRING,
+    address=STRING,
+    connected=BOOLEAN,
+    state_seconds=NUMBER,
+    **dict.fromkeys(COUNTS, INTEGER),
+    oldest=nullable(record(topic=STRING, seconds_ago=NUMBER)),
+    last_error=nullable(record(text=STRING, seconds_ago=NUMBER)),
+    retries=array(record(topic=STRING, size=INTEGER, failures=INTEGER, reason=STRING)),
+)
+SET_ASIDE = record(index=INTEGER, seconds_ago=NUMBER, reason=STRING, **MESSAGE["properties"])
+INDEX = Field("index", "The index of one message. 0 means all of them.", 0)
+
+
+def find_links(core: Core) -> dict[str, Link]:
+    """Return the broker's bridges by name."""
+    if not core.config.bridges:
+        return {}
+    from broker.bridge.service import BridgeService
+
+    return next(each for each in core.services if isinstance(each, BridgeService)).links
+
+
+class BridgeRoutes:
+    def __init__(self, core: Core) -> None:
+        self._core = core
+
+    @route("GET", f"{API}/bridges", record(items=array(BRIDGE)))
+    async def list_bridges(self) -> Json:
+        """List the bridges. `state_seconds` is the time since the link came up or went down."""
+        return {"items": [await self._describe(name, link) for name, link in find_links(self._core).items()]}
+
+    @route("GET", API + "/bridge-messages/{name}", page_of(SET_ASIDE), INDEX, *PAGING)
+    async def list_set_aside(self, name: str, index: int, limit: int, cursor: str) -> Json:
+        """List the messages that a bridge has set aside. Only a single message has its whole payload."""
+        if not re.fullmatch("[0-9]{0,15}", cursor):
+            raise HttpError(400, "cursor must be the `next` value of the previous page")
+        items: list[Json] = []
+        async for entry in self._find(name).set_aside.entries(index or int(cursor or 1), index):
+            if len(items) == limit:
+                return {"items": items, "next": str(entry.offset)}
+            items.append(self._describe_entry(entry, None if index else PREVIEW_BYTES))
+        _check_found(index, len(items))
+        return {"items": items, "next": None}
+
+    @route("POST", API + "/bridge-retries/{name}", record(retried=INTEGER), INDEX)
+    async def retry_set_aside(self, name: str, index: int) -> Json:
+        """Move messages that were set aside to the end of the bridge's backlog."""
+        count = await self._find(name).set_aside.remove(index, retry=True)
+        _check_found(index, count)
+        return {"retried": count}
+
+    @route("DELETE", API + "/bridge-messages/{name}", record(deleted=INTEGER), INDEX)
+    async def delete_set_aside(self, name: str, index: int) -> Json:
+        """Delete messages that were set aside."""
+        count = await self._find(name).set_aside.remove(index, retry=False)
+        _check_found(index, count)
+        return {"deleted": count}
+
+    def _find(self, name: str) -> Link:
+        if name not in find_links(self._core):
+            raise not_found("bridge", name)
+        return find_links(self._core)[name]
+
+    async def _describe(self, name: str, link: Link) -> Json:
+        oldest = None
+        with suppress(StoreUnavailable):
+            if stored := await link.backlog.read_oldest():
+                oldest = {"topic": stored.message.topic_name, "seconds_ago": self._age(stored.timestamp_ms)}
+        now = self._core.clock()
+        context = link.context
+        last_error = {"text": context.last_error, "seconds_ago": round(now - context.last_error_at, 1)}
+        histories = list(link.outbox.retries.histories.items())[:MAX_LISTED_RETRIES]
+        return {
+            "name": name,
+            "address": str(link.address),  # a URL may contain a token
+            **link.gauges(),
+            "connected": context.is_connected,
+            "state_seconds": round(now - link.changed_at, 1),
+            "oldest": oldest,
+            "last_error": last_error if context.last_error else None,
+            "retries": [
+                {
+                    "topic": flight.topic_name,
+                    "size": len(flight.record.message.payload),
+                    "failures": history.count,
+                    "reason": history.reason,
+                }
+                for flight, history in histories
+            ],
+        }
+
+    def _describe_entry(self, entry: SetAsideMessage, maximum_bytes: int | None) -> Json:
+        message = entry.message
+        return {
+            "index": entry.offset,
+            "seconds_ago": self._age(entry.timestamp_ms),
+            "reason": entry.reason,
+            "topic": message.topic_name,
+            "qos": message.qos,
+            **describe_payload(message.payload[:maximum_bytes], len(message.payload)),
+        }
+
+    def _age(self, timestamp_ms: int) -> float:
+        return round(max(0.0, self._core.store_time.now() - timestamp_ms / 1000), 1)
+
+
+def _check_found(index: int, count: int) -> None:
+    if index and not count:
+        raise HttpError(404, f"no message with the index {index} is set aside")

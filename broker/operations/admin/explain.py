@@ -1,0 +1,368 @@
+"""Explains why a client does or does not receive a topic, from its current state and its recent drops."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import get_args
+
+from broker.config.queues import parse_rule
+from broker.core.state import Core
+from broker.errors import MqttError
+from broker.mqtt.client import Client
+from broker.operations.admin.bridges import find_links
+from broker.operations.admin.drops import DropHistory, drop_causes
+from broker.operations.admin.findings import Finding, Level
+from broker.operations.admin.openapi import STRING, array, record
+from broker.operations.admin.routing import API, Field, Json, route
+from broker.operations.device_info import describe_device
+from broker.packet.enums import Version
+from broker.packet.message import Message
+from broker.queues.names import QUEUE, STREAM, parse_filter
+from broker.queues.service import QueueService
+from broker.queues.session_feed import SessionFeed
+from broker.runtime.diagnostics import describe_duration, quote
+from broker.session import queue_limits
+from broker.session.session import Session
+from broker.store.order import Action
+from broker.topic.match import match
+from broker.topic.name import check_topic_name, split_share
+from broker.topic.subscription import Subscription
+from broker.transport.http11 import HttpError
+
+MAX_LISTED_FILTERS = 5
+MAX_PACKET_BYTES = 268_435_455
+SUMMARIES = {
+    "yes": "The client receives this topic.",
+    "later": "The client will receive new messages on this topic later.",
+    "no": "The client does not receive this topic.",
+}
+ADVICE = {
+    "queue_full": "Let the client catch up, or raise that limit.",
+    "outbound_full": "Make the client read faster, or publish and subscribe at QoS 1.",
+    "memory": "Delete unused sessions and retained messages, or raise capacity.maximum_bytes.",
+    "disk_full": "Free disk space, or delete what `pybroker ctl capacity` and `ctl queues --largest` list.",
+    "offline": "Reconnect the client. To queue meanwhile, use QoS 1 on both sides or set limits.queue_qos_0.",
+    "expired": "Publish with a longer Message Expiry Interval, or let the client read sooner.",
+    "packet_too_large": "Raise the client's Maximum Packet Size, or publish smaller messages.",
+    "not_authorized": "Grant read access in the ACL and reload, or change the can_read hook.",
+    "bridge_refused": "See `pybroker ctl set-aside BRIDGE` or the dashboard's Bridges page.",
+    "refused": "Check the publisher's permissions. The broker's log names the cause.",
+}
+
+
+EXPLANATION = record(
+    verdict={**STRING, "enum": list(SUMMARIES)},
+    summary=STRING,
+    findings=array(
+        record(level={**STRING, "enum": get_args(Level)}, code=STRING, text=STRING, advice=STRING)
+    ),
+)
+
+
+class Explainer:
+    def __init__(self, core: Core, queues: QueueService, history: DropHistory) -> None:
+        self._core = core
+        self._queues = queues
+        self._history = history
+        self._rules = [parse_rule(rule) for rule in core.config.queues.rules]
+        self._causes = drop_causes(core.config)
+
+    @route(
+        "GET",
+        f"{API}/explain",
+        EXPLANATION,
+        Field("client", "The client ID, or `$bridge/` and the name of a bridge."),
+        Field("topic", "The topic name. Without one, only the connection is explained.", ""),
+        Field("qos", "The QoS at which the message is published.", 1, maximum=2),
+        Field("size", "The size of its payload in bytes.", 0, maximum=MAX_PACKET_BYTES),
+        scope="owner",
+    )
+    async def explain(self, client: str, topic: str, qos: int, size: int) -> Json:
+        """Explain whether an MQTT client would receive a message on a topic. Nothing is published."""
+        if not topic:
+            return self._explain_connection(client)
+        check_topic_name(topic)
+        drops = list(self._recent_drops(client, topic))
+        findings = [*self._last_refusal(client), *self._examine(client, topic, qos, size), *drops]
+        findings.sort(key=lambda each: each.code == "connection_refused" and each.level == "warning")
+        levels = {finding.level for finding in findings}
+        verdict = "no" if "problem" in levels else "later" if "delay" in levels else "yes"
+        summary = SUMMARIES[verdict]
+        if drops and verdict != "no":
+            summary += " Some earlier messages were dropped."
+        return {"verdict": verdict, "summary": summary, "findings": [each._asdict() for each in findings]}
+
+    def _examine(self, client_id: str, topic_name: str, qos: int, size: int) -> Iterator[Finding]:
+        for link in find_links(self._core).values():
+            if link.context.source.client_id == client_id:
+                from broker.operations.admin.explain_bridge import examine_bridge
+
+                yield from examine_bridge(link, topic_name, qos, size)
+                return
+        session = self._core.sessions.get(client_id)
+        if session is None:
+            if self._core.access.find(client_id) is not None:
+                raise HttpError(409, f"{quote(client_id)} is not an MQTT client")
+            yield self._no_session(client_id)
+            return
+        matching = [each for each in session.subscriptions.values() if self._selects(each, topic_name)]
+        yield from _describe_matches(matching) if matching else [_no_match(session, topic_name)]
+        yield from self._check_permission(session, topic_name)
+        sources = {self._log_name(each) or topic_name for each in matching}
+        if not any(self._core.router.may_receive(session, each) for each in sources):
+            for queue in sorted(sources - {topic_name}):  # queues.rules copies the topic into these
+                yield from self._check_permission(session, queue)
+        qos = min(qos, max((each.qos for each in matching), default=qos))
+        if any(map(self._log_name, matching)):
+            yield from _check_groups(session, matching)
+            yield from _check_log_reader(session)
+        elif matching:
+            yield from self._check_delivery(session, Message(topic_name, b"").size + size, qos)
+        elif not session.connected:
+            yield Finding("warning", "offline", "The client is offline.", "Reconnect the client.")
+        yield from self._check_size(session, topic_name, qos, size)
+        if not session.connected:
+            yield from self._last_departure(client_id)
+
+    def _log_name(self, subscription: Subscription) -> str:
+        """Return the queue or stream that a subscription reads, or "" for an ordinary one."""
+        unshared = split_share(subscription.topic_filter)[1]
+        is_ordinary = unshared.startswith(self._core.config.protocol.dollar_topics)
+        if is_ordinary or not self._queues.has_streams or not unshared.startswith((QUEUE, STREAM)):
+            return ""
+        try:
+            return parse_filter(subscription.topic_filter)[0].log_name
+        except MqttError:
+            return ""
+
+    def _selects(self, subscription: Subscription, topic_name: str) -> bool:
+        log_name = self._log_name(subscription)
+        if any(log_name == QUEUE + queue and match(each, topic_name) for each, queue in self._rules):
+            return True
+        return match(log_name or split_share(subscription.topic_filter)[1], topic_name)
+
+    def _check_permission(self, session: Session, topic_name: str) -> Iterator[Finding]:
+        core = self._core
+        if not core.router.may_receive(session, topic_name):
+            user = "anonymous" if session.user_name is None else f"user {quote(session.user_name)}"
+            advice = "Change the user_may_receive hook."
+            if acl_file := core.config.acl.file:
+                place = "before the first user" if session.user_name is None else f"under {user}"
+                rule = quote(f"topic read {topic_name}")
+                advice = f"In {acl_file}, add {rule} {place}, remove any matching deny rule, and reload."
+            text = f"The access rules do not let this client ({user}) read {quote(topic_name)}."
+            yield Finding("problem", "not_authorized", text, advice)
+        elif not core.hooks.can_read.allows(session.client_id, topic_name):
+            text = "A can_read hook denies the client this topic."
+            yield Finding("problem", "not_authorized", text, "Change that hook.")
+
+    def _check_delivery(self, session: Session, message_size: int, qos: int) -> Iterator[Finding]:
+        """Follow the decisions of `Session.deliver`."""
+        client = session.client
+        if client is not None:
+            yield Finding("ok", "connected", "The client is connected.")
+        elif qos or session.context.queue_qos_0:
+            text = f"The client is offline, with {_count_messages(session.queued_count)} queued."
+            yield Finding("delay", "offline", text, "Reconnect the client without Clean Start.")
+        else:
+            yield _problem("offline", "The client is offline, and deliveries at QoS 0 are not queued.")
+            return
+        if client is None or qos:
+            yield from self._check_queue(session, message_size + session.context.overhead)
+        elif client.full:
+            yield _problem("outbound_full", f"The client is behind: {self._causes['outbound_full']}.")
+        if not self._core.budget.allows(Action.KEEP_QOS_0):
+            yield Finding("warning", "memory", "The broker is short of memory.", ADVICE["memory"])
+
+    def _check_queue(self, session: Session, cost: int) -> Iterator[Finding]:
+        context = session.context
+        if session.can_send and not session.backlog_bytes:
+            return
+        too_many = session.queued_count >= context.maximum_queued_messages
+        if too_many or session.backlog_bytes + cost > session.limit_bytes:
+            policy = context.queue_full
+            slows = policy == "slow_publishers" and not too_many and context.flow.is_consuming(session)
+            evicts = policy == "drop_oldest" and cost <= session.limit_bytes
+            is_at_maximum = too_many or session.backlog_bytes + cost > queue_limits.maximum_bytes(session)
+            code = (
+                "queue_full"
+                if is_at_maximum
+                else "disk_full"
+                if queue_limits.is_limited_by_disk(session)
+                else "memory"
+            )
+            state = "is full" if is_at_maximum else "cannot grow"
+            text = f"Its queue {state} ({session.describe_full_limit(cost)}, limits.queue_full = {policy})."
+            yield Finding("delay" if slows or evicts else "problem", code, text, ADVICE[code])
+        elif session.connected and not session.can_send:
+            yield _slow_client(session)
+
+    def _check_size(self, session: Session, topic_name: str, qos: int, size: int) -> Iterator[Finding]:
+        packet_size = _packet_size(session, topic_name, qos, size)
+        broker_maximum = self._core.config.limits.maximum_packet_size
+        if packet_size > broker_maximum:
+            text = f"The broker accepts packets of up to {broker_maximum} bytes, and this has {packet_size}."
+            yield Finding("problem", "packet_too_large", text, "Raise limits.maximum_packet_size.")
+        client = session.client
+        if isinstance(client, Client) and (maximum := client.options.maximum_packet_size):
+            text = f"The client accepts packets of up to {maximum} bytes"
+            if packet_size > maximum:
+                yield _problem("packet_too_large", f"{text}, and this has {packet_size}.")
+            else:
+                yield Finding("ok", "size_limit", f"{text}.")
+
+    def _explain_connection(self, client_id: str) -> Json:
+        core = self._core
+        client = core.access.find(client_id)
+        session = core.sessions.get(client_id)
+        findings = list(self._last_refusal(client_id))
+        if client is not None:
+            visit = client.describe_visit()
+            text = (
+                f"It connected {self._ago(visit.connected_at)} from {visit.address}, and was last active "
+                f"{self._ago(visit.active_at)}. It has published {_count_messages(visit.received)}, "
+                f"and was sent {visit.sent}."
+            )
+            findings += [Finding("ok", "connected", text), *self._last_departure(client_id)]
+        elif session is None:
+            findings.append(self._no_session(client_id))
+        else:
+            text = f"The client is offline, with {_count_messages(session.queued_count)} queued."
+            findings += [*self._last_departure(client_id), Finding("delay", "offline", text)]
+        verdict = "yes" if client is not None else "no" if findings[0].level == "problem" else "later"
+        summary = "The client is connected." if client is not None else "The client is not connected."
+        return {"verdict": verdict, "summary": summary, "findings": [each._asdict() for each in findings]}
+
+    def _ago(self, moment: float) -> str:
+        return f"{describe_duration(max(0.0, self._core.clock() - moment))} ago"
+
+    def _no_session(self, client_id: str) -> Finding:
+        text = f"{quote(client_id)} is not connected and has no stored session."
+        advice = (
+            "To keep a session while offline, connect without Clean Start and, in MQTT 5, with a Session "
+            "Expiry Interval."
+        )
+        departure = next(self._last_departure(client_id), None)
+        if self._core.stats.refusals.last_of(client_id) is not None:
+            advice = ""
+        if departure is not None:
+            text = f"{departure.text} It has no stored session."
+        elif advice:
+            advice = "Check the client ID. `pybroker ctl refused` also lists failed TLS handshakes."
+        return Finding("problem", "no_session", text, advice)
+
+    def _last_departure(self, client_id: str) -> Iterator[Finding]:
+        if departure := self._core.access.devices.history.last_departure(client_id):
+            yield Finding("ok", "left", f"It last left {self._ago(departure.left_at)}: {departure.reason}.")
+
+    def _last_refusal(self, client_id: str) -> Iterator[Finding]:
+        refusal = self._core.stats.refusals.last_of(client_id)
+        if refusal is None:
+            return
+        times = f" {refusal.times} times, most recently" if refusal.times > 1 else ""
+        text = (
+            f"A connection with this client ID was refused{times} {self._ago(refusal.time)}, "
+            f"from {refusal.address}: {refusal.text}."
+        )
+        device = describe_device(self._core, client_id)
+        if device is not None and device.state == "refused":
+            yield Finding(
+                "problem", "connection_refused", text, "Remove that cause, and connect the client again."
+            )
+        else:
+            yield Finding("warning", "connection_refused", text)
+
+    def _recent_drops(self, client_id: str, topic_name: str) -> Iterator[Finding]:
+        for reason, drops in self._history.find(client_id, topic_name).items():
+            last = f"{self._core.clock() - drops.last_at:.0f} s ago"
+            if reason in ("refused", "will_refused"):
+                last += f" from {quote(drops.last_client_id)}"
+            cause = self._causes.get(reason, reason)
+            text = f"Dropped {_count_messages(drops.count)} on this topic, most recently {last}: {cause}."
+            yield Finding("warning", reason, text, ADVICE.get(reason, "See the broker's log."))
+
+
+def _problem(reason: str, text: str) -> Finding:
+    return Finding("problem", reason, text, ADVICE[reason])
+
+
+def _count_messages(count: int) -> str:
+    return "1 message" if count == 1 else f"{count} messages"
+
+
+def _packet_size(session: Session, topic_name: str, qos: int, payload_size: int) -> int:
+    """Return the size of a PUBLISH without properties [MQTT5 3.3]."""
+    properties_size = 1 if session.version is Version.MQTT_5 else 0
+    remaining = 2 + len(topic_name.encode()) + (2 if qos else 0) + properties_size + payload_size
+    return 1 + (remaining.bit_length() + 6) // 7 + remaining
+
+
+def _slow_client(session: Session) -> Finding:
+    text = (
+        f"The client is behind, with {_count_messages(session.inflight.used_slots)} unacknowledged "
+        f"and {session.queued_count} queued."
+    )
+    return Finding("delay", "slow_client", text, "Make the client read and acknowledge its messages.")
+
+
+def _check_log_reader(session: Session) -> Iterator[Finding]:
+    if not session.connected:
+        text = "The client is offline. The queue or stream keeps messages within its retention limits."
+        yield Finding("delay", "offline", text, "Reconnect the client.")
+    elif session.can_send:
+        yield Finding("ok", "connected", "The client is connected.")
+    else:
+        yield _slow_client(session)
+
+
+def _check_groups(session: Session, matching: list[Subscription]) -> Iterator[Finding]:
+    feed = session.optional.source
+    members = feed.members if isinstance(feed, SessionFeed) else {}
+    barred = [members[each.topic_filter] for each in matching if each.topic_filter in members]
+    barred = [member for member in barred if member.is_barred]
+    for member in barred:
+        text = f"The client may not be in group {quote(member.target.group)}, so it gets none of its jobs."
+        advice = "Remove the rule that denies the group and reload, or change the may_join_group hook."
+        yield Finding(
+            "problem" if len(barred) == len(matching) else "warning", "not_authorized", text, advice
+        )
+
+
+def _describe_matches(matching: list[Subscription]) -> Iterator[Finding]:
+    for each in matching[:MAX_LISTED_FILTERS]:
+        yield Finding("ok", "subscribed", f"Its filter {quote(each.topic_filter)} matches at QoS {each.qos}.")
+    if all(each.share_name for each in matching):
+        text = "The subscription is shared, so each message goes to only one member of the group."
+        yield Finding("warning", "shared", text, "To get every message, subscribe without $share/.")
+    if all(each.no_local for each in matching):
+        text = "The subscription excludes the messages that the client publishes itself."
+        yield Finding("warning", "no_local", text, "To get those too, subscribe without No Local.")
+
+
+def _no_match(session: Session, topic_name: str) -> Finding:
+    filters = session.subscriptions
+    text = "The client has no subscriptions."
+    if filters:
+        listed = ", ".join(map(quote, islice(filters, MAX_LISTED_FILTERS)))
+        more = f" and {len(filters) - MAX_LISTED_FILTERS} more" if len(filters) > MAX_LISTED_FILTERS else ""
+        text = f"None of its filters matches: {listed}{more}."
+    for topic_filter in filters:
+        if mistake := _find_mistake(split_share(topic_filter)[1], topic_name):
+            text += f" {quote(topic_filter)} is close, but {mistake}."
+            break
+    advice = f"Subscribe to {quote(topic_name)}, and check that the SUBACK grants it."
+    return Finding("problem", "no_matching_filter", text, advice)
+
+
+def _find_mistake(topic_filter: str, topic_name: str) -> str:
+    """Name the common mistake that keeps a filter from matching, if there is one."""
+    if match(topic_filter.lower(), topic_name.lower()):
+        return "topics are case-sensitive"
+    if match(topic_filter.strip("/ "), topic_name.strip("/ ")):
+        return "slashes and spaces at either end count"
+    if topic_filter.startswith(("+", "#")) and match(topic_filter, topic_name.lstrip("$")):
+        return "a leading wildcard does not match topics that begin with $"
+    if match(f"{topic_filter}/#", topic_name):
+        return "only # matches further levels"
+    return ""

@@ -1,0 +1,100 @@
+"""Makes the API cover a whole cluster, by passing requests on to the other nodes.
+
+Retained messages and queues need no such request, because every node has a copy of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from broker.operations.admin.routing import Handler, Json, Route, RouteTable
+from broker.operations.node_requests import NodeRequests, NodeUnreachable, known_nodes
+from broker.transport.http11 import HttpError
+
+
+class Forwarder:
+    """Runs a route on the nodes that its `scope` names. The node that got the request has authorised it."""
+
+    def __init__(self, nodes: NodeRequests, routes: RouteTable, transition: Callable[[], str | None]) -> None:
+        self._nodes = nodes
+        self._cluster = nodes.cluster
+        self._transition = transition
+        for route, handler in routes.entries:
+            if route.scope != "cluster":
+                nodes.handlers[route.method, route.path] = partial(self._run_here, route, handler)
+
+    async def _run_here(self, route: Route, handler: Handler, /, **arguments: Any) -> Any:
+        if route.method != "GET" and (transition := self._transition()):
+            raise HttpError(503, transition)
+        return await handler(**arguments)
+
+    async def call(self, route: Route, handler: Handler, arguments: Json) -> Any:
+        if route.scope == "owner":
+            return await self._call_owner(route, arguments)
+        if route.scope == "pages":
+            return await self._join_pages(route, arguments)
+        if route.scope == "all":
+            return await self._nodes.call_all((route.method, route.path), arguments)
+        if route.scope == "shared":
+            self._check_available()
+            await self._cluster.catch_up()
+        return await handler(**arguments)
+
+    def _check_available(self) -> None:
+        if problem := self._cluster.problem():
+            raise HttpError(503, problem)
+
+    async def _call_owner(self, route: Route, arguments: Json) -> Any:
+        """Return the answer of the node that has the client. Report it missing only if all nodes say so."""
+        if route.method != "GET":
+            self._check_available()
+        absent: Any = None
+        unreachable = None
+        for node in sorted(known_nodes(self._cluster), key=lambda node: not node["is_self"]):
+            try:
+                result = await self._nodes.call(node, (route.method, route.path), arguments)
+            except NodeUnreachable as error:
+                unreachable = error
+            except HttpError as error:
+                if error.status != 404:
+                    raise
+                absent = error
+            else:
+                if result is None:
+                    return None
+                if all(finding["code"] != "no_session" for finding in result.get("findings", ())):
+                    return result | {"node": node["name"]}
+                absent = absent or result
+        if unreachable is not None:
+            raise HttpError(503, f"the client was not found, but {unreachable}; try again later")
+        self._check_available()
+        if isinstance(absent, HttpError):
+            raise absent
+        return absent
+
+    async def _join_pages(self, route: Route, arguments: Json) -> Json:
+        """List the nodes one after the other. A cursor is a node's id, a tilde and that node's cursor."""
+        first_id, separator, cursor = arguments["cursor"].partition("~")
+        if first_id and not separator:
+            raise HttpError(400, "cursor must be the `next` value of the previous page")
+        if not any(node["state"] == "live" for node in known_nodes(self._cluster)):
+            self._check_available()  # a fenced node cannot even name the nodes that it leaves out
+        page: Json = {"items": [], "next": None, "unreachable": []}
+        for node in sorted(known_nodes(self._cluster), key=lambda node: node["id"]):
+            if node["id"] < first_id:
+                continue
+            room = arguments["limit"] - len(page["items"])
+            if not room:
+                return page | {"next": f"{node['id']}~"}
+            paging = {"limit": room, "cursor": cursor if node["id"] == first_id else ""}
+            try:
+                part = await self._nodes.call(node, (route.method, route.path), arguments | paging)
+            except NodeUnreachable:
+                page["unreachable"].append(node["name"])
+                continue
+            page["items"] += [item | {"node": node["name"]} for item in part["items"]]
+            if part["next"] is not None:
+                return page | {"next": f"{node['id']}~{part['next']}"}
+        return page

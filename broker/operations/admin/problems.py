@@ -1,0 +1,64 @@
+"""Collects what is wrong now, for the dashboard's overview and `pybroker ctl status`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+
+from broker.config.http import placeholder_warnings
+from broker.core.drop_reporter import EXPECTED_REASONS, REFUSAL_REASONS
+from broker.core.service import Problem
+from broker.core.state import Core
+from broker.errors import MqttError
+from broker.operations.admin.drops import drop_causes
+from broker.packet.message import Message
+from broker.runtime.diagnostics import quote
+
+RECENT_SECONDS = 60  # a drop or a refusal is a current problem for this long
+
+
+class ProblemFinder:
+    """Asks the services for their problems, and adds those that the broker's counters show."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._drop_causes = drop_causes(core.config)
+        self._last_drops: dict[str, tuple[float, str]] = {}  # the time and the ClientID, by reason
+        self._last_refusal = ""
+        core.drop_observers.append(self._record_drop)
+        core.publishing.drop_reporter.refusal_observers.append(self._record_refusal)
+
+    def _record_refusal(self, client_id: str, message: Message, error: MqttError) -> None:
+        self._last_refusal = f"{error!s:.300}"
+
+    def _record_drop(self, client_id: str, message: Message | None, reason: str) -> None:
+        if reason not in EXPECTED_REASONS:
+            self._last_drops[reason] = (self._core.clock(), client_id)
+
+    def find(self) -> Iterator[Problem]:
+        core = self._core
+        now = core.clock()
+        for service in core.services:
+            yield from service.problems()
+        if core.access.reload_error:
+            yield Problem(f"the last reload failed, and a restart may fail too: {core.access.reload_error}")
+        if core.hooks.sys_values().get("log/state", "ok") != "ok":
+            yield Problem("the message log cannot be written (message_log.path)")
+        for reason, (dropped_at, client_id) in self._last_drops.items():
+            if now - dropped_at < RECENT_SECONDS:
+                cause = self._drop_causes.get(reason, reason)
+                if reason in REFUSAL_REASONS:
+                    cause = self._last_refusal or cause
+                text = f"most recently for {quote(client_id)}: {cause} [{reason}]"
+                yield Problem(f"messages were dropped in the last minute, {text}")
+        if waiting := core.flow.waiting():
+            publisher_id, subscriber_id = min(waiting)
+            text = f"{quote(publisher_id)} waits for {quote(subscriber_id)}"
+            yield Problem(f"slow subscribers are holding up publishers: {text}", "capacity")
+        refusals = core.stats.refusals
+        if now - max(refusals.last_at.values(), default=-inf) < RECENT_SECONDS:
+            last = refusals.recent[-1]
+            who = quote(last.client_id) if last.client_id else "one"
+            text = f"most recently {who} from {last.address}: {last.text}"
+            yield Problem(f"clients were refused in the last minute, {text}", "clients")
+        yield from map(Problem, placeholder_warnings(core.config.http))

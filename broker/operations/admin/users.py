@@ -1,0 +1,144 @@
+"""Routes for users, their rules, and bans. None of them returns a password or its hash."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+from broker.core.ban_service import BanService
+from broker.core.bans import KINDS, Ban, BanKind
+from broker.core.state import Core
+from broker.operations.admin.openapi import BOOLEAN, INTEGER, STRING, array, nullable, record
+from broker.operations.admin.paging import PAGING, Pager, contains, page_of
+from broker.operations.admin.routing import API, Field, Json, not_found, route
+from broker.operations.service import Operations
+
+if TYPE_CHECKING:
+    from broker.operations.accounts import User
+
+MAX_BAN_SECONDS = 100 * 366 * 24 * 3600
+USER = record(user_name=STRING, has_password=BOOLEAN, rules=array(STRING), connections=INTEGER)
+ACCESS = record(
+    password_file=nullable(STRING), acl_file=nullable(STRING), everyone=array(STRING), anonymous=array(STRING)
+)
+DONE = record(status=STRING, notes=array(STRING), warnings=array(STRING)) | {"required": ["status"]}
+BAN = record(kind={**STRING, "enum": KINDS}, value=STRING, reason=STRING, expires_in=nullable(INTEGER))
+
+LISTENER = Field("listener", "The address of a listener that has files of its own.", "")
+USER_NAME = Field("user_name", "The user's name.")
+PASSWORD = Field("password", "The password.")
+RULES = Field("rules", "Rules such as `read sensors/#`, with read, write, readwrite or deny.", ())
+CHANGE_OF_RULES = (
+    Field("rules", RULES.description, is_list=True),
+    Field("keep", "Keep the present rules too, except those in `remove`.", False),
+    Field("remove", "The rules to remove. The others are then kept.", ()),
+)
+BAN_KIND = Field("kind", "What the ban names.", "address", choices=KINDS)
+BAN_VALUE = Field("value", "An IP address or network, a user name or a client ID.")
+
+
+class UserRoutes:
+    def __init__(self, core: Core, operations: Operations, pager: Pager) -> None:
+        self._core = core
+        self._operations = operations
+        self._pager = pager
+
+    @route("GET", f"{API}/users", page_of(USER), Field("search", "Part of a name.", ""), LISTENER, *PAGING)
+    async def list_users(self, search: str, listener: str, limit: int, cursor: str) -> Json:
+        """List the users in the password file, and those that only have access rules."""
+        accounts = self._operations.accounts(listener)
+
+        def select(user_name: str) -> Iterator[User]:
+            if contains(search, user_name) and (user := accounts.find_user(user_name)):
+                yield user
+
+        return await self._pager.page("users", accounts.user_names, select, asdict, limit, cursor)
+
+    @route("GET", API + "/users/{user_name}", USER, LISTENER)
+    async def get_user(self, user_name: str, listener: str) -> Json:
+        """Describe a user."""
+        user = self._operations.accounts(listener).find_user(user_name)
+        if user is None:
+            raise not_found("user", user_name)
+        return asdict(user)
+
+    @route("POST", f"{API}/users", DONE, USER_NAME, PASSWORD, RULES, LISTENER, scope="cluster")
+    async def add_user(self, **arguments: Any) -> Json:
+        """Add a user to the password file, and its rules to any that the ACL file has for it."""
+        return await self._operations.change_users("add_user", **arguments)
+
+    @route("DELETE", API + "/users/{user_name}", DONE, LISTENER, scope="cluster")
+    async def delete_user(self, **arguments: Any) -> Json:
+        """Remove a user's password, rules and sessions. Ban it if it could log in without that password."""
+        return await self._operations.change_users("delete_user", **arguments)
+
+    @route("POST", f"{API}/passwords", DONE, USER_NAME, PASSWORD, LISTENER, scope="cluster")
+    async def set_password(self, **arguments: Any) -> Json:
+        """Change a user's password, and disconnect the clients that used the old one."""
+        return await self._operations.change_users("set_password", **arguments)
+
+    @route("POST", f"{API}/rules", DONE, USER_NAME, *CHANGE_OF_RULES, LISTENER, scope="cluster")
+    async def set_rules(self, **arguments: Any) -> Json:
+        """Replace or change a user's access rules."""
+        return await self._operations.change_users("set_rules", **arguments)
+
+    @route("GET", f"{API}/common-rules", ACCESS, LISTENER)
+    async def get_common_rules(self, listener: str) -> Json:
+        """Name the files, and list the patterns for every client and the rules for anonymous ones."""
+        from broker.operations.accounts import AUDIENCES
+
+        accounts = self._operations.accounts(listener)
+        rules = {audience: accounts.rules_of(subject) for audience, subject in AUDIENCES.items()}
+        return {"password_file": accounts.password_path, "acl_file": accounts.acl_path, **rules}
+
+    @route(
+        "POST",
+        f"{API}/common-rules",
+        DONE,
+        Field("audience", "Whose rules to replace.", choices=("everyone", "anonymous")),
+        *CHANGE_OF_RULES,
+        LISTENER,
+        scope="cluster",
+    )
+    async def set_common_rules(self, **arguments: Any) -> Json:
+        """Replace or change the patterns for every client, or the rules for anonymous ones."""
+        return await self._operations.change_users("set_common_rules", **arguments)
+
+
+class BanRoutes:
+    def __init__(self, core: Core, pager: Pager) -> None:
+        self._service = next(each for each in core.services if isinstance(each, BanService))
+        self._pager = pager
+
+    @route(
+        "GET", f"{API}/bans", page_of(BAN), Field("search", "Part of a value.", ""), *PAGING, scope="shared"
+    )
+    async def list_bans(self, search: str, limit: int, cursor: str) -> Json:
+        """List the bans that are in force."""
+        table = self._service.table
+
+        def select(key: str) -> Iterator[Ban]:
+            if (ban := table.describe(key)) and contains(search, ban.value, ban.reason):
+                yield ban
+
+        return await self._pager.page("bans", table.entries.keys, select, asdict, limit, cursor)
+
+    @route(
+        "POST",
+        f"{API}/bans",
+        BAN,
+        BAN_KIND,
+        BAN_VALUE,
+        Field("seconds", "How long the ban lasts. 0 means until it is lifted.", 0, maximum=MAX_BAN_SECONDS),
+        Field("reason", "A note for other operators.", ""),
+        scope="shared",
+    )
+    async def add_ban(self, kind: BanKind, value: str, seconds: int, reason: str) -> Json:
+        """Disconnect and refuse the clients of an address, a network, a user or a client ID."""
+        return asdict(await self._service.add(kind, value, seconds or None, reason))
+
+    @route("DELETE", f"{API}/bans", None, BAN_KIND, BAN_VALUE, scope="shared")
+    async def remove_ban(self, kind: BanKind, value: str) -> None:
+        """Lift a ban."""
+        await self._service.remove(kind, value)

@@ -1,0 +1,92 @@
+"""Where a daemon with given settings has its files. Every command takes these rules from here."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from dataclasses import replace
+
+from broker.config import CONFIG_VARIABLE, Config, load
+from broker.config.loading import is_stream
+from broker.config.paths import IN_MEMORY
+from broker.operations.installation.files import SETTINGS, STORE
+from broker.runtime import system
+
+# Those of deploy/pybroker.service. Only the service itself gets STATE_DIRECTORY.
+SERVICE_FOLDER = "/var/lib/pybroker"
+SERVICE_SETTINGS = "/etc/pybroker/broker.toml"
+SOCKET_SUFFIX = "-ctl"
+STORELESS_SOCKET = "ctl"
+
+
+def named_settings(argument: str | None) -> str | None:
+    """Return the settings that the user has named, with `-c` or with the variable."""
+    return argument or os.environ.get(CONFIG_VARIABLE) or None
+
+
+def nearby_settings(argument: str | None) -> str | None:
+    """Return the settings file of the working directory, unless the user has named settings."""
+    return SETTINGS if not named_settings(argument) and os.path.isfile(SETTINGS) else None
+
+
+def absolute_settings(path: str | None) -> str | None:
+    """Return a path of the settings that holds in any folder, or None if they are not in a file."""
+    path = os.path.expanduser(path or "")
+    if not path or (os.path.exists(path) and is_stream(path)):
+        return None
+    return os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
+
+
+def load_settings(path: str | None, sets: Iterable[str], listen: Iterable[str]) -> Config:
+    """Return the settings from a file, the variables and the flags. Raise ConfigError."""
+    environ = dict(os.environ)
+    if not environ.get("PYBROKER_LISTEN", "").strip():  # only an embedded broker can do without listeners
+        environ.pop("PYBROKER_LISTEN", None)
+    return load(path, environ, sets, listen)
+
+
+def is_same_file(first: str | None, second: str | None) -> bool:
+    return bool(first and second and os.path.realpath(first) == os.path.realpath(second))
+
+
+def state_folders() -> list[str]:
+    """Return the state folder of a daemon that this user starts, and then that of the service."""
+    own = system.state_folder(os.environ)
+    return [own] if own == SERVICE_FOLDER or os.environ.get("STATE_DIRECTORY") else [own, SERVICE_FOLDER]
+
+
+def default_store_path() -> str:
+    """Return the file that the daemon uses when `store.path` is empty."""
+    return os.path.join(state_folders()[0], STORE)
+
+
+def store_file(config: Config) -> str | None:
+    """Return the store's file, if the settings name one."""
+    return None if config.store.path in ("", IN_MEMORY) else config.store.path
+
+
+def with_store(config: Config, default: str) -> Config:
+    """Return the settings with *default* as their store, if they need one."""
+    if config.store.path or config.cluster.enabled:
+        return config
+    return replace(config, store=replace(config.store, path=default))
+
+
+def socket_path(config: Config, state_folder: str = "") -> str:
+    """Return the control socket of a daemon with these settings."""
+    state_folder = state_folder or state_folders()[0]
+    store = store_file(with_store(config, os.path.join(state_folder, STORE)))
+    default = store + SOCKET_SUFFIX if store else os.path.join(state_folder, STORELESS_SOCKET)
+    return config.http.socket or default
+
+
+def with_socket(config: Config) -> Config:
+    """Return the settings with the daemon's default for `http.socket`."""
+    return replace(config, http=replace(config.http, socket=socket_path(config)))
+
+
+def import_folders(config: Config, settings_file: str | None, working_folder: str) -> list[str]:
+    """Return the folders from which hooks import: their own, that of the settings and the working one."""
+    files = [reference.rpartition(":")[0] for reference in config.hooks if ".py:" in reference]
+    folders = [os.path.dirname(file) for file in (*files, settings_file) if file]
+    return list(dict.fromkeys(map(os.path.abspath, (*folders, working_folder))))

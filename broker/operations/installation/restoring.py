@@ -1,0 +1,101 @@
+"""Unpacks a backup, and prepares its folder so that the broker starts there."""
+
+from __future__ import annotations
+
+import gzip
+import importlib.util
+import io
+import os
+import shutil
+import tarfile
+import zlib
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+
+from broker.config import Config
+from broker.config.file import MAX_FILE_BYTES, decode_text
+from broker.config.loading import from_text
+from broker.errors import BrokerError, ConfigError
+from broker.operations.installation.archive import Summary
+from broker.operations.installation.files import SECRET_MODE, SETTINGS, NewFiles, store_files
+from broker.operations.installation.hook_modules import find_hook_modules
+from broker.operations.installation.locations import import_folders, store_file
+
+
+def restore_backup(source: Path, folder: Path) -> Summary:
+    """Unpack a backup, unless it or its broker would use a file that is there already. Raise BrokerError."""
+    with _open(source) as archive, NewFiles(folder) as files:
+        members = archive.getmembers()
+        names = archive.getnames()
+        if SETTINGS not in names or not all(each.isfile() and _is_inside(each.name) for each in members):
+            raise BrokerError(f"{source} was not made by `pybroker backup`")
+        data = (archive.extractfile(SETTINGS) or io.BytesIO()).read(MAX_FILE_BYTES + 1)
+        try:
+            config = from_text(decode_text(data, SETTINGS), SETTINGS)
+        except ConfigError as error:
+            raise BrokerError(f"this version cannot run {source}, but tar can unpack it: {error}") from None
+        outputs = _outputs(config)
+        files.check_free([*names, *outputs], "restore into an empty folder")
+        for member in members:
+            with files.open(member.name, member.mode & 0o644 | SECRET_MODE) as file:
+                shutil.copyfileobj(archive.extractfile(member) or io.BytesIO(), file)
+        for name in outputs:
+            files.make_folder(folder / (name if name == config.message_log.path else os.path.dirname(name)))
+        return Summary(names, [*_give_to_user(files, folder, config.user), *_describe_gaps(config, folder)])
+
+
+def _open(source: Path) -> tarfile.TarFile:
+    try:
+        with gzip.open(source) as stream:
+            while stream.read(1 << 20):  # only the end of the file has its checksum
+                pass
+        archive = tarfile.open(source, "r:gz")  # noqa: SIM115
+        archive.getmembers()
+    except (gzip.BadGzipFile, EOFError, zlib.error, tarfile.TarError) as error:
+        raise BrokerError(f"{source} is damaged, or was not made by `pybroker backup`: {error}") from None
+    except OSError as error:
+        raise BrokerError(f"cannot read {source}: {error.strerror}") from None
+    return archive
+
+
+def _is_inside(name: str) -> bool:
+    path = PurePosixPath(name.replace("\\", "/"))
+    return not (path.is_absolute() or ".." in path.parts or Path(name).drive)
+
+
+def _outputs(config: Config) -> list[str]:
+    """Return the paths in the folder that the broker will write to."""
+    paths = [config.log.file, config.message_log.path, config.http.socket]
+    paths += (url.removeprefix("unix:") for url in config.addresses if url.startswith("unix:"))
+    if store := store_file(config):
+        paths += store_files(store)
+    return [path for path in paths if path and _is_inside(path)]
+
+
+def _give_to_user(files: NewFiles, folder: Path, user: str) -> list[str]:
+    """A daemon that root starts changes to *user* before it opens its files. Return what is left to do."""
+    if not (user and hasattr(os, "geteuid") and os.geteuid() == 0):
+        return []
+    import pwd
+
+    try:
+        account = pwd.getpwnam(user)
+    except (KeyError, ValueError):
+        return [f"the broker runs as {user!r}; create that account, and give it {folder} with chown -R"]
+    for path in reversed(files.created):
+        if path.is_relative_to(folder):
+            os.chown(path, account.pw_uid, account.pw_gid, follow_symlinks=False)
+    if account.pw_uid in (0, folder.stat().st_uid):
+        return []
+    return [f"the broker runs as {user!r}, which must be able to write to {folder}"]
+
+
+def _describe_gaps(config: Config, folder: Path) -> Iterator[str]:
+    """Backups of version 0.4.0 may lack the store and the modules of hooks."""
+    store = store_file(config)
+    if store and not (folder / store).exists():
+        yield f"the backup lacks the store (sessions, messages and bans); copy it to {folder / store}"
+    hooks = tuple(str(folder / hook) if ".py:" in hook else hook for hook in config.hooks)
+    for name in find_hook_modules(hooks, import_folders(Config(hooks=hooks), None, str(folder))).elsewhere:
+        if importlib.util.find_spec(name) is None:
+            yield f"hooks import {name}, which is not in the backup; install it, or copy it to {folder}"

@@ -1,0 +1,60 @@
+"""Turn a mosquitto configuration into TOML that grants no more access than its source."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from broker.config import Config, from_table, to_toml
+from broker.errors import ConfigError
+from broker.operations.migration.bridges import translate_bridge
+from broker.operations.migration.daemon import translate_daemon
+from broker.operations.migration.general import translate_general
+from broker.operations.migration.listeners import translate_listeners
+from broker.operations.migration.parser import MosquittoConfig
+from broker.operations.migration.scope import Report, Table, without_empty
+
+ADMIT_NOBODY = """\
+# Because of the errors above, this configuration admits nobody. Fix them and import again.
+[auth]
+anonymous = "never"
+
+# The incomplete translation, which may grant more access than its source:"""
+
+
+def translate_file(path: str, folder: str) -> tuple[str, Report]:
+    """Return the TOML text and the findings. Relative paths start at *folder*. Raise ConfigError."""
+    config = MosquittoConfig(path, folder)
+    report = config.report
+    bridges = [translate_bridge(scope, config.general) for scope in config.bridges]
+    parts = translate_listeners(config) | translate_general(config) | translate_daemon(config)
+    parts["protocol"]["dollar_topics"] = sorted(report.dollar_prefixes)
+    table = without_empty({**parts, "bridges": bridges})
+    for scope in (config.general, *config.listeners, *config.http_listeners, *config.bridges):
+        scope.report_untranslated()
+    if not report.has_errors:
+        try:
+            from_table(Config, table, "cannot be translated")
+        except ConfigError as error:
+            report.add("error", config.general.heading, str(error))
+    body = list(_toml_lines(table))
+    if report.has_errors:
+        body = [ADMIT_NOBODY, *(f"# {line}".rstrip() for line in body)]
+    header = [f"# {line}" for line in ("Written by pybroker import-mosquitto.", *report.lines())]
+    text = "\n".join([*header, "", *body, ""])
+    # ASCII survives redirection to a file, whatever the console's encoding.
+    return re.sub(r"[^\n -~]", lambda found: f"\\U{ord(found[0]):08X}", text), report
+
+
+def _toml_lines(table: Table, prefix: str = "") -> Iterator[str]:
+    sections = []
+    for key, value in table.items():
+        name = prefix + key
+        if isinstance(value, dict):
+            sections += ["", f"[{name}]", *_toml_lines(value, f"{name}.")]
+        elif isinstance(value, list) and isinstance(value[0], dict):
+            for entry in value:
+                sections += ["", f"[[{name}]]", *_toml_lines(entry, f"{name}.")]
+        else:
+            yield f"{key} = {to_toml(value)}"
+    yield from sections

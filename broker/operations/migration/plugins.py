@@ -1,0 +1,90 @@
+"""Follow the directives that load plugins, and recognize the two that read password files and ACL files."""
+
+from __future__ import annotations
+
+import re
+
+from broker.operations.migration.scope import Directive, Scope
+
+LOADING = ("plugin", "auth_plugin", "global_plugin", "plugin_load")
+OPTION_PREFIXES = ("plugin_opt_", "auth_opt_")
+# Each has one option, which has the name of the directive that the plugin replaces.
+FILE_PLUGIN = r"(?:.*[\\/])?mosquitto_(password_file|acl_file)\.(?:so|dll|dylib)"
+UNTRANSLATABLE = (
+    "only the plugins mosquitto_password_file and mosquitto_acl_file can be translated; "
+    "use such files, or write a hook"
+)
+
+
+def concerns_plugin(name: str) -> bool:
+    return name in (*LOADING, "plugin_use") or name.startswith(OPTION_PREFIXES)
+
+
+class Plugin(Scope):
+    """A loaded plugin and its options."""
+
+    option = ""  # `password_file` or `acl_file`; empty for any other plugin
+
+
+class Plugins:
+    """The plugins of a configuration, and the listeners that use each."""
+
+    def __init__(self, general: Scope) -> None:
+        self._general = general
+        self._report = general.report
+        self._loaded: list[Plugin] = []
+        self._named: dict[str, Plugin] = {}
+        self._uses: list[tuple[Scope, Plugin, Directive]] = []  # the scope is a listener or the general one
+        self._current: Plugin | None = None
+
+    def add(self, directive: Directive, listener: Scope, security: Scope) -> None:
+        """Take a directive below *listener*, whose security settings are in *security*."""
+        if directive.name == "plugin_load":
+            name, *path = directive.value.split(maxsplit=1)
+            self._named[name] = self._load(directive, "".join(path))
+        elif directive.name in LOADING:
+            scope = self._general if directive.name == "global_plugin" else security
+            self._uses.append((scope, self._load(directive, directive.value), directive))
+        elif directive.name == "plugin_use":
+            self._current = self._named.get(directive.word)
+            if self._current is None:
+                self._report.add("error", directive, "no earlier plugin_load has this name")
+            else:
+                self._uses.append((listener, self._current, directive))
+        else:
+            self._add_option(directive)
+
+    def _load(self, directive: Directive, path: str) -> Plugin:
+        plugin = self._current = Plugin(directive, self._report, self._general.folder)
+        self._loaded.append(plugin)
+        if found := re.fullmatch(FILE_PLUGIN, path):
+            plugin.option = found[1]
+        else:
+            self._report.add("error", directive, UNTRANSLATABLE)
+        return plugin
+
+    def _add_option(self, directive: Directive) -> None:
+        plugin = self._current
+        if plugin is None:
+            self._report.add("error", directive, "must follow the line that loads its plugin")
+        elif directive.name.partition("_opt_")[2] == plugin.option:
+            plugin.add(directive._replace(name=f"plugin_opt_{plugin.option}"))
+        elif plugin.option:
+            self._report.add("error", directive, f"this plugin has only plugin_opt_{plugin.option}")
+
+    def finish(self) -> None:
+        """Report the plugins that lack their file."""
+        for plugin in self._loaded:
+            if plugin.option and not plugin.directives:
+                self._report.add("error", plugin.heading, f"needs plugin_opt_{plugin.option}")
+
+    def uses_by(self, listener: Scope) -> list[Directive]:
+        return [directive for scope, _, directive in self._uses if scope is listener]
+
+    def sources(self, listener: Scope, option: str) -> list[tuple[Scope, str]]:
+        """Return the listener's plugins with this option, each with the name of its directive."""
+        return [
+            (plugin, f"plugin_opt_{option}")
+            for scope, plugin, _ in self._uses
+            if scope in (listener, self._general) and plugin.option == option and plugin.directives
+        ]

@@ -1,0 +1,77 @@
+"""Puts the ACL files that the settings name in force, at the start and after a reload."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from broker.config import Auth, Config
+from broker.core.grants import Grant, Grants, RuleFile, RuleSources
+from broker.core.read_permissions import ReadPermissions
+from broker.core.reload import prepare_all
+from broker.core.revocation import update_rights
+from broker.core.state import Core
+from broker.core.will_permissions import restored_client_info
+from broker.hook.base import LoginHook
+
+
+def read_sources(core: Core, config: Config) -> tuple[RuleSources, Callable[[], None]]:
+    """Read the ACL files of *config*. Raise ConfigError.
+
+    A file that is in force keeps its object, and gets its new rules when the returned function is called.
+    """
+    hooks = core.hooks.all
+    logins = [config.auth, *(each.auth for each in config.listener_settings)]
+    logins += [auth for hook in hooks if isinstance(auth := getattr(hook, "settings", None), Auth)]
+    has_login_rules = (
+        any(auth.jwt.enabled or auth.http.url for auth in logins)
+        or (config.cable.enabled and bool(config.cable.token_secret))
+        or any(isinstance(hook, LoginHook) for hook in hooks)
+    )
+    known = {} if core.access.grants is None else core.access.grants.sources.files
+    paths = dict.fromkeys(acl.file for acl in (config.acl, *config.listener_acls))
+    files = {path: known.get(path) or _open(path) for path in paths}
+    apply = prepare_all(known[path] for path in paths if path in known)
+    return RuleSources(files, config.acl.file, has_login_rules), apply
+
+
+def _open(path: str) -> RuleFile | None:
+    if not path:
+        return None
+    from broker.auth.acl.hook import AclFile
+
+    return AclFile(path)
+
+
+def enforce(core: Core, sources: RuleSources) -> None:
+    """Make the broker ask *sources*. One that has never had any rules skips all checks."""
+    access = core.access
+    is_new = access.grants is None and not sources.are_empty
+    if is_new:
+        core.hooks.add_topic_rules(Grants(sources))
+        access.find_permission_hooks()
+    if access.grants is not None:
+        access.grants.use(sources)
+    for url in list(access.unbound_listeners):
+        access.add_unbound_listener(url)
+    restricts_reading = core.hooks.user_may_receive.is_handled or core.hooks.may_join_group.is_handled
+    if is_new or (restricts_reading and core.router.read_permissions is None):
+        core.router.restrict(ReadPermissions(core.hooks, access, core.tree, core.clock))
+
+
+def regrant_sessions(core: Core) -> Iterator[None]:
+    """Give each session the rules that its listener has now. This is a job for the Slicer.
+
+    The listener of an offline session is unknown, so it is treated as after a restart.
+    """
+    for session in core.sessions:
+        client = core.access.find(session.client_id)
+        grant = session.optional.grant
+        if client is not None and session.connected:
+            update_rights(core, session, client.info)
+            session.will_client_info = None if session.will is None else client.info
+        else:
+            if isinstance(grant, Grant) and not (grant.login_rules and grant.login_rules.is_complete):
+                session.ensure_optional().grant = None
+            if session.will is not None and session.will_client_info is None:
+                session.will_client_info = restored_client_info(session)
+        yield
