@@ -18,15 +18,16 @@ PYTEST_ARGS ?= -n 3 --dist loadgroup
 VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := build/lowest
-# The tests in the folders $(1), or those in TESTS if it is set.
-folders = $(or $(TESTS),$(addprefix tests/,$(1)))
+# The tests in the folders $(1) without their subfolders, or those in TESTS if it is set.
+folders = $(or $(TESTS),$(if $(1),$(patsubst %,tests/%/test_*.py,$(sort $(1))),tests))
 pytest = -m pytest $(call folders,$(1)) $(PYTEST_ARGS)
-ALL := $(notdir $(patsubst %/,%,$(sort $(dir $(wildcard tests/*/test_*.py)))))
-FAULTS := durability faults fuzz hostility soak
+ALL := $(patsubst tests/%/,%,$(sort $(dir $(wildcard tests/*/test_*.py tests/*/*/test_*.py))))
+FAULTS := $(addprefix system/,durability faults fuzz hostility soak)
+MQTT := conformance mqtt mqtt/fastlane
 # What each variant can affect.
-LANE_USERS := acl conformance core durability embedding hook hostility message_log mqtt queues session store
-LIBRARY_USERS := auth broadcast cable cluster kit operation outgoing spark transport
-NOT_COMPILED := benchmarks config examples platforms project spark
+LANE_USERS := $(MQTT) auth/acl core embedding hook message_log queues session store system/durability system/hostility
+LIBRARY_USERS := auth broadcast cable cluster operations outgoing spark testing transport
+NOT_COMPILED := config project project/% spark system/platforms
 NO_FAST_LANE := PYBROKER_CAPACITY_FAST_LANE=false
 PIP := -m pip --quiet --disable-pip-version-check
 # Unlike pip's -c option, these variables also reach the isolated build environment.
@@ -52,10 +53,10 @@ check: $(VENV)/.test
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache --no-logo
-	$(BIN)/python tests/types/check_examples.py
+	$(BIN)/python tests/project/types/check_examples.py
 
 test: test-env check
-	$(BIN)/python $(call pytest,.)
+	$(BIN)/python $(call pytest,)
 
 test-full:
 	rm -rf build/results
@@ -65,7 +66,7 @@ test-rest:
 	@MAKE='$(MAKE)' tests/parts.sh $(FULL)
 
 test-matrix: test-env
-	$(BIN)/python $(call pytest,.) --full -m 'not full' -k 'conformance or hypothesis'
+	$(BIN)/python $(call pytest,) --full -m 'not full' -k 'conformance or hypothesis'
 
 # The long tests wait more than the short ones, so they take more processes to keep two cores busy.
 test-long test-spark: PYTEST_ARGS = -n 4 --dist loadgroup
@@ -84,8 +85,8 @@ test-spark: test-env-full
 	$(BIN)/python $(call pytest,spark) --full -m full
 
 test-compiled: compiled
-	tests/compiled.sh $(call folders,$(filter-out $(NOT_COMPILED),$(ALL)) project/test_build.py) $(PYTEST_ARGS)
-	$(NO_FAST_LANE) tests/compiled.sh $(call folders,conformance mqtt) $(PYTEST_ARGS)
+	tests/compiled.sh $(call folders,$(filter-out $(NOT_COMPILED),$(ALL))) $(if $(TESTS),,tests/project/test_build.py) $(PYTEST_ARGS)
+	$(NO_FAST_LANE) tests/compiled.sh $(call folders,$(MQTT)) $(PYTEST_ARGS)
 
 test-readable: test-env
 	$(NO_FAST_LANE) $(BIN)/python $(call pytest,$(LANE_USERS))

@@ -84,5 +84,5 @@ nav:
           - design-spark.md
           - design-operation.md
           - testing.md
-          - repository/tests/fuzz/README.md
+          - repository/tests/system/fuzz/README.md
           - repository/benchmarks/README.md

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from broker.channels import ChannelClient
 
-JS = Path(__file__).resolve().parents[1] / "tests" / "end_to_end" / "js"
+JS = Path(__file__).resolve().parents[1] / "tests" / "system/end_to_end" / "js"
 FLAGS = ["--listen=ws://127.0.0.1:0", "--channels", "--set=store.path=:memory:", "--log-level=warning"]
 PYBROKER = [sys.executable, "-m", "broker", "serve", *FLAGS]
 NODE = ["node", str(JS / "channels_server.mjs")]

@@ -22,4 +22,4 @@ micromamba create -qy -p "$prefix" --override-channels -c conda-forge python pip
     trustme uvicorn websockets
 "$prefix/bin/python" --version
 exec "$prefix/bin/python" -m pytest \
-    tests/{kit,config,conformance,core,embedding,hook,message_log,mqtt,packet,session,store,topic,transport} "$@"
+    tests/{testing,config,conformance,core,embedding,hook,message_log,mqtt,packet,session,store,topic,transport} "$@"

@@ -12,9 +12,9 @@ from paho.mqtt import MQTTException, publish
 
 from broker.outgoing.websocket import ClientSocket, ConnectionClosed, UpgradeRefused
 from tests.auth.support import PASSWORDS, make_broker, port, run_program, write_users
-from tests.end_to_end.process import FREE, ROOT, daemon
 from tests.support.peer import run_async
 from tests.support.tools import require, require_tool
+from tests.system.end_to_end.process import FREE, ROOT, daemon
 
 
 @pytest.mark.parametrize("algorithm", ["sha512", "sha512-pbkdf2"])
@@ -47,7 +47,7 @@ async def test_mosquitto_and_pybroker_agree_on_a_file_that_both_wrote(algorithm)
 
 @run_async
 async def test_mqttjs():
-    script = ROOT / "tests" / "end_to_end" / "js" / "login.mjs"
+    script = ROOT / "tests" / "system/end_to_end" / "js" / "login.mjs"
     node = require_tool("node", install="nodejs")
     require((script.parent / "node_modules").is_dir(), "npm, then run tests/install.sh")
     async with make_broker(listen="ws://127.0.0.1:0") as broker:

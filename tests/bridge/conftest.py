@@ -12,12 +12,12 @@ from broker import Config
 from broker.config import Bridge, BridgeTopic, Store
 from broker.operations.sys_topics import current_values
 from tests.bridge.remote import Remote
-from tests.end_to_end.conftest import certificates as certificates
-from tests.end_to_end.conftest import loop_thread as loop_thread
-from tests.end_to_end.paho import Paho
-from tests.end_to_end.running import Relay, Running
 from tests.support.ports import free_port as free_port
 from tests.support.tools import require_tool
+from tests.system.end_to_end.conftest import certificates as certificates
+from tests.system.end_to_end.conftest import loop_thread as loop_thread
+from tests.system.end_to_end.paho import Paho
+from tests.system.end_to_end.running import Relay, Running
 
 
 def wait_until(condition):

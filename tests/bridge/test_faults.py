@@ -11,8 +11,8 @@ from broker.errors import StoreError
 from broker.store.budget import DiskSpace
 from broker.store.sqlite import SqliteStore
 from tests.bridge.conftest import topic, wait_until
-from tests.end_to_end.paho import session
-from tests.end_to_end.process import FREE, daemon
+from tests.system.end_to_end.paho import session
+from tests.system.end_to_end.process import FREE, daemon
 
 CONFIG = """
 [[bridges]]

@@ -24,11 +24,11 @@ from broker.queues.sink import StreamPublisher
 from broker.runtime import system
 from tests.bridge.conftest import free_port, gauge, topic, wait_until
 from tests.bridge.remote import INVALID_PUBLISH, Remote
-from tests.end_to_end.mosquitto import READY, Subscriber
-from tests.end_to_end.paho import Paho
-from tests.end_to_end.process import ROOT
 from tests.support.peer import memory_broker, run_async
 from tests.support.tools import require_tool
+from tests.system.end_to_end.mosquitto import READY, Subscriber
+from tests.system.end_to_end.paho import Paho
+from tests.system.end_to_end.process import ROOT
 
 versions = pytest.mark.parametrize("version", ["3.1.1", "5"])
 

@@ -12,11 +12,11 @@ import pytest
 
 from broker import HookBase
 from tests.cable.support import SECRET, WAIT, Proxy, pubsub, serve, until
-from tests.end_to_end.process import daemon
 from tests.support.peer import run_async
 from tests.support.tools import require, require_tool
+from tests.system.end_to_end.process import daemon
 
-SCRIPTS = Path(__file__).parents[1] / "end_to_end" / "js"
+SCRIPTS = Path(__file__).parents[1] / "system/end_to_end" / "js"
 
 
 class Script:

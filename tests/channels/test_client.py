@@ -14,7 +14,7 @@ from tests.channels.support import serving
 from tests.support.peer import run_async
 from tests.support.tools import require, require_tool
 
-JS = Path(__file__).parents[1] / "end_to_end" / "js"
+JS = Path(__file__).parents[1] / "system/end_to_end" / "js"
 
 
 @pytest.fixture

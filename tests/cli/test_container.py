@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from broker.cli.main import main
-from tests.end_to_end.process import FREE, ROOT, daemon
-from tests.migration.support import Wire
+from tests.operations.migration.support import Wire
+from tests.system.end_to_end.process import FREE, ROOT, daemon
 
 
 @pytest.mark.parametrize(

@@ -16,11 +16,11 @@ from broker.cli.privileges import change_user, warn_if_root
 from broker.config import load
 from broker.core.login_log import MAX_LINES_PER_HOST, LoginLog
 from broker.packet.packets import Unsubscribe
-from tests.admin.conftest import start as start
-from tests.admin.support import TOKEN
-from tests.end_to_end.process import daemon
-from tests.migration.support import Wire, wait_until
+from tests.operations.admin.conftest import start as start
+from tests.operations.admin.support import TOKEN
+from tests.operations.migration.support import Wire, wait_until
 from tests.support.peer import Clock
+from tests.system.end_to_end.process import daemon
 
 DOCUMENT = (Path(__file__).parents[2] / "docs" / "operations.md").read_text()
 

@@ -22,7 +22,6 @@ from broker.config.loading import load
 from tests.conformance.client import Raw
 from tests.conformance.server import LoopThread
 from tests.conformance.transports import Tcp
-from tests.end_to_end.process import ROOT
 from tests.support.nats import (
     WAIT_SECONDS,
     NatsProxy,
@@ -33,6 +32,7 @@ from tests.support.nats import (
     wait_for_replication,
 )
 from tests.support.ports import free_port
+from tests.system.end_to_end.process import ROOT
 
 TCP = ("tcp://127.0.0.1:0",)
 KEPT = {"clean_start": False, "session_expiry_interval": 3600}

@@ -9,10 +9,10 @@ import pytest
 
 from broker.cli.main import main
 from broker.operations.admin.metrics import CLUSTER_METRICS
-from tests.admin.support import Site
-from tests.admin.test_dashboard import browser  # noqa: F401
-from tests.admin.test_metrics import unpacked_prometheus  # noqa: F401
 from tests.cluster.harness import KEPT
+from tests.operations.admin.support import Site
+from tests.operations.admin.test_dashboard import browser  # noqa: F401
+from tests.operations.admin.test_metrics import unpacked_prometheus  # noqa: F401
 from tests.support.nats import wait_for
 from tests.support.tools import require_tool
 

@@ -347,7 +347,7 @@ def check_owned_when_acknowledged(server: Server, qos: int) -> None:
 
 
 def check_owned_beyond_the_process(serve: Serve, tmp_path: Path, qos: int) -> None:
-    """With a store what was acknowledged is there after a restart (after kill -9: tests/faults)."""
+    """With a store what was acknowledged is there after a restart (after kill -9: tests/system/faults)."""
     server = serve(store=Store(path=str(tmp_path / "broker.db")), grace_time=0.05)
     subscribed(server, qos=qos).drop()
     publisher = server.connect("p", session_expiry_interval=LASTING)

@@ -19,7 +19,7 @@ from broker.packet.packets import Connect, Publish, Subscribe, SubscribeRequest,
 from tests.support.peer import Clock, run_async
 from tests.support.tools import require, require_tool
 
-SCRIPT = Path(__file__).parents[1] / "end_to_end" / "js" / "client.mjs"
+SCRIPT = Path(__file__).parents[1] / "system/end_to_end" / "js" / "client.mjs"
 OPEN = Protocol(anonymous="everywhere")
 ACCEPTED = b"\x20\x02\x00\x00"
 

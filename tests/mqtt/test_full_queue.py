@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.acl.support import KEEP, leave, login, received
+from tests.auth.acl.support import KEEP, leave, login, received
 from tests.support.broker_scenes import config
 from tests.support.peer import Clock, memory_broker, run_async
 

@@ -10,19 +10,19 @@ import sys
 import pytest
 
 from broker import BackgroundRemoteBroker, Broker
-from tests.end_to_end.process import daemon
 from tests.project.test_docs import JOURNEYS, ROOT, blocks
 from tests.support.tools import require_tool
+from tests.system.end_to_end.process import daemon
 
 DOCS = ROOT / "docs"
 # These pages need a server, a client or data, which the named tests provide.
 TESTED_ELSEWHERE = {
-    **dict.fromkeys(JOURNEYS, "tests/examples/test_journeys.py"),
+    **dict.fromkeys(JOURNEYS, "tests/project/examples/test_journeys.py"),
     "broadcast-queue": "tests/broadcast/test_embedded.py",
     "cable": "tests/cable/test_controllers.py",
     "channels": "test_channels_client, below",
-    "embedding": "tests/examples/test_embedding_guide.py",
-    "pytest": "tests/kit/test_plugin.py",
+    "embedding": "tests/project/examples/test_embedding_guide.py",
+    "pytest": "tests/testing/test_plugin.py",
     "spark": "tests/spark/test_document.py",
     "spark-streaming": "tests/spark/test_document.py",
     "spark-decoding": "tests/spark/test_document.py",

@@ -19,7 +19,7 @@ from broker.transport.listen import DEFAULT_PORTS, MAX_UNIX_PATH_BYTES, parse_ad
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), ROOT / "benchmarks/README.md"]
-DOCUMENTS += [ROOT / "benchmarks/mqttload/README.md", ROOT / "tests/fuzz/README.md"]
+DOCUMENTS += [ROOT / "benchmarks/mqttload/README.md", ROOT / "tests/system/fuzz/README.md"]
 JOURNEYS = ["home-assistant", "factory", "fastapi", "django", "sensor-data"]
 CONFIGURATION = ROOT / "docs" / "configuration.md"
 TRANSPORTS = ROOT / "docs" / "transports.md"

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.process import ROOT
-from tests.migration.support import WAIT, wait_until
+from tests.operations.migration.support import WAIT, wait_until
 from tests.support.tools import require, require_tool
+from tests.system.end_to_end.process import ROOT
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1800), pytest.mark.xdist_group("image")]
 

@@ -7,9 +7,9 @@ import subprocess
 import sys
 import time
 
-from tests.platforms.pythons import NATIVE
 from tests.project.test_docs import ROOT, blocks
 from tests.support.tools import require_tool
+from tests.system.platforms.pythons import NATIVE
 
 [SERVER] = blocks(ROOT / "README.md", "python")
 _, CLIENTS = blocks(ROOT / "README.md", "sh")

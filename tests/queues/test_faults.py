@@ -7,10 +7,10 @@ from contextlib import closing
 import pytest
 
 from tests.conformance import wire
-from tests.faults.scene import Scene, text
-from tests.faults.shim import Disk
-from tests.faults.test_full_disk import Trouble, fill
 from tests.queues.helpers import offsets, pairs
+from tests.system.faults.scene import Scene, text
+from tests.system.faults.shim import Disk
+from tests.system.faults.test_full_disk import Trouble, fill
 
 
 def document(scene, topic_name):

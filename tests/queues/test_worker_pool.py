@@ -15,9 +15,9 @@ import pytest
 from broker import RemoteQueues
 from tests.cluster.conftest import cluster, make_cluster  # noqa: F401
 from tests.cluster.harness import DaemonNode
-from tests.end_to_end.process import ROOT
 from tests.support.nats import wait_for
 from tests.support.ports import free_port
+from tests.system.end_to_end.process import ROOT
 
 LENGTHS = [0, 0, 0, 0.01, 0.05, 0.3]
 TIMEOUT_SECONDS = 240

@@ -10,7 +10,7 @@ from uuid import uuid4
 from broker.packet.packets import Puback, Publish, Suback, Subscribe, SubscribeRequest
 from spark.mqtt.line import Line
 from spark.mqtt.options import Address
-from tests.faults.daemon import Restartable, restartable
+from tests.system.faults.daemon import Restartable, restartable
 
 SETTINGS = ("store.fsync=normal", "limits.maximum_queued_messages=1000000")
 READER = "reader"

@@ -16,7 +16,6 @@ import pytest
 from broker.message_log.line import MessageRecord
 from spark.tools.logfiles import write_log
 from spark.tools.samples import Options, messages
-from tests.faults.daemon import restartable
 from tests.message_log.files import write_segments
 from tests.spark import jvm
 from tests.spark.jobs import ROOT, Program
@@ -24,6 +23,7 @@ from tests.spark.logs import AT, EPOCH, NODE, WHO
 from tests.spark.test_object_storage import run_ship
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
+from tests.system.faults.daemon import restartable
 
 pytestmark = [pytest.mark.full, pytest.mark.slow]
 

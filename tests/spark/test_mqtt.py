@@ -21,8 +21,8 @@ from broker.packet.packets import Connack, Disconnect, Packet, Pingreq, Pingresp
 from broker.packet.reader import PacketReader
 from spark.mqtt.line import Gone, Line, Refused, Window
 from spark.mqtt.options import Address, between, read_options
-from tests.end_to_end.certificates import Certificates
 from tests.spark.brokers import broker_with_dedup, read_all, subscribe
+from tests.system.end_to_end.certificates import Certificates
 
 # ---- options
 

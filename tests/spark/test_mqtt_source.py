@@ -12,10 +12,10 @@ from spark.live import MqttDataSource
 from spark.mqtt.line import Gone, Line, Window
 from spark.mqtt.options import Address
 from spark.mqtt.replay import DataLoss
-from tests.faults.daemon import MEMORY, restartable
 from tests.spark import brokers, jvm
 from tests.spark.jobs import Program
 from tests.spark.logs import rows_of
+from tests.system.faults.daemon import MEMORY, restartable
 
 RULE = "queues.rules=sensors/#=lake"
 

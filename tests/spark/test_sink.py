@@ -19,8 +19,8 @@ from pyspark.sql.types import StringType, StructField, StructType
 from spark.live import Settings, register, send, settings_of
 from spark.mqtt.line import Refused
 from spark.mqtt.options import Address
-from tests.faults.daemon import Restartable
 from tests.spark.brokers import broker_with_dedup, copies, read_all, received, subscribe
+from tests.system.faults.daemon import Restartable
 
 ROWS = 1000  # of one batch; Spark gives a plain udf a hundred at a time
 SENT = 100  # of a batch that fails, at least

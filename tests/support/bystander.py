@@ -4,7 +4,7 @@ import contextlib
 import threading
 
 from tests.conformance import wire
-from tests.hostility.line import WAIT, Line
+from tests.support.line import WAIT, Line
 
 TOPIC = "bystander"
 PAUSE_SECONDS = 0.01

@@ -1,1 +1,0 @@
-from tests.auth.conftest import folder  # noqa: F401

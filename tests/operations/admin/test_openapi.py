@@ -1,0 +1,27 @@
+import subprocess
+import sys
+
+import pytest
+
+from tests.operations.admin.support import TOKEN
+
+# The schema cannot express the grammar of topics, rules and cursors, so a fitting request may be refused.
+CONFIG = """
+[checks.positive_data_acceptance]
+expected-statuses = ["2xx", "400", "404", "409", "410", "422"]
+"""
+
+
+@pytest.mark.full
+def test_api_conforms_to_its_document(start, tmp_path):
+    site = start(f"http.token={TOKEN}", "http.trust_loopback=false")
+    site.connect("0", "#", "$queue/0", user_name="ann")
+    site.connect("away", "0", offline=True)
+    site.publish_all(["0", "$queue/0"], b"\xff", retain=True)
+    (tmp_path / "schemathesis.toml").write_text(CONFIG)
+    command = [sys.executable, "-c", "from schemathesis.cli import schemathesis; schemathesis()", "run"]
+    command += [f"{site.broker.http_address}/api/v1/openapi.json", "-H", f"Authorization: Bearer {TOKEN}"]
+    command += ["--checks=all", "--max-examples=20", "--seed=1", "--suppress-health-check=all", "--no-color"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    print(done.stdout, done.stderr)
+    assert done.returncode == 0

@@ -1,0 +1,1 @@
+from tests.auth.conftest import enter_folder, folder  # noqa: F401
