@@ -4,11 +4,11 @@
 #                    it listens on 127.0.0.1, ports 1883 and 9883; ARGS="--port N --http N" moves them
 # make check         run ruff, mypy, the import contracts, and pyright and mypy on the manual's examples
 # make test          run the checks and the short tests of every feature, installing what they need
-# make test-full     run everything; docs/testing.md lists its parts
+# make test-full     run everything; docs/development/testing.md lists its parts
 # make test-rest     run the parts of test-full that have failed or not run yet
 # make docs          build the manual in build/site
 # make constraints   pin the newest allowed versions in constraints.txt
-# make wheel         build a compiled wheel in dist/; see docs/performance.md
+# make wheel         build a compiled wheel in dist/; see docs/reference/performance.md
 # make clean         remove what the other targets created
 
 PYTHON ?= python3

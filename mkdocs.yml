@@ -22,67 +22,67 @@ nav:
   - Home: index.md
   - Getting started:
       - getting-started.md
-      - home-assistant.md
-      - factory.md
-      - fastapi.md
-      - django.md
-      - sensor-data.md
+      - tutorials/home-assistant.md
+      - tutorials/factory.md
+      - tutorials/fastapi.md
+      - tutorials/django.md
+      - tutorials/sensor-data.md
       - Overview and comparison: repository/README.md
-      - Migration: migration.md
+      - Migration: operations/migration.md
       - upgrading.md
   - Guides:
       - Python:
-          - embedding.md
-          - applications.md
-          - hooks.md
-          - pytest.md
+          - python/embedding.md
+          - python/applications.md
+          - python/hooks.md
+          - python/pytest.md
           - Examples: repository/examples.md
       - Running a broker:
-          - transports.md
-          - security.md
-          - acl.md
-          - durability.md
-          - overload.md
-          - operations.md
-          - deployment.md
-          - bridge.md
-          - cluster.md
+          - operations/transports.md
+          - operations/security.md
+          - operations/acl.md
+          - operations/durability.md
+          - operations/overload.md
+          - operations/monitoring.md
+          - operations/deployment.md
+          - operations/bridge.md
+          - operations/cluster.md
       - Beyond MQTT:
-          - queues.md
-          - broadcast-queue.md
-          - Action Cable: cable.md
-          - channels.md
+          - messaging/queues.md
+          - messaging/broadcast-queue.md
+          - Action Cable: messaging/cable.md
+          - messaging/channels.md
       - Analytics:
-          - message-log.md
-          - spark.md
-          - spark-decoding.md
-          - spark-streaming.md
+          - analytics/message-log.md
+          - analytics/spark.md
+          - analytics/spark-decoding.md
+          - analytics/spark-streaming.md
   - Reference:
-      - configuration.md
-      - performance.md
-      - platforms.md
-      - choices.md
-      - conformance.md
-      - store-format.md
+      - reference/configuration.md
+      - reference/performance.md
+      - reference/platforms.md
+      - reference/choices.md
+      - reference/conformance.md
+      - reference/store-format.md
       - repository/CHANGELOG.md
       - Python API:
-          - Broker: api.md
-          - Settings: api-settings.md
-          - Hooks: api-hooks.md
-          - Testing: api-testing.md
-          - Queues: api-queues.md
-          - Cable and channels: api-web.md
-          - Errors: api-errors.md
+          - Broker: reference/api.md
+          - Settings: reference/api-settings.md
+          - Hooks: reference/api-hooks.md
+          - Testing: reference/api-testing.md
+          - Queues: reference/api-queues.md
+          - Cable and channels: reference/api-web.md
+          - Errors: reference/api-errors.md
       - Development:
           - repository/CONTRIBUTING.md
           - repository/ARCHITECTURE.md
-          - fast-lane.md
-          - design-storage.md
-          - design-cluster.md
-          - design-hooks.md
-          - design-web.md
-          - design-spark.md
-          - design-operation.md
-          - testing.md
+          - development/fast-lane.md
+          - development/design-storage.md
+          - development/design-cluster.md
+          - development/design-hooks.md
+          - development/design-web.md
+          - development/design-spark.md
+          - development/design-operation.md
+          - development/testing.md
           - repository/tests/system/fuzz/README.md
           - repository/benchmarks/README.md

@@ -3,7 +3,7 @@
     python benchmarks/deployed.py [SETUP...] [--compiled PYTHON] [--release FOLDER] [--write]
 
 All brokers of a set-up keep running with their fleets connected, while the load moves from one to the next
-every quarter second. docs/performance.md describes the method.
+every quarter second. docs/reference/performance.md describes the method.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from mqttload import compare
 from peers import free_ports
 from tables import COMPILED, RELEASE, SOURCE, between, markdown, short
 
-DOCUMENT = peers.HERE.parent / "docs" / "performance.md"
+DOCUMENT = peers.HERE.parent / "docs" / "reference/performance.md"
 TURN_SECONDS = 0.25
 DEVICE_BUDGET_US = 5e6  # half of a core during the ten seconds between two messages of a device
 CONNECTS_PER_TURN = 500
@@ -383,7 +383,7 @@ def main() -> None:
     add = parser.add_argument
     add("--twin", action="store_true", help="add this tree a second time, to see the noise")
     add("--variant", metavar="NAME=VALUE", help="add this tree with a setting in its environment")
-    add("--write", action="store_true", help="update docs/performance.md; needs --compiled and no SETUP")
+    add("--write", action="store_true", help="update docs/reference/performance.md; needs --compiled and no SETUP")
     add("--rounds", type=int, default=3, help="each round starts new brokers")
     add("--turns", type=int, default=8, help="measured turns in a round")
     add("--warm-turns", type=int, default=4, help="earlier turns that are not measured; at least 1")

@@ -60,7 +60,7 @@ def check_compiled(python: str) -> None:
     """Exit unless that interpreter has a compiled build installed."""
     ask = [find_program(python), "-I", "-c", "import broker.client; print(broker.client.__file__)"]
     if not subprocess.run(ask, capture_output=True, text=True).stdout.strip().endswith(".so"):
-        sys.exit(f"{ask[0]} does not have a compiled build of pybroker; see docs/performance.md")
+        sys.exit(f"{ask[0]} does not have a compiled build of pybroker; see docs/reference/performance.md")
 
 
 def check_source_tree(folder: Path) -> None:

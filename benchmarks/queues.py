@@ -2,7 +2,7 @@
 
     python benchmarks/queues.py [--turns N]
 
-Needs nats-server and the `benchmark` extra. The method is described in docs/performance.md.
+Needs nats-server and the `benchmark` extra. The method is described in docs/reference/performance.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     python benchmarks/small_machine.py writes [--release FOLDER] [--seconds 120]
     python benchmarks/small_machine.py restart [--release FOLDER] [--retained 1000000]
 
-docs/performance.md describes the method.
+docs/reference/performance.md describes the method.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# See docs/deployment.md. BASE is an image like Debian's, with Python 3.11 or later and its venv module.
+# See docs/operations/deployment.md. BASE is an image like Debian's, with Python 3.11 or later and its venv module.
 ARG BASE=python:3.13-slim
 
 FROM ${BASE} AS build

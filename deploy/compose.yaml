@@ -1,4 +1,4 @@
-# See docs/deployment.md. The variables come from the environment, or from the file .env in this folder.
+# See docs/operations/deployment.md. The variables come from the environment, or from the file .env in this folder.
 name: pybroker
 
 services:

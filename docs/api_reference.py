@@ -153,5 +153,8 @@ def regenerate(page: str) -> str:
 
 
 if __name__ == "__main__":
-    for file in DOCS.glob("api*.md"):
+    pages = sorted(DOCS.glob("reference/api*.md"))
+    if not pages:
+        raise SystemExit(f"{DOCS} has no API pages")
+    for file in pages:
         file.write_text(regenerate(file.read_text(encoding="utf-8")), encoding="utf-8", newline="\n")

@@ -17,6 +17,14 @@ ROOT = DOCS.parent
 CODE_OR_LINK = re.compile(r"(`+).+?\1|\]\((?![a-z]+:)(?P<path>[^)#\s]+)", re.DOTALL)
 
 
+def find_pages(pattern: str = "*.md") -> list[Path]:
+    """Return the pages with such a name in all folders of the manual. Raise LookupError if there is none."""
+    pages = sorted(DOCS.rglob(pattern))
+    if not pages:
+        raise LookupError(f"no page in {DOCS} matches {pattern}")
+    return pages
+
+
 def site_path(source: Path) -> Path:
     """Return the path of a repository file among the site's sources."""
     if source.is_relative_to(DOCS):
@@ -55,7 +63,7 @@ def write_sources(folder: Path) -> None:
     """Convert the pages in docs/, and add those that they link to, directly or indirectly."""
     shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree(DOCS, folder, ignore=shutil.ignore_patterns("*.py", "__pycache__"))
-    sources = sorted(DOCS.glob("*.md"))
+    sources = find_pages()
     for source in sources:  # grows during the loop
         text, targets = convert(source)
         sources += sorted(set(targets) - set(sources))

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from broker.store.order import ORDER, Level
 
-PAGE = Path(__file__).with_name("design-storage.md")
+PAGE = Path(__file__).parent / "development/design-storage.md"
 TABLE = re.compile(r"(?<=<!-- levels: begin -->\n).*?(?=<!-- levels: end -->)", re.DOTALL)
 
 

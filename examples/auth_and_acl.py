@@ -1,7 +1,7 @@
 """Check passwords and topic permissions in a hook.
 
 Each user owns the topics below `users/<name>/`, and everybody may read `public/#`.
-docs/acl.md shows how to write such rules in a file instead.
+docs/operations/acl.md shows how to write such rules in a file instead.
 
     python examples/auth_and_acl.py
     mosquitto_sub -u ada -P lovelace -t 'users/ada/#' -t 'public/#' -v

@@ -18,7 +18,7 @@ def config(certificate: str, key: str) -> Config:
             "wss://*:8084/mqtt",
         ),
         tls=Tls(certificate=certificate, key=key),
-        # This admits anybody who can reach the ports. See docs/security.md for passwords.
+        # This admits anybody who can reach the ports. See docs/operations/security.md for passwords.
         protocol=Protocol(anonymous="everywhere"),
     )
 

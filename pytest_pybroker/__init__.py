@@ -1,4 +1,4 @@
-"""The pytest fixtures of `broker.testing`. See docs/pytest.md.
+"""The pytest fixtures of `broker.testing`. See docs/python/pytest.md.
 
 pytest loads this plugin in every run. It is outside the `broker` package so that only runs that use a
 fixture import the broker.

@@ -1,4 +1,4 @@
-"""`python -m spark.decode`: decode bronze/messages into silver. See docs/spark-decoding.md."""
+"""`python -m spark.decode`: decode bronze/messages into silver. See docs/analytics/spark-decoding.md."""
 
 from __future__ import annotations
 

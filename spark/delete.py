@@ -1,4 +1,4 @@
-"""`python -m spark.delete`: delete old days, or one device, from all tables. See docs/spark.md."""
+"""`python -m spark.delete`: delete old days, or one device, from all tables. See docs/analytics/spark.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Options and fixtures for the whole suite. See docs/testing.md."""
+"""Options and fixtures for the whole suite. See docs/development/testing.md."""
 
 import faulthandler
 import gc

@@ -1,4 +1,4 @@
-"""A queue whose messages every node receives, in the broker or in Consul. See docs/broadcast-queue.md."""
+"""A queue whose messages every node receives, in the broker or in Consul. See docs/messaging/broadcast-queue.md."""
 
 from typing import TYPE_CHECKING
 

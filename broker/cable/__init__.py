@@ -1,4 +1,4 @@
-"""Action Cable and AnyCable over WebSocket. See docs/cable.md."""
+"""Action Cable and AnyCable over WebSocket. See docs/messaging/cable.md."""
 
 from broker.cable.controller import Channel, Connection, Controller
 from broker.cable.signing import sign_stream_name

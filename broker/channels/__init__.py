@@ -1,4 +1,4 @@
-"""Private JSON channels between two clients. See docs/channels.md."""
+"""Private JSON channels between two clients. See docs/messaging/channels.md."""
 
 from broker.channels.client import Channel, ChannelClient, ChannelError
 

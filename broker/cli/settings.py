@@ -11,6 +11,7 @@ examples:
 from __future__ import annotations
 
 import argparse
+import posixpath
 import re
 import textwrap
 
@@ -45,5 +46,5 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _comment(markdown: str) -> str:
-    text = re.sub(r"\[[^\]]*\]\(([^)]*)\)", r"docs/\1", markdown)
+    text = re.sub(r"\[[^\]]*\]\(([^)]*)\)", lambda link: posixpath.normpath(f"docs/reference/{link[1]}"), markdown)
     return textwrap.fill(text, 79, initial_indent="## ", subsequent_indent="## ", break_on_hyphens=False)

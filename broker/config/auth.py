@@ -72,7 +72,7 @@ class HttpAuth(Section):
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Auth(Section):
-    """Who may connect. See [security.md](security.md)."""
+    """Who may connect. See [security.md](../operations/security.md)."""
 
     password_file: FilePath = ""
     """File written by `pybroker passwd` or `mosquitto_passwd`."""

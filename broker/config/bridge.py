@@ -91,7 +91,7 @@ class BridgeTopic(Section):
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Bridge(Section):
-    """A connection to another broker. See [bridge.md](bridge.md)."""
+    """A connection to another broker. See [bridge.md](../operations/bridge.md)."""
 
     NAME: ClassVar[str] = "bridges"
 

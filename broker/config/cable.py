@@ -21,7 +21,7 @@ Name = Annotated[str, Like(".+", "a non-empty string")]
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Cable(Section):
-    """Action Cable and AnyCable clients on the WebSocket listeners. See [cable.md](cable.md)."""
+    """Action Cable and AnyCable clients on the WebSocket listeners. See [cable.md](../messaging/cable.md)."""
 
     enabled: bool = False
     """Serve Action Cable. The flag `--cable` sets this."""

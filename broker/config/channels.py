@@ -8,7 +8,7 @@ from broker.config.schema import BYTES, MIB, Between, Like, Positive, Section
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Channels(Section):
-    """Private JSON channels between WebSocket clients. See [channels.md](channels.md)."""
+    """Private JSON channels between WebSocket clients. See [channels.md](../messaging/channels.md)."""
 
     enabled: bool = False
     """Serve channels on every `ws://` and `wss://` listener. The flag `--channels` sets this."""

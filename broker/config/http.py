@@ -37,7 +37,7 @@ def _resolve_address(text: str, folder: str) -> str:
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Http(Section):
-    """The dashboard, metrics and admin API. See [operations.md](operations.md)."""
+    """The dashboard, metrics and admin API. See [monitoring.md](../operations/monitoring.md)."""
 
     listen: Annotated[str, Resolver(_resolve_address)] = ""
     """A port on loopback, `HOST:PORT`, or an `http://` or `https://` URL. Empty disables the listener. The

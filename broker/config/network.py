@@ -59,7 +59,7 @@ class Transport(Section):
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Tls(Section):
-    """Settings for `tls://` and `wss://` listeners. See [transports.md](transports.md)."""
+    """Settings for `tls://` and `wss://` listeners. See [transports.md](../operations/transports.md)."""
 
     certificate: FilePath = ""
     """PEM file with the server certificate, followed by any intermediate certificates."""
@@ -128,7 +128,7 @@ class WebSocket(Section):
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Proxy(Section):
     """Reverse proxies that report the addresses of their clients. See
-    [transports.md](transports.md#behind-a-proxy)."""
+    [transports.md](../operations/transports.md#behind-a-proxy)."""
 
     networks: Networks = ()
     """Where the proxies connect from. `unix` stands for Unix sockets."""
@@ -149,7 +149,7 @@ class Proxy(Section):
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Listener(Section):
     """A listener with its own `auth`, `acl`, `tls` or `proxy` settings. See
-    [transports.md](transports.md#settings-for-one-listener)."""
+    [transports.md](../operations/transports.md#settings-for-one-listener)."""
 
     NAME: ClassVar[str] = "listeners"
 

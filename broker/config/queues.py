@@ -94,7 +94,7 @@ Age = Annotated[float, Between(0, 36500 * DAY), SECONDS]
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Queues(Section):
-    """Durable queues under `$queue/`. See [queues.md](queues.md). A maximum of 0 means no limit."""
+    """Durable queues under `$queue/`. See [queues.md](../messaging/queues.md). A maximum of 0 means no limit."""
 
     enabled: bool = True
     """Serve queues and streams. If false, `$queue/` and `$stream/` are ordinary `$` topics."""
@@ -140,7 +140,7 @@ class Queues(Section):
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Streams(Section):
-    """Logs of ordinary topics, which `$stream/` replays. See [queues.md](queues.md#streams). A maximum of 0
+    """Logs of ordinary topics, which `$stream/` replays. See [queues.md](../messaging/queues.md#streams). A maximum of 0
     means no limit."""
 
     topics: Filters = ()

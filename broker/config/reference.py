@@ -1,6 +1,6 @@
 """Describe the settings, using the docstrings in their definitions.
 
-`python -m broker.config.reference docs/configuration.md` regenerates the reference in the manual.
+`python -m broker.config.reference docs/reference/configuration.md` regenerates the reference in the manual.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import NamedTuple
 from broker.config.root import Config
 from broker.config.schema import AUTO, Between, Section, Setting, settings_of, to_toml
 
-MARKER = "<!-- Generated from here on by: python -m broker.config.reference docs/configuration.md -->"
+MARKER = "<!-- Generated from here on by: python -m broker.config.reference docs/reference/configuration.md -->"
 COMMON_SETTINGS = (
     "listen",
     "hooks",

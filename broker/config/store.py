@@ -14,7 +14,7 @@ FilterLevels = Annotated[
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Store(Section):
     """Keeps sessions, their messages, retained messages and wills across restarts. See
-    [durability.md](durability.md)."""
+    [durability.md](../operations/durability.md)."""
 
     path: FilePath = ""
     """SQLite file of the store, or `:memory:` to save nothing. If empty, the daemon uses `broker.db` in its
@@ -27,6 +27,6 @@ class Store(Section):
     """Overrides `fsync` for messages whose topic matches a filter. The first match applies."""
     import_from: FilePath = ""
     """A `mosquitto.db` whose data fills the store when it is first created. The file is not changed. See
-    [migration.md](migration.md#stored-data)."""
+    [migration.md](../operations/migration.md#stored-data)."""
     import_bridges: Annotated[tuple[str, ...], Like("[^=]+=.+", 'entries like "BRIDGE=CLIENT_ID"')] = ()
     """The sessions in that file that belong to bridges with a `local_clientid`, as `BRIDGE=CLIENT_ID`."""

@@ -1,4 +1,4 @@
-"""The public hook interface. docs/hooks.md has examples, and docs/design-hooks.md the exact rules."""
+"""The public hook interface. docs/python/hooks.md has examples, and docs/development/design-hooks.md the exact rules."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Refusal = ReasonCode | Exception | type[Exception]  # results that refuse a requ
 
 @dataclass(slots=True, eq=False)
 class ClientInfo(ContextOwner):
-    """A hook's view of one connection. The guide describes [each field](hooks.md#clientinfo)."""
+    """A hook's view of one connection. The guide describes [each field](../python/hooks.md#clientinfo)."""
 
     client_id: str
     version: Version = Version.MQTT_5

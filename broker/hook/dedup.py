@@ -1,4 +1,4 @@
-"""Acknowledge repeated messages without routing them again. docs/hooks.md describes the protocol.
+"""Acknowledge repeated messages without routing them again. docs/python/hooks.md describes the protocol.
 
 A producer numbers its messages in the User Property `producer`. Its mark is the last routed (batch, n). The
 mark is committed with the message, so one PUBACK confirms both.
@@ -124,7 +124,7 @@ def refusal(text: str) -> ImplementationSpecificError:
 
 
 class Dedup(HookBase):
-    """A hook that [acknowledges repeated messages](hooks.md#dedup) without routing them again.
+    """A hook that [acknowledges repeated messages](../python/hooks.md#dedup) without routing them again.
 
     It tracks up to *maximum_producers* producers.
 

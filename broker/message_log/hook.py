@@ -1,4 +1,4 @@
-"""The hook that logs each accepted message and each event to files. docs/message-log.md gives the format.
+"""The hook that logs each accepted message and each event to files. docs/analytics/message-log.md gives the format.
 
 It runs in the event loop and only queues records, which are tuples. Two `Recorder` threads format and write
 them.
@@ -83,7 +83,7 @@ class SyncGroup:
 
 
 class MessageLog(HookBase):
-    """A hook that writes the [message log](message-log.md) to the folder *path*.
+    """A hook that writes the [message log](../analytics/message-log.md) to the folder *path*.
 
     It accepts the [settings](configuration.md#message_log) as keywords, such as `fsync="ack"`. *redact*
     receives each MessageRecord in the event loop, and returns the record to write or None to skip it. Tests

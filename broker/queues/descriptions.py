@@ -33,7 +33,7 @@ class QueueDescription:
 
 @dataclass(frozen=True, slots=True)
 class CursorDescription:
-    """A client's progress in the queue *name*. See [the fields](queues.md#how-a-queue-works)."""
+    """A client's progress in the queue *name*. See [the fields](../messaging/queues.md#how-a-queue-works)."""
 
     name: str
     acked_index: int  # the highest acknowledged index

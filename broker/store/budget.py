@@ -11,7 +11,7 @@ and all of the disk except a reserve. Within that share, `Shortage` applies one 
 What the disk turns away at steps 2 and 4 continues in memory, by the same order; see postponed.py.
 
 The rest is for connections, live traffic and sessions that keep up. If they fill the memory too, the
-levels in order.py apply. docs/overload.md describes what clients see at each stage.
+levels in order.py apply. docs/operations/overload.md describes what clients see at each stage.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The tables of a store and their migrations, as documented in docs/store-format.md."""
+"""The tables of a store and their migrations, as documented in docs/reference/store-format.md."""
 
 from __future__ import annotations
 

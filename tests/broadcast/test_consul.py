@@ -20,7 +20,7 @@ from tests.broadcast.servers import Consul, Proxy
 from tests.support.effort import case
 from tests.support.peer import run_async
 
-GUIDE = Path(__file__).parents[2] / "docs" / "broadcast-queue.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "messaging/broadcast-queue.md"
 WRITE = b'"cas"'
 
 

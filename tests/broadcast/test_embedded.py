@@ -19,7 +19,7 @@ from tests.broadcast.receivers import following, receive, until
 from tests.support.peer import memory_broker, run_async
 from tests.support.tools import require_tool
 
-GUIDE = Path(__file__).parents[2] / "docs" / "broadcast-queue.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "messaging/broadcast-queue.md"
 LISTEN = "tcp://127.0.0.1:0"
 
 CRASHING_RECEIVER = """

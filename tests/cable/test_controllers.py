@@ -47,7 +47,7 @@ async def test_channel_streams(identifier, stream):
 
 @run_async
 async def test_controller_in_the_documentation():
-    page = (Path(__file__).parents[2] / "docs" / "cable.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "messaging/cable.md").read_text()
     source = page.partition("```python\n")[2].partition("asyncio.run")[0]
     names = {}
     exec(source.replace(":8080", ":0"), names)

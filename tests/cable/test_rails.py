@@ -128,7 +128,7 @@ async def test_turbo_streams_without_an_application():
 
 
 def test_recipe_is_a_valid_configuration(tmp_path):
-    page = (Path(__file__).parents[2] / "docs" / "cable.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "messaging/cable.md").read_text()
     path = tmp_path / "broker.toml"
     path.write_text(re.search(r"```toml\n(.*?)```", page, re.DOTALL)[1])
     assert load(str(path), environ={}).cable.secret == SECRET

@@ -22,7 +22,7 @@ from tests.operations.migration.support import Wire, wait_until
 from tests.support.peer import Clock
 from tests.system.end_to_end.process import daemon
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "operations.md").read_text()
+DOCUMENT = (Path(__file__).parents[2] / "docs" / "operations/monitoring.md").read_text()
 
 
 def record(text):

@@ -13,7 +13,7 @@ from tests.system.end_to_end.process import ROOT, daemon
 
 @pytest.mark.parametrize("flags", [("--hook", "auth:Login"), ("--set", "hooks=FOLDER/auth.py:Login")])
 def test_documented_hook_authenticates_before_and_after_sighup(tmp_path, flags):
-    manual = (ROOT / "docs" / "configuration.md").read_text()
+    manual = (ROOT / "docs" / "reference/configuration.md").read_text()
     (tmp_path / "auth.py").write_text(re.search(r"```python\n(.*?)```", manual, re.DOTALL)[1])
     (tmp_path / "b.toml").write_text("listen = 0")
     flags = [flag.replace("FOLDER", str(tmp_path)) for flag in ("-c", "FOLDER/b.toml", *flags)]

@@ -165,7 +165,7 @@ def test_missing_store_file(capsys: pytest.CaptureFixture[str], tmp_path: Path, 
 
 
 def test_the_document_has_the_commands() -> None:
-    text = (ROOT / "docs" / "store-format.md").read_text()
+    text = (ROOT / "docs" / "reference/store-format.md").read_text()
     headings = re.findall(r"^### `pybroker store (\w+) FILE(?: NEWFILE)?`$", text, re.MULTILINE)
     assert headings == [*ACTIONS]
 

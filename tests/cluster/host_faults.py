@@ -1,4 +1,4 @@
-"""Seeded faults on the three hosts of docs/cluster.md, behind its load balancer.
+"""Seeded faults on the three hosts of docs/operations/cluster.md, behind its load balancer.
 
     python -m tests.cluster.host_faults newest --seeds 50
 

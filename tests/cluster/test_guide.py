@@ -1,4 +1,4 @@
-"""Run the benchmark and the three-host set-up of docs/cluster.md."""
+"""Run the benchmark and the three-host set-up of docs/operations/cluster.md."""
 
 import subprocess
 import sys

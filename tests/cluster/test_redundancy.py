@@ -44,7 +44,7 @@ def test_copy_is_missing_once_it_has_been_behind_for_a_while(monkeypatch, follow
 
 
 def test_alert_rules_of_the_guide_are_valid(cluster, tmp_path):
-    rules = re.search(r"(?s)```yaml\n(groups:.*?)```", (ROOT / "docs/cluster.md").read_text())[1]
+    rules = re.search(r"(?s)```yaml\n(groups:.*?)```", (ROOT / "docs/operations/cluster.md").read_text())[1]
     metrics = cluster.node(HTTP).get("/metrics")[1]
     assert all(f"\n{name}" in metrics for name in re.findall(r"pybroker_\w+", rules))
     (tmp_path / "rules.yml").write_text(rules)

@@ -1,4 +1,4 @@
-"""Runs the three-host files of docs/cluster.md, with a network namespace for each host.
+"""Runs the three-host files of docs/operations/cluster.md, with a network namespace for each host.
 
 `isolate` starts this module as the first process of new user, PID and network namespaces. The clients and
 the load balancer run there, on a bridge to the hosts.
@@ -31,7 +31,7 @@ from tests.support.nats import (
 )
 from tests.support.tools import require, require_tool
 
-GUIDE = ROOT / "docs" / "cluster.md"
+GUIDE = ROOT / "docs" / "operations/cluster.md"
 TOKEN = os.urandom(24).hex()
 ENVIRONMENT = os.environ | {"PYTHONPATH": str(ROOT), "PATH": f"{os.environ['PATH']}:/usr/sbin"}
 PYBROKER = [sys.executable, "-m", "broker"]

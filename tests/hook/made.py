@@ -9,7 +9,7 @@ from typing import Any
 
 from broker import Capacity, Config, HookBase, MqttError
 
-CONTRACT = Path(__file__).parents[2] / "docs" / "hooks.md"
+CONTRACT = Path(__file__).parents[2] / "docs" / "python/hooks.md"
 
 
 def hook(**methods: Any) -> HookBase:

@@ -29,7 +29,8 @@ def public_names():
     yield "broker.__main__:main"
     yield "broker.client:Client"
     yield from (f"broker:{name}" for name in broker.__all__)
-    pages = sorted((Path(broker.__file__).parents[1] / "docs").glob("api*.md"))
+    pages = sorted((Path(broker.__file__).parents[1] / "docs").rglob("api*.md"))
+    assert pages or broker.__version__ == "0.1.0", "the manual has no API pages"
     for path in re.findall(r"^<!-- api: ([\w.]+)", "".join(map(Path.read_text, pages)), re.MULTILINE):
         if path.count(".") > 1:
             yield ":".join(path.rsplit(".", 1))

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from broker import BackgroundRemoteBroker, Broker
+from docs.build import find_pages
 from tests.project.test_docs import JOURNEYS, ROOT, blocks
 from tests.support.tools import require_tool
 from tests.system.end_to_end.process import daemon
@@ -34,7 +35,7 @@ OUTPUT = {"queues": "orders 1 b'first'\n"}
     ("page", "code"),
     [
         pytest.param(path.stem, code, id=f"{path.stem}-{number}")
-        for path in sorted(DOCS.glob("*.md"))
+        for path in find_pages()
         for number, code in enumerate(blocks(path, "python"))
         if path.stem not in TESTED_ELSEWHERE and "Remote" not in code
     ],
@@ -53,7 +54,7 @@ def test_python_block(page, code, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("broker.Broker", BriefBroker)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "passwords").touch()
-    (tmp_path / "rules.acl").write_text(blocks(DOCS / "acl.md", "")[0])
+    (tmp_path / "rules.acl").write_text(blocks(DOCS / "operations/acl.md", "")[0])
     names = {"__name__": "__main__"}
     exec(code.replace(":9883", ":0"), names)
     if "broker" in names:
@@ -62,7 +63,7 @@ def test_python_block(page, code, tmp_path, monkeypatch, capsys):
 
 
 def test_channels_client(capsys):
-    [code] = blocks(DOCS / "channels.md", "python")
+    [code] = blocks(DOCS / "messaging/channels.md", "python")
     with daemon("--listen", "ws://127.0.0.1:0", "--channels", PYBROKER_STORE_PATH=":memory:") as server:
         exec(code.replace(":8080", f":{server.port()}"), {})
     assert capsys.readouterr().out == "{'text': 'hello'}\n"
@@ -105,7 +106,7 @@ def test_getting_started(tmp_path):
 
 
 def test_remote_handler():
-    [code] = [each for each in blocks(DOCS / "applications.md", "python") if "RemoteBroker" in each]
+    [code] = [each for each in blocks(DOCS / "python/applications.md", "python") if "RemoteBroker" in each]
 
     async def run():
         async with Broker(listen="127.0.0.1:0") as broker:
@@ -125,7 +126,7 @@ def test_remote_handler():
 
 @pytest.mark.parametrize(("number", "status"), [(0, -15), (1, 0)])
 def test_worker(number, status):
-    code = blocks(DOCS / "queues.md", "python")[number].replace("Queues()", 'Queues("tcp://localhost:1883")')
+    code = blocks(DOCS / "messaging/queues.md", "python")[number].replace("Queues()", 'Queues("tcp://localhost:1883")')
     assert number or len(code.splitlines()) <= 10
 
     async def run():

@@ -16,13 +16,14 @@ from broker import config as settings
 from broker.config import changed_settings, every_setting, load
 from broker.config.reference import describe, regenerate
 from broker.transport.listen import DEFAULT_PORTS, MAX_UNIX_PATH_BYTES, parse_address
+from docs.build import find_pages
 
 ROOT = Path(__file__).parents[2]
-DOCUMENTS = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), ROOT / "benchmarks/README.md"]
+DOCUMENTS = [*ROOT.glob("*.md"), *find_pages(), ROOT / "benchmarks/README.md"]
 DOCUMENTS += [ROOT / "benchmarks/mqttload/README.md", ROOT / "tests/system/fuzz/README.md"]
 JOURNEYS = ["home-assistant", "factory", "fastapi", "django", "sensor-data"]
-CONFIGURATION = ROOT / "docs" / "configuration.md"
-TRANSPORTS = ROOT / "docs" / "transports.md"
+CONFIGURATION = ROOT / "docs" / "reference/configuration.md"
+TRANSPORTS = ROOT / "docs" / "operations/transports.md"
 ids = [str(path.relative_to(ROOT)) for path in DOCUMENTS]
 
 
@@ -31,12 +32,12 @@ def blocks(path: Path, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", path.read_text(), re.MULTILINE | re.DOTALL)
 
 
-# ---- docs/configuration.md
+# ---- docs/reference/configuration.md
 
 
 def test_settings_reference_is_current() -> None:
     text = CONFIGURATION.read_text()
-    assert text == regenerate(text), "run: python -m broker.config.reference docs/configuration.md"
+    assert text == regenerate(text), "run: python -m broker.config.reference docs/reference/configuration.md"
 
 
 def test_every_setting_has_a_description() -> None:
@@ -84,7 +85,7 @@ def flat(table: dict[str, object], prefix: str = "") -> Iterator[tuple[str, obje
         yield from flat(value, f"{prefix}{name}.") if isinstance(value, dict) else [(prefix + name, value)]
 
 
-# ---- docs/transports.md
+# ---- docs/operations/transports.md
 
 
 def test_the_addresses_and_their_ports() -> None:

@@ -10,4 +10,4 @@ def test_table_is_up_to_date():
     """Run `python docs/overload_table.py` to update it."""
     page = runpy.run_path(str(DOCS / "overload_table.py"))["updated_page"]()
     assert "| 15/16 | All new sessions" in page
-    assert page == (DOCS / "design-storage.md").read_text(encoding="utf-8")
+    assert page == (DOCS / "development/design-storage.md").read_text(encoding="utf-8")

@@ -12,10 +12,11 @@ import pytest
 
 import broker.testing
 from docs.api_reference import regenerate
+from docs.build import find_pages
 from tests.project.test_docs import ROOT
 
 pytestmark = pytest.mark.xdist_group("site")  # build only once
-API_PAGES = sorted((ROOT / "docs").glob("api*.md"))
+API_PAGES = find_pages("api*.md")
 
 
 class Page(HTMLParser):
@@ -75,6 +76,6 @@ def test_api_reference_has_every_export():
 
 
 def test_readme_lists_every_guide():
-    linked = set(re.findall(r"\]\(docs/([\w-]+)\.md\)", (ROOT / "README.md").read_text()))
-    guides = {path.stem for path in (ROOT / "docs").glob("*.md") if not path.name.startswith("api-")}
+    linked = set(re.findall(r"\]\(docs/(?:\w+/)?([\w-]+)\.md\)", (ROOT / "README.md").read_text()))
+    guides = {path.stem for path in find_pages() if not path.name.startswith("api-")}
     assert guides - linked == {"index"}

@@ -24,7 +24,7 @@ from tests.spark import jvm
 from tests.spark.lake import Lake
 from tests.support.ports import free_port
 
-DOCUMENT = "".join((ROOT / "docs" / name).read_text() for name in ("spark.md", "spark-streaming.md"))
+DOCUMENT = "".join((ROOT / "docs/analytics" / name).read_text() for name in ("spark.md", "spark-streaming.md"))
 WAIT = 500.0  # seconds for one command, on a machine that is busy with others
 
 
@@ -94,7 +94,7 @@ def test_the_five_commands(tmp_path: Path) -> None:
 
 @pytest.mark.full
 def test_tables_can_be_read_without_spark(spark, tmp_path, monkeypatch, capfd):
-    guide = ROOT / "docs" / "spark-decoding.md"
+    guide = ROOT / "docs" / "analytics/spark-decoding.md"
     lake = Lake(spark, tmp_path, out=tmp_path / "tables")
     lake.publish(("plant/oven", '{"temperature": 121.5}'))
     lake.decode(*tomllib.loads(blocks(guide, "toml")[0])["rule"])
@@ -116,7 +116,7 @@ def test_the_notebook_takes_the_log_of_a_real_broker_into_sql(spark, tmp_path, m
             payload = json.dumps({"temperature": temperature})
             publish.single("plant/oven", payload, qos=1, hostname="127.0.0.1", port=port)
         names = {}
-        notebook, functions, stream = blocks(ROOT / "docs" / "spark.md", "python")[:3]
+        notebook, functions, stream = blocks(ROOT / "docs" / "analytics/spark.md", "python")[:3]
         exec(notebook, names)
         assert re.search(r"plant/oven\|temperature\| +121.5\|", capfd.readouterr().out)
         exec(functions, names)
@@ -134,7 +134,7 @@ def test_the_queries_for_dashboards(spark, tmp_path):
         lake.publish(("plant/oven", {"temperature": temperature}), at=(hour + second) * 1_000_000)
     lake.publish(("plant/fridge", {"id": "upper", "temperature": 4}), at=hour * 1_000_000)
     lake.pipeline().run(lake.log)
-    queries = blocks(ROOT / "docs" / "spark-decoding.md", "sql")
+    queries = blocks(ROOT / "docs" / "analytics/spark-decoding.md", "sql")
     latest, hourly, local = (spark.sql(query.replace("iot.", "dashboards.")) for query in queries)
     assert dict(latest.select("series", "value").collect()) == {"plant/oven": 23, "plant/fridge id=upper": 4}
     assert dict(hourly.select("series", "value").collect()) == {

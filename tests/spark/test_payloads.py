@@ -117,7 +117,7 @@ def test_empty_retained_payload_is_a_removal():
 
 
 def test_examples_in_the_guide():
-    guide = (Path(__file__).parents[2] / "docs" / "spark-decoding.md").read_text()
+    guide = (Path(__file__).parents[2] / "docs" / "analytics/spark-decoding.md").read_text()
     lines = guide.partition("| JSON payload")[2].partition("\n\n")[0].splitlines()[2:]
     examples = [[cell.strip(" `") or None for cell in line.split("|")[1:-1]] for line in lines]
     rules = tomllib.loads(guide.partition("```toml")[2].partition("```")[0])["rule"]

@@ -20,7 +20,7 @@ from broker.store.base import Row, Table
 from broker.store.rows import message_of, message_row
 from broker.store.schema import COLUMNS, column_names, create_statements
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "store-format.md").read_text()
+DOCUMENT = (Path(__file__).parents[2] / "docs" / "reference/store-format.md").read_text()
 
 
 def declared(table: Table) -> list[tuple[str, str]]:

@@ -1,1 +1,1 @@
-"""Access rules in the format of mosquitto's ACL files. See docs/acl.md."""
+"""Access rules in the format of mosquitto's ACL files. See docs/operations/acl.md."""

@@ -1,6 +1,6 @@
 """Reads a single broker's store, of any format, without changing it or holding it in memory.
 
-docs/store-format.md describes the rows. All deadlines leave this module as Unix times.
+docs/reference/store-format.md describes the rows. All deadlines leave this module as Unix times.
 """
 
 from __future__ import annotations

@@ -152,7 +152,7 @@ def test_documented_alert_rules_are_valid(start, tmp_path):
     site = start(f"store.path={tmp_path / 'b.db'}")
     site.connect("away", "t", offline=True)
     site.publish_all(["t"], qos=1)
-    manual = (Path(__file__).parents[3] / "docs/operations.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/operations/monitoring.md").read_text()
     rules = re.search(r"(?s)```yaml\n(groups:.*?)```", manual)[1]
     assert set(re.findall(r"pybroker_(\w+)", rules)) <= {name.partition("{")[0] for name in samples(site)}
     (tmp_path / "rules.yml").write_text(rules)

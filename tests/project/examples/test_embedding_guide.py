@@ -1,4 +1,4 @@
-"""Run each program of docs/embedding.md, a host's recipe under that host's usual command."""
+"""Run each program of docs/python/embedding.md, a host's recipe under that host's usual command."""
 
 import contextlib
 import http.client
@@ -20,7 +20,7 @@ import _pybroker
 from tests.support.ports import free_port
 from tests.system.platforms.pythons import NATIVE, ROOT
 
-GUIDE = (ROOT / "docs" / "embedding.md").read_text()
+GUIDE = (ROOT / "docs" / "python/embedding.md").read_text()
 PROGRAMS = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 APPLICATION, SCRIPT, ASYNCIO, BLOCKING, FLASK, *OTHERS = PROGRAMS
 *NOTEBOOK, FASTAPI, MANAGEMENT, CLOCK = OTHERS

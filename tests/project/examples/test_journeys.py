@@ -112,4 +112,4 @@ def test_journey(name, tmp_path):
             from tests.spark import jvm
 
             reader.environment |= jvm.environment(tmp_path)
-        reader.follow(ROOT / "docs" / f"{name}.md")
+        reader.follow(ROOT / "docs/tutorials" / f"{name}.md")

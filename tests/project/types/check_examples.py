@@ -26,7 +26,9 @@ FILE_NAME = re.compile(r"# (\S+\.py)\n")  # an example that others import begins
 def write_examples(folder):
     """Write each example to a file, with the line numbers of its page. Return the page of each file."""
     pages = {}
-    for page in [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]:
+    manual = sorted((ROOT / "docs").rglob("*.md"))
+    assert manual, "the manual has no pages"
+    for page in [ROOT / "README.md", *manual]:
         if page.stem.startswith(UNTYPED):
             continue
         text = page.read_text()

@@ -27,7 +27,7 @@ async function anycable() {
     protocolOptions: { pongs: true, disableSessionRecovery: library === "forgetful" },
     reconnectStrategy: () => 30,
   });
-  // Version 1.1.7 gives up a channel if the socket is cut during its subscribe; see docs/cable.md.
+  // Version 1.1.7 gives up a channel if the socket is cut during its subscribe; see docs/messaging/cable.md.
   const reset = cable.protocol.reset;
   cable.protocol.reset = function (error) {
     ActionCableProtocol.prototype.reset.call(this, error);
