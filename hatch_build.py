@@ -1,6 +1,7 @@
 """The compiled build: with PYBROKER_COMPILE=1 a wheel has modules named in pyproject.toml as C extensions.
 
-Without it nothing more is needed than hatchling, and the wheel is pure Python. See docs/reference/performance.md.
+Without it nothing more is needed than hatchling, and the wheel is pure Python.
+See docs/reference/performance.md.
 """
 
 from __future__ import annotations

@@ -383,7 +383,11 @@ def main() -> None:
     add = parser.add_argument
     add("--twin", action="store_true", help="add this tree a second time, to see the noise")
     add("--variant", metavar="NAME=VALUE", help="add this tree with a setting in its environment")
-    add("--write", action="store_true", help="update docs/reference/performance.md; needs --compiled and no SETUP")
+    add(
+        "--write",
+        action="store_true",
+        help="update docs/reference/performance.md; needs --compiled and no SETUP",
+    )
     add("--rounds", type=int, default=3, help="each round starts new brokers")
     add("--turns", type=int, default=8, help="measured turns in a round")
     add("--warm-turns", type=int, default=4, help="earlier turns that are not measured; at least 1")

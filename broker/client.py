@@ -1,4 +1,4 @@
-"""Re-exports Client. The module's `__file__` shows whether the build is compiled (docs/reference/performance.md)."""
+"""Re-exports Client. The module's `__file__` shows whether the build is compiled."""
 
 from broker.mqtt.client import Client
 

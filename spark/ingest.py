@@ -1,4 +1,7 @@
-"""`python -m spark.ingest`: copy the message log into bronze. docs/analytics/spark.md describes the options."""
+"""`python -m spark.ingest`: copy the message log into bronze.
+
+docs/analytics/spark.md describes the options.
+"""
 
 from __future__ import annotations
 

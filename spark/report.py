@@ -1,4 +1,7 @@
-"""`python -m spark.report`: update gold and the audit, and print a report. See docs/analytics/spark-decoding.md."""
+"""`python -m spark.report`: update gold and the audit, and print a report.
+
+See docs/analytics/spark-decoding.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Built-in authentication: password files, JSON Web Tokens and an HTTP callback. See docs/operations/security.md."""
+"""Built-in authentication: password files, JSON Web Tokens and an HTTP callback.
+
+See docs/operations/security.md.
+"""
 
 from broker.auth.authenticator import Authenticator
 

@@ -1,4 +1,7 @@
-"""A queue whose messages every node receives, in the broker or in Consul. See docs/messaging/broadcast-queue.md."""
+"""A queue whose messages every node receives, in the broker or in Consul.
+
+See docs/messaging/broadcast-queue.md.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -46,5 +46,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _comment(markdown: str) -> str:
-    text = re.sub(r"\[[^\]]*\]\(([^)]*)\)", lambda link: posixpath.normpath(f"docs/reference/{link[1]}"), markdown)
+    text = re.sub(
+        r"\[[^\]]*\]\(([^)]*)\)", lambda link: posixpath.normpath(f"docs/reference/{link[1]}"), markdown
+    )
     return textwrap.fill(text, 79, initial_indent="## ", subsequent_indent="## ", break_on_hyphens=False)

@@ -10,7 +10,8 @@ QUEUE_NAME = "bq"
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Broadcast(Section):
-    """The broker's own broadcast queue, `$queue/bq`. See [broadcast-queue.md](../messaging/broadcast-queue.md)."""
+    """The broker's own broadcast queue, `$queue/bq`.
+    See [broadcast-queue.md](../messaging/broadcast-queue.md)."""
 
     publishers: tuple[str, ...] = ()
     """ClientIDs that may publish to the queue. If empty, every client may."""

@@ -38,7 +38,8 @@ def _resolve_server(text: str, folder: str) -> str:
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Cluster(Section):
-    """Runs this broker as one of several nodes on NATS JetStream. See [cluster.md](../operations/cluster.md)."""
+    """Runs this broker as one of several nodes on NATS JetStream.
+    See [cluster.md](../operations/cluster.md)."""
 
     engine: Literal["local", "nats"] = "local"
     """With `nats`, sessions and messages are kept in NATS instead of `store.path`. Needs the `nats` extra."""

@@ -107,7 +107,8 @@ class Limits(Section):
     offline one in a cluster, and 64 MiB for any other. Each queued or unacknowledged message counts as its
     size plus 300 bytes."""
     queue_full: QueuePolicy = "slow_publishers"
-    """What happens when a session's queue is full. See [overload.md](../operations/overload.md#full-queues)."""
+    """What happens when a session's queue is full.
+    See [overload.md](../operations/overload.md#full-queues)."""
     stall_timeout: Timeout = 30.0
     """How long publishers wait for a subscriber that has a full queue and acknowledges nothing."""
     queue_qos_0: bool = False

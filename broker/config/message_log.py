@@ -8,7 +8,8 @@ from broker.config.schema import BYTES, MIB, SECONDS, Count, FilePath, Like, Pos
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class MessageLog(Section):
-    """Writes accepted messages and delivery events to files. See [message-log.md](../analytics/message-log.md)."""
+    """Writes accepted messages and delivery events to files.
+    See [message-log.md](../analytics/message-log.md)."""
 
     NAME: ClassVar[str] = "message_log"
     path: FilePath = ""

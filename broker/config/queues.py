@@ -94,7 +94,8 @@ Age = Annotated[float, Between(0, 36500 * DAY), SECONDS]
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Queues(Section):
-    """Durable queues under `$queue/`. See [queues.md](../messaging/queues.md). A maximum of 0 means no limit."""
+    """Durable queues under `$queue/`.
+    See [queues.md](../messaging/queues.md). A maximum of 0 means no limit."""
 
     enabled: bool = True
     """Serve queues and streams. If false, `$queue/` and `$stream/` are ordinary `$` topics."""
@@ -140,8 +141,8 @@ class Queues(Section):
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Streams(Section):
-    """Logs of ordinary topics, which `$stream/` replays. See [queues.md](../messaging/queues.md#streams). A maximum of 0
-    means no limit."""
+    """Logs of ordinary topics, which `$stream/` replays. See [queues.md](../messaging/queues.md#streams).
+    A maximum of 0 means no limit."""
 
     topics: Filters = ()
     """Topics that are recorded even before their first `$stream/` subscription."""

@@ -20,7 +20,9 @@ from typing import NamedTuple
 from broker.config.root import Config
 from broker.config.schema import AUTO, Between, Section, Setting, settings_of, to_toml
 
-MARKER = "<!-- Generated from here on by: python -m broker.config.reference docs/reference/configuration.md -->"
+MARKER = (
+    "<!-- Generated from here on by: python -m broker.config.reference docs/reference/configuration.md -->"
+)
 COMMON_SETTINGS = (
     "listen",
     "hooks",

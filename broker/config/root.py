@@ -77,7 +77,8 @@ class Config(Section):
     NAME: ClassVar[str] = ""
 
     listen: Listen = _DEFAULT_LISTEN
-    """Addresses to listen on. Empty by default with `[[listeners]]`. See [transports.md](../operations/transports.md)."""
+    """Addresses to listen on. Empty by default with `[[listeners]]`.
+    See [transports.md](../operations/transports.md)."""
     hooks: HookReferences = ()
     """Hooks to load, in the order in which they are called. See [hooks.md](../python/hooks.md)."""
     uvloop: bool = False

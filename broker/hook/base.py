@@ -1,4 +1,7 @@
-"""The public hook interface. docs/python/hooks.md has examples, and docs/development/design-hooks.md the exact rules."""
+"""The public hook interface.
+
+docs/python/hooks.md has examples, and docs/development/design-hooks.md the exact rules.
+"""
 
 from __future__ import annotations
 

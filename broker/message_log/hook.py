@@ -1,4 +1,4 @@
-"""The hook that logs each accepted message and each event to files. docs/analytics/message-log.md gives the format.
+"""The hook that logs each accepted message and each event to files. See docs/analytics/message-log.md.
 
 It runs in the event loop and only queues records, which are tuples. Two `Recorder` threads format and write
 them.

@@ -99,7 +99,9 @@ async def test_forwarding_header(network, setting, headers, expected):
 
 
 def documented(language):
-    return re.search(rf"```{language}\n(.*?)```", (ROOT / "docs" / "operations/transports.md").read_text(), re.DOTALL)[1]
+    return re.search(
+        rf"```{language}\n(.*?)```", (ROOT / "docs" / "operations/transports.md").read_text(), re.DOTALL
+    )[1]
 
 
 @contextlib.contextmanager

@@ -1,4 +1,7 @@
-"""Stored data stops short of each kind of limit in NATS. tests/system/faults/test_shortages.py has more cases."""
+"""Stored data stops short of each kind of limit in NATS.
+
+tests/system/faults/test_shortages.py has more cases.
+"""
 
 import asyncio
 import os

@@ -1,7 +1,7 @@
 """Map the statements of the MQTT standards to their tests.
 
-`python -m tests.conformance.coverage_table` updates docs/reference/conformance.md, and `--print` prints the tables
-instead. Statements come from `tables/`. Tests are found by name, without importing them.
+`python -m tests.conformance.coverage_table` updates docs/reference/conformance.md, and `--print` prints
+the tables instead. Statements come from `tables/`. Tests are found by name, without importing them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The rules in docs/python/hooks.md that apply to all events. The other test_contract files cover the rest."""
+"""The rules in docs/python/hooks.md that apply to all events.
+
+The other test_contract files cover the rest.
+"""
 
 from __future__ import annotations
 

@@ -35,7 +35,9 @@ def run(capsys, monkeypatch, tmp_path):
     monkeypatch.setattr("broker.cli.ctl_target.DEFAULT_HTTP_PORT", free_port())
     monkeypatch.setattr("broker.runtime.system.state_folder", lambda environ: str(tmp_path / "home"))
     monkeypatch.setattr("broker.operations.installation.locations.SERVICE_FOLDER", str(tmp_path / "service"))
-    monkeypatch.setattr("broker.operations.installation.locations.SERVICE_SETTINGS", str(tmp_path / "etc/broker.toml"))
+    monkeypatch.setattr(
+        "broker.operations.installation.locations.SERVICE_SETTINGS", str(tmp_path / "etc/broker.toml")
+    )
     monkeypatch.delenv("STATE_DIRECTORY")
 
     def run(line, status=0, folder="."):

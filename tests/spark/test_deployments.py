@@ -1,4 +1,4 @@
-"""The version table of docs/development/design-spark.md: a standalone cluster, Spark Connect, older Sparks and jars."""
+"""The manual's table of Spark versions: a standalone cluster, Spark Connect, older Sparks and jars."""
 
 import fcntl
 import json

@@ -24,7 +24,9 @@ from tests.spark import jvm
 from tests.spark.lake import Lake
 from tests.support.ports import free_port
 
-DOCUMENT = "".join((ROOT / "docs/analytics" / name).read_text() for name in ("spark.md", "spark-streaming.md"))
+DOCUMENT = "".join(
+    (ROOT / "docs/analytics" / name).read_text() for name in ("spark.md", "spark-streaming.md")
+)
 WAIT = 500.0  # seconds for one command, on a machine that is busy with others
 
 

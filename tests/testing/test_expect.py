@@ -85,7 +85,10 @@ def test_documented_failure_message(kit, connect):
     lamp.publish("lamp/state", send_back)
     kit.wait_until(lambda: kit.messages)
     text = failure(kit.expect, "lamp/state", json={"on": True, "level": 75})
-    assert text.replace("within 0", "within 5") in (Path(__file__).parents[2] / "docs/python/pytest.md").read_text()
+    assert (
+        text.replace("within 0", "within 5")
+        in (Path(__file__).parents[2] / "docs/python/pytest.md").read_text()
+    )
 
 
 class Greeter(HookBase):

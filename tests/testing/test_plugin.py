@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-GUIDE = "\n\n".join(re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/python/pytest.md").read_text(), re.M | re.S))
+GUIDE = "\n\n".join(
+    re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/python/pytest.md").read_text(), re.M | re.S)
+)
 EXAMPLE = (ROOT / "examples/test_with_pytest.py").read_text()
 
 UNRELATED = """

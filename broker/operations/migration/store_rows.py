@@ -1,4 +1,7 @@
-"""Convert the contents of a mosquitto database to the rows of a new store. See docs/reference/store-format.md."""
+"""Convert the contents of a mosquitto database to the rows of a new store.
+
+See docs/reference/store-format.md.
+"""
 
 from __future__ import annotations
 

@@ -209,7 +209,9 @@ def storm(store: str | Path, plan: Plan) -> Report:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.system.faults.storm", description="The kill storm.")
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.system.faults.storm", description="The kill storm."
+    )
     parser.add_argument("--rounds", type=int, default=50, help="how often the broker is killed")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--store", help=f"a path that is kept, or {MEMORY}; else a file that goes away")

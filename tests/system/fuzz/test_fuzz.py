@@ -55,7 +55,16 @@ def test_the_seeds_are_right_and_reach_something(name: str) -> None:
 @pytest.mark.timeout(SECONDS * 4 + 120)
 @pytest.mark.parametrize("name", NAMES)
 def test_a_short_look_for_more(name: str, tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "tests.system.fuzz", name, "--seconds", str(SECONDS), "--found", str(tmp_path)]
+    command = [
+        sys.executable,
+        "-m",
+        "tests.system.fuzz",
+        name,
+        "--seconds",
+        str(SECONDS),
+        "--found",
+        str(tmp_path),
+    ]
     ended = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, errors="replace", timeout=SECONDS * 4 + 100
     )

@@ -1,6 +1,6 @@
 """A well-behaved client in a process of its own: what it lives through while others misbehave.
 
-`python -m tests.system.hostility.bystander PORT PID` goes round until its standard input ends: QoS 0 to itself,
+`python -m tests.system.hostility.bystander PORT PID` runs until its standard input ends: QoS 0 to itself,
 QoS 1 to itself with all acknowledgements, and now and then a new connection. Then it writes one JSON object
 with the seconds that each kind took, and what went wrong. PID is the broker: the time in which it, or we,
 were ready to run and the machine was busy with other processes does not count.

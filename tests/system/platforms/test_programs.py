@@ -1,4 +1,7 @@
-"""The library, the daemon, the store and the message log on macOS and Windows. See docs/reference/platforms.md."""
+"""The library, the daemon, the store and the message log on macOS and Windows.
+
+See docs/reference/platforms.md.
+"""
 
 import base64
 import contextlib
