@@ -3,6 +3,7 @@
 # make demo          publish sample devices to a broker, run the Spark pipeline and print the report's path
 #                    it listens on 127.0.0.1, ports 1883 and 9883; ARGS="--port N --http N" moves them
 # make check         run ruff, mypy, the import contracts, and pyright and mypy on the manual's examples
+# make test-core     run the tests of the MQTT core; it needs no root and no system package
 # make test          run the checks and the short tests of every feature, installing what they need
 # make test-full     run everything; docs/development/testing.md lists its parts
 # make test-rest     run the parts of test-full that have failed or not run yet
@@ -24,6 +25,7 @@ pytest = -m pytest $(call folders,$(1)) $(PYTEST_ARGS)
 ALL := $(patsubst tests/%/,%,$(sort $(dir $(wildcard tests/*/test_*.py tests/*/*/test_*.py))))
 FAULTS := $(addprefix system/,durability faults fuzz hostility soak)
 MQTT := conformance mqtt mqtt/fastlane
+CORE := $(MQTT) config core hook packet session store topic transport
 # What each variant can affect.
 LANE_USERS := $(MQTT) auth/acl core embedding hook message_log queues session store system/durability system/hostility
 LIBRARY_USERS := auth broadcast cable cluster operations outgoing spark testing transport
@@ -39,7 +41,7 @@ RESOLVE := $(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group bui
 SERVES := $(filter -% serve,$(firstword $(ARGS) serve))
 FULL := test test-matrix test-long test-faults test-cluster test-spark test-compiled test-readable test-lowest test-newest
 
-.PHONY: run demo check test-full test-rest $(FULL) test-env test-env-full compiled docs constraints wheel clean
+.PHONY: run demo check test-core test-full test-rest $(FULL) test-env test-env-full compiled docs constraints wheel clean
 .DEFAULT_GOAL := run
 .NOTPARALLEL:
 
@@ -54,6 +56,9 @@ check: $(VENV)/.test
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/python tests/project/types/check_examples.py
+
+test-core: $(VENV)/.core
+	$(BIN)/python $(call pytest,$(CORE))
 
 test: test-env check
 	$(BIN)/python $(call pytest,)
@@ -150,9 +155,13 @@ $(VENV)/.docs: pyproject.toml constraints.txt | $(BIN)/python
 	$(PINNED) $(BIN)/python $(PIP) install --editable '.[docs]'
 	touch $@
 
+$(VENV)/.core: pyproject.toml constraints.txt | $(BIN)/python
+	$(PINNED) $(BIN)/python $(PIP) install --editable . anyio hypothesis paho-mqtt pytest pytest-timeout pytest-xdist trustme
+	touch $@ $(VENV)/.run
+
 $(VENV)/.test: pyproject.toml constraints.txt | $(BIN)/python
 	$(PINNED) $(BIN)/python $(PIP) install --editable '.[test]'
-	touch $@ $(VENV)/.run
+	touch $@ $(VENV)/.run $(VENV)/.core
 
 $(BIN)/uv: | $(BIN)/python
 	$(PINNED) $(BIN)/python $(PIP) install uv

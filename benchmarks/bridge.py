@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import getpass
 import os
-import shutil
 import socket
 import statistics
 import subprocess
@@ -22,6 +21,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from peers import find_program
 from tables import markdown
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -61,7 +61,7 @@ def running(command: list[str], core: int) -> Iterator[int]:
 
 
 def mosquitto(folder: Path, port: int, *lines: str) -> list[str]:
-    program = shutil.which("mosquitto", path=f"{os.environ['PATH']}:/usr/sbin") or sys.exit("needs mosquitto")
+    program = find_program("mosquitto")
     common = [f"user {getpass.getuser()}", "max_queued_messages 0", "set_tcp_nodelay true"]
     path = folder / f"{port}.conf"
     path.write_text("\n".join([*common, f"listener {port} 127.0.0.1", "allow_anonymous true", *lines, ""]))

@@ -24,6 +24,8 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+from peers import find_program
+
 from benchmarks.logins import IDLE_SECONDS, VERSION, expect, log_in, probe_p99, send_connect
 from broker import Broker
 from broker.packet.codec import encode
@@ -155,7 +157,7 @@ def measure_cpu(rates: list[int], turns: int) -> None:
             f"listener {ports[1]} 127.0.0.1\nallow_anonymous true\nlog_dest none\nset_tcp_nodelay true\n"
             "max_queued_messages 0\n"
         )
-        mosquitto = stack.enter_context(started("mosquitto", "-c", str(settings)))
+        mosquitto = stack.enter_context(started(find_program("mosquitto"), "-c", str(settings)))
         embedded = stack.enter_context(program("embedded", ports[0]))
         consumer = stack.enter_context(program("consumer", ports[1]))
         sides = [[embedded], [consumer, mosquitto]]

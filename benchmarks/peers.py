@@ -70,7 +70,8 @@ def check_source_tree(folder: Path) -> None:
 
 def find_program(name: str) -> str:
     """Return an absolute path, because brokers run in a scratch folder."""
-    found = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin:/usr/local/sbin")
+    unpacked = f"{HERE.parent}/build/servers/bin:{HERE.parent}/build/nats/usr/sbin"  # by tests/install.sh
+    found = shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin:{unpacked}")
     return os.path.abspath(found or sys.exit(f"cannot find the program {name}"))
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import re
-import shutil
 import socket
 import subprocess
 import sys
@@ -21,6 +20,8 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, AsyncExitStack, closing, contextmanager
 from statistics import median
 from typing import Any
+
+from peers import find_program
 
 from broker import Broker, Capacity, Config, Limits, Queues, RemoteQueues, Version
 from broker.packet.codec import encode
@@ -298,9 +299,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--turns", type=int, default=10)
     options = parser.parse_args()
-    nats_server = shutil.which("nats-server") or shutil.which("nats-server", path="/usr/sbin")
-    if nats_server is None:
-        raise SystemExit("nats-server is not installed (apt-get install nats-server)")
+    nats_server = find_program("nats-server")
 
     with tempfile.TemporaryDirectory() as folder:
         rates = measure_in_turns(folder, nats_server, options.turns)

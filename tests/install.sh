@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
 # Installs the Debian, conda-forge and npm packages that the tests need; with --full, also for the long tests.
 # What cannot be installed is named in one message, and its tests are skipped. Under CI=true that is an error.
+# Servers are only unpacked, in build/, because Debian would enable and start them. sudo needs consent, except in CI.
 set -euo pipefail
 cd "$(dirname "$0")"
 full=${1:-}
 python=${PYTHON:-python3}
 
 has() { command -v "$1" >/dev/null; }
+is_ci() { [[ ${CI:-} =~ ^([Tt]rue|TRUE|1)$ ]]; }
 
 # Print the Debian packages that are missing, one per line.
 missing_packages() {
@@ -14,13 +16,7 @@ missing_packages() {
     "$python" -c 'import ensurepip' 2>/dev/null || echo python3-venv
     "$python" -c "$headers" || echo python3-dev
     has mosquitto_pub || echo mosquitto-clients
-    PATH=$PATH:/usr/local/sbin:/usr/sbin has mosquitto || echo mosquitto
-    has redis-server || echo redis-server
     [ "$(uname)" != Linux ] || has systemd-analyze || echo systemd
-    PATH=$PATH:/usr/local/sbin:/usr/sbin has haproxy || echo haproxy
-    case ${CI:-} in # Debian starts nginx on port 80 of every interface, which a developer may not want
-    [Tt]rue | TRUE | 1) PATH=$PATH:/usr/local/sbin:/usr/sbin has nginx || echo nginx ;;
-    esac
     has node || echo nodejs
     has npm || echo npm
     has cc || printf '%s\n' gcc libc6-dev
@@ -40,6 +36,13 @@ missing_packages() {
     fi
 }
 
+# Print the servers that are missing. Each program has the name of its package.
+missing_servers() {
+    for name in mosquitto redis-server haproxy nginx; do
+        PATH=$PATH:/usr/local/sbin:/usr/sbin:../build/servers/bin has "$name" || echo "$name"
+    done
+}
+
 needs_consul() { ! has consul && [ ! -x ../build/consul/bin/consul ]; }
 needs_minio() { ! has minio && [ ! -x ../build/minio/bin/minio ]; }
 needs_nats() { ! PATH=$PATH:/usr/local/sbin:/usr/sbin has nats-server && [ ! -x ../build/nats/usr/sbin/nats-server ]; }
@@ -50,27 +53,60 @@ needs_psk_python() {
 }
 needs_wine() { [ "$full" = --full ] && [ "$(uname -m)" = x86_64 ]; }
 
+may_install() {
+    local answer
+    [ "$(id -u)" -ne 0 ] || return 0
+    has sudo || return 1
+    ! is_ci || return 0
+    [ -t 0 ] && read -r -p "Install them with sudo apt-get? [y/N] " answer && [[ $answer = [Yy]* ]]
+}
+
 apt_get() {
     local command=(env DEBIAN_FRONTEND=noninteractive apt-get -qq "$@")
     if [ "$(id -u)" -eq 0 ]; then
         "${command[@]}"
-    elif ! has sudo; then
-        return 1
-    elif [ -t 0 ]; then
-        sudo "${command[@]}"
+    elif is_ci; then
+        sudo -n "${command[@]}"
     else
-        sudo -n "${command[@]}" # no terminal to ask for a password
+        sudo "${command[@]}"
     fi
 }
 
-# Unpack package $1 in build/$2. Installing it would start a server on every interface.
+# Run apt-get with package lists of our own, which needs no root.
+own_lists=${PWD%/*}/build/apt
+own_apt_get() {
+    local apt=(apt-get -qq -o "Dir::State::lists=$own_lists/lists" -o "Dir::Cache=$own_lists"
+        -o "APT::Sandbox::User=$(id -un)")
+    if [ ! -d "$own_lists" ]; then
+        mkdir -p "$own_lists/lists/partial" && "${apt[@]}" update >&2 || return
+    fi
+    "${apt[@]}" "$@"
+}
+trap '[ ! -d "$own_lists" ] || rm -rf "$own_lists"' EXIT
+
+# Unpack the packages $2... in build/$1.
 unpack() (
-    mkdir -p "../build/$2" && cd "../build/$2" && rm -f ./*.deb &&
-        { apt-get -qq download "$1" || { apt_get update && apt-get -qq download "$1"; }; } &&
-        dpkg-deb --extract "$1"_*.deb .
+    mkdir -p "../build/$1" && cd "../build/$1" && rm -f ./*.deb && own_apt_get download "${@:2}" || exit
+    for file in ./*.deb; do
+        dpkg-deb --extract "$file" . && rm "$file" || exit
+    done
 )
 
-# The same from Debian's suite $3, through the system's own mirror and with private package lists.
+# Unpack servers with the libraries that the system lacks, and put their launchers in build/servers/bin.
+unpack_servers() (
+    packages=$(own_apt_get --simulate install --no-install-recommends "$@" | sed -n 's/^Inst \([^ ]*\).*/\1/p') &&
+        unpack servers/files $packages && mkdir -p ../build/servers/bin && cd ../build/servers || exit
+    shopt -s nullglob
+    libraries=$(printf '$root/%s:' files/{usr/,}lib/*-linux-* files/usr/lib)
+    for program in files/usr/{bin,sbin}/{mosquitto,redis-,haproxy,nginx}*; do
+        [ -e "$program" ] || ln -sf "/usr/bin/$(readlink "$program")" "$program" # redis-tools is installed
+        launcher=bin/${program##*/}
+        printf '#!/bin/sh\nroot=${0%%/*}/..\nLD_LIBRARY_PATH=%s exec "$root/%s" "$@"\n' \
+            "${libraries%:}" "$program" >"$launcher" && chmod +x "$launcher" || exit
+    done
+)
+
+# Unpack package $1 in build/$2 from Debian's suite $3, through the system's own mirror and with private package lists.
 unpack_from_suite() (
     mkdir -p "../build/$2/lists/partial" && cd "../build/$2" && rm -f ./*.deb || exit
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
@@ -87,13 +123,17 @@ unpack_from_suite() (
 missing=($(missing_packages))
 if [ "${#missing[@]}" -gt 0 ] && has apt-get; then
     echo "The tests need these system packages: ${missing[*]}"
-    if apt_get update && apt_get install -y --no-install-recommends "${missing[@]}" >/dev/null; then
+    if may_install && apt_get update && apt_get install -y --no-install-recommends "${missing[@]}" >/dev/null; then
         missing=()
     fi
 fi
 
 advice=
 [ "${#missing[@]}" -eq 0 ] || advice+=" On Debian, run as root: apt-get install ${missing[*]}."
+servers=($(missing_servers))
+if [ "${#servers[@]}" -gt 0 ] && has dpkg-deb; then
+    unpack_servers "${servers[@]}" || advice+=" Put these on the PATH: ${servers[*]}."
+fi
 if needs_consul && has micromamba; then
     micromamba create -qy -p "${PWD%/*}/build/consul" --override-channels -c conda-forge consul=1.7.3 ||
         advice+=" Put consul on the PATH (micromamba could not install it)."
@@ -114,7 +154,7 @@ if ! has promtool && [ ! -x ../build/prometheus/usr/bin/promtool ] && has dpkg-d
         advice+=" Put prometheus and promtool on the PATH."
 fi
 if needs_nats && has dpkg-deb; then
-    unpack nats-server nats || advice+=" Put nats-server on the PATH."
+    unpack nats nats-server || advice+=" Put nats-server on the PATH."
 fi
 if needs_newer_nats && has dpkg-deb; then
     unpack_from_suite nats-server nats-trixie trixie || advice+=" Put nats-server 2.10 or later on the PATH."
@@ -122,14 +162,11 @@ fi
 if needs_newest_nats && has dpkg-deb; then
     unpack_from_suite nats-server nats-sid sid || advice+=" Put nats-server 2.11 or later on the PATH."
 fi
-if [ -n "$advice" ]; then
-    case ${CI:-} in
-    [Tt]rue | TRUE | 1)
-        echo "Test tools are missing, which is an error in CI.$advice" >&2
-        exit 1
-        ;;
-    *) echo "Test tools are missing, so their tests will be skipped.$advice" >&2 ;;
-    esac
+if [ -n "$advice" ] && is_ci; then
+    echo "Test tools are missing, which is an error in CI.$advice" >&2
+    exit 1
+elif [ -n "$advice" ]; then
+    echo "Test tools are missing, so their tests will be skipped.$advice" >&2
 fi
 
 if has npm; then

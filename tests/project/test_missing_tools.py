@@ -1,5 +1,6 @@
 """A missing tool is installed if possible. Otherwise it skips its tests, or fails them in CI."""
 
+import os
 import shutil
 import subprocess
 from importlib.resources import files
@@ -17,13 +18,23 @@ def test_require_tool_names_the_package(monkeypatch, ci, outcome):
     assert raised.type is outcome
 
 
-@pytest.mark.parametrize("ci", ["", "true"])
+SUDO = '[ "$1" != -n ] || shift; exec "$@"'
+
+
 @pytest.mark.parametrize(
-    ("user_id", "sudo", "installs"),
-    [(0, None, True), (1000, 'shift; exec "$@"', True), (1000, "exit 1", False), (1000, None, False)],
-    ids=["root", "sudo", "sudo refuses", "no sudo"],
+    ("user_id", "sudo", "ci", "answer", "installs"),
+    [
+        pytest.param(0, None, "", None, True, id="root"),
+        pytest.param(1000, SUDO, "true", None, True, id="sudo in CI"),
+        pytest.param(1000, SUDO, "", "y", True, id="consent"),
+        pytest.param(1000, SUDO, "", "", False, id="no consent"),
+        pytest.param(1000, SUDO, "", None, False, id="no terminal"),
+        pytest.param(1000, "exit 1", "true", None, False, id="sudo refuses in CI"),
+        pytest.param(1000, None, "", "y", False, id="no sudo"),
+        pytest.param(1000, None, "true", None, False, id="no sudo in CI"),
+    ],
 )
-def test_install_script(tmp_path, user_id, sudo, installs, ci):
+def test_install_script(tmp_path, user_id, sudo, ci, answer, installs):
     """The script sees only stand-ins on its PATH, so it installs nothing."""
     calls = tmp_path / "calls"
     calls.touch()
@@ -38,8 +49,13 @@ def test_install_script(tmp_path, user_id, sudo, installs, ci):
 
     command = [require_tool("bash"), files("tests") / "install.sh"]
     environment = {"PATH": str(tmp_path), "CI": ci}
-    done = subprocess.run(command, env=environment, input="", capture_output=True, text=True)
+    keyboard, terminal = os.openpty()
+    with open(keyboard, "w") as keys, open(terminal):
+        print(answer, file=keys, flush=True)
+        stdin = subprocess.DEVNULL if answer is None else terminal
+        done = subprocess.run(command, env=environment, stdin=stdin, capture_output=True, text=True)
 
+    assert {"mosquitto", "redis-server", "haproxy", "nginx"}.isdisjoint(calls.read_text().split())
     assert ("mosquitto-clients" in calls.read_text()) is installs
     assert done.stderr.count("apt-get install mosquitto-clients") == (0 if installs else 1)
     assert done.returncode == (1 if ci and not installs else 0)
