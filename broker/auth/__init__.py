@@ -1,4 +1,4 @@
-"""Built-in authentication: password files, JSON Web Tokens and an HTTP callback.
+"""The login methods (password files, JSON Web Tokens and an HTTP callback), and ACL files.
 
 See docs/operations/security.md.
 """

@@ -1,1 +1,1 @@
-"""The MQTT front end: connections, packet handlers and the fast lane."""
+"""The MQTT front end: listeners, connections, packet handlers and the fast lane."""

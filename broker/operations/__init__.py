@@ -1,1 +1,4 @@
-"""What an operator does to a broker: changing users and settings, and disconnecting clients."""
+"""What an operator sees and changes: the admin API, users, reloads, backups, `$SYS` and imports.
+
+The command line that calls these is in `cli`.
+"""

@@ -1,0 +1,1 @@
+"""MQTT packets, their properties and messages, with their encoding. No module here does I/O."""

@@ -1,0 +1,1 @@
+"""What is kept, and how much: the SQLite tables, the journal, retained messages and the budgets."""
