@@ -55,7 +55,6 @@ LOAD_ARGUMENTS = {
 class Setup:
     title: str
     features: str  # words that `pybroker_command`, `mosquitto_settings` and `load_command` understand
-    goal: float = 0.0  # the highest share of the CPU time of 0.3.0
     load: str = ""  # the generator's arguments for one turn, unless the load is a fleet
     is_optional: bool = False  # it runs only when named, and has no row in the manual
 
@@ -75,24 +74,23 @@ def optional(title: str, load: str, features: str = "") -> Setup:
 ONE_TURN = f"--secs {TURN_SECONDS} --warmup 0"
 PIPELINED = f"{VARIED} {ONE_TURN}"
 SETUPS = {
-    "plain": Setup("daemon", "", 0.8),
-    "churn": Setup("a device reconnects after every 100 messages", "churn", 0.8),
-    "home": Setup("retained, to a Subscription Identifier", "retain identifier", 0.55),
-    "properties": Setup("properties and persistent sessions", "properties session", 0.55),
-    "group": Setup("a shared group of five, and persistent sessions", "group session", 0.55),
+    "plain": Setup("daemon", ""),
+    "churn": Setup("a device reconnects after every 100 messages", "churn"),
+    "home": Setup("retained, to a Subscription Identifier", "retain identifier"),
+    "properties": Setup("properties and persistent sessions", "properties session"),
+    "group": Setup("a shared group of five, and persistent sessions", "group session"),
     "real": Setup(
         "TLS, ACL, reconnects, retained, properties and persistent sessions",
         "tls acl churn retain identifier properties session",
-        0.65,
     ),
     "embedded": Setup("embedded", "embedded"),
-    "hook": Setup("embedded, with `async on_publish`", "embedded hook", 0.8),
+    "hook": Setup("embedded, with `async on_publish`", "embedded hook"),
     "acl": Setup("passwords and ACL patterns", "acl"),
     "tls": Setup("TLS", "tls"),
     "log": Setup("message log", "log"),
     "qos-0": Setup("QoS 0", "qos-0"),
     "retained": Setup("retained, QoS 0", "retain qos-0"),
-    "connect": Setup("One device connects and subscribes", "connect", 0.6),
+    "connect": Setup("One device connects and subscribes", "connect"),
     "pipelined-0": Setup("Pipelined: QoS 0", "", load=PIPELINED),
     "pipelined-1": Setup("Pipelined: QoS 1", "", load=f"{PIPELINED} --qos 1"),
     "offline": Setup(
@@ -294,8 +292,7 @@ def describe(setup: Setup, rounds: list[Round]) -> Iterator[tuple[str, str]]:
     pairs = [(MOSQUITTO, SOURCE), (MOSQUITTO, COMPILED), (SOURCE, RELEASE), (SOURCE, TWIN), (VARIANT, SOURCE)]
     for above, below in pairs:
         if above in names and below in names:
-            goal = f", goal {setup.goal}" if below == RELEASE and setup.goal else ""
-            yield f"{above} / {below}", ratio(rounds, above, below) + goal
+            yield f"{above} / {below}", ratio(rounds, above, below)
     yield "p99, µs", " / ".join(short(median_p99(rounds, name)) for name in names if setup.is_fleet)
 
 

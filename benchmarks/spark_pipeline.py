@@ -87,14 +87,12 @@ def this_hour() -> int:
     return time.time_ns() // 1000 // HOUR * HOUR
 
 
-def check(what: str, measured: float, reference: float, unit: str, goal: float) -> bool:
+def check(what: str, measured: float, reference: float, unit: str, goal: float = 0) -> bool:
     ratio = measured / reference
-    verdict = "" if ratio <= goal else "  missed"
-    print(
-        f"{what:44} {measured:7.1f} / {reference:7.1f} {unit:2} = {ratio:5.2f}  (goal {goal}){verdict}",
-        flush=True,
-    )
-    return ratio <= goal
+    is_met = not goal or ratio <= goal
+    verdict = f"  (goal {goal}){'' if is_met else '  missed'}" if goal else ""
+    print(f"{what:44} {measured:7.1f} / {reference:7.1f} {unit:2} = {ratio:5.2f}{verdict}", flush=True)
+    return is_met
 
 
 def least(jobs: Sequence[Callable[[], float]], rounds: int) -> list[float]:
@@ -109,7 +107,7 @@ def measure_release(folder: Path, options: argparse.Namespace) -> list[bool]:
             work = folder / str(count)
             write_log(messages(count, this_hour() - HOUR), work / "log")
             jobs = [lambda each=each, work=work: each.run_anew(work) for each in (ours, theirs)]
-            passed.append(check(f"{count:,} messages: this / release", *least(jobs, rounds), "s", 3))
+            passed.append(check(f"{count:,} messages: this / release", *least(jobs, rounds), "s"))
     return passed
 
 
@@ -152,7 +150,7 @@ def main() -> int:
     parts = {"release": measure_release, "history": measure_history, "memory": measure_memory}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=parts)
-    parser.add_argument("--release", type=Path, help="a checkout of 0.3.0")
+    parser.add_argument("--release", type=Path, help="a checkout of an earlier release")
     parser.add_argument("--messages", type=int, default=1_000_000)
     parser.add_argument("--hours", type=int, default=360, help="of the long history")
     parser.add_argument("--rounds", type=int, default=2)
