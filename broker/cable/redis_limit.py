@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 SKIPPED = b"\0skipped"  # stands for a string that was discarded; it is not JSON
 SHORT_STRING_BYTES = 1024  # IDs and names, which are never skipped
 
@@ -58,16 +56,3 @@ class ReplyFilter:
             if size > SHORT_STRING_BYTES:
                 self._room -= size
         return line
-
-
-def limit_replies(pool: Any, maximum_bytes: int) -> None:
-    """Put a ReplyFilter between the socket and the parser of each connection that *pool* makes."""
-
-    class LimitedConnection(pool.connection_class):  # type: ignore[misc]
-        async def _connect(self) -> None:
-            await super()._connect()
-            replies = ReplyFilter(maximum_bytes)
-            feed_data = self._reader.feed_data
-            self._reader.feed_data = lambda data: feed_data(replies.feed(data))
-
-    pool.connection_class = LimitedConnection

@@ -12,7 +12,7 @@ from broker.cable.broadcaster import BodyParser, PendingPublication, stage
 from broker.cable.hub import Hub, logger
 from broker.cable.protocol import BROADCASTER
 from broker.cable.publications import RemoteDisconnect
-from broker.cable.redis_limit import SKIPPED, limit_replies
+from broker.cable.redis_limit import SKIPPED, ReplyFilter
 from broker.errors import ConfigError, MqttError
 from broker.hook.base import ClientInfo
 from broker.hook.cancellation import cancel_task
@@ -20,7 +20,7 @@ from broker.outgoing.health import Health
 from broker.outgoing.sockets import open_socket
 from broker.outgoing.tls import accept_private_authorities
 from broker.runtime.backoff import Backoff
-from broker.runtime.extras import needs_extra
+from broker.runtime.extras import needs_extra, require_methods
 
 try:
     from redis.asyncio import Connection, ConnectionPool, Redis
@@ -88,9 +88,8 @@ class RedisReader:
             )
         except ValueError:  # its text may contain a part of the password
             raise ConfigError("cable.redis_url is invalid; expected redis://:PASSWORD@HOST:PORT/DB") from None
-        _follow_outgoing_rules(pool)
         # The hub's limit is at most this one, and in a cluster it is not known before the start.
-        limit_replies(pool, self._hub.core.config.limits.maximum_packet_size)
+        _guard_connections(pool, self._hub.core.config.limits.maximum_packet_size)
         return Redis(connection_pool=pool)
 
     @asynccontextmanager
@@ -141,22 +140,30 @@ class RedisReader:
             return await stage(self._hub.streams, parsed, self._info)
 
 
-def _follow_outgoing_rules(pool: Any) -> None:
-    """Make the TCP connections of *pool* try each address, and trust what other outgoing connections do."""
-    if not issubclass(pool.connection_class, Connection):
-        return
+def _guard_connections(pool: Any, maximum_bytes: int) -> None:
+    """Limit the replies on the connections of *pool*, and open those over TCP as other outgoing ones are."""
+    is_tcp = issubclass(pool.connection_class, Connection)
+    require_methods(pool.connection_class, "redis", "_connect")
+    require_methods(Connection, "redis", "_connection_arguments")
 
-    class OutgoingConnection(pool.connection_class):  # type: ignore[misc]
+    class GuardedConnection(pool.connection_class):  # type: ignore[misc]
         async def _connect(self) -> None:
+            if is_tcp:
+                await self._open_socket()
+            await super()._connect()
+            replies = ReplyFilter(maximum_bytes)
+            feed_data = self._reader.feed_data
+            self._reader.feed_data = lambda data: feed_data(replies.feed(data))
+
+        async def _open_socket(self) -> None:
             self._arguments = {}
             if context := super()._connection_arguments().get("ssl"):
                 accept_private_authorities(context)
                 self._arguments = {"ssl": context, "server_hostname": self.host}
             async with asyncio.timeout(self.socket_connect_timeout):
                 self._arguments["sock"] = await open_socket(self.host, self.port)
-            await super()._connect()
 
         def _connection_arguments(self) -> dict[str, Any]:
             return self._arguments
 
-    pool.connection_class = OutgoingConnection
+    pool.connection_class = GuardedConnection

@@ -28,7 +28,7 @@ from broker.config.cluster import Cluster
 from broker.errors import ConfigError, QuotaExceeded
 from broker.outgoing.tls import tls_context
 from broker.runtime.diagnostics import LogLimiter
-from broker.runtime.extras import needs_extra
+from broker.runtime.extras import needs_extra, require_methods
 from broker.runtime.futures import fail, resolve
 from broker.runtime.timing import monotonic, sleep
 from broker.transport.tls import load_chain
@@ -69,6 +69,9 @@ class Stored(NamedTuple):
     subject: str
     sequence: int
     data: bytes
+
+
+require_methods(Client, "nats", "_close")
 
 
 class TidyClient(Client):
