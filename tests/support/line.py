@@ -75,6 +75,12 @@ class Line:
         self.buffer = bytearray(rest)
         return wire.parse(raw, self.version)
 
+    def recv(self) -> Packet:
+        """Return the next packet. Raise OSError if the broker is gone."""
+        if (packet := self.packet()) is None:
+            raise ConnectionResetError("the broker is gone")
+        return packet
+
     def expect(self, name: str) -> Packet:
         packet = self.packet()
         assert packet is not None and packet.name == name, packet

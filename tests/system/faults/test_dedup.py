@@ -12,7 +12,6 @@ import contextlib
 import os
 import random
 import signal
-import socket
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -23,7 +22,8 @@ import pytest
 from tests.conformance import wire
 from tests.message_log.files import read_log
 from tests.support.effort import case
-from tests.system.faults.daemon import WAIT, Restartable, restartable
+from tests.support.line import Line
+from tests.system.faults.daemon import Restartable, restartable
 from tests.system.faults.killer import LOG_TAKES, PLACES, TAKES, VARIABLE, reachable
 
 SETTINGS = (
@@ -45,35 +45,12 @@ POINTS_OF_QOS_2 = [
 ]
 
 
-class Line:
-    """A client over a blocking socket. Raises OSError when the broker is gone."""
-
-    def __init__(self, port: int, client_id: str, clean_start: bool = True) -> None:
-        self._sock = socket.create_connection(("127.0.0.1", port), WAIT)
-        self._buffer = b""
-        expiry = {"session_expiry_interval": 1000, "receive_maximum": 65535}
-        self.send(wire.connect(client_id, clean_start=clean_start, properties={} if clean_start else expiry))
-        assert self.recv().type == wire.CONNACK
-
-    def send(self, data: bytes) -> None:
-        self._sock.sendall(data)
-
-    def recv(self) -> wire.Packet:
-        while (found := wire.split(self._buffer)) is None:
-            data = self._sock.recv(65536)
-            if not data:
-                raise ConnectionResetError("the broker is gone")
-            self._buffer += data
-        raw, self._buffer = found
-        return wire.parse(raw, 5)
-
-    def close(self) -> None:
-        self._sock.close()
-
-
 @contextlib.contextmanager
 def line(port: int, client_id: str, clean_start: bool = True) -> Iterator[Line]:
-    with contextlib.closing(Line(port, client_id, clean_start)) as opened:
+    properties = {} if clean_start else {"session_expiry_interval": 1000, "receive_maximum": 65535}
+    with contextlib.closing(Line(port)) as opened:
+        opened.send(wire.connect(client_id, clean_start=clean_start, properties=properties))
+        assert opened.recv().type == wire.CONNACK
         yield opened
 
 
