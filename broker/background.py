@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import os
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from functools import partial, wraps
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from functools import partial
+from typing import Any, Self, TypeVar, cast
 
 from broker.app.application import DEFAULT_ATTEMPTS, DEFAULT_CONCURRENCY, F
 from broker.broker import Broker
@@ -16,26 +17,13 @@ from broker.config import Config
 from broker.embedding.arguments import check_callable
 from broker.embedding.blocking import BlockingSubscription, CallbackThread
 from broker.embedding.program import DEFAULT_MAXIMUM
-from broker.embedding.thread import BrokerThread, stop_at_exit
+from broker.embedding.thread import BrokerThread, blocking, stop_at_exit
 from broker.errors import BrokerError
 from broker.hook.base import HookBase
 from broker.packet.message import Message
 from broker.runtime.timing import monotonic
 
-P = ParamSpec("P")
 T = TypeVar("T")
-
-
-def _blocking(
-    method: Callable[Concatenate[Broker, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[BackgroundBroker, P], T]:
-    """Return the blocking form of a coroutine method of Broker."""
-
-    @wraps(method)
-    def call(self: BackgroundBroker, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._call(partial(method, self.broker, *args, **kwargs))
-
-    return call
 
 
 class BackgroundBroker:
@@ -105,7 +93,7 @@ class BackgroundBroker:
         Raise OSError, ConfigError, StoreError or the error of a hook's `init`, and leave nothing open.
         Raise BrokerError if it is running already.
         """
-        if self.broker._is_lent:
+        if self.broker._lifecycle.is_lent:
             return
         if (thread := self._thread) is not None:
             thread.check_caller()
@@ -142,7 +130,7 @@ class BackgroundBroker:
 
     def _stop(self, close_thread: bool) -> None:
         thread = self._thread
-        if thread is None or thread.is_forked_copy or self.broker._is_lent:
+        if thread is None or thread.is_forked_copy or self.broker._lifecycle.is_lent:
             return
         thread.check_caller()
         deadline = monotonic() + self.broker.config.capacity.grace_time
@@ -162,6 +150,17 @@ class BackgroundBroker:
         await self.broker.stop()
         if self._serving is not None:
             await self._serving
+
+    @contextlib.contextmanager
+    def _lend(self) -> Iterator[None]:
+        """Like `Broker._lend`. Blocking calls go to the current thread meanwhile, which is the kit's."""
+        with self.broker._lend():
+            self._thread = cast(BrokerThread, threading.current_thread())
+            self._serving = asyncio.get_running_loop().create_future()
+            try:
+                yield
+            finally:
+                self._thread = self._serving = None
 
     def _close_thread(self) -> None:
         thread, self._thread = self._thread, None
@@ -205,30 +204,30 @@ class BackgroundBroker:
             raise BrokerError("the broker is not running; call start() or use `with BackgroundBroker()`")
         return thread
 
-    publish = _blocking(Broker.publish)
-    request = _blocking(Broker.request)
-    disconnect_user = _blocking(Broker.disconnect_user)
-    send = _blocking(Broker.send)
-    disconnect = _blocking(Broker.disconnect)
-    list_sessions = _blocking(Broker.list_sessions)
-    delete_session = _blocking(Broker.delete_session)
-    list_subscriptions = _blocking(Broker.list_subscriptions)
-    subscribe_client = _blocking(Broker.subscribe_client)
-    unsubscribe_client = _blocking(Broker.unsubscribe_client)
-    list_retained = _blocking(Broker.list_retained)
-    get_retained = _blocking(Broker.get_retained)
-    delete_retained = _blocking(Broker.delete_retained)
-    reload = _blocking(Broker.reload)
-    list_devices = _blocking(Broker.list_devices)
-    list_users = _blocking(Broker.list_users)
-    add_user = _blocking(Broker.add_user)
-    set_password = _blocking(Broker.set_password)
-    delete_user = _blocking(Broker.delete_user)
-    set_rules = _blocking(Broker.set_rules)
-    set_common_rules = _blocking(Broker.set_common_rules)
-    list_bans = _blocking(Broker.list_bans)
-    ban = _blocking(Broker.ban)
-    unban = _blocking(Broker.unban)
+    publish = blocking(Broker.publish)
+    request = blocking(Broker.request)
+    disconnect_user = blocking(Broker.disconnect_user)
+    send = blocking(Broker.send)
+    disconnect = blocking(Broker.disconnect)
+    list_sessions = blocking(Broker.list_sessions)
+    delete_session = blocking(Broker.delete_session)
+    list_subscriptions = blocking(Broker.list_subscriptions)
+    subscribe_client = blocking(Broker.subscribe_client)
+    unsubscribe_client = blocking(Broker.unsubscribe_client)
+    list_retained = blocking(Broker.list_retained)
+    get_retained = blocking(Broker.get_retained)
+    delete_retained = blocking(Broker.delete_retained)
+    reload = blocking(Broker.reload)
+    list_devices = blocking(Broker.list_devices)
+    list_users = blocking(Broker.list_users)
+    add_user = blocking(Broker.add_user)
+    set_password = blocking(Broker.set_password)
+    delete_user = blocking(Broker.delete_user)
+    set_rules = blocking(Broker.set_rules)
+    set_common_rules = blocking(Broker.set_common_rules)
+    list_bans = blocking(Broker.list_bans)
+    ban = blocking(Broker.ban)
+    unban = blocking(Broker.unban)
 
     def subscribe(
         self,

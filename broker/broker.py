@@ -1,14 +1,12 @@
-"""Broker: the public interface, and the order in which its parts start and stop."""
+"""Broker: the public interface."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
-import logging
 import os
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
@@ -27,14 +25,13 @@ from broker.core.revocation import refresh_permissions
 from broker.core.service import Service
 from broker.core.source import PROGRAM
 from broker.embedding.arguments import check_callable, check_text, make_config, settings_reader, wrong_type
+from broker.embedding.lifecycle import Lifecycle, Parts
 from broker.embedding.local import LocalSubscription
 from broker.embedding.payloads import Payload
 from broker.embedding.program import DEFAULT_MAXIMUM, LocalSubscriptions, build_message
 from broker.embedding.recipe import Recipe, make_recipe
-from broker.embedding.signals import stop_on_signals
-from broker.errors import BrokerError, ReasonCode, StoreInUse
+from broker.errors import BrokerError, ReasonCode
 from broker.hook.base import HookBase, Notes
-from broker.hook.cancellation import cancel_task
 from broker.mqtt.client import Client
 from broker.mqtt.listeners import Listeners
 from broker.mqtt.server import MqttServer
@@ -47,12 +44,9 @@ from broker.runtime.threads import (
     await_in_loop,
     block_on_loop,
     call_in_loop,
-    other_process_error,
-    running_loop,
     runs_in_other_thread,
-    wait_despite_cancellation,
 )
-from broker.runtime.timing import monotonic, sleep
+from broker.runtime.timing import sleep
 from broker.stats import Stats
 from broker.store.notes import ScopedNotes
 from broker.transport.base import Listener
@@ -67,19 +61,12 @@ if TYPE_CHECKING:
     from broker.operations.reloading import ReloadResult
     from broker.queues.api import Queues, Streams
 
-log = logging.getLogger("broker")
-
 S = TypeVar("S", bound=Service)
 T = TypeVar("T")
 
 # The most that the program publishes before the event loop gets to run.
 BURST_MESSAGES = 64
 BURST_BYTES = 64 * 1024
-START_RETRY_SECONDS = 0.2
-
-
-class StartInterrupted(BrokerError):
-    """A stop was requested, and the start in progress did not finish within the grace time."""
 
 
 class Broker:
@@ -116,14 +103,7 @@ class Broker:
         self._application = Application()
         self._login: Callable[..., object] | None = None
         self._queue_policies: dict[str, QueuePolicy] = {}
-        self._is_lent = False  # the test kit starts and stops it
-        self._loop: asyncio.AbstractEventLoop | None = None  # set from start until stopped
-        self._process_id = 0  # of the process in which that loop runs
-        self._start_deadline: asyncio.Timeout | None = None  # set while a start can be interrupted
-        self._starting: asyncio.Future[None] | None = None  # done when start() has returned or raised
-        self._stop_requested = False  # for a run() whose thread has not got as far as start()
-        self._stopping: asyncio.Event | None = None
-        self._stop: asyncio.Task[None] | None = None  # shared by all callers of stop()
+        self._lifecycle = Lifecycle(self._renew_if_spent)
         self._burst_bytes = 0
         settings = make_config(config, listen, store)
         read_settings = settings_reader(config, None if listen is None else settings.listen, store)
@@ -155,8 +135,28 @@ class Broker:
         self._core.services.append(HandlerService(queues, self._application, self.publish))
         self._mqtt_server = self._service(MqttServer)
         self._listeners = self._service(Listeners)
-        self._locals = LocalSubscriptions(self._core, self._current_loop)
+        self._locals = LocalSubscriptions(self._core, self._lifecycle.current_loop)
+        self._lifecycle.parts = Parts(
+            core=self._core,
+            server=self._mqtt_server,
+            open_store=self._open_store,
+            init_hooks=partial(self._core.hooks.init, self),
+            close_subscriptions=self._locals.close_all,
+        )
         self._rebind_features(queues)
+
+    async def _open_store(self) -> None:
+        self._mqtt_server.interrupted_sessions = await open_store(self._core)
+
+    @contextlib.contextmanager
+    def _lend(self) -> Iterator[None]:
+        """Let the test kit assemble, start and stop this broker, and restore its settings afterwards."""
+        recipe = self._recipe
+        with self._lifecycle.lend():
+            try:
+                yield
+            finally:
+                self._assemble(recipe)
 
     def _rebind_features(self, queues: QueueService) -> None:
         cached = vars(self)
@@ -171,7 +171,7 @@ class Broker:
 
     def _renew_if_spent(self) -> None:
         """Forget the state of an earlier run with a store, because the file may be newer by now."""
-        if self._loop is None and self._core.journal.has_store and self._core.journal.started:
+        if self._lifecycle.loop is None and self._core.journal.has_store and self._core.journal.started:
             self._locals.close_all()
             self._assemble(self._recipe)
 
@@ -219,7 +219,7 @@ class Broker:
         """
         from broker.mqtt.asgi import AsgiApplication
 
-        return AsgiApplication(self, self._core, self._mqtt_server)
+        return AsgiApplication(self, self._lifecycle, self._core, self._mqtt_server)
 
     @cached_property
     def _management(self) -> Management:
@@ -272,7 +272,7 @@ class Broker:
         """
         if self._login is not None:
             raise BrokerError("the broker has a login function already")
-        if self._loop is not None or self._locals:
+        if self._lifecycle.loop is not None or self._locals:
             raise BrokerError("define the login function before you start the broker or subscribe")
         self._login = function
         try:
@@ -326,130 +326,22 @@ class Broker:
         If another process has the store or a port, keep trying for *wait* seconds. A broker that has stopped
         can start again. Raises OSError, ConfigError, StoreError. After an error nothing is left open.
         """
-        deadline = monotonic() + wait
-        while not self._is_lent:
-            try:
-                await self._start()
-                return
-            except (StoreInUse, OSError) as error:
-                is_busy = not isinstance(error, OSError) or error.errno == errno.EADDRINUSE
-                if not is_busy or self._stop_requested or monotonic() >= deadline:
-                    raise
-                log.info("waiting to start: %s", error)
-            await sleep(START_RETRY_SECONDS)
-
-    async def _start(self) -> None:
-        if self._current_loop() is running_loop() and self._stop is not None:
-            await asyncio.wait([self._stop])
-        if self._loop is not None:
-            raise BrokerError("the broker is started already")
-        self._renew_if_spent()
-        self._mqtt_server.start_accepting()
-        self._stop = None
-        self._stopping = asyncio.Event()
-        self._process_id = os.getpid()
-        self._loop = asyncio.get_running_loop()
-        self._starting = self._loop.create_future()
-        deadline = self._start_deadline = asyncio.timeout(None)
-        try:
-            async with deadline:
-                await self._open()
-        except BaseException as error:
-            self._loop = None
-            if isinstance(error, TimeoutError) and deadline.expired():
-                raise StartInterrupted("the broker was stopped before it had finished starting") from None
-            raise
-        finally:
-            self._start_deadline = None
-            self._starting.set_result(None)
-
-    async def _open(self) -> None:
-        core = self._core
-        core.stats.started_at = core.clock()
-        loaded: list[Service] = []
-        hooks_started = False
-        try:
-            self._mqtt_server.interrupted_sessions = await open_store(core)
-            for service in core.services:
-                loaded.append(service)
-                await service.load()
-            core.subscriptions.announce_restored()
-            await core.hooks.init(self)
-            hooks_started = True
-            for service in core.services:
-                await service.start()
-        except BaseException:
-            await wait_despite_cancellation(asyncio.create_task(self._undo_start(loaded, hooks_started)))
-            raise
-
-    async def _undo_start(self, services: list[Service], hooks_started: bool) -> None:
-        async with contextlib.AsyncExitStack() as steps:
-            steps.push_async_callback(self._core.journal.stop)
-            if hooks_started:
-                steps.push_async_callback(self._core.hooks.stop)
-            await self._stop_services(services)
+        await self._lifecycle.start(wait)
 
     def run(self) -> None:
         """Serve in a new event loop until Ctrl-C, SIGTERM or `request_stop`, then stop and return.
 
         Signals are handled only in the main thread, and only those that the program does not handle itself.
         """
-        if running_loop() is not None:
-            raise BrokerError(
-                "run() would block the running event loop; use `await broker.serve()` here, or a "
-                "BackgroundBroker if other code blocks this loop, as the cells of a notebook do"
-            )
-        try:
-            with contextlib.suppress(KeyboardInterrupt):  # asyncio.run has cancelled serve() by then
-                asyncio.run(self._serve_until_signal())
-        finally:
-            self._stop_requested = False
-
-    async def _serve_until_signal(self) -> None:
-        def stop_if_requested() -> None:
-            if self._stop_requested:
-                self.request_stop()
-
-        asyncio.get_running_loop().call_soon(stop_if_requested)
-        with stop_on_signals(self.request_stop):
-            await self.serve()
+        self._lifecycle.run(self.serve, self.request_stop)
 
     async def serve(self) -> None:
         """Start if necessary, serve until cancelled or asked to stop, then stop."""
-        if loop := self._other_loop():
-            await await_in_loop(loop, self.serve())
-            return
-        if not self._mqtt_server.accepting:
-            try:
-                await self.start()
-            except StartInterrupted:
-                return
-        assert self._stopping is not None
-        try:
-            await self._stopping.wait()
-        finally:
-            try:
-                await self.stop()
-            finally:
-                if self._stop is not None:  # however often it is cancelled, serve() ends with no lock held
-                    await wait_despite_cancellation(self._stop)
+        await self._in_loop(self._lifecycle.serve, self.start, self.stop)
 
     def request_stop(self) -> None:
         """Make `serve` or `run` stop and return. Safe to call from any thread and from a signal handler."""
-        self._stop_requested = True
-        # Deferring the call lets it reach a serve() task that was created but has not begun.
-        if loop := self._loop or running_loop():
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(self._notify_stop)
-
-    def _notify_stop(self) -> None:
-        """Wake `serve`, and limit a start in progress to the grace time."""
-        if self._stopping is None or self._loop is not asyncio.get_running_loop():
-            return
-        self._stopping.set()
-        deadline, self._start_deadline = self._start_deadline, None
-        if deadline is not None:
-            deadline.reschedule(asyncio.get_running_loop().time() + self.config.capacity.grace_time)
+        self._lifecycle.request_stop()
 
     async def stop(self) -> None:
         """Stop accepting, send acknowledgements and messages for up to `capacity.grace_time`, and close.
@@ -457,94 +349,11 @@ class Broker:
         MQTT 5.0 clients get DISCONNECT 0x8B. Wills of sessions that end with their connection are published.
         Do nothing unless the broker runs in this process. Cancelling this call skips only the grace time.
         """
-        if not self._is_lent:
-            await self._stop_now()
-
-    async def _stop_now(self) -> None:
-        if self._is_forked_copy():
-            return
-        if self._loop is None:
-            await sleep(0)  # let a serve() task that was just created begin
-        if loop := self._other_loop():
-            try:
-                await await_in_loop(loop, self._stop_now())
-            except BrokerError:
-                if self._loop is not None:  # otherwise the loop ended because the broker had stopped
-                    raise
-            return
-        self._notify_stop()
-        if self._starting is not None and not self._starting.done():
-            await asyncio.wait([self._starting])
-        if self._loop is None:
-            return
-        if self._stop is None:
-            self._stop = asyncio.create_task(self._stop_in_order())
-        stop = self._stop
-        try:
-            await asyncio.shield(stop)
-        except asyncio.CancelledError:
-            self._mqtt_server.abort_all("no time left")
-            await asyncio.wait([stop])
-            if stop.cancelled() and self._stop is stop and self._loop is not None:
-                self._stop = None  # a closing loop cancelled the task before its first step
-                await self._stop_now()
-            raise
-
-    async def _stop_in_order(self) -> None:
-        # Every step runs even if one fails or a closing loop cancels this task. The last is listed first.
-        async with contextlib.AsyncExitStack() as steps:
-            steps.callback(self._mark_stopped)
-            steps.push_async_callback(self._core.journal.stop)
-            steps.push_async_callback(self._write_unsynced)
-            steps.push_async_callback(self._core.hooks.stop)
-            steps.callback(self._locals.close_all)
-            steps.callback(self._core.flow.release_all)
-            await self._stop_services(self._core.services)
-
-    async def _write_unsynced(self) -> None:
-        if self._core.retained.rows is not None:
-            self._core.retained.rows.end_delays()
-        await self._core.journal.write_postponed()
-
-    async def _stop_services(self, services: list[Service]) -> None:
-        self._mqtt_server.accepting = False
-        async with contextlib.AsyncExitStack() as steps:
-            for service in services:
-                steps.push_async_callback(service.stop)
-        # The program may have called publish() or sweep() meanwhile.
-        self._core.router.finish_fan_outs()
-        self._core.slicer.drop_jobs()
-        late_tasks = tuple(self._core.slicer.tasks)
-        for task in late_tasks:
-            cancel_task(task)
-        await asyncio.gather(*late_tasks, return_exceptions=True)
-
-    def _mark_stopped(self) -> None:
-        self._loop = None
-        self._stop_requested = False
-        log.info("stopped")
-
-    def _is_forked_copy(self) -> bool:
-        return self._loop is not None and self._process_id != os.getpid()
-
-    def _current_loop(self) -> asyncio.AbstractEventLoop | None:
-        """Return the broker's loop while it runs. Raise BrokerError in a forked child, which lacks it."""
-        if self._is_forked_copy():
-            raise other_process_error(self._process_id)
-        return self._loop
-
-    def _other_loop(self) -> asyncio.AbstractEventLoop | None:
-        """Return the broker's loop if the calling coroutine has to be forwarded to it."""
-        loop = self._current_loop()
-        if loop is None or loop is running_loop():
-            return None
-        if loop.is_closed() and self._core.journal.store is None:
-            return None  # state in memory stays usable without its loop
-        return loop
+        await self._lifecycle.stop()
 
     async def _in_loop(self, work: Callable[..., Coroutine[Any, Any, T]], *args: object) -> T:
         """Return the result of `work(*args)`, which runs in the broker's loop."""
-        loop = self._other_loop()
+        loop = self._lifecycle.other_loop()
         return await (work(*args) if loop is None else await_in_loop(loop, work(*args)))
 
     async def __aenter__(self) -> Broker:
@@ -564,7 +373,7 @@ class Broker:
         The broker does this every `capacity.sweep_interval` seconds, unless that is 0. The call returns when
         the wills that were due have been published and the expired sessions have ended.
         """
-        if loop := self._other_loop():
+        if loop := self._lifecycle.other_loop():
             await await_in_loop(loop, self.sweep())
             return
         await asyncio.gather(*begin_sweep(self._core))
@@ -591,7 +400,7 @@ class Broker:
         store and is not running.
         """
         message = build_message(topic_name, payload, qos, retain, properties, json)
-        if loop := self._other_loop():
+        if loop := self._lifecycle.other_loop():
             return await await_in_loop(loop, self._publish(message))
         return await self._publish(message)
 
@@ -618,26 +427,26 @@ class Broker:
         """
         self._renew_if_spent()
         subscribe = partial(self._locals.open, topic_filter, qos, retained, maximum)
-        if (loop := self._current_loop()) and runs_in_other_thread(loop):
+        if (loop := self._lifecycle.current_loop()) and runs_in_other_thread(loop):
             return block_on_loop(loop, subscribe)
         return subscribe()
 
     def notes(self, owner: str) -> Notes:
         """Return the key-value table named *owner*. Raise BrokerError if the store is not open."""
-        self._current_loop()  # raises in a forked child
+        self._lifecycle.current_loop()  # raises in a forked child
         self._core.journal.check_open()
         return ScopedNotes(self._core.notes, owner)
 
     @property
     def clients(self) -> Mapping[str, Client]:
         """A live, read-only view of the connected MQTT clients by ClientID."""
-        call_in_loop(self._current_loop(), self._core.flush_pending)
+        call_in_loop(self._lifecycle.current_loop(), self._core.flush_pending)
         return MappingProxyType(self._core.clients)
 
     @property
     def stats(self) -> Stats:
         """The broker's counters."""
-        call_in_loop(self._current_loop(), self._core.flush_pending)
+        call_in_loop(self._lifecycle.current_loop(), self._core.flush_pending)
         return self._core.stats
 
     async def disconnect(
@@ -690,7 +499,7 @@ class Broker:
 
     def ask_again(self, client_id: str | None = None) -> None:
         """Apply changed permissions to one client, or to all clients, including their queued messages."""
-        if (loop := self._current_loop()) and runs_in_other_thread(loop):
+        if (loop := self._lifecycle.current_loop()) and runs_in_other_thread(loop):
             block_on_loop(loop, partial(self.ask_again, client_id))
             return
         refresh_permissions(self._core, client_id)

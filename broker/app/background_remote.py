@@ -2,31 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import ssl
 import threading
-from collections.abc import Callable, Coroutine, Iterable
-from functools import partial, wraps
-from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from typing import Any, NoReturn, Self, TypeVar, cast
 
 from broker.app.application import DEFAULT_ATTEMPTS, DEFAULT_CONCURRENCY, F
 from broker.app.remote import RemoteBroker
-from broker.embedding.thread import BrokerThread, stop_at_exit
+from broker.embedding.thread import BrokerThread, blocking, stop_at_exit
 
-P = ParamSpec("P")
 T = TypeVar("T")
-
-
-def _blocking(
-    method: Callable[Concatenate[RemoteBroker, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[BackgroundRemoteBroker, P], T]:
-    """Return the blocking form of a coroutine method of RemoteBroker."""
-
-    @wraps(method)
-    def call(self: BackgroundRemoteBroker, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._ensure_thread().call(partial(method, self.broker, *args, **kwargs))
-
-    return call
 
 
 class BackgroundRemoteBroker:
@@ -60,6 +47,20 @@ class BackgroundRemoteBroker:
                 self._thread.start()
                 stop_at_exit.add(self)
             return self._thread
+
+    def _call(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        return self._ensure_thread().call(work)
+
+    @contextlib.contextmanager
+    def _lend(self) -> Iterator[None]:
+        """Like `RemoteBroker._lend`. Blocking calls go to the kit's thread meanwhile, which calls this."""
+        own_thread = self._thread
+        with self.broker._lend():
+            self._thread = cast(BrokerThread, threading.current_thread())
+            try:
+                yield
+            finally:
+                self._thread = own_thread
 
     def on(
         self,
@@ -101,6 +102,6 @@ class BackgroundRemoteBroker:
     def __exit__(self, *exc_info: object) -> None:
         self.stop()
 
-    publish = _blocking(RemoteBroker.publish)
-    request = _blocking(RemoteBroker.request)
-    get_retained = _blocking(RemoteBroker.get_retained)
+    publish = blocking(RemoteBroker.publish)
+    request = blocking(RemoteBroker.request)
+    get_retained = blocking(RemoteBroker.get_retained)

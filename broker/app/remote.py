@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import secrets
 import ssl
 import threading
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn, Self, TypeVar
@@ -19,6 +20,7 @@ from broker.app.requests import DEFAULT_TIMEOUT_SECONDS
 from broker.app.runner import Host
 from broker.app.runners import Runners
 from broker.embedding.arguments import check_text
+from broker.embedding.lifecycle import ALREADY_RUNNING
 from broker.embedding.payloads import Payload
 from broker.embedding.program import build_message
 from broker.embedding.signals import stop_on_signals
@@ -116,6 +118,21 @@ class RemoteBroker:
             "a login function must run in the broker's process: move it to a script that calls "
             "Broker(...).run(), or use the [auth] settings of the daemon"
         )
+
+    @contextlib.contextmanager
+    def _lend(self) -> Iterator[None]:
+        """Let the test kit connect, start and stop this object, and restore its address afterwards."""
+        if self._loop is not None:
+            raise BrokerError(ALREADY_RUNNING)
+        make_queues = self._make_queues
+        on_failure = self._on_failure
+        self._is_lent = True
+        try:
+            yield
+        finally:
+            self._is_lent = False
+            self._make_queues = make_queues
+            self._on_failure = on_failure
 
     async def start(self) -> None:
         """Run the handlers in this event loop. Raise MqttError if the broker refuses the login or a handler.

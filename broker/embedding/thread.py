@@ -10,7 +10,8 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar
+from functools import partial, wraps
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from broker.errors import BrokerError
 from broker.runtime.threads import other_process_error, submit, wait_for_result
@@ -18,6 +19,7 @@ from broker.runtime.timing import monotonic
 from broker.transport.epoll import EpollConnection
 from broker.transport.tcp import TcpConnection
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -125,3 +127,16 @@ def _stop_all() -> None:
 
 with suppress(RuntimeError):  # the module is imported while the interpreter shuts down
     getattr(threading, "_register_atexit", atexit.register)(_stop_all)
+
+
+def blocking(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Any, P], T]:
+    """Return the blocking form of a coroutine method, for a class that has `broker` and `_call`."""
+
+    @wraps(method)
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        result: T = self._call(partial(method, self.broker, *args, **kwargs))
+        return result
+
+    return call

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, TypeVar
 
 from broker.core.state import Core
+from broker.embedding.lifecycle import Lifecycle
 from broker.errors import BrokerError
 from broker.mqtt.listeners import websocket_options
 from broker.mqtt.server import MqttServer
@@ -34,21 +35,20 @@ NOT_RUNNING = "The MQTT broker is not running."
 HELP = "This path speaks MQTT over WebSocket. Connect with an MQTT client and the subprotocol mqtt."
 
 
-class Lifecycle(Protocol):
+class Startable(Protocol):
     """The part of `Broker` that the application uses."""
 
     async def start(self) -> None: ...
 
     async def stop(self) -> None: ...
 
-    def _current_loop(self) -> asyncio.AbstractEventLoop | None: ...
-
 
 class AsgiApplication:
     """An ASGI 3 application. The broker may run in the server's event loop or in another thread."""
 
-    def __init__(self, broker: Lifecycle, core: Core, mqtt_server: MqttServer) -> None:
+    def __init__(self, broker: Startable, lifecycle: Lifecycle, core: Core, mqtt_server: MqttServer) -> None:
         self._broker = broker
+        self._lifecycle = lifecycle
         self._bind(core, mqtt_server)
 
     def _bind(self, core: Core, mqtt_server: MqttServer) -> None:
@@ -71,7 +71,7 @@ class AsgiApplication:
     async def _serve_lifespan(self, receive: Receive, send: Send) -> None:
         """Start and stop the broker, unless the program does. Only a server's top application gets this."""
         await receive()
-        is_owner = self._broker._current_loop() is None
+        is_owner = self._lifecycle.current_loop() is None
         try:
             if is_owner:
                 await self._broker.start()
@@ -114,7 +114,7 @@ class AsgiApplication:
     def _broker_loop(self) -> asyncio.AbstractEventLoop:
         """Return the loop of the running broker. Raise HttpError."""
         try:
-            loop = self._broker._current_loop()
+            loop = self._lifecycle.current_loop()
         except BrokerError as error:
             raise HttpError(503, NOT_RUNNING, detail=str(error)) from None
         if loop is None or not self._mqtt_server.accepting:

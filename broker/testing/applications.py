@@ -6,9 +6,8 @@ it is given back, the application's calls to start and stop it do nothing.
 
 from __future__ import annotations
 
-import asyncio
-import threading
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import cast
 
@@ -18,25 +17,24 @@ from broker.background import BackgroundBroker
 from broker.broker import Broker
 from broker.config import Config
 from broker.embedding.arguments import wrong_type
-from broker.embedding.thread import BrokerThread
-from broker.errors import BrokerError
 from broker.hook.base import HookBase
 from broker.queues.remote import RemoteQueues
 
 App = Broker | BackgroundBroker | RemoteBroker | BackgroundRemoteBroker
 Clock = Callable[[], float]
 
-ALREADY_RUNNING = (
-    "the application's broker is running already; start the test broker first, and do not start the "
-    "application's when its module is imported"
-)
-
 
 class Loan:
     """The part of the test broker that depends on the application. This one is for tests without any."""
 
+    def __init__(self, app: App | None = None) -> None:
+        self._lender = app
+        self._cleanup = ExitStack()
+
     def take(self) -> None:
         """Take over the application's object, in the kit's thread."""
+        if self._lender is not None:
+            self._cleanup.enter_context(self._lender._lend())
 
     def create_broker(self, config: Config, hooks: Sequence[HookBase], clock: Clock, wall: Clock) -> Broker:
         return Broker(config, hooks=hooks, clock=clock, wall=wall)
@@ -49,6 +47,7 @@ class Loan:
 
     def give_back(self) -> None:
         """Restore the application's object, after the broker has stopped."""
+        self._cleanup.close()
 
 
 def make_loan(app: object) -> Loan:
@@ -63,57 +62,27 @@ def make_loan(app: object) -> Loan:
 
 class EmbeddedLoan(Loan):
     def __init__(self, app: Broker | BackgroundBroker) -> None:
-        self._background = app if isinstance(app, BackgroundBroker) else None
+        super().__init__(app)
         self._broker = app if isinstance(app, Broker) else app.broker
         self._recipe = self._broker._recipe
-
-    def take(self) -> None:
-        if self._broker._loop is not None:
-            raise BrokerError(ALREADY_RUNNING)
-        self._broker._is_lent = True
-        if self._background is not None:
-            self._background._thread = cast(BrokerThread, threading.current_thread())
-            self._background._serving = asyncio.get_running_loop().create_future()
 
     def create_broker(self, config: Config, hooks: Sequence[HookBase], clock: Clock, wall: Clock) -> Broker:
         self._broker._assemble(self._recipe.for_test(config, hooks, clock, wall))
         return self._broker
 
-    def give_back(self) -> None:
-        self._broker._is_lent = False
-        self._broker._assemble(self._recipe)
-        if self._background is not None:
-            self._background._thread = self._background._serving = None
-
 
 class RemoteLoan(Loan):
     def __init__(self, app: RemoteBroker | BackgroundRemoteBroker) -> None:
-        self._background = app if isinstance(app, BackgroundRemoteBroker) else None
+        super().__init__(app)
         self._app = app if isinstance(app, RemoteBroker) else app.broker
-        self._own = (self._app._make_queues, self._app._on_failure)
-        self._own_thread: BrokerThread | None = None
-
-    def take(self) -> None:
-        if self._app._loop is not None:
-            raise BrokerError(ALREADY_RUNNING)
-        self._app._is_lent = True
-        if self._background is not None:
-            self._own_thread = self._background._thread
-            self._background._thread = cast(BrokerThread, threading.current_thread())
 
     async def start_handlers(self, url: str, on_failure: Callable[[str, BaseException], None]) -> None:
         await self._app._stop()  # an earlier call may have connected to the real broker
         self._app._make_queues = partial(
-            cast(Callable[..., RemoteQueues], self._own[0]), address=url, tls=None
+            cast(Callable[..., RemoteQueues], self._app._make_queues), address=url, tls=None
         )
         self._app._on_failure = on_failure
         await self._app._start()
 
     async def stop_handlers(self) -> None:
         await self._app._stop()
-
-    def give_back(self) -> None:
-        self._app._is_lent = False
-        self._app._make_queues, self._app._on_failure = self._own
-        if self._background is not None:
-            self._background._thread = self._own_thread

@@ -59,7 +59,7 @@ class Driver:
             cleanup.callback(self._loan.give_back)
             self.config = await choose_ports(self.config, cleanup.enter_context(ExitStack()))
             self._create_broker()
-            await self.broker._start()
+            await self.broker._lifecycle.start_now()
             cleanup.push_async_callback(self._stop_broker)
             await self._loan.start_handlers(self.broker.addresses[0], self.history.record_hook_error)
             cleanup.push_async_callback(self._loan.stop_handlers)
@@ -94,12 +94,12 @@ class Driver:
         for client in server:
             _abort(client, ServerShuttingDown("the broker was stopped by the test"))
         self.injector.release_all()
-        await self.broker._stop_now()
+        await self.broker._lifecycle.stop_now()
 
     async def _start_again(self, keep_state: bool) -> None:
         if self.broker._core.journal.has_store or not keep_state:
             self._create_broker()
-        await self.broker._start()
+        await self.broker._lifecycle.start_now()
         self.history.note("the broker restarted")
         await self.broker.sweep()
 

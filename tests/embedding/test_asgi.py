@@ -119,7 +119,7 @@ async def test_hooks_see_what_middleware_adds_to_the_scope():
     async with serving(middleware) as url, open_socket(url) as websocket:  # the lifespan starts the broker
         assert await exchange(websocket, connect()) == ACCEPTED
     assert seen == [("ws", "asgi:", False, "127.0.0.1")]
-    assert not broker.clients and broker._loop is None
+    assert not broker.clients and broker._lifecycle.loop is None
 
 
 FOREIGN = "https://other.example"
