@@ -223,6 +223,14 @@ class QuotaExceeded(MqttError):
     """A limit on memory, storage or counts is reached (0x97)."""
 
     reason = ReasonCode.QUOTA_EXCEEDED
+    limit: str = ""
+
+    @classmethod
+    def at_limit(cls, limit: str, text: str) -> QuotaExceeded:
+        """Return an error whose refused connection is counted under *limit*, such as `memory`."""
+        error = cls(text)
+        error.limit = limit
+        return error
 
 
 class PayloadFormatInvalid(MqttError):

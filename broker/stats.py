@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter, OrderedDict
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from broker.errors import MqttError
+from broker.errors import MqttError, QuotaExceeded
 
 SYS_PREFIX: Final = "$SYS/broker/"
 MAX_RECENT: Final = 50
 MAX_CLIENTS: Final = 10_000  # whose last refusal is remembered
 MAX_TEXT_CHARACTERS: Final = 300
-# All of these refuse with Quota Exceeded. The error's text ends with the setting.
-CAUSES_BY_SETTING: Final = {
-    "maximum_bytes": "memory",
-    "maximum_connections": "connections",
-    "maximum_sessions": "sessions",
-    "maximum_connections_per_address": "connections_per_address",
-    "maximum_connections_per_user": "connections_per_user",
-}
-FINAL_SETTING: Final = re.compile(r"\(capacity\.(\w+)(?: = \d+)?\)$")
+# The values of `QuotaExceeded.limit`.
+LIMITS: Final = ("memory", "connections", "sessions", "connections_per_address", "connections_per_user")
 
 
 class Refusal(NamedTuple):
@@ -59,8 +51,8 @@ class Refusals:
         """An error other than a MqttError is a failed handshake."""
         text = str(error)
         cause = error.reason.name.lower() if isinstance(error, MqttError) else "handshake"
-        if cause == "quota_exceeded" and (setting := FINAL_SETTING.search(text)):
-            cause = CAUSES_BY_SETTING.get(setting[1], cause)
+        if isinstance(error, QuotaExceeded):
+            cause = error.limit or cause
         self.counts[cause] += 1
         self.last_at[cause] = now
         client_id = client_id[:MAX_TEXT_CHARACTERS]

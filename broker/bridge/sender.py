@@ -335,7 +335,6 @@ class Sender:
         if self._reader.closed:
             return
         flights = self._progress.flights
-        retries = self._retries
         pace = self._pace
         now = self._clock()
         sent_at = None
@@ -366,24 +365,33 @@ class Sender:
                 accepted = 0
                 self._handle_refusal(flight, packet)
                 continue
-            is_oldest = next(iter(flights)) == packet.packet_id
-            del flights[packet.packet_id]
             accepted += 1
-            self._context.sent += not flight.is_repeat
-            if flight.number > retries.last_accepted:
-                retries.last_accepted = flight.number
-            if pace.failed_topics or flight.has_failed:
-                pace.examine_accepted(flight, now)
-            if not is_oldest or self._progress.overtakers:
-                self._outbox.finish(flight, is_accepted=True)
-            elif retries.histories or retries.verdicts:
-                retries.finish(flight, is_accepted=True)
+            self._handle_acceptance(flight, now)
         pace.count_accepted(accepted, now)
         if not self._unanswered:
             self._suspect = None
         if sent_at is not None:
             self._watchdog.record_answer(sent_at, now)
             self._discard_watchdog.record_answer(sent_at, now)
+        self._continue_sending()
+
+    def _handle_acceptance(self, flight: Flight, now: float) -> None:
+        flights = self._progress.flights
+        retries = self._retries
+        is_oldest = next(iter(flights)) == flight.packet_id
+        del flights[flight.packet_id]
+        self._context.sent += not flight.is_repeat
+        if flight.number > retries.last_accepted:
+            retries.last_accepted = flight.number
+        if self._pace.failed_topics or flight.has_failed:
+            self._pace.examine_accepted(flight, now)
+        if not is_oldest or self._progress.overtakers:
+            self._outbox.finish(flight, is_accepted=True)
+        elif retries.histories or retries.verdicts:
+            retries.finish(flight, is_accepted=True)
+
+    def _continue_sending(self) -> None:
+        retries = self._retries
         if self._is_stalled or self._packets or self._needs_commit or retries.has_changed or retries.waiting:
             self._send()
         elif not self.caught_up.done():

@@ -21,7 +21,7 @@ from broker.core.listener_policy import ListenerPolicy
 from broker.errors import MqttError
 from broker.mqtt.listeners import Listeners
 from broker.runtime.diagnostics import quote
-from broker.transport.listen import Address, parse_address
+from broker.transport.address import Address, parse_address
 
 log = logging.getLogger("broker")
 
@@ -86,6 +86,13 @@ def _listener_warnings(broker: Broker, settings: ListenerSettings) -> Iterator[s
         yield f"{url} receives passwords without encryption; use tls:// or wss://"
     if is_open and address.websocket and broker.config.cable.is_protected and not hooks_decide:
         yield f"anonymous MQTT clients of {url} can read protected cable streams; use cable.anonymous instead"
+    yield from _trust_warnings(settings)
+    yield from _file_warnings(broker, settings)
+
+
+def _trust_warnings(settings: ListenerSettings) -> Iterator[str]:
+    """Warn about the servers and proxies that a listener trusts."""
+    _, auth, _, proxy = settings
     keys = urlsplit(auth.jwt.jwks_url)
     if keys.scheme == "http" and not is_local(Address(scheme="tcp", host=keys.hostname or "")):
         yield "auth.jwt.jwks_url is not encrypted, so its keys could be replaced on the way; use https://"
@@ -94,6 +101,10 @@ def _listener_warnings(broker: Broker, settings: ListenerSettings) -> Iterator[s
         yield "auth.http.url sends passwords to another machine without encryption; use https://"
     if proxy.enabled and any(network.endswith("/0") for network in proxy.networks):
         yield "proxy.networks includes every address, so any client can forge its own"
+
+
+def _file_warnings(broker: Broker, settings: ListenerSettings) -> Iterator[str]:
+    _, auth, tls, _ = settings
     yield from _readable_secrets(auth.password_file, tls.key or tls.certificate, tls.psk_file)
     tls_files = (tls.client_ca, tls.crl, tls.psk_file)
     for path in (auth.password_file, auth.jwt.key_file, *tls_files, *_acl_files(broker.config)):

@@ -12,8 +12,8 @@ from broker.config import Auth, ListenerSettings
 from broker.config.http import parse_http_address
 from broker.config.paths import IN_MEMORY
 from broker.core.listener_policy import ListenerPolicy
+from broker.transport.address import Address, parse_address
 from broker.transport.base import is_loopback
-from broker.transport.listen import Address, parse_address
 
 WILDCARD_HOSTS = ("0.0.0.0", "::", "")
 

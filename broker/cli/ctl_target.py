@@ -11,7 +11,7 @@ from broker.config import load
 from broker.config.http import DEFAULT_HTTP_PORT, parse_http_address
 from broker.errors import BrokerError, ConfigError
 from broker.operations.installation.files import AUTHORITY
-from broker.transport.listen import Address
+from broker.transport.address import Address
 
 if TYPE_CHECKING:
     from broker.operations.admin.remote import RemoteBroker

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from broker.transport.listen import Address, parse_address
+from broker.transport.address import Address, parse_address
 
 log = logging.getLogger("broker")
 

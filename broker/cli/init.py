@@ -39,8 +39,8 @@ from broker.operations.installation.files import (
 from broker.runtime.text_files import edit_file
 from broker.store.database import check_format
 from broker.store.repair.snapshot import open_read_only
+from broker.transport.address import DEFAULT_PORTS
 from broker.transport.base import host_port
-from broker.transport.listen import DEFAULT_PORTS
 
 CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 SETTINGS_TEMPLATE = """\

@@ -16,7 +16,8 @@ from broker.runtime import system
 from broker.store.database import check_format, is_empty
 from broker.store.repair.snapshot import open_read_only
 from broker.topic.name import check_topic_filter
-from broker.transport.listen import Address, parse_address, uses_epoll
+from broker.transport.address import Address, parse_address
+from broker.transport.listen import uses_epoll
 
 
 def check_environment(config: Config) -> None:

@@ -8,7 +8,7 @@ import os
 from broker.cli.banner import is_local
 from broker.config import Config
 from broker.errors import ConfigError
-from broker.transport.listen import parse_address
+from broker.transport.address import parse_address
 
 log = logging.getLogger("broker")
 

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from broker.config.schema import HIDDEN, BadSetting, FilePath, Like, Resolver, Section
 from broker.errors import ConfigError
-from broker.transport.listen import Address, parse_address
+from broker.transport.address import Address, parse_address
 
 DEFAULT_HTTP_PORT = 9883
 

@@ -11,7 +11,7 @@ from broker.config.auth import Auth
 from broker.config.paths import resolve_path
 from broker.config.schema import BYTES, MIB, BadSetting, Between, FilePath, Like, Resolver, Section, Timeout
 from broker.errors import ConfigError
-from broker.transport.listen import parse_address
+from broker.transport.address import parse_address
 
 _FULL_ADDRESS = r"(tcp|tls|ws|wss)://.+|unix:.+|memory:"
 

@@ -51,7 +51,7 @@ from broker.config.schema import (
     settings_of,
 )
 from broker.config.store import Store as Store
-from broker.transport.listen import parse_address
+from broker.transport.address import parse_address
 
 _DEFAULT_LISTEN = ("tcp://127.0.0.1:1883",)
 

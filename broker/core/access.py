@@ -477,12 +477,15 @@ class Access:
             raise ClientIdentifierNotValid("the ClientID is reserved for the broker's own use")
         maximum = self._capacity.maximum_connections
         if self.client_count >= maximum:
-            raise QuotaExceeded(f"too many connections (capacity.maximum_connections = {maximum})")
+            raise QuotaExceeded.at_limit(
+                "connections", f"too many connections (capacity.maximum_connections = {maximum})"
+            )
         per_user = self._capacity.maximum_connections_per_user
         if per_user and user_name is not None and self.users[user_name] >= per_user:
-            raise QuotaExceeded(
+            raise QuotaExceeded.at_limit(
+                "connections_per_user",
                 f"too many connections for user {quote(user_name)} "
-                f"(capacity.maximum_connections_per_user = {per_user})"
+                f"(capacity.maximum_connections_per_user = {per_user})",
             )
 
     def count_user(self, client: ConnectedClient, user_name: str | None) -> None:

@@ -222,14 +222,16 @@ class PublishPipeline:
         if release is not None:
             release()
         if routed is not None:
-            retain = routed.retain and not self._hook_retains
-            if retain and not acknowledged and source.origin != "program":  # `commit` has not checked it
-                retain = self._has_retained_room(source, routed)
             is_final = release is not None or not is_refusable
-            distributed = self.distributor.distribute(source, routed, retain, not sinks, append_id, is_final)
+            if routed.retain and not self._hook_retains:
+                distributed = self._distribute_retained(
+                    source, routed, acknowledged, not sinks, append_id, is_final
+                )
+            else:
+                distributed = self.distributor.distribute(
+                    source, routed, False, not sinks, append_id, is_final
+                )
             receipt = combine_receipts(receipt, distributed) if sinks else distributed
-            if retain and not routed.qos and (acknowledged or not is_refusable):
-                self._router.retained.hasten(routed.topic_name)  # a PUBACK or the end of a will relies on it
         if not is_refusable:
             return receipt
         batch = receipt.batch if release is not None else 0
@@ -278,6 +280,23 @@ class PublishPipeline:
                 return None, combined if is_refusable else MATCHED
             message = routed
         return message, combined
+
+    def _distribute_retained(
+        self,
+        source: Source,
+        message: Message,
+        acknowledged: bool,
+        may_defer: bool,
+        append_id: str,
+        is_final: bool,
+    ) -> Receipt:
+        """Distribute a message with RETAIN, and retain it if there is room."""
+        is_checked = acknowledged or source.origin == "program"  # by `commit`
+        retain = is_checked or self._has_retained_room(source, message)
+        receipt = self.distributor.distribute(source, message, retain, may_defer, append_id, is_final)
+        if retain and not message.qos and (acknowledged or source.origin not in REFUSABLE_ORIGINS):
+            self._router.retained.hasten(message.topic_name)  # a PUBACK or the end of a will relies on it
+        return receipt
 
     def _has_retained_room(self, source: Source, message: Message) -> bool:
         """Return False, and report it, if a message that cannot be refused cannot be retained."""

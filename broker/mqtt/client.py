@@ -42,7 +42,8 @@ from broker.mqtt.client_state import (
     ReadState,
 )
 from broker.mqtt.client_state import Phase as Phase
-from broker.mqtt.output import NO_BACKPRESSURE, AckSubject, OutputContext, OutputQueue
+from broker.mqtt.gate import AckSubject
+from broker.mqtt.output import NO_BACKPRESSURE, OutputContext, OutputQueue
 from broker.mqtt.refusal import encode_connack_refusal, encode_disconnect, error_properties
 from broker.packet.codec import fit
 from broker.packet.enums import Version
@@ -352,7 +353,9 @@ class Client:
             if not budget.allows(
                 Action.LARGE_PACKET if self.phase is Phase.CONNECTED else Action.SLOW_TRANSFER
             ):
-                raise QuotaExceeded("no memory for the rest of a large packet (capacity.maximum_bytes)")
+                raise QuotaExceeded.at_limit(
+                    "memory", "no memory for the rest of a large packet (capacity.maximum_bytes)"
+                )
 
     def _is_steady_upload(self, size: int) -> bool:
         """Return True if an incomplete packet has grown enough to restart the client's timeouts."""

@@ -21,9 +21,10 @@ from broker.hook.login import CertificateLogin
 from broker.mqtt.listener_tls import load_tls, warn_about_unused_tls
 from broker.mqtt.server import MqttServer
 from broker.runtime.unix_time import unix_time
+from broker.transport.address import parse_address
 from broker.transport.base import Listener, TransportOptions
 from broker.transport.crl import RevocationList
-from broker.transport.listen import bind_tcp, bind_unix, listen, parse_address
+from broker.transport.listen import bind_tcp, bind_unix, listen
 from broker.transport.memory import MemoryListener
 
 if TYPE_CHECKING:

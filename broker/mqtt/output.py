@@ -17,21 +17,18 @@ The write coroutine, `OutputQueue.write_loop`, runs only while there is a feed o
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from broker.config import Limits
 from broker.hook.base import ClientInfo
-from broker.hook.validation import future_error
-from broker.packet.message import Message
+from broker.mqtt.gate import PUBACK, PUBLISH, TYPE_MASK, AckSubject, Gate, GateEntry, GateOwner
 from broker.runtime.futures import resolve
 from broker.runtime.timing import sleep
 from broker.session.context import ignore
-from broker.session.record import StoredRun
 from broker.stats import Stats
-from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget
+from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
 from broker.store.order import Action
 from broker.transport.base import Connection, Octets
@@ -42,11 +39,7 @@ FLUSH_THRESHOLD_BYTES: Final = 256 * 1024  # a larger burst is written before th
 # The broker stops reading from a client whose replies pile up beyond these limits.
 MAX_UNREAD_CONTROL_BYTES: Final = 64 * 1024
 LOW_MEMORY_UNREAD_CONTROL_BYTES: Final = 1024
-MAX_GATED_ACKS: Final = 4096
-MAX_UNWRITTEN_BYTES: Final = 8 << 20  # of all publishers; a client with only a few of them is still read
-MIN_GATED_MESSAGE_BYTES: Final = 1024  # limits the number of entries that `_is_heavy` visits
 
-MAX_HELD_RUN_LENGTH: Final = 256  # a run is copied whenever it grows
 MAX_WITHHELD_BYTES: Final = 5 * 65535  # one acknowledgement for every Packet Identifier
 MAX_JOINED_BYTES: Final = 2048  # small waiting packets are joined into chunks of up to this size
 
@@ -54,61 +47,11 @@ MAX_JOINED_BYTES: Final = 2048  # small waiting packets are joined into chunks o
 FEED_COST_PER_ITERATION: Final = 64
 MIN_FEED_COST_PER_CLIENT: Final = 4
 
-# First bytes of packets.
-TYPE_MASK: Final = 0xF0
-TYPE_AND_QOS_MASK: Final = 0xF6
-PUBLISH: Final = 0x30
-PUBLISH_QOS_1: Final = 0x32
-PUBACK: Final = 0x40
-REFUSABLE_ACKS: Final = (0x40, 0x50)  # PUBACK and PUBREC
-FINAL_ACKS: Final = (0x40, 0x70)  # PUBACK and PUBCOMP
+FINAL_ACKS: Final = (0x40, 0x70)  # the first bytes of PUBACK and PUBCOMP
 
 NO_PACKETS: Final[list[Octets]] = []  # shared by all empty queues, so it must never be modified
 
 RetainedFeeds = dict[str, list[Iterator[int]]]  # by Topic Filter
-
-
-class HeldAck(NamedTuple):
-    """Makes a gated acknowledgement wait for a future as well as for its batch."""
-
-    future: asyncio.Future[None]  # if it fails, a negative acknowledgement is sent instead
-    message: Message | None
-    encode: Callable[[], bytes | None] | None = None  # returns the final packet once the future is done
-    later_messages: list[Message | None] | None = None  # if the entry has grown into a run of PUBACK packets
-
-
-# What an acknowledgement is for. It is revoked if the disk write fails.
-AckSubject = list[Message] | Message | StoredRun | HeldAck | None
-
-
-class GateEntry:
-    """A packet, or a run of packets, that waits for a journal batch."""
-
-    __slots__ = ("batch", "data", "run_length", "subject")
-
-    def __init__(self, batch: int, data: bytes, subject: AckSubject, run_length: int) -> None:
-        self.batch = batch
-        self.data = data
-        self.subject = subject
-        self.run_length = run_length  # 0 for a packet that is not part of a run
-
-
-def _is_heavy(gate: deque[GateEntry]) -> bool:
-    """Return True if the client has published more than a few small messages that wait for the disk."""
-    size = 0
-    for entry in reversed(gate):
-        if entry.data[0] & TYPE_MASK == PUBLISH:
-            continue
-        subject = entry.subject.message if isinstance(entry.subject, HeldAck) else entry.subject
-        if isinstance(subject, StoredRun):
-            size += len(subject.packets)
-        elif isinstance(subject, Message) and not entry.run_length:
-            size += subject.size + MIN_GATED_MESSAGE_BYTES
-        else:  # its size is unknown
-            return True
-        if size > CLIENT_RESERVE_BYTES:
-            return True
-    return False
 
 
 class Backpressure:
@@ -192,7 +135,7 @@ class OutputContext:
     flusher: Flusher = field(default_factory=lambda: Flusher(LoopIteration()))
 
 
-class OutputOwner(Protocol):
+class OutputOwner(GateOwner, Protocol):
     """The part of `Client` that its output queue uses."""
 
     cached_info: ClientInfo | None
@@ -206,18 +149,12 @@ class OutputOwner(Protocol):
     def on_write_error(self, error: Exception) -> None:
         """Abort the connection after an unexpected exception."""
 
-    def promises_storage(self, message: Message) -> bool:
-        """Return True if the message must not be acknowledged from memory."""
-
-    def build_negative_ack(self, ack: bytes, message: Message | None, failure: Exception) -> bytes | None:
-        """Return the packet to send instead of *ack*, if any. This may close the connection."""
-
 
 class OutputQueue:
     """The packets that wait to be written to one connection."""
 
     __slots__ = (
-        "_connection", "_context", "_gated_bytes", "_packets", "_queued_bytes", "backpressure", "gate",
+        "_connection", "_context", "_packets", "_queued_bytes", "backpressure", "gate",
         "owner", "publish_sent",
     )  # fmt: skip
 
@@ -226,8 +163,7 @@ class OutputQueue:
         self._context = context
         self._packets = NO_PACKETS
         self._queued_bytes = 0
-        self.gate: deque[GateEntry] | None = None  # the packets that wait for a commit, oldest first
-        self._gated_bytes = 0  # their share of the memory budget
+        self.gate: Gate | None = None  # set while packets wait for a commit
         self.backpressure = NO_BACKPRESSURE
         self.publish_sent = 0  # counted by whoever puts the packets
         # `close` clears this reference, so that a closed client is freed without the garbage collector.
@@ -372,16 +308,7 @@ class OutputQueue:
             control_bytes > MAX_UNREAD_CONTROL_BYTES or not self._context.budget.allows(Action.SLOW_TRANSFER)
         ):
             return True
-        gate = self.gate
-        if not gate:
-            return False
-        journal = self._context.journal
-        if journal.disk.unwritten_bytes > MAX_UNWRITTEN_BYTES and journal.failure is None and _is_heavy(gate):
-            return True
-        if self._gated_bytes <= MAX_GATED_ACKS:  # too few bytes to be worth counting
-            return False
-        acks_in_runs = sum(entry.run_length for entry in gate if entry.data[0] in REFUSABLE_ACKS)
-        return len(gate) + acks_in_runs > MAX_GATED_ACKS
+        return self.gate is not None and self.gate.is_overfull(self._context.journal)
 
     async def wait_to_resume_reading(self) -> None:
         """Wait until `should_pause_reading` is false or the queue is closed."""
@@ -404,12 +331,11 @@ class OutputQueue:
             return
         gate = self.gate
         if gate is None:
-            gate = self.gate = deque()
-        gate.append(GateEntry(batch, data, subject, run_length))
-        self._adjust_gated_bytes(len(data))
+            gate = self.gate = Gate(self._context.budget, self.owner)
+        gate.add(GateEntry(batch, data, subject, run_length))
         if batch > 0:
             self._context.journal.add_waiter(self, batch, data[0] == PUBACK)
-        elif len(gate) == 1:
+        elif len(gate.entries) == 1:
             self._watch()
             self._open_gate(self._context.journal.committed_batch)
         elif data[0] != PUBACK:
@@ -420,30 +346,6 @@ class OutputQueue:
         self.put_after_commit(batch, data)
         if self.gate:
             self._ensure_backpressure().gates_qos_0 = True
-
-    def join_held_puback(self, data: bytes, future: asyncio.Future[None], message: Message | None) -> bool:
-        """Add a plain PUBACK to the last gate entry. Return False unless that is one for the same future."""
-        if not self.gate:
-            return False
-        last = self.gate[-1]
-        held = last.subject
-        if (
-            not isinstance(held, HeldAck)
-            or held.future is not future
-            or last.run_length >= MAX_HELD_RUN_LENGTH
-        ):
-            return False
-        if held.later_messages is not None:
-            held.later_messages.append(message)
-            last.run_length += 1
-        elif last.batch <= 0 and held.encode is None and last.data[:2] == data[:2]:
-            last.subject = HeldAck(future, held.message, None, [message])
-            last.run_length = 2
-        else:
-            return False
-        last.data += data
-        self._adjust_gated_bytes(len(data))
-        return True
 
     def cork(self, batch: int) -> None:
         """Hold back all further output until *batch* commits. If it fails, the connection is aborted."""
@@ -466,17 +368,10 @@ class OutputQueue:
 
     def on_stall(self) -> bool:
         """Send the output that need not wait for a disk that does not answer. QoS 2 and jobs keep waiting."""
-        owner = self.owner
-        if owner is None:
+        if self.closed:
             return False
-        for entry in self.gate or ():
-            is_qos_1 = entry.data[0] & TYPE_AND_QOS_MASK == PUBLISH_QOS_1
-            subject = entry.subject.message if isinstance(entry.subject, HeldAck) else entry.subject
-            is_job = isinstance(subject, list) or (
-                isinstance(subject, Message) and owner.promises_storage(subject)
-            )
-            if is_qos_1 or (entry.data[0] == PUBACK and not is_job):
-                entry.batch = 0
+        if self.gate is not None:
+            self.gate.waive_commits()
         if self.corked:
             self._uncork()
         return self.on_commit(self._context.journal.committed_batch)
@@ -491,79 +386,26 @@ class OutputQueue:
             self.backpressure.cork_batch = 0
             self._connection.abort()
             return False
-        owner = self.owner  # a refusal may close the queue, but the other messages must still be revoked
-        if owner is None:
+        if self.closed:
             return False
         self._watch()
-        remaining: deque[GateEntry] = deque()
-        for entry in tuple(self.gate or ()):
-            if 0 < entry.batch <= number and entry.data[0] in REFUSABLE_ACKS:
-                remaining.extend(self._refuse_entry(owner, entry, failure))
-            elif entry.data[0] & TYPE_AND_QOS_MASK == PUBLISH_QOS_1 and not self.closed:
-                self._send_entry(entry)
-            else:
-                remaining.append(entry)
-        if not self.closed:
-            self.gate = remaining
-            self._open_gate(self._context.journal.committed_batch)
+        if self.gate is not None:
+            self.gate.fail(number, failure, self._send_entry)
+        self._open_gate(self._context.journal.committed_batch)
         return self._waits_for_commit()
-
-    def _refuse_entry(self, owner: OutputOwner, entry: GateEntry, failure: Exception) -> list[GateEntry]:
-        """Revoke the messages that *entry* acknowledges, and return the refusals that replace it."""
-        subject = entry.subject
-        messages: Sequence[Message | None]
-        if isinstance(subject, StoredRun):
-            messages = subject.revoke()
-        elif isinstance(subject, HeldAck):
-            messages = [subject.message, *(subject.later_messages or ())]
-        elif isinstance(subject, list):
-            messages = subject
-        else:
-            messages = [subject]
-        refusals = []
-        start = 0
-        for message in messages:
-            end = start + 2 + entry.data[start + 1] if entry.run_length else len(entry.data)
-            ack = entry.data[start:end]
-            start = end
-            refusal = owner.build_negative_ack(ack, message, failure) or b""
-            if not self.closed:
-                self._adjust_gated_bytes(len(refusal) - len(ack))
-                if refusal:
-                    refusals.append(GateEntry(0, refusal, None, 0))
-        return refusals
 
     def _waits_for_commit(self) -> bool:
         return bool(self.gate or self.corked) and not self.closed
 
-    def _adjust_gated_bytes(self, change: int) -> None:
-        budget = self._context.budget
-        self._gated_bytes += change
-        budget.used += change
-        budget.output_bytes += change
-
     def _open_gate(self, committed_batch: int) -> None:
         """Send gate entries in order, up to the first that still has to wait."""
         gate = self.gate
-        while gate and gate[0].batch <= committed_batch and self.owner is not None:
-            subject = gate[0].subject
-            failure = None
-            if isinstance(subject, HeldAck):
-                if not subject.future.done():
-                    self._watch_hold(subject.future)
-                    break
-                failure = future_error(subject.future)
-                if failure is None and subject.encode is not None:
-                    data = subject.encode() or gate[0].data
-                    self._adjust_gated_bytes(len(data) - len(gate[0].data))
-                    gate[0].data = data
-            entry = gate.popleft()
-            if failure is None:
-                self._send_entry(entry)
-            else:
-                gate.extendleft(reversed(self._refuse_entry(self.owner, entry, failure)))
-        if gate is not None and not gate and self.gate is gate:
-            self.gate = None  # an empty deque is nearly as large as an idle connection
+        if gate is not None:
+            hold = gate.release(committed_batch, self._send_entry)
+            if hold is not None:
+                self._watch_hold(hold)
+            elif not gate.entries and self.gate is gate:
+                self.gate = None  # an empty deque is nearly as large as an idle connection
         state = self.backpressure
         if state is not NO_BACKPRESSURE:
             state.gates_qos_0 = state.gates_qos_0 and self.gate is not None
@@ -581,7 +423,6 @@ class OutputQueue:
             self._open_gate(self._context.journal.committed_batch)
 
     def _send_entry(self, entry: GateEntry) -> None:
-        self._adjust_gated_bytes(-len(entry.data))
         if self.backpressure is NO_BACKPRESSURE or entry.data[0] & TYPE_MASK == PUBLISH:
             self.put(entry.data, entry.run_length or 1)
         else:
@@ -733,8 +574,9 @@ class OutputQueue:
             return
         self.owner = None
         self.discard()
-        self.gate = None
-        self._adjust_gated_bytes(-self._gated_bytes)
+        if self.gate is not None:
+            self.gate.close()
+            self.gate = None
         state = self.backpressure
         if state is NO_BACKPRESSURE:
             return

@@ -238,9 +238,9 @@ class MqttServer(Service):
         level = logging.WARNING
         error: MqttError
         if self.accepting:
-            setting = "maximum_connections" if broker_is_full else "maximum_connections_per_address"
-            limit = getattr(self._core.config.capacity, setting)
-            error = QuotaExceeded(f"too many connections (capacity.{setting} = {limit})")
+            name = "connections" if broker_is_full else "connections_per_address"
+            limit = getattr(self._core.config.capacity, f"maximum_{name}")
+            error = QuotaExceeded.at_limit(name, f"too many connections (capacity.maximum_{name} = {limit})")
         else:
             level = logging.INFO
             error = ServerShuttingDown("the broker is shutting down")
@@ -410,7 +410,8 @@ async def _close_later(client: Client) -> None:
 def _awaits_acknowledgement(client: Client) -> bool:
     """Return True if a reply to the client waits for a commit, a hook or a fan-out."""
     output = client.output
-    return output.corked or any(entry.data[0] in PUBLISH_ACKS for entry in output.gate or ())
+    gate = output.gate
+    return output.corked or (gate is not None and any(each.data[0] in PUBLISH_ACKS for each in gate.entries))
 
 
 def _close(client: Client) -> None:

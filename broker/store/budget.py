@@ -144,7 +144,9 @@ class ByteBudget:
 
     def limit_error(self) -> QuotaExceeded:
         """Return the error to raise when something does not fit."""
-        return QuotaExceeded(f"memory limit reached (capacity.maximum_bytes = {self.maximum})")
+        return QuotaExceeded.at_limit(
+            "memory", f"memory limit reached (capacity.maximum_bytes = {self.maximum})"
+        )
 
 
 class DiskSpace:

@@ -32,7 +32,7 @@ from broker.testing.results import ClientResult, EventResult, MessageResult
 from broker.testing.settings import Settings, build_config
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter
-from broker.transport.listen import parse_address
+from broker.transport.address import parse_address
 
 __tracebackhide__ = True  # makes pytest report a failure at the line of the test
 

@@ -13,7 +13,8 @@ from broker.config import Config, load
 from broker.config.loading import from_table
 from broker.embedding.arguments import make_config, wrong_type
 from broker.errors import ConfigError
-from broker.transport.listen import bind_tcp, parse_address
+from broker.transport.address import parse_address
+from broker.transport.listen import bind_tcp
 
 Settings = Mapping[str, Any] | Config | str | os.PathLike[str]
 

@@ -65,13 +65,17 @@ class WebService(SocketGroup, Service):
         core = self.core
         maximum = core.config.capacity.maximum_connections_per_address
         if maximum and core.access.addresses[peer_host(peer)] >= maximum:
+            limit = "connections_per_address"
             setting = "capacity.maximum_connections_per_address"
         elif not core.budget.allows(Action.NEW_SESSION):
+            limit = "memory"
             setting = "capacity.maximum_bytes"
         else:
             return
         core.stats.connections += 1
-        core.stats.refuse(core.clock(), peer.address, "", QuotaExceeded(f"limit reached ({setting})"))
+        core.stats.refuse(
+            core.clock(), peer.address, "", QuotaExceeded.at_limit(limit, f"limit reached ({setting})")
+        )
         raise HttpError(503, "The broker cannot accept the connection now.", detail=setting)
 
     def sweep(self, now: float) -> Iterable[Step]:

@@ -12,7 +12,7 @@ import pytest
 from paho.mqtt import publish, subscribe
 
 from broker import BackgroundBroker, BrokerError, Capacity, Config, HookBase, StoreError, TopicNameInvalid
-from broker.transport.listen import parse_address
+from broker.transport.address import parse_address
 
 WAIT = 30
 

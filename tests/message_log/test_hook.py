@@ -570,7 +570,8 @@ async def test_with_ack_what_cannot_be_taken_is_refused_and_leaves_no_gap(tmp_pa
 
 def peer_answers(broker: Broker) -> int:
     """Acknowledgements in the gate of the one client."""
-    return len(broker.clients["c"].output.gate or ())
+    gate = broker.clients["c"].output.gate
+    return len(gate.entries) if gate else 0
 
 
 @pytest.mark.parametrize("fsync", ["interval", "ack"])

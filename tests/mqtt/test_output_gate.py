@@ -11,7 +11,8 @@ import pytest
 
 from broker.errors import QuotaExceeded
 from broker.mqtt.client import Client
-from broker.mqtt.output import FEED_COST_PER_ITERATION, MAX_GATED_ACKS, HeldAck
+from broker.mqtt.gate import MAX_GATED_ACKS, HeldAck
+from broker.mqtt.output import FEED_COST_PER_ITERATION
 from broker.packet.message import Message
 from broker.store.journal import RETRY_SECONDS
 from tests.store.make import Bench as Journaled
@@ -300,7 +301,7 @@ async def test_qos_1_goes_out_all_the_same() -> None:
         bench.after(batch, QOS_2 % 1, QOS_1 % 2, QOS_1_DUP % 3, PUBCOMP % 4)
         await bench.fails()
         assert await bench.sent() == pack((QOS_1, 2), (QOS_1_DUP, 3))
-        assert [entry.data for entry in bench.output.gate or ()] == [QOS_2 % 1, PUBCOMP % 4]
+        assert [entry.data for entry in bench.output.gate.entries] == [QOS_2 % 1, PUBCOMP % 4]
         await bench.quiet()
         assert await bench.sent() == pack((QOS_2, 1), (PUBCOMP, 4))
 

@@ -15,7 +15,7 @@ from broker import Broker, ConfigError
 from broker import config as settings
 from broker.config import changed_settings, every_setting, load
 from broker.config.reference import describe, regenerate
-from broker.transport.listen import DEFAULT_PORTS, MAX_UNIX_PATH_BYTES, parse_address
+from broker.transport.address import DEFAULT_PORTS, MAX_UNIX_PATH_BYTES, parse_address
 from docs.build import find_pages
 
 ROOT = Path(__file__).parents[2]

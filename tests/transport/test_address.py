@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from broker.errors import ConfigError
-from broker.transport.listen import Address, parse_address
+from broker.transport.address import Address, parse_address
 
 
 @pytest.mark.parametrize(

@@ -179,9 +179,13 @@ class Claims:
         core = self._core
         maximum = core.config.capacity.maximum_sessions
         if len(core.sessions) >= maximum:
-            raise QuotaExceeded(f"too many sessions (capacity.maximum_sessions = {maximum})")
+            raise QuotaExceeded.at_limit(
+                "sessions", f"too many sessions (capacity.maximum_sessions = {maximum})"
+            )
         if not core.budget.allows(Action.NEW_SESSION):
-            raise QuotaExceeded("not enough memory for the session (capacity.maximum_bytes)")
+            raise QuotaExceeded.at_limit(
+                "memory", "not enough memory for the session (capacity.maximum_bytes)"
+            )
 
     async def _adopt(self, client_id: str, slots: asyncio.Semaphore, offered_by: str = "") -> None:
         try:

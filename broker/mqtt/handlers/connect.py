@@ -227,7 +227,7 @@ def _build_will(core: MqttState, packet: Connect) -> PendingWill | None:
     except (AttributeError, TypeError, ValueError, KeyError) as error:
         raise ImplementationSpecificError(f"on_connect set an invalid will: {error}") from error
     if will is not None and not core.budget.has_room(will.message.size):
-        raise QuotaExceeded("not enough memory for the will (capacity.maximum_bytes)")
+        raise QuotaExceeded.at_limit("memory", "not enough memory for the will (capacity.maximum_bytes)")
     return will
 
 
@@ -273,16 +273,19 @@ def _resume_or_create(
     if session is not None:
         return session, True
     if len(sessions) >= core.config.capacity.maximum_sessions:
-        raise QuotaExceeded(
-            f"too many sessions (capacity.maximum_sessions = {core.config.capacity.maximum_sessions})"
+        raise QuotaExceeded.at_limit(
+            "sessions",
+            f"too many sessions (capacity.maximum_sessions = {core.config.capacity.maximum_sessions})",
         )
     if not core.budget.allows(Action.NEW_SESSION):
-        raise QuotaExceeded("not enough memory for a new session (capacity.maximum_bytes)")
+        raise QuotaExceeded.at_limit("memory", "not enough memory for a new session (capacity.maximum_bytes)")
     if min(_requested_expiry(core, packet), core.config.limits.session_expiry_interval):
         if not core.budget.allows(
             Action.NEW_PERSISTENT_SESSION
         ):  # abandoned sessions must leave room for the others
-            raise QuotaExceeded("not enough memory for a new persistent session (capacity.maximum_bytes)")
+            raise QuotaExceeded.at_limit(
+                "memory", "not enough memory for a new persistent session (capacity.maximum_bytes)"
+            )
         if not core.journal.try_grow(packet.client_id, packet.user_name):
             raise core.journal.full_error()
     session = sessions.create(packet.client_id)

@@ -76,4 +76,6 @@ def _check_connected(client: Client, limits: Limits, now: float) -> None:
         and now - partial_since >= LOW_MEMORY_TIMEOUT_SECONDS
         and client.memory_is_low
     ):
-        client.end(QuotaExceeded("no memory for an unfinished packet (capacity.maximum_bytes)"))
+        client.end(
+            QuotaExceeded.at_limit("memory", "no memory for an unfinished packet (capacity.maximum_bytes)")
+        )

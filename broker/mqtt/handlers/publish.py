@@ -22,7 +22,7 @@ from broker.errors import (
     TopicAliasInvalid,
 )
 from broker.mqtt.client import SUCCESS_ACK, Client
-from broker.mqtt.output import HeldAck
+from broker.mqtt.gate import HeldAck
 from broker.mqtt.state import MqttState
 from broker.packet.codec import fit
 from broker.packet.enums import Version
@@ -216,7 +216,8 @@ def acknowledge(client: Client, first_byte: int, packet_id: int, receipt: Receip
     if hold is not None and hold.acknowledgement is not None:
         if first_byte == PUBACK and receipt.matched and not batch and receipt.properties is NO_PROPERTIES:
             data = SUCCESS_ACK.pack(PUBACK, 2, packet_id)
-            if client.output.join_held_puback(data, hold.acknowledgement, receipt.message):
+            gate = client.output.gate
+            if gate is not None and gate.join_held_puback(data, hold.acknowledgement, receipt.message):
                 return
         batch = batch or NO_BATCH
         subject = HeldAck(hold.acknowledgement, receipt.message)

@@ -11,8 +11,9 @@ from collections.abc import Iterator
 from typing import Any
 from weakref import WeakSet
 
+from broker.transport.address import MAX_UNIX_PATH_BYTES, Address
 from broker.transport.base import RawConnection, TransportOptions
-from broker.transport.listen import MAX_UNIX_PATH_BYTES, Address, Prepare, SocketListener, bind_unix
+from broker.transport.listen import Prepare, SocketListener, bind_unix
 
 _connection_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
 

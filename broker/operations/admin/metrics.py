@@ -9,7 +9,7 @@ from typing import Any
 
 from broker.config import VERSION
 from broker.session.session import Session
-from broker.stats import CAUSES_BY_SETTING
+from broker.stats import LIMITS
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 MAX_QUEUE_SERIES = 1000
@@ -115,7 +115,7 @@ def render(
     """Return the body of /metrics. *values* are keyed by their topic below `$SYS/broker/`."""
     families = []
     drops: dict[str, float] = dict.fromkeys(drop_reasons, 0)  # rate() misses a series' first sample
-    refusals: dict[str, float] = dict.fromkeys(CAUSES_BY_SETTING.values(), 0)
+    refusals: dict[str, float] = dict.fromkeys(LIMITS, 0)
     states: dict[str, float] = {}
     others: dict[str, float] = {}
     bridges: dict[str, dict[str, float]] = {level: {} for level in BRIDGE_METRICS}
