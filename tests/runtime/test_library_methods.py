@@ -18,7 +18,7 @@ Broker(load(environ={{}}, sets={settings}), listen="ws://127.0.0.1:0")
 @pytest.mark.parametrize(
     ("module", "method", "settings"),
     [
-        ("nats.aio.client", "Client._close", ["cluster.engine=nats"]),
+        ("nats.aio.client", "Client._close", ["cluster.engine=nats", "cluster.servers=nats://127.0.0.1"]),
         ("redis.asyncio", "Connection._connect", ["cable.enabled=true", "cable.redis_url=redis://127.0.0.1"]),
     ],
 )
