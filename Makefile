@@ -24,7 +24,7 @@ folders = $(or $(TESTS),$(if $(1),$(patsubst %,tests/%/test_*.py,$(sort $(1))),t
 pytest = -m pytest $(call folders,$(1)) $(PYTEST_ARGS)
 ALL := $(patsubst tests/%/,%,$(sort $(dir $(wildcard tests/*/test_*.py tests/*/*/test_*.py))))
 FAULTS := $(addprefix system/,durability faults fuzz hostility soak)
-MQTT := conformance mqtt mqtt/fastlane
+MQTT := conformance $(filter mqtt mqtt/%,$(ALL))
 CORE := $(MQTT) config core hook packet session store topic transport
 # What each variant can affect.
 LANE_USERS := $(MQTT) auth/acl core embedding hook message_log queues session store system/durability system/hostility
