@@ -16,8 +16,8 @@ from broker import Connect, Version
 from broker.cable import sign_stream_name
 from broker.outgoing.websocket import ClientSocket
 from broker.packet.codec import encode
+from tests.auth.proxies import running
 from tests.auth.support import PASSWORDS, REFUSED, make_broker, port
-from tests.auth.test_proxies import running
 from tests.cable.support import SECRET, Client, goodbye, pubsub
 from tests.support.peer import run_async
 from tests.support.tools import require_tool

@@ -1,11 +1,8 @@
 """The PROXY protocol and forwarding headers. Addresses in headers are only text; every socket is local."""
 
 import asyncio
-import contextlib
-import os
 import re
 import socket
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -15,6 +12,7 @@ from paho.mqtt import client as mqtt
 from broker import HookBase
 from broker.outgoing.websocket import ClientSocket, UpgradeRefused
 from broker.transport.proxy import V2_SIGNATURE, parse_header
+from tests.auth.proxies import running
 from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker, port
 from tests.support.peer import run_async
 from tests.support.tools import require_tool
@@ -102,16 +100,6 @@ def documented(language):
     return re.search(
         rf"```{language}\n(.*?)```", (ROOT / "docs" / "operations/transports.md").read_text(), re.DOTALL
     )[1]
-
-
-@contextlib.contextmanager
-def running(command, sock, **environ):
-    """Run a proxy on an inherited socket, so that there is no race for its port."""
-    with subprocess.Popen(command, pass_fds=[sock.fileno()], env=os.environ | environ) as process:
-        try:
-            yield
-        finally:
-            process.terminate()
 
 
 def publish_through(sock, scheme):

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from broker.auth import keys
 from broker.outgoing.websocket import ClientSocket, UpgradeRefused
 from tests.auth.support import REFUSED, connected, login, make_broker, paho_client, problems
-from tests.auth.test_tokens import SECRET, SETTINGS, token
+from tests.auth.tokens import SECRET, SETTINGS, token
 from tests.cable.support import EXTENDED, Client, goodbye, pubsub
 from tests.support.peer import Clock, run_async
 

@@ -12,16 +12,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from broker import ConfigError
 from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker
+from tests.auth.tokens import SECRET, SETTINGS, token
 from tests.support.peer import Clock, run_async
 
-SECRET = "s" * 32
-SETTINGS = f'auth.failure_delay = 0\nauth.jwt = {{secret = "{SECRET}", audience = "mqtt", issuer = "us"}}\n'
 KEY_FILE = 'auth.jwt = {key_file = "keys", audience = "mqtt"}'
-
-
-def token(key=SECRET, algorithm="HS256", **changes):
-    claims = {"sub": "cy", "exp": time.time() + 600, "aud": "mqtt", "iss": "us"} | changes
-    return jwt.encode({name: value for name, value in claims.items() if value is not None}, key, algorithm)
 
 
 @run_async

@@ -8,9 +8,9 @@ from broker import Config, Http
 from broker.cli.main import main
 from broker.config import Bridge, Store
 from tests.bridge.conftest import free_port, gauge, topic, wait_until
+from tests.operations.admin.chromium import MARKUP
+from tests.operations.admin.chromium import browser as browser
 from tests.operations.admin.support import Site
-from tests.operations.admin.test_dashboard import MARKUP
-from tests.operations.admin.test_dashboard import browser as browser
 
 
 @pytest.fixture

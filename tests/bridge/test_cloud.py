@@ -9,9 +9,8 @@ from broker.packet.packets import Disconnect, Puback, Publish, Subscribe, Unsubs
 from tests.auth.support import problems
 from tests.bridge.cloud import Bucket, Cloud, Window
 from tests.bridge.conftest import full, gauge, topic, wait_until
-from tests.bridge.test_forwarding import Drops
-from tests.bridge.test_refusals import TEN, hurry, let_pass, publish_all
-from tests.bridge.test_refusals import frequent_ticks as frequent_ticks
+from tests.bridge.support import TEN, Drops, hurry, let_pass, publish_all
+from tests.bridge.support import frequent_ticks as frequent_ticks
 
 
 def send_backlog(edge, count, topics, **options):

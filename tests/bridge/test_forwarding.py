@@ -24,6 +24,7 @@ from broker.queues.sink import StreamPublisher
 from broker.runtime import system
 from tests.bridge.conftest import free_port, gauge, topic, wait_until
 from tests.bridge.remote import INVALID_PUBLISH, Remote
+from tests.bridge.support import Drops
 from tests.support.peer import memory_broker, run_async
 from tests.support.tools import require_tool
 from tests.system.end_to_end.mosquitto import READY, Subscriber
@@ -31,14 +32,6 @@ from tests.system.end_to_end.paho import Paho
 from tests.system.end_to_end.process import ROOT
 
 versions = pytest.mark.parametrize("version", ["3.1.1", "5"])
-
-
-class Drops(HookBase):
-    def __init__(self):
-        self.reasons = []
-
-    def on_dropped(self, client_id, message, reason):
-        self.reasons.append(reason)
 
 
 @versions

@@ -7,35 +7,10 @@ import pytest
 from broker.config import Capacity
 from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from tests.bridge.conftest import full, gauge, topic, wait_until
+from tests.bridge.support import TEN, hurry, let_pass, publish_all
+from tests.bridge.support import frequent_ticks as frequent_ticks
 
-TEN = [b"%d" % number for number in range(10)]
 FAULTS = [0x80, 0x83, 0x91, 0x97, "close", "ignore", "hang", Disconnect(0x97), Disconnect(0x82)]
-
-
-@pytest.fixture(autouse=True)
-def frequent_ticks(monkeypatch):
-    monkeypatch.setattr("broker.bridge.link.TICK_SECONDS", 0.005)
-    monkeypatch.setattr("broker.bridge.link.QUICK_RETRY_SECONDS", 0.005)
-
-
-def hurry(edge, condition, step=1):
-    """Wait while the broker's clock runs fast."""
-
-    def advance():
-        edge.clock.ahead += step
-        return condition()
-
-    wait_until(advance)
-
-
-def let_pass(edge, seconds, step=2):
-    end = edge.clock.ahead + seconds
-    hurry(edge, lambda: edge.clock.ahead >= end, step)
-
-
-def publish_all(edge, topic_name, payloads, qos=1):
-    for payload in payloads:
-        edge.publish(topic_name, payload, qos=qos)
 
 
 def distinct(payloads):

@@ -1,65 +1,16 @@
 """@anycable/core, @rails/actioncable and @anycable/serverless-js, with cut sockets and a killed broker."""
 
 import asyncio
-import json
 import random
-from collections import defaultdict
-from contextlib import asynccontextmanager
-from pathlib import Path
 
 import aiohttp
 import pytest
 
 from broker import HookBase
-from tests.cable.support import SECRET, WAIT, Proxy, pubsub, serve, until
+from tests.cable.npm_clients import node, subscriber
+from tests.cable.support import SECRET, WAIT, Proxy, pubsub, serve
 from tests.support.peer import run_async
-from tests.support.tools import require, require_tool
 from tests.system.end_to_end.process import daemon
-
-SCRIPTS = Path(__file__).parents[1] / "system/end_to_end" / "js"
-
-
-class Script:
-    def __init__(self, process):
-        self.process = process
-        self.events = defaultdict(list)
-
-    async def read(self):
-        async for line in self.process.stdout:
-            event, value = json.loads(line)
-            self.events[event].append(value)
-
-    def send(self, *command):
-        self.process.stdin.write(json.dumps(command).encode() + b"\n")
-
-    async def wait(self, event, count=1):
-        await until(lambda: len(self.events[event]) >= count or self.process.returncode)
-        assert len(self.events[event]) >= count
-        return self.events[event]
-
-
-@asynccontextmanager
-async def node(*arguments):
-    program = require_tool("node", install="nodejs")
-    require((SCRIPTS / "node_modules" / "@anycable").is_dir(), "npm, then run tests/install.sh")
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(program, *arguments, cwd=SCRIPTS, stdin=pipe, stdout=pipe)
-    script = Script(process)
-    reading = asyncio.create_task(script.read())
-    try:
-        yield script
-    finally:
-        if process.returncode is None:
-            process.kill()
-        await process.wait()
-        await reading
-
-
-@asynccontextmanager
-async def subscriber(library, url, identifier=None):
-    async with node("cable_client.mjs", library, url, identifier or pubsub()) as client:
-        await client.wait("subscribed")
-        yield client
 
 
 @pytest.mark.parametrize("idle_seconds", [0, pytest.param(13, marks=pytest.mark.full)])

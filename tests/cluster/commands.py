@@ -12,9 +12,9 @@ from broker.cli.main import parse_arguments
 from broker.cluster.tools.progress import Progress
 from broker.config.loading import load
 from tests.cable.support import after, pubsub
+from tests.cluster.cable_nodes import LISTEN, serving
 from tests.cluster.harness import KEPT, ROOT, EmbeddedNode
-from tests.cluster.test_cable import LISTEN, serving
-from tests.cluster.test_sessions import resume
+from tests.cluster.sessions import resume
 from tests.conformance import wire
 from tests.support.nats import WAIT_SECONDS, Process, wait_for
 

@@ -8,8 +8,8 @@ import pytest
 from broker import AlreadyExists, BrokerError, NotFound
 from broker.cli.main import main
 from tests.auth.support import entry
+from tests.cluster.admin import Admin
 from tests.cluster.harness import KEPT
-from tests.cluster.test_admin import Admin
 from tests.support.nats import WAIT_SECONDS, wait_for
 from tests.support.releases import unpack_release
 

@@ -3,36 +3,16 @@
 import json
 import re
 import subprocess
-from urllib.parse import urlsplit
 
 import pytest
 
-from broker.cli.main import main
 from broker.operations.admin.metrics import CLUSTER_METRICS
+from tests.cluster.admin import Admin
 from tests.cluster.harness import KEPT
-from tests.operations.admin.support import Site
-from tests.operations.admin.test_dashboard import browser  # noqa: F401
-from tests.operations.admin.test_metrics import unpacked_prometheus  # noqa: F401
+from tests.operations.admin.chromium import browser  # noqa: F401
+from tests.operations.admin.prometheus import unpacked_prometheus  # noqa: F401
 from tests.support.nats import wait_for
 from tests.support.tools import require_tool
-
-
-class Admin:
-    """The node `a`, with an HTTP listener."""
-
-    request, get, column = Site.request, Site.get, Site.column
-
-    def __init__(self, cluster, settings=None, **options):
-        self.node = cluster.node({"http.listen": "127.0.0.1:0", **(settings or {})}, name="a", **options)
-        self.http_port = urlsplit(self.node.http_address).port
-
-    def ctl(self, capsys, *words, status=0):
-        assert main(["ctl", "--url", str(self.http_port), *words]) == status
-        return capsys.readouterr()
-
-    def metrics(self):
-        found = re.findall(r"(?m)^pybroker_(.+) (\S+)$", self.get("/metrics"))
-        return {name: float(value) for name, value in found}
 
 
 @pytest.fixture

@@ -10,17 +10,11 @@ from broker.cli.main import main
 from broker.errors import BrokerError
 from tests.cluster import commands
 from tests.cluster.commands import check, leave_subscribed, populate, run, start_node
-from tests.cluster.test_migration import check_state, restore_release
-from tests.cluster.test_sessions import expect_only, resume
+from tests.cluster.released_state import check_state, restore_release
+from tests.cluster.sessions import expect_only, resume
+from tests.cluster.support import ACCOUNT, kill_leaders
 from tests.support.nats import WAIT_SECONDS, NatsProxy, find_server, wait_for
 
-# The permissions that the guide names.
-ACCOUNT = """
-accounts {MQ {jetstream {max_file: 10GB}, users: [{user: ann, password: x, permissions {
-  publish: ["mq.>", "$JS.API.>", "$JS.SNAPSHOT.>", "_INBOX.>"], subscribe: ["mq.>", "_INBOX.>"]
-}}]}}
-no_auth_user: ann
-"""
 REPLICATED_VERSIONS = [(2, 10), (2, 11)]
 
 
@@ -49,17 +43,6 @@ def leave_backlog(cluster, count=1, size=10, **settings):
 
 def expect_backlog(node, payloads):
     expect_only(resume(node), node.connect("publisher"), *payloads)
-
-
-def kill_leaders(cluster):
-    """Make a server that was only given a copy the leader of each stream."""
-    for name in ("MQ_LOG", "MQ_SHARED", "MQ_STATE", "MQ_STREAMS"):
-        leader = cluster.leader(name)
-        cluster.server.api(f"STREAM.LEADER.STEPDOWN.{name}")
-        wait_for(lambda: cluster.leader(name) is not leader)  # noqa: B023
-    cluster.servers[-1].kill()
-    for name in ("MQ_LOG", "MQ_SHARED", "MQ_STATE", "MQ_STREAMS"):
-        cluster.leader(name)
 
 
 def test_backup_is_restored_into_another_account(cluster, make_cluster, folder):

@@ -3,20 +3,18 @@
 import asyncio
 import json
 import random
-from contextlib import asynccontextmanager
 
-import aiohttp
 import pytest
 
 from broker import Broker, ConfigError
 from broker.channels import ChannelClient
-from tests.cable.support import Proxy, Server, after, goodbye, pubsub, until
-from tests.cable.test_npm_clients import subscriber
-from tests.cable.test_redis import KEY, redis  # noqa: F401
+from tests.cable.npm_clients import subscriber
+from tests.cable.redis_server import KEY, redis  # noqa: F401
+from tests.cable.support import Proxy, after, goodbye, pubsub, until
+from tests.cluster.cable_nodes import LISTEN, serving
 from tests.cluster.harness import KEPT
 from tests.support.peer import run_async
 
-LISTEN = ("tcp://127.0.0.1:0", "ws://127.0.0.1:0")
 LEASE = 4
 
 
@@ -25,37 +23,6 @@ def cable_enabled(cluster, caplog):
     cluster.settings |= {"cable.enabled": True, "http.listen": "127.0.0.1:0", "capacity.sweep_interval": 0.1}
     yield
     assert not [record for record in caplog.get_records("call") if record.exc_info]
-
-
-class CableNode(Server):
-    def __init__(self, node, http):
-        self.node = node
-        self.port = node.port("ws")
-        self.url = f"ws://127.0.0.1:{self.port}/cable"
-        self.http = http
-        self.sockets = []
-
-    async def send(self, *values, **meta):
-        assert await self.post([{"stream": "s", "data": str(each), "meta": meta} for each in values]) == 201
-
-    async def restores(self, client):
-        return (await self.connect(f"sid={client.sid}")).first.get("restored", False)
-
-    async def members(self):
-        response = await self.request("GET", "/api/presence/s/users")
-        return {each["id"]: each["info"] for each in (await response.json()).get("records", ())}
-
-
-@asynccontextmanager
-async def serving(*nodes):
-    async with aiohttp.ClientSession() as http:
-        servers = [CableNode(node, http) for node in nodes]
-        try:
-            yield servers
-        finally:
-            for server in servers:
-                for socket in server.sockets:
-                    socket.abort()
 
 
 def pair(cluster, settings=None):

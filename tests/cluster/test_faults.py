@@ -7,6 +7,7 @@ import time
 import pytest
 
 from tests.cluster.harness import KEPT
+from tests.cluster.support import receive, watch, watch_for_death
 from tests.cluster.traffic import Subscriber, Traffic
 from tests.conformance import wire
 from tests.support.nats import WAIT_SECONDS, wait_for
@@ -14,23 +15,6 @@ from tests.support.nats import WAIT_SECONDS, wait_for
 LEASE_SECONDS = 15  # the default, and the least that replicated streams allow
 ANY_TAKEOVERS = {"limits.maximum_takeovers": 0}
 HTTP = {"http.listen": "127.0.0.1:0"}
-
-
-def watch(node, topic_filter, client_id="watcher"):
-    client = node.connect(client_id)
-    client.subscribe(topic_filter, qos=1)
-    client.auto_ack = True
-    return client
-
-
-def receive(client):
-    return client.expect("PUBLISH", timeout=WAIT_SECONDS).payload
-
-
-def watch_for_death(node, observer):
-    """Return a client on *observer* that gets one message when *node* is declared dead."""
-    node.connect("canary", will=wire.will("death", b"dead", qos=1))
-    return watch(observer, "death")
 
 
 def assert_no_more(watcher, topic_name):

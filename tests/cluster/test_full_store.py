@@ -10,10 +10,10 @@ from functools import partial
 import pytest
 
 from broker.cluster.sessions import writer
+from tests.cluster.admin import Admin
 from tests.cluster.harness import KEPT
-from tests.cluster.test_admin import Admin
-from tests.cluster.test_operations import gauge
-from tests.cluster.test_sessions import WAIT_SECONDS, resume, stream_state, subscriber
+from tests.cluster.sessions import WAIT_SECONDS, resume, stream_state, subscriber
+from tests.cluster.support import gauge
 from tests.conformance import wire
 from tests.support.bystander import Bystander
 from tests.support.effort import case

@@ -15,7 +15,7 @@ from broker.store.base import Row, Table
 from broker.store.schema import FORMAT
 from tests.cluster import commands
 from tests.cluster.commands import check, leave_subscribed, populate, receive, run, single_broker, start_node
-from tests.cluster.test_sessions import expect_only, resume
+from tests.cluster.sessions import expect_only, resume
 from tests.conformance import wire
 from tests.store.contents import CENTURY, FORMATS, NOTED, write_store
 from tests.support.nats import find_server, wait_for

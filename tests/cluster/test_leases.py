@@ -10,8 +10,7 @@ import pytest
 
 from broker.cluster.errors import NoAnswer
 from tests.cluster.devices import Devices
-from tests.cluster.test_faults import receive, watch, watch_for_death
-from tests.cluster.test_operations import gauge
+from tests.cluster.support import gauge, receive, watch, watch_for_death
 from tests.cluster.traffic import Traffic
 from tests.conformance import wire
 from tests.support.nats import WAIT_SECONDS, wait_for

@@ -7,9 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.cluster.commands import check, leave_subscribed, populate, run, start_node
-from tests.cluster.test_backup import ACCOUNT, kill_leaders
-from tests.cluster.test_faults import receive, watch
-from tests.cluster.test_sessions import resume
+from tests.cluster.sessions import resume
+from tests.cluster.support import ACCOUNT, kill_leaders, receive, watch
 from tests.cluster.traffic import Traffic
 from tests.conformance import wire
 from tests.support.effort import case

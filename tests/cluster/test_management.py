@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from broker import HookBase
 from tests.cluster.harness import KEPT
-from tests.cluster.test_sessions import expect_only, resume, subscriber
+from tests.cluster.sessions import expect_only, resume, subscriber
 
 
 class Prefix(HookBase):

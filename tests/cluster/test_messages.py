@@ -10,24 +10,10 @@ import pytest
 from broker import HookBase
 from broker.errors import MqttError
 from broker.hook.base import Hold
+from tests.cluster.messages import payloads, publish_all, subscriber
 from tests.conformance import wire
 from tests.support.nats import wait_for
 from tests.support.tools import require_tool
-
-
-def subscriber(node, topic_filter, client_id="subscriber", **options):
-    client = node.connect(client_id)
-    client.auto_ack = True
-    client.subscribe(topic_filter, **{"qos": 2} | options)
-    return client
-
-
-def payloads(client, count):
-    return [client.expect("PUBLISH").payload for _ in range(count)]
-
-
-async def publish_all(node, messages, **options):
-    await asyncio.gather(*(node.broker.publish(topic, payload, **options) for topic, payload in messages))
 
 
 def test_mosquitto_clients_meet_through_daemons_with_default_settings(cluster, tmp_path, monkeypatch):

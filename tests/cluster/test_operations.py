@@ -8,16 +8,9 @@ from collections import Counter
 import pytest
 
 from tests.cluster.harness import KEPT
+from tests.cluster.support import gauge, wait_rejoined
 from tests.conformance import wire
 from tests.support.nats import WAIT_SECONDS, wait_for
-
-
-def gauge(node, name):
-    return node.broker._core.cluster.gauges()[f"cluster/{name}"]
-
-
-def wait_rejoined(node):
-    wait_for(lambda: gauge(node, "fences") and gauge(node, "state") == "ready", "the node to rejoin")
 
 
 def check_delivery(source, target):

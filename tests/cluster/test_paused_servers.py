@@ -4,8 +4,8 @@ import time
 
 import pytest
 
-from tests.cluster.test_faults import receive, watch
-from tests.cluster.test_sessions import resume, subscriber
+from tests.cluster.sessions import resume, subscriber
+from tests.cluster.support import receive, watch
 from tests.cluster.traffic import Traffic
 from tests.conformance import wire
 from tests.support.nats import WAIT_SECONDS

@@ -13,6 +13,7 @@ from broker import Conflict, LeaseLost, QuotaExceeded, SessionActive, StoreUnava
 from broker.broadcast import ReceiverActive
 from broker.cluster.queue_storage import clients
 from tests.cluster.harness import KEPT
+from tests.cluster.support import replay
 from tests.conformance import wire
 from tests.queues.helpers import fill, offsets, pairs, progress, take
 from tests.support.nats import WAIT_SECONDS, wait_for
@@ -31,11 +32,6 @@ def indexes(deliveries):
 
 def stored_bytes(cluster):
     return cluster.server.api("STREAM.INFO.MQ_STREAMS")["state"]["bytes"]
-
-
-async def replay(node, topic_name, count, start="oldest"):
-    async with node.broker.streams.subscribe(topic_name, start=start) as records:
-        return await take(records, count)
 
 
 def test_mosquitto_clients_continue_a_queue_on_any_node(cluster):

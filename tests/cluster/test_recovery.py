@@ -3,8 +3,7 @@
 import pytest
 
 from tests.cluster.links import DistantLink
-from tests.cluster.test_operations import gauge
-from tests.cluster.test_sessions import (
+from tests.cluster.sessions import (
     WAIT_SECONDS,
     doomed_node,
     expect_only,
@@ -12,6 +11,7 @@ from tests.cluster.test_sessions import (
     stream_state,
     subscriber,
 )
+from tests.cluster.support import gauge
 from tests.cluster.traffic import Subscriber, Traffic
 from tests.conformance import wire
 from tests.support.bystander import Bystander

@@ -10,11 +10,11 @@ import pytest
 
 from broker.cli.main import main
 from broker.cluster import copies
+from tests.cluster.backlogs import metric
 from tests.cluster.harness import ROOT
-from tests.cluster.test_faults import receive, watch
-from tests.cluster.test_long_backlogs import metric
+from tests.cluster.support import receive, watch
 from tests.cluster.traffic import Traffic
-from tests.operations.admin.test_metrics import unpacked_prometheus  # noqa: F401
+from tests.operations.admin.prometheus import unpacked_prometheus  # noqa: F401
 from tests.support.nats import wait_for
 from tests.support.tools import require_tool
 

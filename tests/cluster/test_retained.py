@@ -12,9 +12,9 @@ from broker.cluster.errors import ClusterError
 from broker.cluster.trimming import Trimmer
 from broker.packet.message import Message
 from tests.cluster.harness import KEPT
-from tests.cluster.test_messages import payloads, publish_all, subscriber
-from tests.cluster.test_operations import gauge, wait_rejoined
-from tests.cluster.test_sessions import WAIT_SECONDS, stream_state
+from tests.cluster.messages import payloads, publish_all, subscriber
+from tests.cluster.sessions import WAIT_SECONDS, stream_state
+from tests.cluster.support import gauge, wait_rejoined
 from tests.conformance import wire
 from tests.support.nats import VERSIONS, find_server, wait_for
 

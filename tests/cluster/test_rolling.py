@@ -2,12 +2,12 @@
 
 import pytest
 
+from tests.cluster.backlogs import SMALL, metric, publish, receive_until, spilled_pages
 from tests.cluster.commands import leave_subscribed
 from tests.cluster.devices import QUEUE, Devices
 from tests.cluster.harness import ROOT
-from tests.cluster.test_faults import receive, watch
-from tests.cluster.test_long_backlogs import SMALL, metric, publish, receive_until, spilled_pages
-from tests.cluster.test_sessions import resume
+from tests.cluster.sessions import resume
+from tests.cluster.support import receive, watch
 from tests.cluster.traffic import Traffic
 from tests.support.nats import wait_for
 from tests.support.releases import unpack_release

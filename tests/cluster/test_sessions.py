@@ -8,11 +8,17 @@ import pytest
 
 from broker import HookBase
 from tests.cluster.harness import KEPT
+from tests.cluster.sessions import (
+    TAKEN_OVER,
+    WAIT_SECONDS,
+    doomed_node,
+    expect_only,
+    resume,
+    stream_state,
+    subscriber,
+)
 from tests.conformance import wire
 from tests.support.nats import wait_for
-
-TAKEN_OVER = 0x8E
-WAIT_SECONDS = 20
 
 
 class Users(HookBase):
@@ -29,37 +35,6 @@ class Users(HookBase):
 
     def user_may_receive(self, user_name, client_id, topic_name):
         return topic_name not in self.hidden
-
-
-def subscriber(node, topic_filter="t", qos=1, client_id="device", **options):
-    client = node.connect(client_id, **KEPT | options)
-    client.subscribe(topic_filter, qos=qos)
-    return client
-
-
-def resume(node, client_id="device", **options):
-    return node.connect(client_id, session_present=True, **KEPT, **options)
-
-
-def expect_only(client, publisher, *payloads, topic_name="t"):
-    """Check that exactly these messages come before a new one."""
-    client.auto_ack = True
-    for payload in payloads:
-        client.expect("PUBLISH", payload=payload, timeout=WAIT_SECONDS)
-    publisher.publish(topic_name, b"end", 1)
-    client.expect("PUBLISH", payload=b"end")
-
-
-def stream_state(cluster, name):
-    return cluster.server.api(f"STREAM.INFO.{name}")["state"]
-
-
-def doomed_node(cluster, **options):
-    """Return a node, and a function that cuts it off from NATS before it can save anything more."""
-    proxy = cluster.proxy()
-    node = cluster.node(servers=proxy.url, **options)
-    cluster.cleanup.callback(proxy.heal)  # so that it stops without waiting for a timeout
-    return node, proxy.cut
 
 
 def test_takeover_moves_subscriptions_and_unfinished_deliveries(cluster):

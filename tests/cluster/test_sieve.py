@@ -12,8 +12,8 @@ from broker.cluster.sieve import Sieve
 from broker.packet.message import Message
 from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree
-from tests.cluster.test_messages import publish_all
-from tests.cluster.test_sessions import doomed_node, expect_only, resume, subscriber
+from tests.cluster.messages import publish_all
+from tests.cluster.sessions import doomed_node, expect_only, resume, subscriber
 from tests.support.nats import wait_for
 
 CODEC = Codec(lambda: 0.0, lambda: 0.0)

@@ -7,7 +7,7 @@ import pytest
 from broker.cluster.errors import WriteConflict
 from broker.cluster.sessions.format import RECORD_KIND
 from broker.cluster.streams import name_hash
-from tests.cluster.test_sessions import TAKEN_OVER, WAIT_SECONDS, expect_only, resume, subscriber
+from tests.cluster.sessions import TAKEN_OVER, WAIT_SECONDS, expect_only, resume, subscriber
 from tests.conformance import wire
 from tests.queues.helpers import pairs
 from tests.support.nats import wait_for

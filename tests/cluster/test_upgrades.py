@@ -3,8 +3,8 @@
 import pytest
 
 from tests.cluster.harness import KEPT
-from tests.cluster.test_operations import gauge
-from tests.cluster.test_sessions import WAIT_SECONDS, resume
+from tests.cluster.sessions import WAIT_SECONDS, resume
+from tests.cluster.support import gauge
 from tests.conformance import wire
 from tests.support.nats import find_server, wait_for
 

@@ -19,7 +19,7 @@ from typing import ClassVar
 from tests.cluster.harness import KEPT, ROOT, Node
 from tests.cluster.traffic import Traffic
 from tests.conformance import wire
-from tests.project.test_docs import blocks
+from tests.project.manual import blocks
 from tests.support.nats import (
     VERSIONS,
     WAIT_SECONDS,

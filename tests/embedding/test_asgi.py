@@ -4,18 +4,16 @@ import asyncio
 import contextlib
 import json
 import logging
-import socket
 import subprocess
 from pathlib import Path
 
 import pytest
-import uvicorn
 import websockets
-from fastapi import FastAPI
 
 from broker import BackgroundBroker, Broker, Config, HookBase, Limits, LoginHook, Protocol, Version, WebSocket
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Publish, Subscribe, SubscribeRequest, Will
+from tests.embedding.asgi_host import mounted, serving
 from tests.support.peer import Clock, run_async
 from tests.support.tools import require, require_tool
 
@@ -31,35 +29,10 @@ def no_errors(caplog):
 
 
 @contextlib.asynccontextmanager
-async def serving(app):
-    """Run uvicorn in this event loop, and yield the URL of the mount."""
-    server = uvicorn.Server(uvicorn.Config(app, log_config=None, timeout_graceful_shutdown=5))
-    with socket.create_server(("127.0.0.1", 0)) as sock:
-        task = asyncio.create_task(server.serve([sock]))
-        try:
-            await until(lambda: server.started or task.done())
-            yield f"ws://127.0.0.1:{sock.getsockname()[1]}/mqtt/"
-        finally:
-            server.should_exit = True
-            await task
-
-
-def mounted(broker):
-    app = FastAPI()
-    app.mount("/mqtt", broker.asgi_app)
-    return app
-
-
-@contextlib.asynccontextmanager
 async def running(hooks=(), clock=None, **sections):
     broker = Broker(Config(**{"protocol": OPEN} | sections), hooks=hooks, listen=[], clock=clock or Clock())
     async with broker, serving(mounted(broker)) as url:
         yield broker, url
-
-
-async def until(condition):
-    while not condition():
-        await asyncio.sleep(0.005)
 
 
 def open_socket(url, **options):

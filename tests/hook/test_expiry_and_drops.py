@@ -5,7 +5,7 @@ import pytest
 from broker import Config, Limits
 from broker.packet.packets import Publish
 from tests.hook.made import hook
-from tests.hook.test_mistakes import STYLES, in_style
+from tests.hook.triggers import STYLES, in_style
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 
 

@@ -1,17 +1,16 @@
 """A mistake in a hook never grants access silently."""
 
-import asyncio
 import functools
 
 import pytest
 
 from broker import Broker, Capacity, Config, Dedup, HookBase, LoginHook, NotAuthorized, Protocol, ReasonCode
 from broker.errors import QuotaExceeded
-from broker.packet.packets import Puback, Publish, Unsuback, Unsubscribe, Will
+from broker.packet.packets import Puback, Publish, Will
 from tests.hook.made import NEVER_WAITS, hangs, hook
+from tests.hook.triggers import STYLES, in_style, trigger
 from tests.support.peer import Peer, memory_broker, run_async
 
-STYLES = ["function", "coroutine", "suspends"]
 AUTHORIZING = [
     *("on_connect", "on_auth", "on_subscribe", "on_unsubscribe", "may_publish"),
     *("on_publish", "on_publish_received", "on_accepted", "on_taken"),
@@ -25,31 +24,8 @@ REFUSALS = [
 ]
 
 
-def in_style(style, function):
-    async def coroutine(*args):
-        if style == "suspends":
-            await asyncio.sleep(0)
-        return function(*args)
-
-    return function if style == "function" else coroutine
-
-
 def warnings_in(caplog):
     return [record.getMessage() for record in caplog.records if record.name == "broker.hook"]
-
-
-async def trigger(broker, event):
-    """Send the request that *event* decides, and return the Reason Code of the answer."""
-    peer = Peer(broker)
-    connack = await peer.connect(properties={"authentication_method": "M"} if event == "on_auth" else {})
-    if event in ("on_connect", "on_auth"):
-        return connack.reason_code
-    if event == "on_subscribe":
-        return (await peer.subscribe("t")).reason_codes[0]
-    if event == "on_unsubscribe":
-        peer.send(Unsubscribe(1, ["t"]))
-        return (await peer.expect(Unsuback)).reason_codes[0]
-    return await peer.publish("t", b"original", qos=1)
 
 
 @pytest.mark.parametrize("event", AUTHORIZING)

@@ -22,6 +22,7 @@ from broker.message_log.line import (
     offset_of,
     sound_prefix,
 )
+from tests.message_log.strategies import properties, texts, topics
 
 AT = 1_700_000_000_000_000
 NAMES = {
@@ -55,22 +56,6 @@ KEYS = [
     "k",
 ]
 
-texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=40)
-topics = st.one_of(
-    texts.filter(bool),
-    st.sampled_from(['"', "\\", "a\nb", "a\u2028b", "\U0001f600/x", "\x7f", "ü" * 32767, "t" * 65535]),
-)
-properties = st.fixed_dictionaries(
-    {},
-    optional={
-        "payload_format_indicator": st.integers(0, 1),
-        "content_type": texts,
-        "response_topic": topics,
-        "correlation_data": st.binary(max_size=40),
-        "user_property": st.lists(st.tuples(texts, texts), min_size=1, max_size=4),
-        "message_expiry_interval": st.integers(0, 2**32 - 1),
-    },
-)
 publishers = st.builds(
     Publisher,
     texts,

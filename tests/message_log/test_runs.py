@@ -20,7 +20,7 @@ from broker.packet.codec import encode
 from broker.packet.packets import Pingreq, Pingresp, Puback, Publish
 from tests.hook.conftest import MEMORY
 from tests.message_log.files import read_log, trouble
-from tests.message_log.test_line import properties
+from tests.message_log.strategies import properties
 from tests.support.effort import examples
 from tests.support.peer import Peer, memory_broker, run_async
 

@@ -17,7 +17,7 @@ from broker.packet.codec import encode
 from broker.packet.packets import Connect, Packet, Puback, Publish, Subscribe, SubscribeRequest, Will
 from broker.session.context import NEVER
 from broker.session.optional import EMPTY_SESSION_STATE
-from tests.project.test_build import COMPILED
+from tests.project.build_kind import COMPILED
 from tests.support.client_bench import BY_HAND, ERROR, V3, V5, Bench, joined, running
 from tests.support.peer import Clock, Peer, memory_broker, run_async
 from tests.support.wire import Wire, turns, until

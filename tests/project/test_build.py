@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 
 import broker
+from tests.project.build_kind import COMPILED
 
 ROOT = Path(__file__).parents[2]
-COMPILED = os.environ.get("TESTED_BUILD") == "compiled"
 EXTENSIONS = tuple(importlib.machinery.EXTENSION_SUFFIXES)
 WHEEL = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
 MODULES = WHEEL["hooks"]["custom"]["modules"]  # globs

@@ -11,7 +11,7 @@ import pytest
 
 from broker import BackgroundRemoteBroker, Broker
 from docs.build import find_pages
-from tests.project.test_docs import JOURNEYS, ROOT, blocks
+from tests.project.manual import JOURNEYS, ROOT, blocks
 from tests.support.tools import require_tool
 from tests.system.end_to_end.process import daemon
 
@@ -126,7 +126,9 @@ def test_remote_handler():
 
 @pytest.mark.parametrize(("number", "status"), [(0, -15), (1, 0)])
 def test_worker(number, status):
-    code = blocks(DOCS / "messaging/queues.md", "python")[number].replace("Queues()", 'Queues("tcp://localhost:1883")')
+    code = blocks(DOCS / "messaging/queues.md", "python")[number].replace(
+        "Queues()", 'Queues("tcp://localhost:1883")'
+    )
     assert number or len(code.splitlines()) <= 10
 
     async def run():

@@ -17,19 +17,13 @@ from broker.config import changed_settings, every_setting, load
 from broker.config.reference import describe, regenerate
 from broker.transport.address import DEFAULT_PORTS, MAX_UNIX_PATH_BYTES, parse_address
 from docs.build import find_pages
+from tests.project.manual import ROOT, blocks
 
-ROOT = Path(__file__).parents[2]
 DOCUMENTS = [*ROOT.glob("*.md"), *find_pages(), ROOT / "benchmarks/README.md"]
 DOCUMENTS += [ROOT / "benchmarks/mqttload/README.md", ROOT / "tests/system/fuzz/README.md"]
-JOURNEYS = ["home-assistant", "factory", "fastapi", "django", "sensor-data"]
 CONFIGURATION = ROOT / "docs" / "reference/configuration.md"
 TRANSPORTS = ROOT / "docs" / "operations/transports.md"
 ids = [str(path.relative_to(ROOT)) for path in DOCUMENTS]
-
-
-def blocks(path: Path, language: str) -> list[str]:
-    """The fenced blocks of one language."""
-    return re.findall(rf"^```{language}\n(.*?)^```", path.read_text(), re.MULTILINE | re.DOTALL)
 
 
 # ---- docs/reference/configuration.md

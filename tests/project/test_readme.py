@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 
-from tests.project.test_docs import ROOT, blocks
+from tests.project.manual import ROOT, blocks
 from tests.support.tools import require_tool
 from tests.system.platforms.pythons import NATIVE
 

@@ -9,6 +9,7 @@ import pytest
 
 from broker.config import every_setting
 from tests.project import interface
+from tests.project.compatibility import breaking_changes
 
 # Defaults that were changed on purpose. docs/upgrading.md explains each.
 CHANGED_DEFAULTS = {
@@ -29,26 +30,6 @@ def released(kind):
     entries = [row[1:] for row in rows if row[0] == kind]
     assert entries
     return entries
-
-
-def breaking_changes(old, new):
-    for part in ("value", "async"):
-        if part in old and old[part] != new.get(part):
-            yield f"{part} changed"
-    for part in ("members", "bases"):
-        yield from (f"lost {name}" for name in old.get(part, ()) if name not in new.get(part, ()))
-    if "positional" not in old:
-        return
-    positional = new.get("positional", [])
-    unmatched = positional + new.get("keyword", [])
-    for index, parameter in enumerate(old["positional"] + old["keyword"]):
-        candidates = positional[index : index + 1] if index < len(old["positional"]) else unmatched
-        matches = [each for each in candidates if parameter in (each, each.partition("=")[0])]
-        if matches:
-            unmatched.remove(matches[0])
-        else:
-            yield f"parameter {parameter} changed"
-    yield from (f"requires {each}" for each in unmatched if "=" not in each and "*" not in each)
 
 
 @pytest.mark.skipif(os.environ.get("TESTED_BUILD") == "compiled", reason="compiled code has no signatures")

@@ -13,7 +13,7 @@ import pytest
 import broker.testing
 from docs.api_reference import regenerate
 from docs.build import find_pages
-from tests.project.test_docs import ROOT
+from tests.project.manual import ROOT
 
 pytestmark = pytest.mark.xdist_group("site")  # build only once
 API_PAGES = find_pages("api*.md")

@@ -8,9 +8,9 @@ import pytest
 
 from tests.conformance import wire
 from tests.queues.helpers import offsets, pairs
+from tests.system.faults.full_disk import Trouble, fill
 from tests.system.faults.scene import Scene, text
 from tests.system.faults.shim import Disk
-from tests.system.faults.test_full_disk import Trouble, fill
 
 
 def document(scene, topic_name):

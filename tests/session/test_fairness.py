@@ -8,7 +8,7 @@ import pytest
 from broker import Version
 from broker.packet.packets import Puback, Publish
 from broker.session import flow_control
-from tests.session.test_flow_control import Endpoint
+from tests.session.endpoint import Endpoint
 from tests.support.broker_scenes import config
 from tests.support.peer import Clock, Peer, memory_broker, run_async
 from tests.support.wire import turns

@@ -20,7 +20,7 @@ from tests.message_log.files import write_segments
 from tests.spark import jvm
 from tests.spark.jobs import ROOT, Program
 from tests.spark.logs import AT, EPOCH, NODE, WHO
-from tests.spark.test_object_storage import run_ship
+from tests.spark.shipping import run_ship
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
 from tests.system.faults.daemon import restartable

@@ -19,7 +19,7 @@ from paho.mqtt import publish
 
 from broker import BackgroundBroker, MessageLog
 from spark.session import ROOT
-from tests.project.test_docs import blocks
+from tests.project.manual import blocks
 from tests.spark import jvm
 from tests.spark.lake import Lake
 from tests.support.ports import free_port

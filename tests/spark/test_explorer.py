@@ -6,7 +6,7 @@ from itertools import accumulate
 import pytest
 
 from spark.gold import plots
-from tests.operations.admin.test_dashboard import MARKUP, browser  # noqa: F401
+from tests.operations.admin.chromium import MARKUP, browser  # noqa: F401
 from tests.spark.decoding import NOON, SECOND
 from tests.spark.lake import Lake
 

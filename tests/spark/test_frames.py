@@ -13,7 +13,7 @@ from spark.session import settings_of, temporary_settings
 from tests.spark.decoding import NOON, SECOND, sparkplug
 from tests.spark.lake import Lake
 from tests.spark.logs import closed
-from tests.spark.test_rows import flip
+from tests.spark.rows import flip
 
 AT = datetime(2026, 11, 27, 12, tzinfo=UTC)
 

@@ -23,7 +23,7 @@ from tests.message_log.golden import GOLDEN
 from tests.spark.ingesting import Ingest
 from tests.spark.lake import is_killed, read_folder
 from tests.spark.logs import AT, EPOCH, NODE, WHO, at, closed, opened
-from tests.spark.test_rows import expected, flip
+from tests.spark.rows import expected, flip
 
 LAYOUTS = ["parquet", pytest.param("delta", marks=pytest.mark.full)]
 

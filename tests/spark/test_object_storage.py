@@ -6,7 +6,7 @@ import os
 import pytest
 from deltalake import DeltaTable
 
-from spark import compact, ingest, ship
+from spark import compact, ingest
 from spark.interval import trigger_seconds
 from spark.log.consumers import told
 from spark.session import carried_out
@@ -14,16 +14,13 @@ from spark.storage import locate, remove_tree
 from tests.spark.jobs import Program
 from tests.spark.lake import read_delta
 from tests.spark.logs import EPOCH, NODE, closed, opened
-from tests.spark.test_rows import flip
+from tests.spark.rows import flip
+from tests.spark.shipping import run_ship
 
 
 def run_ingest(spark, log, out, *more):
     flags = ["--log", str(log), "--out", str(out), "--kind", "messages", "--once", *more]
     return carried_out("spark.ingest", lambda: ingest.run(ingest.parser().parse_args(flags), spark))
-
-
-def run_ship(log, target):
-    return ship.main(["--log", str(log), "--to", str(target), "--once"])
 
 
 def delta_table(out, name):

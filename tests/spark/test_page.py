@@ -14,7 +14,7 @@ from spark.page import numbers as n
 from spark.page.document import POLICY, document
 from spark.page.plots import strip
 from spark.page.text import text
-from tests.operations.admin.test_dashboard import browser  # noqa: F401
+from tests.operations.admin.chromium import browser  # noqa: F401
 from tests.spark.report_sample import EMPTY, NASTY, NOON, book, full, nasty
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from spark import __main__ as command
 from spark.silver.tables import read_wide
+from tests.spark.filters import check_filters
 from tests.spark.lake import Lake, is_killed
-from tests.spark.test_delta import check_filters
 
 pytestmark = pytest.mark.filterwarnings("ignore:The pyarrow engine:DeprecationWarning")
 

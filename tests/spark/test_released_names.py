@@ -16,7 +16,7 @@ from spark.errors import Refused
 from spark.report import hour_key, report, written
 from spark.silver.rules import rules_of
 from tests.project import interface
-from tests.project.test_released_interface import breaking_changes
+from tests.project.compatibility import breaking_changes
 from tests.spark.decoding import NOON, RULE, SECOND
 from tests.spark.lake import Lake
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import json
 import pickle
 import zlib
 from pathlib import Path
@@ -17,9 +16,10 @@ from spark.log import rows as rows_module
 from spark.log.listing import Log, Segment
 from spark.log.plan import Hole, Piece
 from spark.log.rows import Lost, Rows, arrow_schema, columns_of
-from spark.schema import BINARY, KINDS, PLACE
+from spark.schema import KINDS
 from tests.message_log.golden import GOLDEN
 from tests.spark.logs import AT, EPOCH, HOUR, NODE, closed, opened, read_all, rows_of
+from tests.spark.rows import expected, flip
 
 
 def reader(root: Path, **how: bool) -> Rows:
@@ -30,30 +30,6 @@ def read(root: Path, low: int, high: int, **how: bool) -> list[dict]:
     """Offsets of the one segment below *root*."""
     (segment,) = Log(str(root), "messages").segments()
     return rows_of(reader(root, **how).read(Piece(segment, low, high)))
-
-
-def expected(kind: str) -> list[dict]:
-    """The golden log by `json`, with the names and types of the tables."""
-    log = Log(str(GOLDEN), kind)
-    found = []
-    for segment in log.segments():
-        data = Path(segment.path).read_bytes()
-        text = zlib.decompress(data, 31) if segment.gz else data
-        for line in text.decode("ascii").splitlines():
-            said = json.loads(line)
-            row = {"node": segment.node, "epoch": segment.epoch}
-            for column in (*PLACE[2:], *KINDS[kind]):
-                row[column.name] = convert(column.name, column.type, said.get(column.key))
-            found.append(row)
-    return found
-
-
-def convert(name: str, kind: str, value):
-    if value is None:
-        return None
-    if name in BINARY:
-        return base64.b64decode(value)
-    return bool(value) if kind == "boolean" else value
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -118,14 +94,6 @@ def test_a_segment_that_is_gone_is_loss(tmp_path: Path) -> None:
         rows_of(reader(tmp_path).read(Piece(segment, 2, 10)))
     (row,) = rows_of(reader(tmp_path, fail_on_data_loss=False).read(Piece(segment, 2, 10)))
     assert (row["offset"], row["lost"], row["bad"][:10]) == (2, 8, "data loss:")
-
-
-def flip(path: Path, offset: int, back: int = 0) -> None:
-    """One bit in the payload of the line of *offset* of a plain segment."""
-    data = bytearray(path.read_bytes())
-    at = data.index(b'{"o":%d,' % offset) + 60
-    data[at] ^= 2
-    path.write_bytes(data)
 
 
 def bad_of(found: list[dict]) -> list[tuple[int, int, str]]:

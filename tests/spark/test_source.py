@@ -22,7 +22,7 @@ from spark.source import register
 from tests.message_log.golden import GOLDEN
 from tests.spark import jvm
 from tests.spark.logs import AT, EPOCH, NODE, closed, opened, read_all
-from tests.spark.test_rows import flip
+from tests.spark.rows import flip
 
 ROOT = Path(__file__).parents[2]
 ORDER = ["node", "epoch", "offset"]

@@ -10,18 +10,9 @@ import pytest
 
 from broker import HookBase, MqttError
 from broker.testing import MqttBroker
+from tests.testing.support import failure, send
 
 PAYLOAD = '{"t": 21.5, "tags": ["é"]}'
-
-
-def failure(call, *arguments, within=0, **options):
-    with pytest.raises(AssertionError) as caught:
-        call(*arguments, within=within, **options)
-    return str(caught.value)
-
-
-def send(client, topic, payload, **options):
-    client.publish(topic, payload, qos=1, **options).wait_for_publish(20)
 
 
 @pytest.mark.parametrize(

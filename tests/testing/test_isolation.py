@@ -13,7 +13,7 @@ from paho.mqtt import publish
 
 from broker import HookBase, NotAuthorized, ProtocolError
 from broker.testing import MqttBroker
-from tests.testing.test_expect import failure, send
+from tests.testing.support import failure, send
 
 IMPORTED_WHILE_FROZEN = """
 import freezegun

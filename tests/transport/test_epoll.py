@@ -27,28 +27,13 @@ from broker.transport.loop import MAX_EVENTS
 from broker.transport.poller import READ
 from broker.transport.tcp import TcpConnection
 from tests.support.peer import run_async
+from tests.transport.eager import Eager
 from tests.transport.sockets import FOREVER, read_size, receive, run, send, serving, turns
 
 pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="epoll is Linux's")
 
 T = TypeVar("T")
 BIG = bytes(range(256)) * (32 << 10)  # 8 MiB
-
-
-class Eager:
-    """A Reader that takes everything, by a function that gets its connection too."""
-
-    read_state = False
-
-    def __init__(self, connection: Connection, work: Callable[[Connection, bytes], None]) -> None:
-        self.connection, self.work = connection, work
-
-    def take(self, data: bytes) -> bytes:
-        self.work(self.connection, data)
-        return b""
-
-    def on_readable(self) -> None:
-        pass
 
 
 def descriptors() -> int:

@@ -13,8 +13,8 @@ from broker.runtime import system
 from broker.transport import loop as daemon_loop
 from broker.transport import poller
 from broker.transport.iteration import LoopIteration
+from tests.transport.eager import Eager
 from tests.transport.sockets import PATIENCE, serving
-from tests.transport.test_epoll import Eager
 
 pytestmark = pytest.mark.skipif(not system.has_epoll(), reason="needs epoll")
 

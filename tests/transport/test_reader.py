@@ -21,7 +21,7 @@ from broker.transport.base import Connection
 from broker.transport.memory import MemoryListener
 from broker.transport.tls import server_context
 from tests.transport.sockets import Tls, handshaken, read_size, receive, run, send, serving, turns
-from tests.transport.test_websocket import BINARY, CLOSE, TEXT, masked, upgrade
+from tests.transport.web import BINARY, CLOSE, TEXT, masked, upgrade
 
 pytestmark = pytest.mark.usefixtures("engine")
 

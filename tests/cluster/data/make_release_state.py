@@ -12,9 +12,9 @@ import time
 from pathlib import Path
 
 from broker.config import VERSION
+from tests.cluster.cable_nodes import LISTEN, serving
 from tests.cluster.harness import KEPT, Cluster
-from tests.cluster.test_cable import LISTEN, serving
-from tests.cluster.test_sessions import doomed_node, subscriber
+from tests.cluster.sessions import doomed_node, subscriber
 from tests.conformance import wire
 from tests.queues.helpers import fill, take
 

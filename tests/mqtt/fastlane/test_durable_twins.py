@@ -27,7 +27,7 @@ from broker.session.recent_entries import disk_queue_of
 from broker.session.runs import QueuedRun
 from broker.store.base import Table
 from broker.store.repair import verify
-from tests.mqtt.fastlane.test_offline import VERSIONS
+from tests.mqtt.fastlane.support import VERSIONS
 from tests.mqtt.fastlane.twins import TURNS, Conversation, One, Side
 from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered, until
 from tests.support.effort import examples

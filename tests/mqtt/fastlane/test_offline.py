@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.packet.enums import Version
+from tests.mqtt.fastlane.support import VERSIONS
 from tests.mqtt.fastlane.twins import Conversation, Side
 from tests.support.effort import examples
 
@@ -61,7 +62,6 @@ def comings_and_goings(careful: bool) -> st.SearchStrategy[dict[str, Any]]:
 
 
 POLICIES = ("drop_newest", "drop_oldest", "disconnect")
-VERSIONS = (Version.MQTT_5, Version.MQTT_3_1_1)
 
 
 @settings(max_examples=examples(400))

@@ -12,7 +12,7 @@ from broker import Broker
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Publish, Subscribe, SubscribeRequest
-from tests.mqtt.fastlane.test_lane import by_hand, joined, take
+from tests.mqtt.fastlane.by_hand import by_hand, joined, take
 from tests.mqtt.fastlane.twins import compare
 from tests.support.effort import examples
 from tests.support.peer import memory_broker, run_async

@@ -5,16 +5,10 @@ import re
 import pytest
 
 from broker.packet.packets import Publish
+from tests.operations.admin.chromium import MARKUP
+from tests.operations.admin.chromium import browser as browser
 from tests.operations.admin.support import TOKEN
 from tests.support.peer import Peer
-from tests.support.tools import require_tool
-
-MARKUP = "<img src=x onerror=alert(1)>"
-BROWSER_FLAGS = [
-    "--disable-gpu",
-    "--no-proxy-server",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-]
 
 
 def test_every_referenced_file_is_served(site):
@@ -22,16 +16,6 @@ def test_every_referenced_file_is_served(site):
     for name in names:
         names += set(re.findall(r'from "\./([^"]+)"', site.get(f"/static/{name}"))) - set(names)
     assert {"style.css", "main.js", "table.js"} < set(names)
-
-
-@pytest.fixture(scope="module")
-def browser():
-    from playwright.sync_api import expect, sync_playwright
-
-    expect.set_options(timeout=30_000)
-    program = require_tool("chromium", "chromium-browser", "google-chrome")
-    with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=program, args=BROWSER_FLAGS)
 
 
 @pytest.mark.full

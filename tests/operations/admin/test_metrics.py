@@ -1,22 +1,15 @@
 import json
-import os
 import re
 import subprocess
 import time
-from pathlib import Path
 
 import pytest
 
 from broker import HookBase
 from broker.operations.admin.metrics import METRICS
+from tests.operations.admin.prometheus import unpacked_prometheus as unpacked_prometheus
 from tests.operations.admin.support import TOKEN
 from tests.support.tools import require_tool
-
-
-@pytest.fixture(autouse=True)
-def unpacked_prometheus(monkeypatch):
-    folder = Path(__file__).parents[3] / "build/prometheus/usr/bin"  # see tests/install.sh
-    monkeypatch.setenv("PATH", str(folder), prepend=os.pathsep)
 
 
 class OddValues(HookBase):

@@ -9,8 +9,8 @@ import trustme
 
 from broker.cli.main import main
 from tests.auth.support import entry
+from tests.operations.admin.chromium import MARKUP, browser  # noqa: F401
 from tests.operations.admin.support import TOKEN
-from tests.operations.admin.test_dashboard import MARKUP, browser  # noqa: F401
 from tests.support.peer import Peer
 
 READ_TOKEN = "a-token-that-only-reads"

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.project.test_docs import JOURNEYS, ROOT
+from tests.project.manual import JOURNEYS, ROOT
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
 

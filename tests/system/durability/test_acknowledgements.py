@@ -45,7 +45,7 @@ from tests.support.durable import (
 )
 from tests.support.peer import Peer, memory_broker, run_async, settle
 from tests.support.wire import turns
-from tests.system.durability.test_restart import LASTING, away, got, lasting, resume
+from tests.system.durability.sessions import LASTING, away, got, lasting, resume
 
 
 async def waits(peer: Peer, *packets: Packet) -> None:

@@ -24,7 +24,7 @@ from tests.support.durable import Machine
 from tests.support.held_store import HeldStore
 from tests.support.peer import WAIT, run_async
 from tests.support.wire import turns
-from tests.system.durability.test_backlogs import Reader, assert_nothing_is_left, away
+from tests.system.durability.backlogs import Reader, assert_nothing_is_left, away
 
 MEMORY_BYTES = 4_000_000  # a connected client then needs several pages for the backlog
 MESSAGE_BYTES = 3600

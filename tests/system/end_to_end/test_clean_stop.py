@@ -10,7 +10,7 @@ from paho.mqtt.client import MQTTv311
 from broker import Broker, Config, HookBase, Protocol
 from broker.hook.base import Hold
 from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel, Will
-from tests.embedding.test_asgi import mounted, serving
+from tests.embedding.asgi_host import mounted, serving
 from tests.support.broker_scenes import config
 from tests.support.durable import Machine, journal_of, slow_disk, until
 from tests.support.peer import Peer, memory_broker, run_async

@@ -19,7 +19,7 @@ import pytest
 
 from tests.spark import jvm
 from tests.support.tools import require_tool
-from tests.system.end_to_end.test_secured_daemon import check_secured_daemon
+from tests.system.end_to_end.secured_daemon import check_secured_daemon
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(2400)]
 

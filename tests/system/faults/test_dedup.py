@@ -24,22 +24,13 @@ from tests.message_log.files import read_log
 from tests.support.effort import case
 from tests.support.line import Line
 from tests.system.faults.daemon import Restartable, restartable
+from tests.system.faults.dedup import PLACES_OF_A_PUBLISH, POINTS
 from tests.system.faults.killer import LOG_TAKES, PLACES, TAKES, VARIABLE, reachable
 
 SETTINGS = (
     *("dedup.enabled=true", "capacity.sys_interval=0", "store.fsync=normal"),
     *("limits.maximum_queued_messages=100000",),
 )
-PLACES_OF_A_PUBLISH = (
-    *("PUBLISH arrives", "append note", "append message", "append delivery", "route", "close batch"),
-    *("commit", "release", "PUBACK leaves"),
-)
-POINTS = [
-    point
-    for place in PLACES_OF_A_PUBLISH
-    for when in ("before", "after")
-    if reachable(point := f"{place}: {when}")
-]
 POINTS_OF_QOS_2 = [
     f"{place}: {when}" for place in ("append held", "commit", "release") for when in ("before", "after")
 ]

@@ -14,34 +14,12 @@ from pathlib import Path
 import pytest
 
 from tests.conformance import wire
-from tests.system.faults.scene import WAIT, Scene, Sender, rest, text, until
+from tests.system.faults.full_disk import Trouble, fill
+from tests.system.faults.scene import WAIT, Sender, rest, text, until
 from tests.system.faults.shim import HELD, Disk
 
 BACK = 10.0  # seconds in which the store is in use again; it tries every second
-SIZE = 4000  # bytes of a message: it fits into no room that happens to be left
 STATE = "$SYS/broker/store/state"
-
-
-class Trouble(Scene):
-    """A scene on a disk that can fail."""
-
-    def __init__(self, disk: Disk) -> None:
-        settings = ("capacity.sys_interval=0.2", "limits.queue_full=refuse")
-        super().__init__(disk.folder, *settings, environ=disk.environ())
-        self.disk = disk
-        self.start()
-
-    def sender(self, topic_name: str = "t") -> Sender:
-        return Sender(self.client(f"sender of {topic_name}"), topic_name, SIZE)
-
-    def crash(self) -> None:
-        """The next one has a disk that works."""
-        self.disk.free()
-        super().crash()
-
-    def close(self) -> None:
-        self.disk.free()
-        super().close()
 
 
 @pytest.fixture
@@ -49,11 +27,6 @@ def scene(tmp_path: Path) -> Iterator[Trouble]:
     (tmp_path / "disk").mkdir()
     with Disk(tmp_path / "disk") as disk, closing(Trouble(disk)) as scene:
         yield scene
-
-
-def fill(disk: Disk) -> None:
-    """Refuse even the store's headroom. test_full_volume.py has the disk on which that helps."""
-    disk.write_error = errno.ENOSPC
 
 
 def break_writes(disk: Disk) -> None:

@@ -19,13 +19,13 @@ import pytest
 from tests.conformance import wire
 from tests.support.effort import case, quick_first
 from tests.support.peer import run_async
-from tests.system.faults import test_dedup as dedup
+from tests.system.faults import dedup
 from tests.system.faults.daemon import Restartable
 from tests.system.faults.history import Arrived
 from tests.system.faults.killer import MISSING, PLACES, VARIABLE, Place, find, reachable
 from tests.system.faults.peer import Peer
 from tests.system.faults.points import SETTINGS, TOPIC, Scene, ask, first, scene
-from tests.system.faults.test_kill_points_states import STATES
+from tests.system.faults.states import STATES
 
 # ---- messages. What is left: what the subscriber gets before the publisher is back
 

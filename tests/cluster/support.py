@@ -1,0 +1,54 @@
+"""Clients and checks that several of the cluster's tests use."""
+
+from tests.conformance import wire
+from tests.queues.helpers import take
+from tests.support.nats import WAIT_SECONDS, wait_for
+
+# The permissions that the guide names.
+ACCOUNT = """
+accounts {MQ {jetstream {max_file: 10GB}, users: [{user: ann, password: x, permissions {
+  publish: ["mq.>", "$JS.API.>", "$JS.SNAPSHOT.>", "_INBOX.>"], subscribe: ["mq.>", "_INBOX.>"]
+}}]}}
+no_auth_user: ann
+"""
+
+
+def kill_leaders(cluster):
+    """Make a server that was only given a copy the leader of each stream."""
+    for name in ("MQ_LOG", "MQ_SHARED", "MQ_STATE", "MQ_STREAMS"):
+        leader = cluster.leader(name)
+        cluster.server.api(f"STREAM.LEADER.STEPDOWN.{name}")
+        wait_for(lambda: cluster.leader(name) is not leader)  # noqa: B023
+    cluster.servers[-1].kill()
+    for name in ("MQ_LOG", "MQ_SHARED", "MQ_STATE", "MQ_STREAMS"):
+        cluster.leader(name)
+
+
+def watch(node, topic_filter, client_id="watcher"):
+    client = node.connect(client_id)
+    client.subscribe(topic_filter, qos=1)
+    client.auto_ack = True
+    return client
+
+
+def receive(client):
+    return client.expect("PUBLISH", timeout=WAIT_SECONDS).payload
+
+
+def watch_for_death(node, observer):
+    """Return a client on *observer* that gets one message when *node* is declared dead."""
+    node.connect("canary", will=wire.will("death", b"dead", qos=1))
+    return watch(observer, "death")
+
+
+def gauge(node, name):
+    return node.broker._core.cluster.gauges()[f"cluster/{name}"]
+
+
+def wait_rejoined(node):
+    wait_for(lambda: gauge(node, "fences") and gauge(node, "state") == "ready", "the node to rejoin")
+
+
+async def replay(node, topic_name, count, start="oldest"):
+    async with node.broker.streams.subscribe(topic_name, start=start) as records:
+        return await take(records, count)
