@@ -124,7 +124,7 @@ async def test_on_dropped_once_with_a_reason() -> None:
 
 
 def test_every_reason_is_in_the_table() -> None:
-    source = "".join(file.read_text() for file in CONTRACT.parents[1].glob("broker/**/*.py"))
+    source = "".join(file.read_text() for file in CONTRACT.parents[2].glob("broker/**/*.py"))
     given = set(re.findall(r'dropped\([^()]*(?:\([^()]*\))?[^()]*"(\w+)"(?: if|\))', source))
     given |= set(re.findall(r'_drop\([^()]*(?:\([^()]*\))?[^()]*"(\w+)"\)', source))
     table = CONTRACT.read_text().partition("## Reasons")[2]
