@@ -31,7 +31,7 @@ class Encoder:
     def __init__(self, context: BridgeContext, limits: ServerLimits) -> None:
         settings = context.settings
         self._context = context
-        self._may_retain = settings.retain and limits.retain_available
+        self.may_retain = settings.retain and limits.retain_available
         self._maximum_age = settings.maximum_age
         self._maximum_packet_size = min(settings.maximum_packet_size, limits.maximum_packet_size)
         # The loop mark can take a message over the limit, at which another pybroker disconnects.
@@ -66,7 +66,7 @@ class Encoder:
         length = varint_bytes(size) if size <= VARINT_MAX else b""
         if not length or 1 + len(length) + size > self._maximum_packet_size:
             raise PacketTooLarge(f"packets over {self._maximum_packet_size} bytes are too large")
-        first_byte = 0x30 | is_duplicate << 3 | qos << 1 | (message.client_id == RETAIN and self._may_retain)
+        first_byte = 0x30 | is_duplicate << 3 | qos << 1 | (message.client_id == RETAIN and self.may_retain)
         return b"%c%b%b%b%b%b" % (first_byte, length, topic, identifier, block, payload)
 
     def _encode_topic(self, topic_name: str) -> bytes:

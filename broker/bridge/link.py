@@ -89,6 +89,8 @@ class Link:
         if context.is_connected and 0 < gauges["pace"] * BEHIND_SECONDS < gauges["queued"]:
             limit = "the remote broker's limit" if self.outbox.pace.is_slowed else "bridges.maximum_rate"
             yield f"has {gauges['queued']} messages waiting, and sends {gauges['pace']} a second ({limit})"
+        if problem := self.outbox.retain_support.describe_problem():
+            yield problem
         yield from self._requests.problems()
         if context.incoming_problem:
             yield context.incoming_problem

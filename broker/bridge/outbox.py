@@ -8,6 +8,7 @@ from broker.bridge.encoder import Obsolete
 from broker.bridge.order import finish_in_order
 from broker.bridge.pace import Pace
 from broker.bridge.progress import NEW, Flight, Stage
+from broker.bridge.retain_limits import RetainSupport
 from broker.bridge.retries import Failure, Retries
 from broker.bridge.set_aside import SetAside
 from broker.bridge.watchdog import DISCARD_TIMEOUT_SECONDS, SHORTEST_TIMEOUT_SECONDS, Watchdog, sent_by
@@ -26,6 +27,7 @@ class Outbox:
         self.progress = backlog.progress
         self.pace = Pace(context)
         self.retries = Retries(context.settings.retry_delay, self.pace)
+        self.retain_support = RetainSupport(context)
         self.watchdog = Watchdog()
         self.discard_watchdog = Watchdog(DISCARD_TIMEOUT_SECONDS)
 

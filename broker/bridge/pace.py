@@ -19,6 +19,7 @@ from typing import Final
 
 from broker.bridge.context import BridgeContext
 from broker.bridge.progress import Flight
+from broker.bridge.retain_limits import RetainSpacing
 
 MEASURE_SECONDS: Final = 1.0  # services state their limits for each second
 RECENT_SECONDS: Final = 2.0
@@ -45,6 +46,7 @@ class Pace:
 
     def __init__(self, context: BridgeContext) -> None:
         self._context = context
+        self.spacing = RetainSpacing(context)
         self._maximum = context.settings.maximum_rate or inf
         self.rate: float = self._maximum
         self.is_limited = self.rate < inf
@@ -131,6 +133,8 @@ class Pace:
         self.closes_at_limit |= len(offsets) == MIN_CLOSES
 
     def record_refusal(self, flight: Flight, now: float) -> None:
+        if self.spacing.explains([flight], now):
+            return
         if not self._blames_link([flight]) or now - self._slowed_at < MEASURE_SECONDS:
             return
         self._refusals.append(now)
@@ -139,6 +143,8 @@ class Pace:
 
     def record_loss(self, flights: list[Flight], now: float) -> bool:
         """Record messages that will get no answer on their connection. Return True if that slows the pace."""
+        if self.spacing.explains(flights, now):
+            return True
         return self._blames_link(flights) and self._slow_down(now, is_costly=True)
 
     def _blames_link(self, flights: Iterable[Flight]) -> bool:
@@ -159,6 +165,7 @@ class Pace:
     def _slow_down(self, now: float, is_costly: bool) -> bool:
         if not self.may_slow_down or now - self._accepted_at > OUTAGE_SECONDS:
             return False
+        self.spacing.end()
         measured = self._measure(MEASURE_SECONDS if is_costly else RECENT_SECONDS)
         is_first = self._measured == inf
         is_similar = 1 / SIMILAR_RATIO < measured / self._measured < SIMILAR_RATIO
@@ -197,10 +204,7 @@ class Pace:
             self._set_rate(self._undo_rate)
             self._undo_rate = None
         elif now - max(self._slowed_at, self._recovered_at) > FORGET_SECONDS:
-            self.failed_topics.clear()
-            self.closes_at_limit = False
-            self._measured = inf
-            self._set_rate(self._maximum)
+            self.forget()
         elif self._is_busy and self.is_slowed:
             self._busy_seconds += seconds
             if not self._is_rough:
@@ -209,6 +213,13 @@ class Pace:
             elif self._undo_rate is None:
                 self._set_rate(self.rate * 2**seconds)
         self._is_busy = False
+
+    def forget(self) -> None:
+        """Return to full speed, because the failures are old or had another cause."""
+        self.failed_topics.clear()
+        self.closes_at_limit = False
+        self._measured = inf
+        self._set_rate(self._maximum)
 
     def _set_rate(self, rate: float) -> None:
         self.rate = min(max(rate, MIN_RATE), self._maximum)

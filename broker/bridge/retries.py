@@ -103,6 +103,7 @@ class Retries:
 
     def sweep(self, now: float) -> None:
         """Forget old verdicts, and the probes for which no message was found."""
+        self.has_changed |= self._pace.spacing.sweep(now)
         if self.verdicts:
             recent = now - VERDICT_SECONDS
             self.verdicts = {name: entry for name, entry in self.verdicts.items() if entry.time > recent}
@@ -194,6 +195,8 @@ class Retries:
             self.has_changed = True
 
     def is_blocked(self, topic_name: str) -> bool:
+        if topic_name in self._pace.spacing.resting:
+            return True
         return topic_name in self._blockers and topic_name not in self._probes
 
     def is_due(self, flight: Flight, now: float, has_followers: bool, is_early: bool) -> bool:
@@ -202,6 +205,8 @@ class Retries:
         *has_followers* says that others wait behind it. While the connection *is_early*, other messages go
         before one that may end it.
         """
+        if flight.topic_name in self._pace.spacing.resting:
+            return False
         history = self.histories.get(flight)
         blocker = self._blockers.get(flight.topic_name)
         if history is not None and (blocker is flight or history.is_overtaken):

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
+from math import inf
 from typing import Final
 
-from broker.bridge.context import BridgeContext
+from broker.bridge.context import RETAIN, BridgeContext
 from broker.bridge.encoder import Encoder, Obsolete
 from broker.bridge.order import supersede_retained
 from broker.bridge.outbox import Outbox
@@ -48,6 +49,8 @@ class Sender:
         self._watchdog = outbox.watchdog
         self._discard_watchdog = outbox.discard_watchdog
         self._pace = outbox.pace
+        self._retain_support = outbox.retain_support
+        self._retained_at = -inf  # when the latest retained message was sent
         self._pace_timer: asyncio.TimerHandle | None = None
         self._last_answered = 0  # the highest `Flight.attempt` with an answer on this connection
         self._has_timed_out = False
@@ -93,6 +96,8 @@ class Sender:
         unanswered = self._find_unanswered()
         ending = self._connection.ended.result() if self._connection.ended.done() else None
         is_related = False
+        if ending is not None and ending.by_server:
+            self._retain_support.record_close(self._clock() - self._retained_at < SUSPECT_DELAY_SECONDS)
         if unanswered and ending is not None and ending.by_server and not is_explained:
             is_related = ending.reason_code not in UNRELATED_CODES
             if is_related:
@@ -117,7 +122,12 @@ class Sender:
         reason = "the connection ends when the remote broker gets it"
         if reason_code is not None:
             reason += f", with {describe_reason(reason_code)}"
-        self._outbox.fail(unanswered[0], failure, reason)
+        [culprit] = unanswered
+        if failure is Failure.DISCONNECTION and self._has_retain_flag(culprit.record, culprit):
+            self._retain_support.record_culprit(culprit, culprit not in self._retries.histories)
+        else:
+            self._retain_support.trial = None
+        self._outbox.fail(culprit, failure, reason)
 
     def tick(self) -> None:
         """Act on the deadlines that have passed. Call this several times a second."""
@@ -203,7 +213,8 @@ class Sender:
         for index, flight in enumerate(waiting):
             has_followers = counts[flight.topic_name] > 1 or flight.topic_name in self._progress.passed_over
             is_suspect = flight.losses >= SUSPICIOUS_LOSSES
-            if not retries.is_due(flight, now, has_followers, is_early):
+            is_trial = flight is self._retain_support.trial
+            if not (is_trial or retries.is_due(flight, now, has_followers, is_early)):
                 retries.waiting.append(flight)
             elif not self._has_room(flight.record, now) or (is_suspect and self._unanswered):
                 self._is_stalled = True
@@ -229,7 +240,8 @@ class Sender:
             if not (unread and limit and self._has_room(unread[0], now)):
                 return
             record = unread.popleft()
-            if record.offset >= progress.next_offset and not (retries.histories or progress.passed_over):
+            may_be_blocked = retries.histories or progress.passed_over or self._pace.spacing.resting
+            if record.offset >= progress.next_offset and not may_be_blocked:
                 progress.next_offset = record.offset + 1
             elif not self._claim(record):
                 continue
@@ -275,8 +287,8 @@ class Sender:
     def _send_record(self, record: Record, flight: Flight | None, now: float) -> int:
         """Queue the next packet of a message and return its size, or give the message up and return 0."""
         message = record.message
-        if flight is not None and flight.is_superseded:
-            message = message.with_(client_id="")  # without RETAIN
+        if message.client_id == RETAIN and not self._has_retain_flag(record, flight):
+            message = message.with_(client_id="")
         qos = message.qos if message.qos <= self._maximum_qos else self._maximum_qos
         if qos and self._retries.verdicts and self._outbox.set_aside_untried(message, flight):
             self._needs_commit = True
@@ -298,6 +310,10 @@ class Sender:
             self._needs_commit = self._needs_commit or not isinstance(error, Obsolete)
             return 0
         self._packets.append(packet)
+        if message.client_id == RETAIN:
+            self._retained_at = now
+            if self._pace.spacing.record_sent(message.topic_name, now):
+                self._retries.has_changed |= message.topic_name in self._progress.passed_over
         if self._pace.is_limited:
             self._pace.record_sent()
         if flight is not None and qos:
@@ -316,6 +332,12 @@ class Sender:
             self._outbox.abandon(flight)
             return 0
         return len(packet)
+
+    def _has_retain_flag(self, record: Record, flight: Flight | None) -> bool:
+        support = self._retain_support
+        if record.message.client_id != RETAIN or support.is_forbidden or not self._encoder.may_retain:
+            return False
+        return flight is None or not (flight.is_superseded or flight is support.trial)
 
     def _encode_pubrel(self, packet_id: int) -> bytes:
         return encode(Pubrel(packet_id), self._context.version)
@@ -380,6 +402,12 @@ class Sender:
         retries = self._retries
         is_oldest = next(iter(flights)) == flight.packet_id
         del flights[flight.packet_id]
+        if flight is self._retain_support.trial:
+            self._retain_support.record_passed_trial(flight)
+            self._pace.forget()
+        elif self._has_retain_flag(flight.record, flight):
+            self._retain_support.is_confirmed = True
+            self._pace.spacing.record_accepted(flight.topic_name, flight.sent_at or now)
         self._context.sent += not flight.is_repeat
         if flight.number > retries.last_accepted:
             retries.last_accepted = flight.number
@@ -403,6 +431,7 @@ class Sender:
         flight.stage = NEW  # the identifier is free again [MQTT5 4.3.3]
         flight.is_duplicate = False
         flight.losses = 0
+        self._retain_support.trial = None
         failure = FAILURE_BY_CODE.get(packet.reason_code, Failure.REFUSAL)
         reason = f"the remote broker answered {describe_reason(packet.reason_code, packet.properties)}"
         self._outbox.fail(flight, failure, reason)
@@ -449,6 +478,9 @@ class Sender:
             self._watchdog.extend_timeout()
         if len(overdue) >= MIN_DISCARDED:
             self._pace.record_loss(overdue, now)
+        else:
+            self._pace.spacing.explains(overdue, now)
+        self._retain_support.trial = None
         first.has_failed = True
         history = self._retries.histories.get(first)
         is_alone = history is not None and history.is_overtaken  # its topic is not at fault

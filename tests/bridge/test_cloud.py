@@ -167,6 +167,67 @@ def test_maximum_rate_holds_back_qos_0_too(site):
     assert problems(edge.broker)[0].endswith("and sends 1 a second (bridges.maximum_rate)")
 
 
+@pytest.mark.parametrize(
+    ("version", "excess", "settings"),
+    [
+        ("3.1.1", "ignore", {}),
+        ("5", 0x97, {"maximum_rate": 90}),
+        full("5", 0x97, {}),
+        full("5", "ignore", {}),
+    ],
+)
+def test_a_limit_on_retained_topics_delays_only_those(site, version, excess, settings):
+    retained = {}
+
+    def judge(packet):
+        if packet.retain:
+            if edge.clock() < retained.get(packet.topic_name, (0,))[0] + 1:
+                return excess
+            retained[packet.topic_name] = (edge.clock(), packet.payload)
+        return 0
+
+    remote = site.scripted(judge, {"receive_maximum": 100})
+    edge = site.bridged(remote.port, topic("#"), version=version, in_flight=100, **settings)
+    edge.publish("other", "first", qos=1)
+    wait_until(lambda: gauge(edge, "sent"))
+    remote.session_present = True
+    newest = send_backlog(edge, 150, 3, qos=1, retain=True)
+    publish_all(edge, "other", [b"other"] * 50)
+    wait_until(lambda: remote.accepted.count(b"other") >= 50)
+    assert gauge(edge, "pace") == settings.get("maximum_rate", 0) and gauge(edge, "queued") > 50
+    remote.judge = lambda packet: retained.update({packet.topic_name: (0, packet.payload)}) or 0
+    hurry(edge, lambda: not gauge(edge, "queued"))
+    assert {name: payload for name, (_, payload) in retained.items()} == newest
+    assert {b"%d" % number for number in range(150)} <= set(remote.accepted)
+
+
+@pytest.mark.parametrize("topics", [200, 1])
+def test_a_remote_that_forbids_retain_gets_everything_without_it(site, topics):
+    remote = site.scripted(lambda packet: "close" if packet.retain else 0)
+    edge = site.bridged(remote.port, topic("#"), version="3.1.1")
+    send_backlog(edge, 200, topics, qos=1, retain=True)
+    edge.publish("other", "other", qos=1)
+    wait_until(lambda: len(set(remote.accepted)) == 201)
+    assert remote.connections < 10 and "bridges.retain = false" in problems(edge.broker)[-1]
+
+
+def test_the_setting_is_named_if_retained_qos_0_ends_connections(site):
+    remote = site.scripted(lambda packet: "close" if packet.retain else 0)
+    edge = site.bridged(remote.port, topic("#"), version="3.1.1")
+    edge.publish("t", "x", retain=True)
+    wait_until(lambda: any("bridges.retain = false" in each for each in problems(edge.broker)))
+
+
+def test_forbidden_topics_do_not_cost_the_others_their_retain_flag(site):
+    remote = site.scripted(lambda packet: "close" if packet.topic_name.startswith("t/") else 0)
+    remote.session_present = True
+    edge = site.bridged(remote.port, topic("#"), version="3.1.1")
+    send_backlog(edge, 4, 4, qos=1, retain=True)
+    edge.publish("other", "other", qos=1, retain=True)
+    wait_until(lambda: remote.accepted)
+    assert all(each.retain for each in remote.of_type(Publish) if each.topic_name == "other")
+
+
 def subscribed_filters(remote):
     return [packet.requests[0].topic_filter for packet in remote.of_type(Subscribe)]
 
