@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from broker.cluster.errors import Fenced
 from broker.runtime.futures import fail
-from broker.runtime.timing import monotonic
+from broker.runtime.timing import elapsed
 
 log = logging.getLogger("broker.cluster")
 
@@ -63,13 +63,13 @@ class Lease:
 
     @property
     def has_lapsed(self) -> bool:
-        return monotonic() - self.renewed_at > self._usable_seconds
+        return elapsed() - self.renewed_at > self._usable_seconds
 
     def is_held(self) -> bool:
         """Return True if the node may act. This fences a process that was paused, before any timer runs."""
-        if self._is_open and monotonic() - self.renewed_at > self._usable_seconds:
-            seconds = monotonic() - self.renewed_at
-            is_cut_off = monotonic() - self.heard_at > self._usable_seconds
+        if self._is_open and elapsed() - self.renewed_at > self._usable_seconds:
+            seconds = elapsed() - self.renewed_at
+            is_cut_off = elapsed() - self.heard_at > self._usable_seconds
             if is_cut_off or seconds > PATIENCE_LEASES * self._usable_seconds:
                 self.fence(f"it could not renew its lease in NATS for {seconds:.1f} s (cluster.lease)")
         return self._is_open

@@ -21,7 +21,7 @@ from broker.cluster.connection import NatsConnection
 from broker.cluster.errors import ClusterError, NoAnswer, WriteConflict
 from broker.cluster.lease import PATIENCE_LEASES
 from broker.cluster.records import Record, SharedRecords
-from broker.runtime.timing import monotonic, sleep
+from broker.runtime.timing import elapsed, sleep
 
 log = logging.getLogger("broker.cluster")
 
@@ -60,7 +60,7 @@ class Members:
         lease = nats.lease
         self.on_dead: list[Callable[[str], None]] = []
         self.renewal_seconds = min(1.0, lease.seconds / 8)
-        self.checkpointed_at = monotonic()
+        self.checkpointed_at = elapsed()
         self._shared = shared
         self._nats = nats
         self._commands = commands
@@ -131,7 +131,7 @@ class Members:
     def set_checkpoint(self, position: int) -> None:
         """Declare that this node's saved sessions are complete up to *position*."""
         self._checkpoint = position
-        self.checkpointed_at = monotonic()
+        self.checkpointed_at = elapsed()
 
     async def read_checkpoint(self, node_id: str) -> int:
         peer = self._peers.get(node_id)
@@ -176,7 +176,7 @@ class Members:
 
     async def _renew_forever(self) -> None:
         while True:
-            await sleep(self._lease.renewed_at + self.renewal_seconds - monotonic())
+            await sleep(self._lease.renewed_at + self.renewal_seconds - elapsed())
             if self._has_left:
                 return
             await self._renew()
@@ -191,7 +191,7 @@ class Members:
                 "stopped": stopped,
             }
             value = json.dumps(self._describe() | fields).encode()
-            sent_at = monotonic()
+            sent_at = elapsed()
             try:
                 self._sequence = await self._shared.put(KIND, lease.node_id, value, self._sequence)
             except WriteConflict:
@@ -203,7 +203,7 @@ class Members:
         lease = self._lease
         while True:
             await sleep(self.renewal_seconds)
-            if monotonic() - lease.renewed_at > 2 * self.renewal_seconds and not self._has_left:
+            if elapsed() - lease.renewed_at > 2 * self.renewal_seconds and not self._has_left:
                 others = [node_id for node_id in self.live() if node_id != lease.node_id]
                 if len(others) < 2:  # too few for a majority once one is lost, so NATS decides
                     lease.heard_at = max(lease.heard_at, self._nats.stored_at)
@@ -213,7 +213,7 @@ class Members:
     async def _call_out(self, node_id: str) -> None:
         """Tell a node that this one is alive. The lease counts as heard once most nodes have answered."""
         lease = self._lease
-        asked_at = monotonic()
+        asked_at = elapsed()
         with suppress(NoAnswer):
             answer = await self._commands.ask(node_id, ALIVE_COMMAND, lease.node_id.encode(), lease.seconds)
             if answer and self.is_live(node_id):
@@ -238,7 +238,7 @@ class Members:
         peer = self._peers.setdefault(node_id, Peer(fields, 0))
         peer.fields = fields
         peer.sequence = record.sequence
-        peer.seen_at = monotonic()
+        peer.seen_at = elapsed()
         if fields["stopped"]:
             if fields.get("dead") and peer.state == "live" and self._is_watching:
                 log.warning("node %s is dead: it has not renewed its lease", fields["name"])
@@ -249,12 +249,12 @@ class Members:
         node_id = data.decode()
         if not self.is_live(node_id):
             return b""
-        self._peers[node_id].seen_at = monotonic()
+        self._peers[node_id].seen_at = elapsed()
         return b"heard"
 
     async def _watch_forever(self) -> None:
         while True:
-            asked_at = monotonic()
+            asked_at = elapsed()
             await self._shared.catch_up()  # proves that no renewal before `asked_at` was missed
             for node_id, peer in tuple(self._peers.items()):
                 if peer.state != "live":

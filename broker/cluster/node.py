@@ -36,7 +36,7 @@ from broker.core.cluster import ClusterNode, CommandHandler
 from broker.errors import MqttError, ReasonCode
 from broker.mqtt.state import MqttState
 from broker.runtime.diagnostics import quote
-from broker.runtime.timing import monotonic, sleep
+from broker.runtime.timing import elapsed, sleep
 from broker.store.budget import Shortage
 
 log = logging.getLogger("broker.cluster")
@@ -59,6 +59,7 @@ class Node(ClusterNode):
         self.counters = Counter(
             claims=0, adopted_sessions=0, fences=0, diverged_logs=0, lost_queue_messages=0
         )
+        self.waiting_sessions = 0  # offline sessions of former nodes, for which no node has room
         self.on_fence: list[Callable[[], None]] = []  # close clients and forget state, without writing
         self.on_rejoin: list[Callable[[], Awaitable[None]]] = []  # run under the new ID, before "ready"
         self.on_sync: list[Callable[[], Awaitable[None]]] = []  # finish the writes begun so far
@@ -124,6 +125,11 @@ class Node(ClusterNode):
         if older := self.members.older_than(FORMAT):
             names = ", ".join(map(quote, older))
             found.append(f"an older pybroker runs on {names}, and ignores bans and changes to users")
+        if self.waiting_sessions:
+            found.append(
+                f"{self.waiting_sessions} offline sessions of a former node wait for a node with room; "
+                "add one, or raise capacity.maximum_bytes"
+            )
         return found
 
     def _check_copies(self) -> None:
@@ -158,13 +164,14 @@ class Node(ClusterNode):
             "state": self.state,
             "nodes": len(self.members.live()),
             "lag": max(0, follower.newest - follower.sequence),
-            "checkpoint_age_ms": round(1e3 * (monotonic() - self.members.checkpointed_at)),
+            "checkpoint_age_ms": round(1e3 * (elapsed() - self.members.checkpointed_at)),
             "append_time_us": round(1e6 * self.log.append_seconds),
             "appends": self.log.appends,
             "snapshots": self.log.trimmer.snapshots_written,
             "retries": self.nats.retries,
             "gaps": follower.gaps + self.shared.follower.gaps,
             "qos0_dropped": self.distributor.dropped,
+            "waiting_sessions": self.waiting_sessions,
             "store_full": int(self.quota.is_full),
             "missing_copies": max(len(stream.copies.missing) for stream in self.streams.all),
             **self.counters,

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import zlib
+from collections import deque
 
 from broker.cluster.entries import INDEX_BITS
 from broker.cluster.errors import Fenced
@@ -23,6 +24,9 @@ from broker.runtime.timing import monotonic, sleep
 log = logging.getLogger("broker.cluster")
 
 SESSIONS_PER_STEP = 5000  # each has a task
+# Memory for each byte of a record. Short wildcard filters come near this; messages need about one.
+MAX_EXPANSION = 100
+MAX_FILTER_BYTES = 32 << 10  # about a thousand subscriptions
 RESCAN_SECONDS = 1.0
 MAX_FILL = 1 / 2  # of the memory budget; offline backlogs stop growing at five eighths
 MAX_LATE_FILL = 3 / 4  # once the wait is over
@@ -44,6 +48,7 @@ class Adoption:
             self._node_died.clear()
             if not self._node.members.dead():
                 self._wait_until = None
+                self._node.waiting_sessions = 0
                 await self._node_died.wait()
                 continue
             try:
@@ -69,20 +74,30 @@ class Adoption:
         live = node.members.live()
         fill = await self._allowed_fill() if any(orphans.values()) else MAX_FILL
         with_room = self._nodes_below(fill)
-        room = fill * node.core.budget.maximum - node.core.budget.used
-        share = []
+        node.waiting_sessions = 0 if with_room else sum(map(bool, orphans.values()))
+        share = {}
         for client_id, size in orphans.items():
             candidates = with_room if size else live
-            if not candidates or candidates[zlib.crc32(client_id.encode()) % len(candidates)] != node.id:
-                continue
-            if room > 0 or not size:
-                share.append(client_id)
-                room -= size
-        for start in range(0, len(share), SESSIONS_PER_STEP):
-            await self._claims.adopt(share[start : start + SESSIONS_PER_STEP])
+            if candidates and candidates[zlib.crc32(client_id.encode()) % len(candidates)] == node.id:
+                share[client_id] = size
+        urgent = [client_id for client_id, size in share.items() if not size]
+        for start in range(0, len(urgent), SESSIONS_PER_STEP):
+            await self._claims.adopt(urgent[start : start + SESSIONS_PER_STEP])
+        await self._adopt_up_to(fill, deque(each for each in share.items() if each[1]))
         if not with_room and all(orphans.values()):
             await self._wait_for_room(len(orphans))
         return False
+
+    async def _adopt_up_to(self, fill: float, waiting: deque[tuple[str, int]]) -> None:
+        """Take sessions in steps that fit even at their largest, and measure the room after each."""
+        budget = self._node.core.budget
+        while waiting and (room := fill * budget.maximum - budget.used) > 0:
+            step: list[str] = []
+            while waiting and room > 0 and len(step) < SESSIONS_PER_STEP:
+                client_id, size = waiting.popleft()
+                step.append(client_id)
+                room -= size
+            await self._claims.adopt(step)
 
     async def _wait_for_room(self, count: int) -> None:
         """Return when a node has room, or another has died."""
@@ -125,7 +140,7 @@ class Adoption:
 
 
 async def _find_orphans(node: Node) -> dict[str, int]:
-    """Return the ClientIDs without a live owner, each with the room to wait for, which may be 0."""
+    """Return the ClientIDs without a live owner, each with the most memory it may need, or 0 if urgent."""
     found = {}
     async for record in node.records.scan(RECORD_KIND, skips_newer=True):  # live nodes write those
         try:
@@ -135,8 +150,14 @@ async def _find_orphans(node: Node) -> dict[str, int]:
             continue
         if not node.members.is_live(head.owner):
             is_urgent = head.connected or head.loading or head.will_id
-            backlog_bytes = head.paged_bytes + len(head.tail) + len(head.payloads) * MIN_PAYLOAD_BYTES
-            size = 0 if is_urgent else SESSION_BYTES + backlog_bytes
+            size = 0 if is_urgent else _largest_size(head)
             found[record.name] = (head.owner, size)
     await node.shared.catch_up()  # an unknown owner may have just joined
     return {client_id: size for client_id, (owner, size) in found.items() if not node.members.is_live(owner)}
+
+
+def _largest_size(head: Head) -> int:
+    """A record does not show how much of it is subscriptions. Assume that up to a point, all of it is."""
+    stored_bytes = head.paged_bytes + len(head.tail)
+    subscription_bytes = MAX_EXPANSION * min(stored_bytes, MAX_FILTER_BYTES)
+    return SESSION_BYTES + subscription_bytes + stored_bytes + len(head.payloads) * MIN_PAYLOAD_BYTES
