@@ -109,6 +109,10 @@ def build_services(core: MqttState) -> list[Service]:
         from broker.cluster.sessions import ClusterSessions
 
         services.append(ClusterSessions(core, node))
+    if core.journal.has_store:
+        from broker.core.device_records import DeviceRecords
+
+        services.append(DeviceRecords(core))
     services.append(mqtt_server)
     if core.pager is not None:
         services.append(AbsentMembers(core))
@@ -179,6 +183,7 @@ def build_core(
     )
     flow = FlowControl(budget, clock, limits.maximum_queued_bytes, limits.stall_timeout)
     drop_reporter = DropReporter(config, clock)
+    drop_reporter.refusal_observers.append(access.devices.record_refusal)
     drop_observers: list[DropCallback] = [hooks.on_dropped]
 
     def dropped(client_id: str, message: Message | None, reason: str) -> None:

@@ -44,6 +44,9 @@ class Refusals:
         """Yield the ClientIDs that were refused, with the most recent first."""
         return reversed(self._by_client)
 
+    def forget(self, client_id: str) -> None:
+        self._by_client.pop(client_id[:MAX_TEXT_CHARACTERS], None)
+
     def last_of(self, client_id: str) -> Refusal | None:
         return self._by_client.get(client_id[:MAX_TEXT_CHARACTERS])
 

@@ -24,6 +24,7 @@ RUN groupadd --gid 1883 pybroker && useradd --uid 1883 --gid 1883 --home-dir /da
 # Nothing here overrides a setting: the address applies only if the configuration has none.
 ENV PATH=/opt/pybroker/bin:$PATH \
     STATE_DIRECTORY=/data \
+    PYBROKER_DEFAULT_CONFIG=/data/broker.toml \
     PYBROKER_DEFAULT_LISTEN=tcp://0.0.0.0:1883 \
     PYBROKER_ADDRESS_FILE=/dev/shm/pybroker-addresses
 USER 1883:1883

@@ -47,6 +47,7 @@ class Authenticator(HookBase):
         self._workers = Workers("auth", count_hash_threads(settings.hash_threads))
         self._make_throttle = partial(LoginThrottle, settings.failure_delay, timeout, clock)
         self._throttle = self._make_throttle()
+        self._cheap_throttle = self._make_throttle()  # so that cheap logins never wait behind slow ones
         self.passwords = Passwords(settings.password_file, self._workers) if settings.password_file else None
         self._tokens = _load_tokens(settings.jwt, self._workers, clock) if settings.jwt.enabled else None
         self._callback = HttpCallback(settings.http, clock, wall) if settings.http.url else None
@@ -62,7 +63,7 @@ class Authenticator(HookBase):
 
     def problems(self) -> Iterable[Problem]:
         """Return what keeps clients from logging in."""
-        methods = (self._tokens, self._callback)
+        methods = (self._tokens, self._callback, self._throttle, self._cheap_throttle)
         return [Problem(text) for method in methods if method is not None for text in method.problems()]
 
     def prepare_reload(self) -> Callable[[], None]:
@@ -70,7 +71,10 @@ class Authenticator(HookBase):
 
     async def stop(self) -> None:
         self._throttle = self._make_throttle()  # the next start may use another event loop
+        self._cheap_throttle = self._make_throttle()
         self._workers.stop()
+        if self.passwords:
+            self.passwords.stop()
         if self._callback:
             self._callback.service.stop()
         if self._tokens:
@@ -83,8 +87,9 @@ class Authenticator(HookBase):
         if packet.user_name or packet.password:
             credentials = (packet.user_name or "", packet.password or b"")
             verify = partial(self._verify, client, *credentials)
+            throttle = self._cheap_throttle if self._is_cheap(*credentials) else self._throttle
             try:
-                client.login = await self._throttle.run(client.address, *credentials, verify)
+                client.login = await throttle.run(client.address, *credentials, verify)
             except MqttError:
                 if self.passwords and packet.user_name in self.passwords.hashes:
                     client.attributes[KNOWN_USER] = True
@@ -95,6 +100,13 @@ class Authenticator(HookBase):
         if anonymous != "everywhere" and not (anonymous == "loopback" and client.local):
             raise NotAuthorized(f'the client sent no credentials (auth.anonymous = "{anonymous}")')
         client.user_name = packet.user_name = None
+
+    def _is_cheap(self, user_name: str, password: bytes) -> bool:
+        if self.passwords is None or (self._tokens and TOKEN.fullmatch(password)):
+            return False
+        return (not self._callback or user_name in self.passwords.hashes) and self.passwords.is_cheap(
+            user_name
+        )
 
     async def _verify(self, client: ClientInfo, user_name: str, password: bytes) -> Login:
         if not password:

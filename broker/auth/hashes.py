@@ -13,6 +13,8 @@ from types import ModuleType
 from broker.runtime.extras import needs_extra
 
 DEFAULT_ITERATIONS = 210_000
+GENERATED_ITERATIONS = 1  # a generated password cannot be guessed at any speed
+GENERATED_BYTES = 17
 MAX_ITERATIONS = 10_000_000
 MAX_ARGON2_KIB = 2 << 20
 SALT_BYTES = 12  # the only length that mosquitto 2.0 reads
@@ -83,6 +85,18 @@ def hash_pbkdf2(password: bytes, iterations: int = DEFAULT_ITERATIONS, salt: byt
     salt = os.urandom(SALT_BYTES) if salt is None else salt[:SALT_BYTES]
     digest = hashlib.pbkdf2_hmac("sha512", password, salt, iterations)
     return f"$7${iterations}${base64.b64encode(salt).decode()}${base64.b64encode(digest).decode()}"
+
+
+def generate_password() -> str:
+    """Return 136 random bits as 28 letters and digits, which no spreadsheet takes for a number."""
+    return base64.b32encode(os.urandom(GENERATED_BYTES)).decode().rstrip("=").lower()
+
+
+def cost_of(encoded: str) -> int:
+    """Return the work of verifying a valid hash, in iterations of PBKDF2. That of Argon2 is an estimate."""
+    if encoded.startswith("$7$"):
+        return int(encoded.split("$", 3)[2])
+    return 1 if encoded.startswith("$6$") else DEFAULT_ITERATIONS
 
 
 def hash_argon2(password: bytes) -> str:

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from broker.auth.hashes import parse_hash
+from broker.auth.hashes import cost_of, parse_hash
 from broker.auth.password_file import read_encoded_hashes
 from broker.auth.workers import Workers
 from broker.errors import NotAuthorized
@@ -17,6 +17,8 @@ from broker.runtime.diagnostics import quote
 from broker.runtime.text_files import in_steps
 
 MAX_REFUSED_DIGESTS = 100_000
+MAX_CHEAP_ITERATIONS = 1000  # such hashes have a thread of their own
+MAX_INLINE_ITERATIONS = 10  # these take less time than passing them to a thread
 
 
 class Passwords:
@@ -25,6 +27,7 @@ class Passwords:
     def __init__(self, path: str, workers: Workers) -> None:
         self.path = path
         self._workers = workers
+        self._cheap_workers = Workers("auth-cheap", 1)
         self._key = os.urandom(32)
         self.hashes: dict[str, str] = {}  # as text, which the garbage collector need not visit
         self._decoys: list[str] = []
@@ -46,20 +49,36 @@ class Passwords:
 
         return apply
 
+    def stop(self) -> None:
+        self._cheap_workers.stop()
+
+    def is_cheap(self, user_name: str) -> bool:
+        """Return True if a login with this name needs no slow hash."""
+        stored = self.hashes.get(user_name) or self._decoy_for(user_name)
+        return stored is None or cost_of(stored) <= MAX_CHEAP_ITERATIONS
+
+    def _decoy_for(self, user_name: str) -> str | None:
+        """An unknown name always does the work of the same real entry, since entries can differ in cost."""
+        if not self._decoys:
+            return None
+        return self._decoys[int.from_bytes(self._digest(user_name.encode())) % len(self._decoys)]
+
     async def verify(self, user_name: str, password: bytes) -> Login:
         """Return the login or raise NotAuthorized."""
         stored = self.hashes.get(user_name)
         if stored is None:
-            # Always do the work of the same real entry, since the entries of a file can differ in cost.
-            if self._decoys:
-                index = int.from_bytes(self._digest(user_name.encode())) % len(self._decoys)
-                await self._matches(user_name, self._decoys[index], password)
+            if decoy := self._decoy_for(user_name):
+                await self._matches(user_name, decoy, password)
             raise NotAuthorized("unknown user (auth.password_file)")  # the name may be a misplaced secret
         if not await self._matches(user_name, stored, password):
             raise NotAuthorized(f"wrong password for user {quote(user_name)} (auth.password_file)")
         return PasswordLogin(user_name, passwords=self, stored=stored)
 
     async def _matches(self, user_name: str, stored: str, password: bytes) -> bool:
+        cost = cost_of(stored)
+        if cost <= MAX_INLINE_ITERATIONS:
+            return parse_hash(stored).matches(password)
+        workers = self._cheap_workers if cost <= MAX_CHEAP_ITERATIONS else self._workers
         digest = self._digest(self._digest(user_name.encode()) + password)
         verified = self._verified
         refused = self._refused
@@ -84,7 +103,7 @@ class Passwords:
 
         hashes = self.hashes
         known = recall()
-        return await self._workers.run(compute) if known is None else known
+        return await workers.run(compute) if known is None else known
 
     def _digest(self, data: bytes) -> bytes:
         return hashlib.blake2s(data, key=self._key).digest()

@@ -14,7 +14,7 @@ import ipaddress
 import logging
 import os
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -35,6 +35,7 @@ MAX_TRACKED_DIGESTS = 200_000
 MAX_WAITING_PER_ADDRESS = 2_000
 MAX_WAITING = 10_000
 LONG_WAIT_SECONDS = 5.0
+MANY_WAITING = 20
 
 OUTAGE_REASONS = (ReasonCode.SERVER_UNAVAILABLE, ReasonCode.SERVER_BUSY)
 
@@ -77,9 +78,22 @@ class LoginThrottle:
         self._warnings = LogLimiter(logging.getLogger("broker.auth"), clock)
         self._key = os.urandom(32)
         self._lines: dict[str, Line] = {}
-        self._total_waiting = 0
+        self._arrivals: dict[object, float] = {}  # of the logins in progress, oldest first
         self._failures: OrderedDict[str, Failures] = OrderedDict()  # by address, oldest first
         self._refused: OrderedDict[bytes, None] = OrderedDict()  # digests of names and of credentials
+
+    @property
+    def _total_waiting(self) -> int:
+        return len(self._arrivals)
+
+    def problems(self) -> Iterator[str]:
+        now = self._clock()
+        seconds = now - next(iter(self._arrivals.values()), now)
+        if seconds > LONG_WAIT_SECONDS or self._total_waiting >= MANY_WAITING:
+            yield (
+                f"logins are waiting ({self._total_waiting}, the oldest for {seconds:.0f} s), behind slow "
+                "password hashes, wrong guesses or a login service; generated passwords need no slow hash"
+            )
 
     async def run(
         self, address: str, user_name: str, password: bytes, verify: Callable[[], Awaitable[T]]
@@ -97,7 +111,8 @@ class LoginThrottle:
             raise MqttError("too many logins are waiting", ReasonCode.SERVER_BUSY)
         self._lines[source] = line
         line.size += 1
-        self._total_waiting += 1
+        login = object()
+        self._arrivals[login] = self._clock()
         try:
             async with asyncio.timeout(self._timeout):
                 slots = line.repeat_slot if is_repeat else line.slots
@@ -107,7 +122,7 @@ class LoginThrottle:
             cause = f"the login waited for {self._timeout:g} s ({self._timeout_setting})"
             raise MqttError(cause, ReasonCode.SERVER_BUSY) from None
         finally:
-            self._total_waiting -= 1
+            del self._arrivals[login]
             self._leave(line)
 
     async def _acquire(self, slots: Slots, source: str) -> None:

@@ -44,11 +44,17 @@ class BridgeService(Service):
         self.is_started = True
 
     def _warn_about_leftovers(self) -> None:
+        for text in self.leftovers():
+            log.warning("%s", text)
+
+    def leftovers(self) -> Iterator[str]:
         for stored in self._logs.with_prefix(LOG_PREFIX):
             name = stored.name.removeprefix(LOG_PREFIX).partition("/")[0]
             if stored.size and name not in self.links:
-                log.warning(
-                    "keeping %d unsent bytes for bridge %s, which is not configured", stored.size, name
+                count = stored.newest + 1 - stored.oldest
+                yield (
+                    f"keeping {count} unsent messages ({stored.size} bytes) for bridge {name}, "
+                    "which is not configured; only a bridge of that name can send them"
                 )
 
     async def stop(self) -> None:

@@ -7,6 +7,7 @@ From another machine, use --url and the variable PYBROKER_HTTP_TOKEN.
 examples:
   pybroker ctl devices
   pybroker ctl user add ann --read 'plant/#' --write 'plant/line1/#'
+  pybroker ctl import-users devices.csv --generate passwords.csv --write 'devices/%u/#'
   pybroker ctl ban --address 203.0.113.0/24 --for 1d
   pybroker ctl clients sensor
   pybroker ctl retained 'plant/#' --json
@@ -125,7 +126,7 @@ def run(args: argparse.Namespace) -> int:
             ctl_trace.follow(_escape, broker, args)
             return 0
         value, lines = args.perform(broker, args)
-    if args.action in ("reload", "user", "rules") and isinstance(value, dict):
+    if args.action in ("reload", "user", "import-users", "rules") and isinstance(value, dict):
         lines += (f"warning: {text}" for text in value.get("warnings", ()))
     print(json.dumps(value, indent=2) if args.json else "\n".join(map(_escape, lines)))
     for name in broker.unreachable:
@@ -174,9 +175,15 @@ def _summarize_cursors(consumer: Mapping[str, Any]) -> dict[str, Any]:
 
 def _disconnect(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     kind = "sessions" if args.delete_session else "clients"
-    broker.call("DELETE", f"/{kind}/{_path_segment(args.client)}")
-    done = "deleted the session of" if args.delete_session else "disconnected"
-    return {"client_id": args.client, "session_deleted": args.delete_session}, [f"{done} {args.client}"]
+    path = f"/{kind}/{_path_segment(args.client)}"
+    line = f"disconnected {args.client}"
+    if args.delete_session:
+        lost = "subscriptions: {subscriptions}, queued messages: {queued}".format_map(
+            broker.call("GET", path)
+        )
+        line = f"deleted the session of {args.client} ({lost})"
+    broker.call("DELETE", path)
+    return {"client_id": args.client, "session_deleted": args.delete_session}, [line]
 
 
 def _trim(broker: RemoteBroker, args: argparse.Namespace) -> Output:
@@ -213,7 +220,7 @@ def _reload(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     for key, label in (("applied", "applied"), ("needs_restart", "waiting for a restart")):
         if result.get(key):
             lines.append(f"{label}: {', '.join(result[key])}")
-    return result, lines
+    return result, [*lines, *result.get("notes", ())]
 
 
 # ---- tables

@@ -1,9 +1,10 @@
-"""`pybroker ctl devices`, `device` and `refused`."""
+"""`pybroker ctl devices`, `device`, `forget` and `refused`."""
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping
 from datetime import datetime
 from functools import partial
 from itertools import islice
@@ -12,6 +13,7 @@ from urllib.parse import quote
 
 from broker.cli.ctl_bridges import AddAction, Output, index_or_all
 from broker.cli.ctl_capacity import Table
+from broker.cli.ctl_users import parse_seconds
 from broker.runtime.diagnostics import describe_duration
 
 if TYPE_CHECKING:
@@ -25,16 +27,48 @@ EVENT_FIELDS = {
     "offline": ("left_at", "left_reason"),
     "refused": ("refused_at", "refused_reason"),
 }
+# The lists of a cluster's nodes are merged in these orders.
+SORT_KEYS: dict[str, Callable[[Device], Any]] = {
+    "id": lambda device: device["client_id"],
+    "state": lambda device: (not device.get("is_denied"), -list(EVENT_FIELDS).index(device["state"])),
+    "active": lambda device: device["active_at"] or 0,
+    "denials": lambda device: -_count_denials(device),
+}
 
 
 def add_actions(add_action: AddAction, table: Table) -> None:
     summary = "list the clients that are connected, have left or were refused"
     add = add_action("devices", summary, partial(_devices, table)).add_argument
     add("search", metavar="TEXT", nargs="?", default="", help="list only entries that contain this")
-    add("--state", choices=tuple(EVENT_FIELDS), default="all", help="list only devices in this state")
+    add(
+        "--state",
+        choices=(*EVENT_FIELDS, "denied", "attention"),
+        default="all",
+        help="list only these devices; attention is offline, refused or denied",
+    )
+    add(
+        "--silent-for",
+        metavar="TIME",
+        type=parse_seconds,
+        help="list only those that have sent nothing for so long",
+    )
+    add("--sort", dest="order", choices=tuple(SORT_KEYS), help="with the suspects first (default: id)")
+    add("--count", action="store_true", help="print only the number in each state")
     add("--limit", metavar="N", type=index_or_all, default=0, help="list only this many")
     add = add_action("device", "show the history of one client", _device).add_argument
     add("client", metavar="ID", help="the client ID")
+    add = add_action(
+        "forget", "delete the sessions and the history of devices that are offline", _forget
+    ).add_argument
+    add("search", metavar="TEXT", nargs="?", default="", help="only those whose ID, user or address has this")
+    add(
+        "--silent-for",
+        metavar="TIME",
+        type=parse_seconds,
+        default=0,
+        help="only those silent for so long, as in 30d",
+    )
+    add("--yes", action="store_true", help="delete them; otherwise they are only counted")
     add_action("refused", "list the latest refusals and failed handshakes", partial(_refused, table))
 
 
@@ -53,12 +87,41 @@ def _moment(device: Device, field: str) -> str | None:
 
 
 def _devices(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
-    devices = list(islice(broker.items("/devices", search=args.search, state=args.state), args.limit or None))
-    devices.sort(key=lambda device: device["client_id"])
+    query = {
+        name: value for name in ("search", "state", "silent_for", "order") if (value := getattr(args, name))
+    }
+    devices = list(islice(broker.items("/devices", **query), args.limit or None))
+    if args.count:
+        counts = Counter(dict.fromkeys(EVENT_FIELDS, 0))
+        counts.update(device["state"] for device in devices)
+        counts.update(denied=sum(device.get("is_denied", 0) for device in devices), all=len(devices))
+        return counts, [f"{name:9}{number}" for name, number in counts.items()]
+    devices.sort(key=SORT_KEYS[args.order or "id"])
     columns = ["client_id", "user_name", "state", "since", "active", "published", "delivered", "reason"]
+    if any(map(_count_denials, devices)):
+        columns.insert(-1, "denied")
     if devices and "node" in devices[0]:
         columns.insert(2, "node")
     return devices, table(list(map(_row, devices)), columns)
+
+
+def _count_denials(device: Device) -> int:
+    return int(device.get("denied_writes", 0) + device.get("denied_reads", 0))
+
+
+def _last_denial(device: Device) -> str:
+    action = max(("write", "read"), key=lambda each: device[f"denied_{each}_at"] or 0)
+    return f"may not {action} {device[f'denied_{action}_topic']!r}"
+
+
+def _forget(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    body = {"search": args.search, "silent_for": args.silent_for, "confirm": args.yes}
+    result = broker.call("POST", "/device-removals", body)
+    if not result["devices"]:
+        return result, ["no offline device matches"]
+    names = ", ".join(result["examples"]) + (", ..." if result["devices"] > len(result["examples"]) else "")
+    counts = "devices: {devices}, sessions: {sessions}, queued messages: {queued}".format_map(result)
+    return result, [f"{'deleted' if args.yes else 'with --yes, this would delete'} {names}", counts]
 
 
 def _row(device: Device) -> dict[str, Any]:
@@ -69,7 +132,11 @@ def _row(device: Device) -> dict[str, Any]:
         "active": _ago(device, "active_at"),
         "published": device["messages_received"],
         "delivered": device["messages_sent"],
-        "reason": device.get(reason),
+        "denied": _count_denials(device),
+        "reason": "; ".join(
+            filter(None, (device.get("is_denied") and _last_denial(device), device.get(reason)))
+        )
+        or None,
     }
 
 
@@ -90,6 +157,10 @@ def _device(broker: RemoteBroker, args: argparse.Namespace) -> Output:
         "last refused": device["refused_at"]
         and f"{_moment(device, 'refused_at')}: {device['refused_reason']}{repeats}",
     }
+    for action in ("write", "read"):
+        if total := device.get(f"denied_{action}s"):
+            last = f"{device[f'denied_{action}_topic']!r} at {_moment(device, f'denied_{action}_at')}"
+            facts[f"denied {action}s"] = f"{total}, most recently {last}"
     return device, [f"{name:14}{value}" for name, value in facts.items() if value is not None]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import secrets
 from functools import partial
 from itertools import islice
 from math import ceil
@@ -11,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from broker.auth.acl.file import ACCESS_WORDS
+from broker.auth.hashes import DEFAULT_ITERATIONS, GENERATED_ITERATIONS, MAX_ITERATIONS, generate_password
+from broker.cli import ctl_import
 from broker.cli.ctl_bridges import AddAction, Output, index_or_all
 from broker.cli.ctl_capacity import Table
 from broker.cli.passwd import read_password
@@ -29,7 +30,6 @@ RULE_HELP = {
     "deny": "may do neither; a user's own rules come before those for everyone",
 }
 BAN_FLAGS = {"address": "--address", "user_name": "--user", "client_id": "--client"}
-RANDOM_PASSWORD_BYTES = 12
 
 
 def add_actions(add_action: AddAction, table: Table) -> None:
@@ -42,7 +42,18 @@ def add_actions(add_action: AddAction, table: Table) -> None:
     user.add_argument("name", metavar="NAME", help="the user name")
     user.add_argument("password", nargs="*", help=argparse.SUPPRESS)  # argparse's error would print it
     user.add_argument("--random", action="store_true", help="print a new password instead of asking for one")
-    _add_rule_flags(user)
+    importer = add_action("import-users", ctl_import.SUMMARY, ctl_import.import_users)
+    ctl_import.add_arguments(importer)
+    for each in (user, importer):
+        _add_rule_flags(each)
+        costs = f"{DEFAULT_ITERATIONS}, or {GENERATED_ITERATIONS} for a generated password"
+        each.add_argument(
+            "--iterations",
+            metavar="N",
+            type=_iterations,
+            default=0,
+            help=f"cost of the hash (default: {costs})",
+        )
 
     rules = add_action("rules", "show access rules, or replace them with those given", _rules)
     add = rules.add_mutually_exclusive_group().add_argument
@@ -53,14 +64,14 @@ def add_actions(add_action: AddAction, table: Table) -> None:
     add = rules.add_mutually_exclusive_group().add_argument
     add("--add", action="store_true", help="keep the present rules too")
     add("--none", action="store_true", help="remove all rules")
-    for each in (users, user, rules):
+    for each in (users, user, importer, rules):
         each.add_argument("--listener", metavar="ADDRESS", default="", help="use this listener's own files")
 
     bans = add_action("bans", "list the bans", partial(_bans, table))
     bans.add_argument("search", metavar="TEXT", nargs="?", default="", help="list only bans with this")
     ban = add_action("ban", "disconnect and refuse an address, a network, a user or a client ID", _ban)
     ban.add_argument(
-        "--for", dest="seconds", metavar="TIME", type=_seconds, default=0, help="such as 2h or 7d"
+        "--for", dest="seconds", metavar="TIME", type=parse_seconds, default=0, help="such as 2h or 7d"
     )
     ban.add_argument("--reason", metavar="TEXT", default="", help="a note for the list of bans")
     for each in (ban, add_action("unban", "lift a ban", _unban)):
@@ -83,7 +94,13 @@ def _add_rule_flags(parser: argparse.ArgumentParser) -> None:
         )
 
 
-def _seconds(text: str) -> int:
+def _iterations(text: str) -> int:
+    if not text.isdecimal() or not 1 <= int(text) <= MAX_ITERATIONS:
+        raise argparse.ArgumentTypeError(f"expected a number from 1 to {MAX_ITERATIONS}, got {text!r}")
+    return int(text)
+
+
+def parse_seconds(text: str) -> int:
     seconds = int(text) if text.isdecimal() else SECONDS.parse(text)
     if not seconds or seconds < 0:
         raise argparse.ArgumentTypeError(f"expected a time such as {SECONDS.examples}, got {text!r}")
@@ -104,8 +121,12 @@ def _users(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Outp
     )
     files = broker.call("GET", "/common-rules", listener=args.listener)
     default = "(none)" if files["acl_file"] else "(every topic: there is no acl.file)"
-    rows = [each | {"rules": ", ".join(each["rules"]) or default} for each in users]
-    lines = table(rows, ["user_name", "has_password", "connections", "rules"])
+    rows = [
+        each | {"rules": ", ".join(each["rules"]) or default, "banned": each.get("is_banned")}
+        for each in users
+    ]
+    banned = ["banned"] if any(row["banned"] for row in rows) else []
+    lines = table(rows, ["user_name", "has_password", *banned, "connections", "rules"])
     if not files["password_file"]:
         lines.append("this broker has no auth.password_file")
     return users, lines
@@ -120,8 +141,10 @@ def _user(broker: RemoteBroker, args: argparse.Namespace) -> Output:
         result = broker.call("DELETE", _user_path(args.name), listener=args.listener)
         return result, [f"removed {args.name}{_on_nodes(result)}", *result.get("notes", ())]
     files = broker.call("GET", "/common-rules", listener=args.listener)  # fails before anything is typed
-    password = secrets.token_hex(RANDOM_PASSWORD_BYTES) if args.random else _read_text_password()
+    password = generate_password() if args.random else _read_text_password()
     body = {"user_name": args.name, "password": password, "listener": args.listener}
+    if args.iterations or args.random:
+        body["iterations"] = args.iterations or GENERATED_ITERATIONS
     if args.change == "add":
         result = broker.call("POST", "/users", body | {"rules": args.rules})
         lines = [f"added {args.name}{_on_nodes(result)}", *result.get("notes", ())]
@@ -208,10 +231,24 @@ def _ban(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     elif earlier is not None:
         left = "no end" if earlier["expires_in"] is None else f"{_time_left(earlier['expires_in'])} left"
         lines.append(f"this replaces a ban with {left}")
+    if ban["kind"] != "address":
+        sessions = broker.items("/sessions", search=ban["value"])
+        if kept := [
+            each for each in sessions if each[ban["kind"]] == ban["value"] and each["expiry_interval"]
+        ]:
+            queued = sum(each["queued"] for each in kept)
+            lines.append(
+                f"sessions that remain: {len(kept)}, with {queued} queued; see `pybroker ctl forget`"
+            )
     return ban, lines
 
 
 def _unban(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     subject = _ban_subject(args)
     broker.call("DELETE", "/bans", **subject)
-    return subject, [f"lifted the ban of the {NOUNS[subject['kind']]} {subject['value']}"]
+    lines = [f"lifted the ban of the {NOUNS[subject['kind']]} {subject['value']}"]
+    others = broker.call("GET", "/covering-bans", **subject)["items"]
+    lines += (
+        f"warning: the ban of the {NOUNS[each['kind']]} {each['value']} still applies" for each in others
+    )
+    return subject | {"remaining": others}, lines

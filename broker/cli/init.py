@@ -20,7 +20,7 @@ import secrets
 import shlex
 from pathlib import Path
 
-from broker.auth.hashes import hash_pbkdf2
+from broker.auth.hashes import GENERATED_ITERATIONS, generate_password, hash_pbkdf2
 from broker.auth.password_file import check_user_name
 from broker.config import load
 from broker.config.http import DEFAULT_HTTP_PORT
@@ -117,7 +117,7 @@ def _create(folder: Path, hosts: list[str], args: argparse.Namespace) -> None:
     check_user_name(args.user)
     if args.port == args.http:
         raise ConfigError("--port and --http must differ")
-    password = secrets.token_hex(12)
+    password = generate_password()
     token = secrets.token_hex(24)
     authority = create_authority()
     server = create_server(authority, hosts)
@@ -129,7 +129,10 @@ def _create(folder: Path, hosts: list[str], args: argparse.Namespace) -> None:
         AUTHORITY_KEY: (authority.key, SECRET_MODE),
         "server.pem": (server.certificate, PUBLIC_MODE),
         "server.key": (server.key, SECRET_MODE),
-        "passwords": (f"{args.user}:{hash_pbkdf2(password.encode())}\n".encode(), SECRET_MODE),
+        "passwords": (
+            f"{args.user}:{hash_pbkdf2(password.encode(), GENERATED_ITERATIONS)}\n".encode(),
+            SECRET_MODE,
+        ),
         "rules.acl": (RULES_TEMPLATE.format(user=args.user).encode(), SECRET_MODE),
         SETTINGS: (settings.encode(), SECRET_MODE),
     }
@@ -155,7 +158,9 @@ def _create(folder: Path, hosts: list[str], args: argparse.Namespace) -> None:
         f"Open the dashboard, and sign in with the token from {SETTINGS}:",
         f"  https://{host_port(host, args.http)}/",
         f"  {token}",
-        f"A browser warns about the certificate until you import {AUTHORITY} into it.",
+        "A browser warns about the certificate; accept it for this address only.",
+        f"If you import {AUTHORITY} into a browser or system instead, anyone with {AUTHORITY_KEY}",
+        "can pose as any website to it. That key is in this folder and in its backups.",
         sep="\n",
     )
 

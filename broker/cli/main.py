@@ -116,6 +116,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return status
     except BrokerError as error:
         print(f"pybroker: {str(error).translate(ESCAPES)}", file=sys.stderr)
+        for note in getattr(error, "__notes__", ()):
+            print(note.translate(ESCAPES), file=sys.stderr)
         return 2 if isinstance(error, ConfigError) else 1
     except BrokenPipeError:  # a reader such as `head` has exited; keep the final flush from failing too
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

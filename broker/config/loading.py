@@ -22,7 +22,7 @@ CONFIG_VARIABLE = "PYBROKER_CONFIG"
 
 # Variables that are not settings: our own, and those that Kubernetes sets for a Service named pybroker*.
 _OTHER_VARIABLE = (
-    r"PYBROKER_(CONFIG=|COMPILE=|DEFAULT_LISTEN=|ADDRESS_FILE=|LOGIN_(USER|PASSWORD|PASSWORD_FILE)="
+    r"PYBROKER_(CONFIG=|COMPILE=|DEFAULT_(LISTEN|CONFIG)=|ADDRESS_FILE=|LOGIN_(USER|PASSWORD|PASSWORD_FILE)="
     r"|(\w+_)?(SERVICE_(HOST=|PORT)|PORT_\d+_(TCP|UDP|SCTP)|PORT=\w+://))"
 )
 # Names that people try because other servers use them.

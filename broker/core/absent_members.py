@@ -3,7 +3,7 @@
 A member's queued messages move to the rest of its group when it disconnects. A restart disconnects all
 members at once, so that nobody can take them, and it interrupts the moves that were under way.
 
-The messages that a member has not acknowledged wait for it, unless its user can no longer log in.
+The messages that a member has not acknowledged wait for it, unless it is banned or its user is gone.
 """
 
 from __future__ import annotations
@@ -63,37 +63,52 @@ class AbsentMembers(Service):
 
 
 class RemovedMembers(Service):
-    """Watches the members whose users were removed, by the operator or while the broker was stopped."""
+    """Watches the members that are banned, or whose users were removed."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._move_at: dict[str, float] = {}  # by ClientID; the earliest time of the next move
         self._users_have_changed = True
+        self._seen_bans = 0
 
     def users_changed(self) -> None:
         self._users_have_changed = True
 
     def sweep(self, now: float) -> Iterator[None]:
         core = self._core
-        if self._users_have_changed and core.access.verifies_names and core.tree.shared_count:
+        bans = core.access.bans
+        has_news = (
+            self._users_have_changed and core.access.verifies_names
+        ) or self._seen_bans != bans.additions
+        if has_news and core.tree.shared_count:
             self._users_have_changed = False
+            self._seen_bans = bans.additions
             for member in list(core.sessions):
-                if _groups_of(member) and not core.access.can_log_in(member.user_name):
+                if _groups_of(member) and self._is_locked_out(member):
                     self._move_at[member.client_id] = now
                 yield
         if not self._move_at:
             return
-        can_log_in = cache(core.access.can_log_in)
         is_served = cache(partial(has_connected_member, core))
         for client_id in [client_id for client_id, move_at in self._move_at.items() if move_at <= now]:
             session = core.sessions.get(client_id)
-            if session is None or can_log_in(session.user_name):
+            if session is None or not self._is_locked_out(session):
                 del self._move_at[client_id]
             elif session.backlog_bytes and not session.connected:
                 is_shared = core.sessions.directory.is_shared  # other nodes may have members
                 if groups := [each for each in _groups_of(session) if is_shared or is_served(each)]:
                     self._move_at[client_id] = now + RETURN_SECONDS
                     self._move(session, groups)
+
+    def _is_locked_out(self, session: Session) -> bool:
+        access = self._core.access
+        if access.bans.entries:
+            departure = access.devices.history.last_departure(session.client_id)
+            if access.bans.find(
+                departure.visit.address if departure else "", session.user_name, session.client_id
+            ):
+                return True
+        return access.verifies_names and not access.can_log_in(session.user_name)
 
     def _move(self, session: Session, groups: list[str]) -> None:
         deliveries = session.pop_unacknowledged_shared()

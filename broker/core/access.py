@@ -38,6 +38,10 @@ from broker.stats import Stats
 from broker.transport.base import Peer
 
 
+class ClientIdTaken(NotAuthorized):
+    """The login is valid, but the ClientID belongs to another user."""
+
+
 class ConnectedClient(Protocol):
     """An MQTT Client or a GatewayClient."""
 
@@ -173,6 +177,7 @@ class Access:
         if hooks.may_publish.handlers:
             restored_wills = {} if self.permissions is None else self.permissions.restored_wills
             self.permissions = PermissionCache(hooks.may_publish.handlers, hooks.caller)
+            self.permissions.denials = self.devices.denied_writes
             self.permissions.restored_wills = restored_wills
 
     def add_unbound_listener(self, url: str) -> None:
@@ -203,6 +208,8 @@ class Access:
         """Return False if no client can be this user any longer, so that it has no claim on a ClientID."""
         if user_name is None and self._has_admitted_anonymous:
             return True
+        if (ban := self.bans.of_user(user_name)) and ban.expires_in is None:
+            return False
         if self._hooks.verifies_users:  # only they know
             return user_name is not None
         return any(policy.may_admit(user_name) for policy in self.policies.values() or [self.default_policy])
@@ -440,18 +447,21 @@ class Access:
         if self._next_expiry <= self._wall():
             yield from self.end_invalid_logins()
 
-    def log_refusal(self, peer: Peer, client_id: str, reason: int, cause: str) -> None:
+    def log_refusal(
+        self, peer: Peer, client_id: str, reason: int, cause: str, *, has_logged_in: bool = False
+    ) -> None:
         """Write a rate-limited log line for a connection that ended before it was accepted."""
-        if reason in LOGIN_REASONS:
+        if reason in LOGIN_REASONS and not has_logged_in:
             self.login_log.failed(peer.address, client_id, cause)
             return
         quoted_id = quote(client_id)
         subject = (peer.address.rpartition(":")[0], quoted_id, cause)
-        self._refusal_log.log(
-            logging.INFO, reason, subject, "refused %s %s: %s", peer.address, quoted_id, cause
-        )
+        level = logging.WARNING if has_logged_in else logging.INFO
+        self._refusal_log.log(level, reason, subject, "refused %s %s: %s", peer.address, quoted_id, cause)
 
     def log_refused_filter(self, client_id: str, topic_filter: str, refusal: MqttError) -> None:
+        if refusal.reason == ReasonCode.NOT_AUTHORIZED:
+            self.devices.denied_reads.record(client_id, topic_filter)
         self._refusal_log.log(
             logging.WARNING, ("filter", refusal.reason), client_id,
             "filter %s of %s refused: %.300s", quote(topic_filter), quote(client_id), refusal,

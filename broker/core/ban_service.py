@@ -6,16 +6,18 @@ import logging
 from collections.abc import Iterator
 from math import inf
 
-from broker.core.bans import MAX_BANS, MAX_TEXT_CHARACTERS, NOUNS, Ban, BanKind, ban_key, encode_ban
+from broker.core.bans import MAX_BANS, MAX_TEXT_CHARACTERS, NOUNS, Ban, BanKind, ban_key, encode_ban, overlaps
 from broker.core.service import Service
 from broker.core.slices import Step
 from broker.core.state import Core
 from broker.errors import ConfigError, NotFound, QuotaExceeded
 from broker.runtime.diagnostics import quote
 from broker.runtime.extension import replaceable
+from broker.transport.base import host_of
 
 log = logging.getLogger("broker.access")
 
+MAX_COVERING = 10
 NOTE_PREFIX = "$ban/"
 REMOVAL_REASON = "the user was removed"
 
@@ -63,6 +65,36 @@ class BanService(Service):
             raise NotFound(f"there is no ban of the {NOUNS[kind]} {quote(value)}")
         log.info("lifted the ban of the %s %s", NOUNS[kind], quote(value))
         await self.save(key, b"")
+
+    async def find_covering(self, kind: BanKind, value: str) -> list[Ban]:
+        """Return bans that overlap a network, or that apply to the last connections of the subject."""
+        value = ban_key(kind, value).partition("/")[2]
+        found: dict[str, Ban] = {}
+
+        def collect() -> Iterator[None]:
+            for ban in self._covering(kind, value):
+                if ban is not None:
+                    found[f"{ban.kind}/{ban.value}"] = ban
+                if len(found) == MAX_COVERING:
+                    return
+                yield
+
+        await self._core.slicer.add(collect())
+        return list(found.values())
+
+    def _covering(self, kind: BanKind, value: str) -> Iterator[Ban | None]:
+        for key in list(self.table.entries) if kind == "address" else ():
+            is_related = key.startswith("address/") and overlaps(value, key.partition("/")[2])
+            yield self.table.describe(key) if is_related else None
+        history = self._core.access.devices.history
+        for client_id in list(history.client_ids()) if self.table.entries else ():
+            if departure := history.last_departure(client_id):
+                visit = departure.visit
+                if kind == "address":
+                    is_related = overlaps(value, host_of(visit.address))
+                else:
+                    is_related = value == (client_id if kind == "client_id" else visit.user_name)
+                yield self.table.find(visit.address, visit.user_name, client_id) if is_related else None
 
     async def ban_removed_user(self, user_name: str) -> None:
         """Ban a user for good. An earlier ban keeps its reason, so `lift_removal` leaves it alone."""

@@ -61,6 +61,14 @@ def _parse_network(text: str) -> IPv4Network | IPv6Network:
     return network
 
 
+def overlaps(network: str, address: str) -> bool:
+    """Return True if two addresses or networks have an address in common."""
+    try:
+        return _parse_network(network).overlaps(_parse_network(address))
+    except ConfigError:  # a Unix socket, or a connection in memory
+        return False
+
+
 def encode_ban(reason: str, expires_at: float) -> bytes:
     """Return the stored form of a ban that ends at this store time."""
     return json.dumps({"reason": reason, "expires_at": None if expires_at == inf else expires_at}).encode()
@@ -76,6 +84,7 @@ class BanTable:
         self._networks: dict[tuple[int, int, int], str] = {}  # keys, by address bits, host bits and prefix
         self._sizes: Counter[tuple[int, int]] = Counter()  # networks, by address bits and host bits
         self.next_expiry = inf
+        self.additions = 0
 
     def apply(self, key: str, stored: bytes) -> None:
         """Add or replace a ban from its stored form, or remove it if that is empty."""
@@ -83,6 +92,7 @@ class BanTable:
         if kind == "address" and bool(stored) != (key in self.entries):
             self._index_network(key, ip_network(value), 1 if stored else -1)
         if stored:
+            self.additions += 1
             fields = json.loads(stored)
             expires_at = inf if fields["expires_at"] is None else fields["expires_at"]
             self.entries[key] = (fields["reason"], expires_at)
@@ -111,6 +121,10 @@ class BanTable:
         kind = next(each for each in KINDS if key.startswith(each))
         expires_in = None if seconds == inf else round(seconds)
         return Ban(kind=kind, value=key.partition("/")[2], reason=reason, expires_in=expires_in)
+
+    def of_user(self, user_name: str | None) -> Ban | None:
+        key = f"user_name/{user_name}"
+        return self.describe(key) if user_name and key in self.entries else None
 
     def find(self, address: str, user_name: str | None, client_id: str) -> Ban | None:
         """Return a ban that applies to a client. *address* is that of its Peer."""

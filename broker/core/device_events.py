@@ -6,7 +6,8 @@ import json
 from collections.abc import Callable
 from typing import Any, Final
 
-from broker.core.devices import MAX_TEXT_CHARACTERS, Visit
+from broker.core.denials import MAX_TEXT_CHARACTERS
+from broker.core.devices import Visit
 from broker.core.publishing import PublishPipeline
 from broker.core.sink import SinkRegistry
 from broker.core.source import SYS

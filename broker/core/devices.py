@@ -6,10 +6,13 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, Protocol
 
+from broker.core.denials import MAX_TEXT_CHARACTERS, Denials
+from broker.errors import MqttError, ReasonCode
+from broker.packet.message import Message
+
 MAX_REGULAR: Final = 20_000
 MAX_VISITORS: Final = 5_000
 REGULAR_SECONDS: Final = 60  # a first connection of this length makes a client a regular
-MAX_TEXT_CHARACTERS: Final = 300
 
 
 class Visit(NamedTuple):
@@ -32,6 +35,12 @@ class Departure(NamedTuple):
     reason: str
     connections: int  # that have ended, including this one
 
+    @property
+    def is_brief(self) -> bool:
+        """True for a client that came once and soon left by itself, as a command-line tool does."""
+        is_short = self.left_at - self.visit.connected_at < REGULAR_SECONDS
+        return self.connections == 1 and is_short and self.ended_by == "client"
+
 
 class DeviceHistory:
     """The latest departures. Tools that connect once with a random ClientID cannot displace the devices."""
@@ -42,16 +51,22 @@ class DeviceHistory:
         self._regulars: OrderedDict[str, tuple[Any, ...]] = OrderedDict()
         self._visitors: OrderedDict[str, tuple[Any, ...]] = OrderedDict()
 
-    def record(self, client_id: str, visit: Visit, now: float, ended_by: str, reason: str) -> None:
+    def record(
+        self, client_id: str, visit: Visit, now: float, ended_by: str, reason: str, connections: int = 1
+    ) -> None:
         client_id = client_id[:MAX_TEXT_CHARACTERS]
         previous = self._regulars.pop(client_id, None) or self._visitors.pop(client_id, None)
-        is_regular = previous is not None or now - visit.connected_at >= REGULAR_SECONDS
+        connections += previous[3] if previous else 0
+        is_regular = connections > 1 or now - visit.connected_at >= REGULAR_SECONDS
         table = self._regulars if is_regular else self._visitors
-        connections = previous[3] + 1 if previous else 1
         user_name = visit.user_name and visit.user_name[:MAX_TEXT_CHARACTERS]
         table[client_id] = (now, ended_by, reason[:MAX_TEXT_CHARACTERS], connections, user_name, *visit[1:])
         if len(table) > (MAX_REGULAR if is_regular else MAX_VISITORS):
             table.popitem(last=False)
+
+    def forget(self, client_id: str) -> None:
+        self._regulars.pop(client_id, None)
+        self._visitors.pop(client_id, None)
 
     def last_departure(self, client_id: str) -> Departure | None:
         client_id = client_id[:MAX_TEXT_CHARACTERS]
@@ -77,9 +92,23 @@ class Devices:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.history = DeviceHistory()
+        self.denied_writes = Denials(clock)
+        self.denied_reads = Denials(clock)
         self.events: EventPublisher | None = None  # set once the pipeline exists
 
+    def record_refusal(self, client_id: str, message: Message, error: MqttError) -> None:
+        if error.reason == ReasonCode.NOT_AUTHORIZED:
+            self.denied_writes.record(client_id, message.topic_name)
+
+    def forget(self, client_id: str) -> None:
+        client_id = client_id[:MAX_TEXT_CHARACTERS]
+        self.history.forget(client_id)
+        self.denied_writes.by_client.pop(client_id, None)
+        self.denied_reads.by_client.pop(client_id, None)
+
     def arrive(self, client_id: str, describe: Callable[[], Visit]) -> None:
+        self.denied_writes.resolve(client_id)
+        self.denied_reads.resolve(client_id)
         if self.events is not None and self.events.are_wanted:
             self.events.publish("online", client_id, describe())
 

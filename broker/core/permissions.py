@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from broker.core.denials import Denials
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.base import ClientInfo
 from broker.hook.dispatch import HookCaller
@@ -24,7 +25,7 @@ class PermissionCache:
     Sets are cleared in place because the fast lane may hold a reference.
     """
 
-    __slots__ = ("_allowed", "_caller", "_count", "_invalidations", "_methods", "restored_wills")
+    __slots__ = ("_allowed", "_caller", "_count", "_invalidations", "_methods", "denials", "restored_wills")
 
     def __init__(self, methods: tuple[HookMethod, ...], caller: HookCaller) -> None:
         """*methods* are the `may_publish` handlers."""
@@ -33,6 +34,7 @@ class PermissionCache:
         self._allowed: dict[ClientInfo, set[bytes]] = {}  # holds no empty sets
         self._count = 0  # topics in all sets
         self._invalidations = 0
+        self.denials: Denials | None = None  # is told when a topic is allowed
         self.restored_wills: dict[str, bool] = {}  # answers from before the restart, by ClientID
 
     def __len__(self) -> int:
@@ -54,6 +56,8 @@ class PermissionCache:
         """Like `check`, for an encoded *topic* that is not cached."""
         before = self._invalidations
         self.check_uncached(client, topic_name)
+        if self.denials is not None:
+            self.denials.resolve(client.client_id, topic_name)
         # If a hook called ask_again, the answers of earlier hooks may be out of date.
         if before == self._invalidations and len(topic) <= MAX_CACHED_TOPIC_BYTES + 2:
             self._remember(client, topic)

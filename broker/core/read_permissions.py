@@ -38,6 +38,7 @@ class ReadPermissions:
         self._grants = access.grants
         self._hooks = hooks
         self._access = access
+        self._denials = access.devices.denied_reads
         self._tree = tree
         self._log = LogLimiter(log, clock)
         self._answers: BoundedCache[AnswerKey, bool] = BoundedCache(MAX_CACHED_ANSWERS)
@@ -49,6 +50,8 @@ class ReadPermissions:
         key = (user_name, client_id, topic_name, grant)
         answer = self._answers.get(key)
         if answer is not None:
+            if not answer:
+                self._denials.record(client_id, topic_name)
             return answer
         answer = self._hooks.user_may_receive(user_name, client_id, topic_name)
         if answer is None:  # a hook failed, so no cache may keep this refusal
@@ -58,6 +61,10 @@ class ReadPermissions:
             answer = self._grants.may_read(grant, user_name, client_id, topic_name)
         if len(user_name or "") + len(client_id) + len(topic_name) <= MAX_CACHED_KEY_LENGTH:
             self._answers.store(key, answer)
+        if answer:
+            self._denials.resolve(client_id, topic_name)
+        else:
+            self._denials.record(client_id, topic_name)
         if not answer and log.isEnabledFor(logging.INFO):
             self._log.log(logging.INFO, "read", client_id, "%s", _explain(user_name, client_id, topic_name))
         return answer

@@ -59,6 +59,10 @@ class Service:
         """Return what is wrong now. An open dashboard asks about once a second."""
         return ()
 
+    def leftovers(self) -> Iterable[str]:
+        """Describe stored data that the present settings no longer use."""
+        return ()
+
     def http_routes(self) -> Mapping[str, Handler]:
         """Return the paths to serve on the ws:// and wss:// listeners."""
         return {}

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Iterable, Iterator
 
 from broker.core.absent_members import has_connected_member
+from broker.core.access import ClientIdTaken
 from broker.core.revocation import mark_restored_session
 from broker.core.slices import Step
 from broker.core.source import Sender
@@ -20,7 +21,6 @@ from broker.core.will_permissions import restore_will_permissions, save_will_per
 from broker.errors import (
     DisconnectedByClient,
     MqttError,
-    NotAuthorized,
     ProbeEnded,
     ReasonCode,
     SessionTakenOver,
@@ -87,7 +87,13 @@ def _report_end(core: MqttState, client: Client) -> MqttError:
         core.stats.probes += 1
         log.debug("%s closed the connection without sending anything", client.peer.address)
     elif client.session is None:
-        core.access.log_refusal(client.peer, client.client_id, cause.reason, describe(cause))
+        core.access.log_refusal(
+            client.peer,
+            client.client_id,
+            cause.reason,
+            describe(cause),
+            has_logged_in=isinstance(cause, ClientIdTaken),
+        )
     elif log.isEnabledFor(logging.INFO):
         client_id = quote(client.client_id)
         address = client.peer.address
@@ -378,7 +384,8 @@ def check_session_owner(
 ) -> None:
     """Refuse a ClientID that belongs to another user, unless that user can no longer log in."""
     if has_other_owner(core, owner, user_name) and (is_connected or core.access.can_log_in(owner)):
-        raise NotAuthorized(
-            'the ClientID belongs to another user (protocol.takeover = "same_user"); '
-            "delete its session to free it"
+        name = "an anonymous one" if owner is None else quote(owner)
+        raise ClientIdTaken(
+            f'the ClientID belongs to another user, {name} (protocol.takeover = "same_user"); '
+            "free it with `pybroker ctl disconnect ID --delete-session`"
         )

@@ -55,6 +55,7 @@ class AccessRecord:
         known = self._cluster.shared_values(KIND)
         records = {}
         for line in lines:
+            self._newest_revision += 1  # a node that has seen only the first records must not skip the rest
             name = json.dumps([listener, True if line.subject is EVERYONE else line.subject, line.rule])
             replaced = json.loads(known[name])[2] if name in known else []
             replaced = list(dict.fromkeys([*replaced, *map(digest_hash, line.hashes)]))

@@ -10,20 +10,20 @@ import asyncio
 import contextlib
 import hashlib
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from broker.auth import Authenticator
 from broker.auth.acl.file import RuleEdit, edit_rules
 from broker.auth.acl.hook import AclFile
-from broker.auth.acl.rules import EVERYONE, Subject
-from broker.auth.password_file import set_user
+from broker.auth.acl.rules import EVERYONE, RuleSet, Subject
+from broker.auth.password_file import edit_users, set_user
 from broker.auth.passwords import Passwords
 from broker.core.reload import prepare_all
 from broker.core.revocation import forget_permissions, recheck_sessions
 from broker.core.state import Core
-from broker.errors import BrokerError, ConfigError, NotFound
+from broker.errors import AlreadyExists, BrokerError, ConfigError, NotFound
 from broker.mqtt.listeners import Listeners
 from broker.operations.mounts import check_not_replaced
 from broker.operations.reloading import apply_user_changes
@@ -50,12 +50,14 @@ class User:
         has_password: Whether it is in the password file. Otherwise it only has rules.
         rules: Its own lines of the ACL file without the word `topic`, such as `read sensors/#`.
         connections: The number of its connections.
+        is_banned: Whether a ban names it.
     """
 
     user_name: str
     has_password: bool
     rules: list[str]
     connections: int
+    is_banned: bool = False
 
 
 class ChangedLine(NamedTuple):
@@ -65,6 +67,13 @@ class ChangedLine(NamedTuple):
     rule: str  # empty for a password
     value: str | None  # the hash or the rule, or None if the line was deleted
     hashes: Sequence[str] = ()  # the user's, before and after
+
+
+class LoadedFiles(NamedTuple):
+    """The contents in force, by path. Reading a file again replaces its object."""
+
+    hashes: dict[str, dict[str, str]]
+    rules: dict[str, RuleSet]
 
 
 class Accounts:
@@ -96,6 +105,7 @@ class Accounts:
         self._is_ambiguous = not listener and bool((readers and not password_path) or (acls and not acl_path))
         self._readers: list[Passwords] = [each for each in readers if each.path == password_path]
         self._other_readers = [each for each in readers if each.path != password_path]
+        self._all_acls = acls
         self.changed_lines: list[ChangedLine] = []
         self._acls = [each for each in acls if acl_path and each.is_at(acl_path)]
 
@@ -122,7 +132,14 @@ class Accounts:
         if not (has_password or rules):
             return None
         connections = self._core.access.users.get(user_name, 0)
-        return User(user_name=user_name, has_password=has_password, rules=rules, connections=connections)
+        is_banned = self._core.access.bans.of_user(user_name) is not None
+        return User(
+            user_name=user_name,
+            has_password=has_password,
+            rules=rules,
+            connections=connections,
+            is_banned=is_banned,
+        )
 
     def rules_of(self, subject: Subject) -> list[str]:
         found = self._acls[0].rule_set.rules_of(subject) if self._acls else ()
@@ -155,6 +172,11 @@ class Accounts:
             }
             methods |= {method for method, is_possible in found.items() if is_possible}
         return sorted(methods)
+
+    def loaded_files(self) -> LoadedFiles:
+        """Return the files of all listeners."""
+        hashes = {each.path: each.hashes for each in (*self._readers, *self._other_readers)}
+        return LoadedFiles(hashes, {each.path: each.rule_set for each in self._all_acls})
 
     def versions(self) -> list[object]:
         """Return objects that are replaced whenever a file is read again."""
@@ -190,16 +212,33 @@ class Accounts:
         self, subject: Subject, rules: Sequence[str], old: Sequence[str] | None
     ) -> list[str]:
         """Apply a `RuleEdit`, and return the rules that it has removed."""
-        path = self.require_acl_file()
-        edits = {subject: RuleEdit(rules, None if old is None else set(old))}
-
-        def change(lines: Lines) -> list[ChangedLine]:
-            removed = [ChangedLine(subject, rule, None) for rule in edit_rules(lines, path, edits)[subject]]
-            return [*(ChangedLine(subject, rule, rule) for rule in rules), *removed]
-
-        changed = await self._edit(path, change)
+        changed = await self.edit_rules({subject: RuleEdit(rules, None if old is None else set(old))})
         await self._read_rules(SAVED)
         return [each.rule for each in changed if each.value is None]
+
+    async def edit_rules(self, edits: Mapping[Subject, RuleEdit]) -> list[ChangedLine]:
+        """Change the ACL file, without applying it."""
+        path = self.require_acl_file()
+
+        def change(lines: Lines) -> list[ChangedLine]:
+            changed: list[ChangedLine] = []
+            for subject, removed in edit_rules(lines, path, edits).items():
+                changed += (ChangedLine(subject, rule, rule) for rule in edits[subject].rules)
+                changed += (ChangedLine(subject, rule, None) for rule in removed)
+            return changed
+
+        return await self._edit(path, change)
+
+    async def add_passwords(self, hashes: Mapping[str, str]) -> None:
+        """Add users to the password file, without applying it. Raise AlreadyExists."""
+        path = self.require_password_file()
+
+        def change(lines: Lines) -> list[ChangedLine]:
+            if taken := [name for name, old in edit_users(lines, hashes).items() if old != hashes[name]]:
+                raise AlreadyExists(f"{path} has the users {list_briefly(taken)} already")
+            return [ChangedLine(name, "", encoded, [encoded]) for name, encoded in hashes.items()]
+
+        await self._edit(path, change)
 
     async def read_again(self, outcome: str = "") -> None:
         """Apply what other programs have written to the files. Raise ConfigError, ending in *outcome*."""

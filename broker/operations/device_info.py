@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
+from broker.core.denials import Denial
+from broker.core.devices import Departure, Visit
 from broker.core.state import Core
 from broker.runtime.unix_time import unix_time
+from broker.stats import Refusal
 
 State = Literal["online", "offline", "refused"]
+ToUnix = Callable[[float], float]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +36,14 @@ class DeviceInfo:
         refused_at: When it was last refused.
         refused_reason: Why it was last refused.
         refusals: How often in a row it was refused for that reason.
+        is_denied: Whether its present or last connection was denied a topic that it has not been allowed
+            since. Reading counts only if that connection has received nothing.
+        denied_writes: How many of its messages were denied, on all its connections.
+        denied_write_topic: The topic of the last of them.
+        denied_write_at: When that was.
+        denied_reads: How often it was denied reading. Several messages on one topic may count once.
+        denied_read_topic: The last such topic.
+        denied_read_at: When that was.
     """
 
     client_id: str
@@ -49,6 +61,13 @@ class DeviceInfo:
     refused_at: float | None
     refused_reason: str | None
     refusals: int
+    is_denied: bool = False
+    denied_writes: int = 0
+    denied_write_topic: str | None = None
+    denied_write_at: float | None = None
+    denied_reads: int = 0
+    denied_read_topic: str | None = None
+    denied_read_at: float | None = None
 
 
 def device_ids(core: Core) -> Iterator[str]:
@@ -60,40 +79,96 @@ def device_ids(core: Core) -> Iterator[str]:
     yield from dict.fromkeys((*access.client_ids(), *refused, *history.client_ids(), *sessions))
 
 
-def describe_device(core: Core, client_id: str) -> DeviceInfo | None:
+def state_of(core: Core, client_id: str) -> State | None:
     """Return None if the broker knows nothing about the ClientID."""
-    client = core.access.find(client_id)
+    if core.access.find(client_id) is not None:
+        return "online"
     departure = core.access.devices.history.last_departure(client_id)
     refusal = core.stats.refusals.last_of(client_id)
-    session = core.sessions.get(client_id)
-    if client is None and session is None and departure is None and refusal is None:
+    if refusal and (departure is None or refusal.time >= departure.left_at):
+        return "refused"
+    return "offline" if departure or core.sessions.get(client_id) is not None else None
+
+
+def last_visit(core: Core, client_id: str) -> Visit | None:
+    """Return the present connection, or else the last one."""
+    if (client := core.access.find(client_id)) is not None:
+        return client.describe_visit()
+    departure = core.access.devices.history.last_departure(client_id)
+    return departure.visit if departure else None
+
+
+def is_denied(core: Core, client_id: str) -> bool:
+    """Denied reading does not always count, because a subscriber to `#` may be meant to get only a part."""
+    devices = core.access.devices
+    if (write := devices.denied_writes.of(client_id)) and write.is_current:
+        return True
+    read = devices.denied_reads.of(client_id)
+    return bool(read and read.is_current and (visit := last_visit(core, client_id)) and not visit.sent)
+
+
+def describe_device(core: Core, client_id: str) -> DeviceInfo | None:
+    """Return None if the broker knows nothing about the ClientID."""
+    state = state_of(core, client_id)
+    if state is None:
         return None
-    visit = client.describe_visit() if client is not None else departure.visit if departure else None
-    state: State = "offline" if client is None else "online"
-    address = visit.address if visit else None
-    if client is None and refusal and (departure is None or refusal.time >= departure.left_at):
-        state = "refused"
-        address = refusal.address
     now = core.clock()
     wall = unix_time(core.store_time)
 
     def to_unix(moment: float) -> float:
         return round(wall - max(0.0, now - moment), 3)
 
-    return DeviceInfo(
-        client_id=client_id,
-        state=state,
-        user_name=visit.user_name if visit else None if session is None else session.user_name,
-        address=address,
-        connected_at=to_unix(visit.connected_at) if visit else None,
-        active_at=to_unix(visit.active_at) if visit else None,
-        messages_received=visit.received if visit else None,
-        messages_sent=visit.sent if visit else None,
-        connections=(departure.connections if departure else 0) + (client is not None),
-        left_at=to_unix(departure.left_at) if departure else None,
-        ended_by=departure.ended_by if departure else None,
-        left_reason=departure.reason if departure else None,
-        refused_at=to_unix(refusal.time) if refusal else None,
-        refused_reason=refusal.text if refusal else None,
-        refusals=refusal.times if refusal else 0,
-    )
+    devices = core.access.devices
+    visit = last_visit(core, client_id)
+    refusal = core.stats.refusals.last_of(client_id)
+    fields = {
+        **_visit_fields(visit, to_unix),
+        **_departure_fields(devices.history.last_departure(client_id), to_unix),
+        **_refusal_fields(refusal, to_unix),
+        **_denial_fields("write", devices.denied_writes.of(client_id), to_unix),
+        **_denial_fields("read", devices.denied_reads.of(client_id), to_unix),
+    }
+    fields["connections"] += state == "online"
+    if refusal and state == "refused":
+        fields["address"] = refusal.address
+    if visit is None and (session := core.sessions.get(client_id)) is not None:
+        fields["user_name"] = session.user_name
+    return DeviceInfo(client_id=client_id, state=state, is_denied=is_denied(core, client_id), **fields)
+
+
+def _visit_fields(visit: Visit | None, to_unix: ToUnix) -> dict[str, Any]:
+    return {
+        "user_name": visit and visit.user_name,
+        "address": visit and visit.address,
+        "connected_at": visit and to_unix(visit.connected_at),
+        "active_at": visit and to_unix(visit.active_at),
+        "messages_received": visit and visit.received,
+        "messages_sent": visit and visit.sent,
+    }
+
+
+def _departure_fields(departure: Departure | None, to_unix: ToUnix) -> dict[str, Any]:
+    return {
+        "connections": departure.connections if departure else 0,
+        "left_at": departure and to_unix(departure.left_at),
+        "ended_by": departure and departure.ended_by,
+        "left_reason": departure and departure.reason,
+    }
+
+
+def _refusal_fields(refusal: Refusal | None, to_unix: ToUnix) -> dict[str, Any]:
+    return {
+        "refused_at": refusal and to_unix(refusal.time),
+        "refused_reason": refusal and refusal.text,
+        "refusals": refusal.times if refusal else 0,
+    }
+
+
+def _denial_fields(action: str, denial: Denial | None, to_unix: ToUnix) -> dict[str, Any]:
+    if denial is None:
+        return {}
+    return {
+        f"denied_{action}s": denial.total,
+        f"denied_{action}_topic": denial.topic,
+        f"denied_{action}_at": to_unix(denial.time),
+    }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import zlib
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -16,8 +17,13 @@ from broker.web.statuses import error_status
 
 COMMAND = "admin"
 FINGERPRINTS_COMMAND = "access_files"  # asks another node for its name and its `Accounts.fingerprints`
+PART_COMMAND = "admin_part"  # carries a piece of a request that exceeds the NATS server's max_payload
+JOIN_METHOD = "JOIN"  # runs the request whose pieces have been sent; its path is their key
+MAX_SPLIT_REQUESTS = 4
 READ_SECONDS = 3
 CHANGE_SECONDS = 20
+IMPORT_USERS = ("POST", "import_users")
+IMPORT_SECONDS = 90
 
 Json = dict[str, Any]
 RequestName = tuple[str, str]  # the method and the path, for a request that the admin API has too
@@ -46,7 +52,9 @@ class NodeRequests:
     def __init__(self, cluster: ClusterNode) -> None:
         self.cluster = cluster
         self.handlers: dict[RequestName, Callable[..., Awaitable[Any]]] = {}  # each acts on this node only
+        self._parts: dict[str, dict[int, bytes]] = {}  # by key and offset
         cluster.on_command(COMMAND, self._answer)
+        cluster.on_command(PART_COMMAND, self._keep_part)
 
     async def call(self, node: Json, name: RequestName, arguments: Json) -> Any:
         """Return one node's answer. Raise NodeUnreachable, or the node's error."""
@@ -55,8 +63,12 @@ class NodeRequests:
         if node["state"] != "live" or self.cluster.problem():
             raise NodeUnreachable(node)
         request = _encode([*name, arguments])
-        seconds = READ_SECONDS if name[0] == "GET" else CHANGE_SECONDS
+        seconds = (
+            READ_SECONDS if name[0] == "GET" else IMPORT_SECONDS if name == IMPORT_USERS else CHANGE_SECONDS
+        )
         try:
+            if len(request) > self.cluster.maximum_packet_size:
+                request = await self._send_parts(node, request)
             status, result = _decode(await self.cluster.ask(node["id"], COMMAND, request, seconds))
         except BrokerError:
             raise NodeUnreachable(node) from None
@@ -66,10 +78,27 @@ class NodeRequests:
             raise HttpError(status, result)
         return result
 
-    async def call_all(self, name: RequestName, arguments: Json) -> Json:
+    async def _send_parts(self, node: Json, request: bytes) -> bytes:
+        """Send a request in pieces, and return the short one that runs it."""
+        key = os.urandom(8).hex()
+        size = self.cluster.maximum_packet_size // 2
+        for offset in range(0, len(request), size):
+            part = f"{key} {offset} ".encode() + request[offset : offset + size]
+            await self.cluster.ask(node["id"], PART_COMMAND, part, CHANGE_SECONDS)
+        return _encode([JOIN_METHOD, key, {}])
+
+    async def _keep_part(self, part: bytes) -> bytes:
+        key, offset, data = part.split(b" ", 2)
+        self._parts.setdefault(key.decode(), {})[int(offset)] = data
+        if len(self._parts) > MAX_SPLIT_REQUESTS:
+            del self._parts[next(iter(self._parts))]
+        return b""
+
+    async def call_all(self, name: RequestName, arguments: Json, is_trial: bool = False) -> Json:
         """Return the merged answers of the live nodes. An error says where it failed and where it succeeded.
 
         A deletion succeeds if any node had something to delete, so it can be repeated after a failure.
+        A trial changes nothing, so its error names no node as done.
         """
         result: Json = {}
         done: list[str] = []
@@ -95,11 +124,16 @@ class NodeRequests:
         if problem := self.cluster.problem():  # the list of nodes may be out of date
             failures.append((own, HttpError(503, problem)))
         if failures:
-            raise _join_failures(failures, done)
+            raise _join_failures(failures, [] if is_trial else done)
         return result | {"nodes": done}
 
     async def _answer(self, request: bytes) -> bytes:
         method, path, arguments = _decode(request)
+        if method == JOIN_METHOD:
+            parts = self._parts.pop(path, {})
+            if 0 not in parts:
+                return _encode([429, "too many large requests are under way; try again"])
+            method, path, arguments = _decode(b"".join(parts.values()))
         try:
             answer = _encode([200, await self.handlers[method, path](**arguments)])
             if len(answer) > self.cluster.maximum_packet_size:

@@ -43,11 +43,13 @@ class ReloadResult:
         applied: The changed settings that are in force now.
         needs_restart: The changed settings that keep their old value until a restart.
         warnings: Anything else that the operator should know.
+        notes: The users and rules that the files have gained or lost, and the sessions left behind.
     """
 
     applied: list[str] = field(default_factory=list)
     needs_restart: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list, compare=False)
 
 
 def merge_settings(running: Config, wanted: Config, keys: Iterable[str]) -> Config:

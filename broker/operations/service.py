@@ -61,6 +61,7 @@ class Operations(Service):
         if cluster is None:
             return
         from broker.operations.access_record import AccessRecord
+        from broker.operations.cluster_import import ClusterImport
         from broker.operations.node_requests import NodeRequests
 
         self._record = AccessRecord(self._core, cluster)
@@ -69,6 +70,7 @@ class Operations(Service):
             self.nodes.handlers[name] = partial(self._change_own_files, action)
         for action in DISCONNECTIONS:
             self.nodes.handlers["POST", action] = partial(self._disconnect_here, action)
+        self._import = ClusterImport(self._core, self.nodes, self._record, self._run_alone)
         cluster.on_command(CATCH_UP, self._catch_up)
 
     async def start(self) -> None:
@@ -125,7 +127,12 @@ class Operations(Service):
     async def _change_all_files(self, nodes: NodeRequests, action: str, arguments: Json) -> Json:
         if action == "add_user":
             await _check_is_new(nodes, arguments["user_name"], arguments["listener"])
-        report = await nodes.call_all(USER_CHANGES[action], arguments)
+        if action != "import_users":
+            report = await nodes.call_all(USER_CHANGES[action], arguments)
+        elif arguments["check"]:
+            return await self._change_own_files(action, **arguments)
+        else:
+            report = await self._import.run(arguments)
         with contextlib.suppress(BrokerError):  # a node that misses this catches up at a sweep
             await asyncio.gather(self._catch_up(), nodes.cluster.ask_all(CATCH_UP, timeout=5))
         return report
@@ -159,18 +166,21 @@ class Operations(Service):
     ) -> ReloadResult:
         """Reload this node after the earlier changes. *running* returns the settings that it then has."""
         from broker.operations.mounts import find_replaced_files
+        from broker.operations.reload_report import add_effects
         from broker.operations.reloading import Reloader
 
         core = self._core
 
         async def reload() -> ReloadResult:
             restored = [] if self._record is None else await self._record.prepare_reload()
+            before = self.accounts("").loaded_files()
             try:
                 result = await Reloader(core, self._add_services).reload(running(), read_settings, on_applied)
             except ConfigError as error:
                 core.access.reload_error = str(error)
                 raise
             core.access.reload_error = ""
+            await add_effects(result, core, before, self.accounts("").loaded_files())
             self._mount_warnings = await asyncio.to_thread(find_replaced_files, core)
             for text in self._mount_warnings:
                 log.warning("%s", text)

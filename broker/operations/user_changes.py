@@ -10,18 +10,29 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from itertools import islice
 from typing import Any
 
 from broker.auth.acl.file import normalize_rule
+from broker.auth.acl.report import mistakes_in_rules
 from broker.auth.acl.rules import EVERYONE, Subject
-from broker.auth.hashes import hash_pbkdf2
+from broker.auth.hashes import MAX_ITERATIONS, hash_pbkdf2
 from broker.auth.password_file import check_password, check_user_name
 from broker.core.ban_service import BanService
 from broker.embedding.arguments import check_text, wrong_type
 from broker.errors import AlreadyExists, BrokerError, ConfigError, NotFound
 from broker.mqtt.state import MqttState
-from broker.operations.accounts import AUDIENCES, UNCHANGED, Accounts, check_writable, is_denial, list_briefly
+from broker.operations.accounts import (
+    AUDIENCES,
+    MAX_LISTED,
+    UNCHANGED,
+    Accounts,
+    check_writable,
+    is_denial,
+    list_briefly,
+)
 from broker.operations.disconnection import Disconnector
+from broker.operations.user_import import UserImport
 from broker.runtime.diagnostics import quote
 
 log = logging.getLogger("broker.access")
@@ -40,11 +51,11 @@ async def prepare_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
     for name in arguments.keys() & {"rules", "remove"}:
         prepared[name] = normalize_rules(arguments[name])
     if "password" in arguments:
-        prepared["password"] = await _hash_password(arguments["password"])
+        prepared["password"] = await _hash_password(arguments["password"], prepared.pop("iterations", None))
     return prepared
 
 
-async def _hash_password(password: str | bytes) -> str:
+async def _hash_password(password: str | bytes, iterations: int | None) -> str:
     if not isinstance(password, str | bytes):
         raise wrong_type("password", "a string or bytes", password)
     try:
@@ -52,7 +63,11 @@ async def _hash_password(password: str | bytes) -> str:
     except UnicodeError:
         raise ConfigError("the password is not valid Unicode") from None
     check_password(data)
-    return await asyncio.to_thread(hash_pbkdf2, data)
+    if not iterations:
+        return await asyncio.to_thread(hash_pbkdf2, data)
+    if type(iterations) is not int or not 1 <= iterations <= MAX_ITERATIONS:
+        raise ConfigError(f"iterations must be a whole number from 1 to {MAX_ITERATIONS}")
+    return await asyncio.to_thread(hash_pbkdf2, data, iterations)
 
 
 def normalize_rules(rules: Sequence[str]) -> list[str]:
@@ -81,6 +96,10 @@ class UserChanges:
         log.warning("%s", text)
         self.report.setdefault("warnings", []).append(text)
 
+    def _warn_about_mistakes(self, subject: Subject, rules: Sequence[str]) -> None:
+        for text in islice(mistakes_in_rules(subject, rules), MAX_LISTED):
+            self._warn(text)
+
     async def add_user(self, user_name: str, password: str, rules: Sequence[str]) -> None:
         """Write the rules first, so that a crash cannot leave a user without its `deny` rules."""
         accounts = self.accounts
@@ -101,7 +120,28 @@ class UserChanges:
         log.info("added the user %s with %s", quote(user_name), _summarize(rules))
         if earlier:
             self._note(f"{quote(user_name)} keeps {_summarize(earlier)}, which the ACL file already had")
+        self._warn_about_mistakes(user_name, rules)
         await self._readmit(user_name)
+
+    async def import_users(
+        self, users: Sequence[str], entries: Sequence[str], update: bool, check: bool
+    ) -> None:
+        """See `UserImport.prepare`; *entries* are its rules. With *check*, only report what would change."""
+        change = UserImport(self.accounts)
+        await change.prepare(users, entries, update)
+        rule_count = sum(map(len, change.rules.values()))
+        if not check and (change.hashes or change.rules):
+            await change.apply()
+            names = list_briefly(list(change.hashes)) or "none"
+            log.info("imported %d rules and %d users: %s", rule_count, len(change.hashes), names)
+        self.report.update(
+            status="checked" if check else "imported",
+            added=list(change.hashes),
+            existing=len(change.existing),
+            rules_added=rule_count,
+            notes=list(change.notes()),
+            warnings=list(change.warnings(self._bans.table)),
+        )
 
     async def set_password(self, user_name: str, password: str) -> None:
         check_user_name(user_name)
@@ -132,9 +172,12 @@ class UserChanges:
         if not is_cut_off:
             self._warn(f"{quote(user_name)} can still use another listener with {' or '.join(elsewhere)}")
         elif self._core.journal.ready or not self._core.journal.has_store:
+            queued = sum(each.queued_count for each in self._core.sessions if each.user_name == user_name)
             await clients.disconnect_user(user_name, delete_sessions=True)
             if sessions:
                 self._note(f"ended the sessions of {quote(user_name)}: {list_briefly(sessions)}")
+            if queued:
+                self._note(f"messages that were waiting in them: {queued}")
         if accounts.acl_path:
             try:
                 await self._delete_rules(user_name, keeps_denials=bool(elsewhere))
@@ -157,7 +200,7 @@ class UserChanges:
         try:
             await self._bans.ban_removed_user(user_name)
         except BrokerError:
-            if not self._bans.table.describe(f"user_name/{user_name}"):
+            if not self._bans.table.of_user(user_name):
                 raise
             is_stored = False
         self._note(f"banned {quote(user_name)}, which could otherwise log in with {' or '.join(methods)}")
@@ -178,7 +221,7 @@ class UserChanges:
                 f"lifted the ban from the removal of {quote(user_name)}, so any earlier certificate, key or "
                 "token with that name is accepted again"
             )
-        elif self._bans.table.describe(f"user_name/{user_name}"):
+        elif self._bans.table.of_user(user_name):
             self._warn(f"{quote(user_name)} is banned; lift that with `pybroker ctl unban --user`")
 
     async def set_rules(
@@ -205,6 +248,7 @@ class UserChanges:
         old = None if old is None else normalize_rules(old)
         removed = await self.accounts.write_rules(subject, normalize_rules(rules), old)
         log.info("gave %s %s", whom, _summarize(self.accounts.rules_of(subject)))
+        self._warn_about_mistakes(subject, normalize_rules(rules))
         if grants := [each for each in removed if not is_denial(each)]:
             self._note(f"removed {_summarize(grants)} of {whom}")
         if denials := [each for each in removed if is_denial(each)]:

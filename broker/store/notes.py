@@ -9,6 +9,9 @@ from broker.store.base import Row, Table
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
 
+# Like the history that they hold, these notes have a limit of their own and take no room from messages.
+DEVICES_PREFIX = "$devices/"
+
 
 @dataclass(slots=True)
 class Note:
@@ -71,7 +74,7 @@ class NoteStore:
             self._notes[key] = note
             self._budget.reserve(self._cost(key, value))
         else:
-            self._budget.reserve(len(value) - len(note.value))
+            self._budget.reserve(self._cost(key, value) - self._cost(key, note.value))
             note.value = value
         if journal.has_store:
             journal.put(Table.NOTE, note.row_id, note_row, note, new=is_new)
@@ -85,7 +88,7 @@ class NoteStore:
                 self._journal.delete(Table.NOTE, note.row_id)
 
     def _cost(self, key: str, value: bytes) -> int:
-        return len(key) + len(value) + self._overhead
+        return 0 if key.startswith(DEVICES_PREFIX) else len(key) + len(value) + self._overhead
 
 
 class ScopedNotes:

@@ -19,6 +19,7 @@ _TLS_ADVICE = {
     "ALERT": "check that the client trusts tls.certificate and uses a host name in it",
 }
 _HTTP_PREFIXES = (b"GET ", b"HEAD ", b"POST ", b"PUT ", b"OPTIONS ", b"PRI ")
+PLAIN_HTTP = "HTTP without TLS"
 PREFIX_BYTES = 8  # enough of a peer's first bytes to recognize its protocol
 
 
@@ -40,7 +41,7 @@ def wrong_protocol(prefix: bytes, scheme: str, *, expects_tls: bool) -> Handshak
         spoken = "MQTT without TLS" if expects_tls else "MQTT without WebSocket"
         needed = "a tls:// address" if scheme == "wss" and not expects_tls else "a tcp:// address"
     elif prefix.startswith(_HTTP_PREFIXES) and expects_tls:
-        spoken, needed = "HTTP without TLS", "a ws:// address"
+        spoken, needed = PLAIN_HTTP, "a ws:// address"
     elif prefix.startswith(b"\x16\x03") and not expects_tls:
         spoken, needed = "TLS", "a wss:// or tls:// address"
     elif prefix.startswith((b"PROXY ", b"\r\n\r\n\0\r\nQ")):

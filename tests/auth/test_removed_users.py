@@ -88,3 +88,15 @@ async def test_message_log_omits_unknown_user_names(user, password, logged):
     events = read_log(Path("log"), "events")
     assert [event.get("u") for event in events if event["ev"] == "connect"] == [logged]
     assert "ann-secret" not in str(events)
+
+
+@pytest.mark.parametrize("subject", [{"user_name": "ann"}, {"client_id": "ann"}])
+@run_async
+async def test_banned_member_hands_over_shared_messages(subject):
+    async with make_broker(listen="memory:") as broker:
+        await give_messages_to(broker, "ann")
+        other = await join(broker, "bob")
+        await broker.sweep()
+        await broker.ban(**subject)
+        await settle(broker, "ann")
+        await expect_messages(broker, other)

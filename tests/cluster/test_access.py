@@ -40,6 +40,30 @@ def users_of(node):
     return {each.user_name: each.rules for each in node.run(node.broker.list_users()) if each.has_password}
 
 
+@pytest.mark.parametrize(
+    ("count", "second_folder"), [(3, "a"), (3, "b"), pytest.param(15_000, "b", marks=pytest.mark.full)]
+)
+def test_import_reaches_all_nodes_or_none(cluster, tmp_path, capsys, count, second_folder):
+    """15,000 hashes exceed the default max_payload even when they are compressed."""
+    other = cluster.node(files(tmp_path / second_folder), name="b")
+    admin = Admin(cluster, files(tmp_path / "a"))
+    sheet = tmp_path / "users.csv"
+    sheet.write_text("user,password\n" + "".join(f"m{number},x\n" for number in range(count)))
+    command = ("import-users", str(sheet), "--iterations=1", "--read=to/%u")
+    assert f"added {count} users and {count} rules on a, b" in admin.ctl(capsys, *command).out
+    other.connect("lamp", user_name=f"m{count - 1}", password=b"x")
+    assert "added 0 users and 0 rules" in admin.ctl(capsys, *command).out
+    assert users_of(cluster.node(files(tmp_path / "c"), name="c")) == users_of(other)
+
+    with open(tmp_path / "c/passwords", "a") as file:
+        file.write(entry("dee").replace("dee:", "eve:"))
+    status, answer = admin.request(
+        "POST", "user-imports", {"users": [entry("eve").strip()], "rules": ["eve:read #"]}
+    )
+    assert status == 409 and "node 'c'" in answer["error"] and "done on no node" in answer["error"]
+    assert not any("eve" in path.read_text() for path in tmp_path.glob("*/rules"))
+
+
 def remove_line(path, start):
     path.write_text("".join(each for each in path.read_text().splitlines(True) if not each.startswith(start)))
 

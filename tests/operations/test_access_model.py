@@ -74,6 +74,12 @@ class Model:
         self.rules[name] |= set(rules)
         self.readmit(name)
 
+    def import_users(self, rows, updates):
+        for name, (password, rules) in rows.items():
+            if updates or name not in self.passwords:
+                self.rules[name] |= set(rules)
+            self.passwords.setdefault(name, password)
+
     def set_rules(self, name, rules):
         self.rules[name] = set(rules)
         if self.rules[name] - {"deny plant/locks"}:
@@ -200,6 +206,22 @@ class Installation(RuleBasedStateMachine):
         assert is_done == (name not in self.model.passwords)
         if is_done:
             self.model.add(name, password, rules)
+
+    @rule(
+        rows=st.dictionaries(names, st.tuples(passwords, rule_sets), min_size=1),
+        flags=st.sampled_from([(), ("--update",), ("--check",)]),
+        bad_row=st.sampled_from(["", "", "a:b,one,,,", "cy,one,a/#/b,,"]),
+    )
+    def import_users(self, rows, flags, bad_row):
+        lines = ["user,password,read,write,deny"]
+        for name, (password, rules) in rows.items():
+            cells = {"read": "", "write": "", "deny": ""} | dict(map(str.split, rules))
+            lines.append(",".join([name, password, *cells.values()]))
+        sheet = self.new_path()
+        sheet.write_text("\n".join([*lines, bad_row]))
+        assert self.change(True, None, "import-users", sheet, "--iterations=1", *flags) == (not bad_row)
+        if not bad_row and "--check" not in flags:
+            self.model.import_users(rows, "--update" in flags)
 
     @rule(name=names, password=passwords, uses_ctl=st.booleans())
     def set_password(self, name, password, uses_ctl):

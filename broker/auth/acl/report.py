@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from broker.auth.acl.file import ACCESS_WORDS, TRAILING_COMMENT
-from broker.auth.acl.rules import PLACEHOLDER, Rule
+from broker.auth.acl.rules import EVERYONE, PLACEHOLDER, Rule, Subject
 from broker.runtime.diagnostics import quote
 
 MAX_LINES = 20
@@ -39,6 +39,14 @@ def find_mistakes(path: str, rules: Sequence[Rule], users: frozenset[str] | None
             first_lines.setdefault(mistake, rule.line_number)
     warnings = [f"{path}, line {number}: {mistake}" for mistake, number in first_lines.items()]
     return _shorten(warnings, MAX_LINES, f"warnings about {path}")
+
+
+def mistakes_in_rules(subject: Subject, rules: Iterable[str]) -> Iterator[str]:
+    """Yield the same warnings for normalized rules that are being written."""
+    for rule in rules:
+        access, _, topic_filter = rule.partition(" ")
+        user_name = subject if isinstance(subject, str) else None
+        yield from _mistakes_in(Rule(0, subject is EVERYONE, user_name, access, topic_filter), None)
 
 
 def _mistakes_in(rule: Rule, users: frozenset[str] | None) -> Iterator[str]:

@@ -2,16 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from functools import partial
+from math import inf
 from typing import get_args
 
 from broker.core.state import Core
-from broker.operations.admin.openapi import INTEGER, NUMBER, STRING, array, nullable, record
+from broker.operations.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, nullable, record
 from broker.operations.admin.paging import PAGING, Pager, contains, page_of
 from broker.operations.admin.routing import API, Field, Json, not_found, route
 from broker.operations.device_info import DeviceInfo, State, describe_device, device_ids
+from broker.operations.device_search import (
+    DEVICES_PER_STEP,
+    GROUPS,
+    ORDERS,
+    active_at,
+    count_devices,
+    each_device,
+    groups_of,
+    sort_devices,
+)
+from broker.operations.disconnection import Disconnector
 from broker.runtime.unix_time import unix_time
 
 DEVICE = record(
@@ -22,8 +35,18 @@ DEVICE = record(
     **dict.fromkeys(("messages_received", "messages_sent"), nullable(INTEGER)),
     connections=INTEGER,
     refusals=INTEGER,
+    is_denied=BOOLEAN,
+    **dict.fromkeys(("denied_writes", "denied_reads"), INTEGER),
+    **dict.fromkeys(("denied_write_topic", "denied_read_topic"), nullable(STRING)),
+    **dict.fromkeys(("denied_write_at", "denied_read_at"), nullable(NUMBER)),
     now=NUMBER,
 )
+SEARCH = Field("search", "Part of a client ID, user name or address.", "")
+SILENT_FOR = Field(
+    "silent_for", "Only devices that have sent nothing for this many seconds.", 0, is_sparse=True
+)
+FORGOTTEN = record(devices=INTEGER, sessions=INTEGER, queued=INTEGER, examples=array(STRING))
+MAX_EXAMPLES = 10
 REFUSAL = record(
     client_id=STRING, address=STRING, cause=STRING, text=STRING, count=INTEGER, seconds_ago=INTEGER
 )
@@ -45,7 +68,8 @@ def describe_refusals(core: Core) -> list[Json]:
 
 
 class DeviceRoutes:
-    def __init__(self, core: Core, pager: Pager) -> None:
+    def __init__(self, core: Core, disconnector: Disconnector, pager: Pager) -> None:
+        self._disconnector = disconnector
         self._core = core
         self._pager = pager
 
@@ -53,22 +77,80 @@ class DeviceRoutes:
         "GET",
         f"{API}/devices",
         page_of(DEVICE),
-        Field("search", "Part of a client ID, user name or address.", ""),
-        Field("state", "Which devices to list.", "all", choices=("all", *get_args(State))),
+        SEARCH,
+        Field(
+            "state",
+            "Which devices to list. `attention` is offline, refused or denied.",
+            "all",
+            choices=GROUPS,
+        ),
+        SILENT_FOR,
+        Field("order", "How each node sorts its devices.", "none", choices=("none", *ORDERS), is_sparse=True),
         *PAGING,
         scope="pages",
     )
-    async def list_devices(self, search: str, state: str, limit: int, cursor: str) -> Json:
+    async def list_devices(
+        self, search: str, state: str, limit: int, cursor: str, silent_for: int = 0, order: str = "none"
+    ) -> Json:
         """List the clients that are connected, have left or were refused. Times are Unix seconds."""
-
-        def select(client_id: str) -> Iterator[DeviceInfo]:
-            device = describe_device(self._core, client_id)
-            is_listed = device is not None and state in ("all", device.state)
-            if device and is_listed and contains(search, client_id, device.user_name, device.address):
-                yield device
-
-        keys = partial(device_ids, self._core)
+        select = partial(self._select, search, state, silent_for)
+        keys: Callable[[], Iterable[str]] = partial(device_ids, self._core)
+        if order != "none":
+            keys = (await sort_devices(self._core, order)).copy
         return await self._pager.page("devices", keys, select, self._describe, limit, cursor)
+
+    def _select(self, search: str, group: str, silent_for: int, client_id: str) -> list[DeviceInfo]:
+        core = self._core
+        if group not in groups_of(core, client_id):
+            return []
+        if silent_for and not self._is_silent(client_id, silent_for):
+            return []
+        device = describe_device(core, client_id)
+        return [device] if device and contains(search, client_id, device.user_name, device.address) else []
+
+    def _is_silent(self, client_id: str, seconds: int) -> bool:
+        """Return False if the last activity is unknown, because the answer may delete a session."""
+        core = self._core
+        last = active_at(core, client_id)
+        return last != -inf and core.clock() - last >= seconds
+
+    @route("GET", f"{API}/device-counts", record(**dict.fromkeys(GROUPS, INTEGER)))
+    async def get_device_counts(self) -> Json:
+        """Count this node's devices for each value of `state`."""
+        return await count_devices(self._core)
+
+    @route(
+        "POST",
+        f"{API}/device-removals",
+        FORGOTTEN,
+        SEARCH,
+        SILENT_FOR,
+        Field("confirm", "Delete them. Otherwise they are only counted.", False),
+        scope="all",
+    )
+    async def forget_devices(self, search: str, silent_for: int, confirm: bool) -> Json:
+        """Delete the sessions and the history of matching devices that are not connected."""
+        core = self._core
+        result: Json = {"devices": 0, "sessions": 0, "queued": 0, "examples": []}
+
+        async def forget(client_id: str) -> None:
+            if core.access.find(client_id) is not None:
+                return
+            result["devices"] += 1
+            if len(result["examples"]) < MAX_EXAMPLES:
+                result["examples"].append(client_id)
+            if (session := core.sessions.get(client_id)) is not None:
+                result["sessions"] += 1
+                result["queued"] += session.queued_count
+            if confirm:
+                await self._disconnector.delete_session(client_id)
+                core.access.devices.forget(client_id)
+                core.stats.refusals.forget(client_id)
+
+        found = [each async for each in each_device(core) if self._select(search, "all", silent_for, each)]
+        for start in range(0, len(found), DEVICES_PER_STEP):  # each step shares a commit
+            await asyncio.gather(*map(forget, found[start : start + DEVICES_PER_STEP]))
+        return result
 
     @route("GET", API + "/devices/{client_id}", DEVICE, scope="owner")
     async def get_device(self, client_id: str) -> Json:

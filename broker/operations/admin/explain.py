@@ -15,7 +15,7 @@ from broker.operations.admin.drops import DropHistory, drop_causes
 from broker.operations.admin.findings import Finding, Level
 from broker.operations.admin.openapi import STRING, array, record
 from broker.operations.admin.routing import API, Field, Json, route
-from broker.operations.device_info import describe_device
+from broker.operations.device_info import describe_device, is_denied
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.queues.names import QUEUE, STREAM, parse_filter
@@ -84,7 +84,8 @@ class Explainer:
             return self._explain_connection(client)
         check_topic_name(topic)
         drops = list(self._recent_drops(client, topic))
-        findings = [*self._last_refusal(client), *self._examine(client, topic, qos, size), *drops]
+        with self._core.access.devices.denied_reads.paused():
+            findings = [*self._last_refusal(client), *self._examine(client, topic, qos, size), *drops]
         findings.sort(key=lambda each: each.code == "connection_refused" and each.level == "warning")
         levels = {finding.level for finding in findings}
         verdict = "no" if "problem" in levels else "later" if "delay" in levels else "yes"
@@ -232,6 +233,9 @@ class Explainer:
             findings += [*self._last_departure(client_id), Finding("delay", "offline", text)]
         verdict = "yes" if client is not None else "no" if findings[0].level == "problem" else "later"
         summary = "The client is connected." if client is not None else "The client is not connected."
+        findings += self._denials(client_id)
+        if is_denied(core, client_id):
+            summary += " It has been denied a topic."
         return {"verdict": verdict, "summary": summary, "findings": [each._asdict() for each in findings]}
 
     def _ago(self, moment: float) -> str:
@@ -251,6 +255,19 @@ class Explainer:
         elif advice:
             advice = "Check the client ID. `pybroker ctl refused` also lists failed TLS handshakes."
         return Finding("problem", "no_session", text, advice)
+
+    def _denials(self, client_id: str) -> Iterator[Finding]:
+        devices = self._core.access.devices
+        for action, table in (("publish to", devices.denied_writes), ("read", devices.denied_reads)):
+            if denial := table.of(client_id):
+                last = f"{quote(denial.topic)} {self._ago(denial.time)}"
+                text = f"It was not allowed to {action} {last} (denials in all: {denial.total})."
+                if denial.is_current and is_denied(self._core, client_id):
+                    yield Finding(
+                        "problem", "denied", text, "Correct its topic, or see `pybroker ctl rules`."
+                    )
+                else:
+                    yield Finding("warning", "denied", text)
 
     def _last_departure(self, client_id: str) -> Iterator[Finding]:
         if departure := self._core.access.devices.history.last_departure(client_id):

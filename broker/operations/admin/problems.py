@@ -11,6 +11,7 @@ from broker.core.service import Problem
 from broker.core.state import Core
 from broker.errors import MqttError
 from broker.operations.admin.drops import drop_causes
+from broker.operations.device_info import is_denied
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
 
@@ -51,6 +52,7 @@ class ProblemFinder:
                     cause = self._last_refusal or cause
                 text = f"most recently for {quote(client_id)}: {cause} [{reason}]"
                 yield Problem(f"messages were dropped in the last minute, {text}")
+        yield from self._denied_devices()
         if waiting := core.flow.waiting():
             publisher_id, subscriber_id = min(waiting)
             text = f"{quote(publisher_id)} waits for {quote(subscriber_id)}"
@@ -62,3 +64,13 @@ class ProblemFinder:
             text = f"most recently {who} from {last.address}: {last.text}"
             yield Problem(f"clients were refused in the last minute, {text}", "clients")
         yield from map(Problem, placeholder_warnings(core.config.http))
+
+    def _denied_devices(self) -> Iterator[Problem]:
+        core = self._core
+        devices = core.access.devices
+        latest = {**devices.denied_reads.by_client, **devices.denied_writes.by_client}
+        if denied := [each for each in latest if core.access.find(each) and is_denied(core, each)]:
+            example = f"{quote(denied[-1])} on {quote(latest[denied[-1]].topic)}"
+            yield Problem(
+                f"connected devices are denied topics ({len(denied)}), such as {example}", "clients/denied"
+            )

@@ -8,7 +8,13 @@ from broker.operations.admin.controls import Controls
 from broker.operations.admin.openapi import STRING, array, record
 from broker.operations.admin.routing import API, Json, route
 
-RESULT = record(status=STRING, applied=array(STRING), needs_restart=array(STRING), warnings=array(STRING))
+RESULT = record(
+    status=STRING,
+    applied=array(STRING),
+    needs_restart=array(STRING),
+    warnings=array(STRING),
+    notes=array(STRING),
+)
 
 
 class ReloadRoutes:

@@ -22,13 +22,17 @@ READ_BYTES = 64 << 10
 ADVICE = "check that the broker runs, and that this is the address in its http.listen"
 
 
+class NoAnswer(BrokerError):
+    """The broker may or may not have received the request."""
+
+
 class SocketConnection(HTTPConnection):
     def __init__(self, path: str) -> None:
         super().__init__("localhost", timeout=TIMEOUT_SECONDS)
         self._path = path
 
     def connect(self) -> None:
-        self.sock = control_socket.connect(self._path, TIMEOUT_SECONDS)
+        self.sock = control_socket.connect(self._path, self.timeout or TIMEOUT_SECONDS)
 
 
 class RemoteBroker:
@@ -60,6 +64,9 @@ class RemoteBroker:
         except (ValueError, HTTPException) as error:
             raise ConfigError(f"invalid URL {url!r}: {error}") from None
 
+    def set_timeout(self, seconds: float) -> None:
+        self._connection.timeout = seconds
+
     def close(self) -> None:
         self._connection.close()
 
@@ -76,7 +83,7 @@ class RemoteBroker:
         except ssl.SSLCertVerificationError as error:
             raise BrokerError(f"cannot verify {self._url}: {error.verify_message}; see --cafile") from None
         except (OSError, HTTPException, UnicodeError) as error:
-            raise BrokerError(f"cannot reach {self._url}: {error}; {self._advice}") from None
+            raise NoAnswer(f"cannot reach {self._url}: {error}; {self._advice}") from None
         if response.status == 204:
             return None
         try:

@@ -13,6 +13,7 @@ from broker.transport.http11 import HttpError, Request
 from broker.web.json_text import JsonError, parse
 
 API = "/api/v1"
+MAX_IMPORT_BYTES = 16 << 20  # the body of an import of users
 
 Json = dict[str, Any]
 Handler = Callable[..., Awaitable[Any]]
@@ -39,6 +40,7 @@ class Field:
     maximum: int = 2**53 - 1
     choices: tuple[str, ...] = ()
     is_list: bool = False  # a required list of strings
+    is_sparse: bool = False  # its default is not sent to other nodes, since those of 0.4.0 do not know it
 
     def schema(self) -> Json:
         schema: Json = {"type": "string", "description": self.description}

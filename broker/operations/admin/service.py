@@ -35,13 +35,13 @@ from broker.operations.admin.paging import Pager
 from broker.operations.admin.queues import QueueRoutes
 from broker.operations.admin.rates import RateHistory
 from broker.operations.admin.reload import ReloadRoutes
-from broker.operations.admin.routing import API, Json, RouteTable, method_not_allowed, route
+from broker.operations.admin.routing import API, MAX_IMPORT_BYTES, Json, RouteTable, method_not_allowed, route
 from broker.operations.admin.status import StatusRoutes
 from broker.operations.admin.streams import StreamRoutes
 from broker.operations.admin.trace import TraceRoutes
 from broker.operations.admin.traffic import TrafficSampler
 from broker.operations.admin.tree import TreeRoutes
-from broker.operations.admin.users import BanRoutes, UserRoutes
+from broker.operations.admin.users import IMPORT_PATH, BanRoutes, UserRoutes
 from broker.operations.service import Operations
 from broker.queues.service import QueueService
 from broker.runtime import system
@@ -49,10 +49,11 @@ from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.timing import sleep
 from broker.transport import tls
 from broker.transport.base import RawConnection, TransportOptions
+from broker.transport.failures import PLAIN_HTTP, HandshakeError
 from broker.transport.http11 import HttpError, response
 from broker.transport.listen import SocketListener
 from broker.transport.proxy import TrustedProxies
-from broker.transport.websocket import read_head
+from broker.transport.websocket import read_head, refuse
 from broker.web.http import HttpCall, Response, json_response
 from broker.web.statuses import error_status
 
@@ -124,7 +125,7 @@ class AdminService(Service):
                 ReloadRoutes(self._broker),
                 capacity,
                 ClientRoutes(core, operations.local, self._pager),
-                DeviceRoutes(core, self._pager),
+                DeviceRoutes(core, operations.local, self._pager),
                 UserRoutes(core, operations, self._pager),
                 BanRoutes(core, self._pager),
                 self._rates,
@@ -218,9 +219,12 @@ class AdminService(Service):
             # A load balancer sends its header to the port of its health checks too.
             trusted = TrustedProxies(networks, True, "none")
             raw = await trusted.read_header(raw, options.handshake_timeout, is_optional=True)
-        if self._ssl_context is not None:
-            raw = await tls.handshake(raw, self._ssl_context, options.handshake_timeout)
-        await self._serve_requests(raw)
+        try:
+            if self._ssl_context is not None:
+                raw = await tls.handshake(raw, self._ssl_context, options.handshake_timeout)
+            await self._serve_requests(raw)
+        except HandshakeError as error:
+            raise _explain_mistake(raw, error) from None
 
     async def _serve_requests(self, raw: RawConnection) -> None:
         options = self._options
@@ -252,7 +256,12 @@ class AdminService(Service):
                 self._refusal_log.log(
                     level, reply.status, host, "refused an HTTP request from %s: %s", host, error
                 )
-        return Response(reply.status, reply.body, [*reply.headers, *COMMON_HEADERS])
+        headers = [*reply.headers, *COMMON_HEADERS]
+        http = self._core.config.http
+        if reply.status == 200 and call.request.path == f"{API}/status":
+            is_limited = http.read_token not in ("", http.token) and call.has_bearer(http.read_token)
+            headers.append(("Pybroker-Access", "read" if is_limited else "full"))
+        return Response(reply.status, reply.body, headers)
 
     async def _dispatch(self, call: HttpCall) -> Response:
         request = call.request
@@ -264,7 +273,8 @@ class AdminService(Service):
         found, handler = self._routes.find(request)
         if not found.is_public and call.peer.transport != "unix":  # the mode of its file guards the socket
             await authorize(call, self._core)
-        body = await call.body(MAX_BODY_BYTES) if request.method == "POST" else b""
+        maximum = MAX_IMPORT_BYTES if found.path == IMPORT_PATH else MAX_BODY_BYTES
+        body = await call.body(maximum) if request.method == "POST" else b""
         arguments = found.arguments(request, body)
         if not is_read and (transition := self._status.transition()):
             raise HttpError(503, transition)
@@ -279,6 +289,20 @@ class AdminService(Service):
         if result is None:
             return Response(204)
         return result if isinstance(result, Response) else json_response(result)
+
+
+def _explain_mistake(raw: RawConnection, error: HandshakeError) -> HandshakeError:
+    """Replace advice that is meant for the listeners of MQTT, and show a browser the way."""
+    if error.cause == PLAIN_HTTP:
+        text = "the dashboard uses HTTPS, so its address must begin with https://"
+        refuse(raw, HttpError(400, text))
+    elif error.cause == "TLS":
+        text = "the client speaks TLS, but this is the dashboard, whose address begins with http://"
+    elif error.cause.startswith("MQTT"):
+        text = "the client speaks MQTT, but this is the dashboard's port; use one from the setting listen"
+    else:
+        return error
+    return HandshakeError(error.cause, f"{text} (http.listen)")
 
 
 def load_certificate(config: Config) -> ssl.SSLContext | None:

@@ -12,6 +12,7 @@ from broker.core.state import Core
 from broker.operations.admin.controls import Controls
 from broker.operations.admin.messages import MESSAGE, PREVIEW_BYTES, describe_payload
 from broker.operations.admin.openapi import BOOLEAN, INTEGER, STRING, array, nullable, record
+from broker.operations.admin.paging import contains
 from broker.operations.admin.routing import API, Field, Json, route
 from broker.packet.message import Message, Retained, as_message
 from broker.runtime.timing import sleep
@@ -38,11 +39,12 @@ class TreeRoutes:
         record(items=array(LEVEL), remaining=INTEGER),
         Field("prefix", "The levels above, each followed by a slash. Empty lists the first level.", ""),
         Field("filter", "Count only the topics that match this filter.", "#"),
+        Field("search", "Count only the topics that contain this text.", ""),
         Field("offset", "The number of levels to skip.", 0),
         Field("limit", "The most levels to return.", 100, minimum=1, maximum=1000),
         scope="shared",
     )
-    async def list_levels(self, prefix: str, filter: str, offset: int, limit: int) -> Json:
+    async def list_levels(self, prefix: str, filter: str, search: str, offset: int, limit: int) -> Json:
         """List the next level of the retained topics by name, each with the number of topics below it."""
         check_topic_filter(filter)
         if prefix:
@@ -56,6 +58,8 @@ class TreeRoutes:
         async for chunk in self._find(f"{prefix}#" if prefix else filter):
             for topic_name, retained in chunk:
                 if len(topic_name) < len(prefix) or (needs_match and not match(filter, topic_name)):
+                    continue
+                if not contains(search, topic_name):
                     continue
                 name, slash, _ = topic_name[len(prefix) :].partition("/")
                 if name not in sort_keys:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from broker.auth.hashes import MAX_ITERATIONS
 from broker.core.ban_service import BanService
 from broker.core.bans import KINDS, Ban, BanKind
 from broker.core.state import Core
@@ -18,16 +19,33 @@ if TYPE_CHECKING:
     from broker.operations.accounts import User
 
 MAX_BAN_SECONDS = 100 * 366 * 24 * 3600
-USER = record(user_name=STRING, has_password=BOOLEAN, rules=array(STRING), connections=INTEGER)
+USER = record(
+    user_name=STRING, has_password=BOOLEAN, rules=array(STRING), connections=INTEGER, is_banned=BOOLEAN
+)
 ACCESS = record(
     password_file=nullable(STRING), acl_file=nullable(STRING), everyone=array(STRING), anonymous=array(STRING)
 )
 DONE = record(status=STRING, notes=array(STRING), warnings=array(STRING)) | {"required": ["status"]}
+IMPORTED = record(
+    status=STRING,
+    added=array(STRING),
+    existing=INTEGER,
+    rules_added=INTEGER,
+    notes=array(STRING),
+    warnings=array(STRING),
+)
+IMPORT_PATH = f"{API}/user-imports"
 BAN = record(kind={**STRING, "enum": KINDS}, value=STRING, reason=STRING, expires_in=nullable(INTEGER))
 
 LISTENER = Field("listener", "The address of a listener that has files of its own.", "")
 USER_NAME = Field("user_name", "The user's name.")
 PASSWORD = Field("password", "The password.")
+ITERATIONS = Field(
+    "iterations",
+    "The cost of its hash. 0 is the slow default; 1 suits 128 random bits.",
+    0,
+    maximum=MAX_ITERATIONS,
+)
 RULES = Field("rules", "Rules such as `read sensors/#`, with read, write, readwrite or deny.", ())
 CHANGE_OF_RULES = (
     Field("rules", RULES.description, is_list=True),
@@ -63,17 +81,32 @@ class UserRoutes:
             raise not_found("user", user_name)
         return asdict(user)
 
-    @route("POST", f"{API}/users", DONE, USER_NAME, PASSWORD, RULES, LISTENER, scope="cluster")
+    @route("POST", f"{API}/users", DONE, USER_NAME, PASSWORD, ITERATIONS, RULES, LISTENER, scope="cluster")
     async def add_user(self, **arguments: Any) -> Json:
         """Add a user to the password file, and its rules to any that the ACL file has for it."""
         return await self._operations.change_users("add_user", **arguments)
+
+    @route(
+        "POST",
+        IMPORT_PATH,
+        IMPORTED,
+        Field("users", "`NAME:HASH` for a new user, as in a password file, or else `NAME`.", is_list=True),
+        Field("rules", "Entries such as `NAME:read sensors/#`.", ()),
+        Field("update", "Add the rules to existing users too.", False),
+        Field("check", "Change nothing, and list the new users in `added`. They need no hash.", False),
+        LISTENER,
+        scope="cluster",
+    )
+    async def import_users(self, rules: list[str], **arguments: Any) -> Json:
+        """Add many users with their rules, either all of them or none."""
+        return await self._operations.change_users("import_users", entries=rules, **arguments)
 
     @route("DELETE", API + "/users/{user_name}", DONE, LISTENER, scope="cluster")
     async def delete_user(self, **arguments: Any) -> Json:
         """Remove a user's password, rules and sessions. Ban it if it could log in without that password."""
         return await self._operations.change_users("delete_user", **arguments)
 
-    @route("POST", f"{API}/passwords", DONE, USER_NAME, PASSWORD, LISTENER, scope="cluster")
+    @route("POST", f"{API}/passwords", DONE, USER_NAME, PASSWORD, ITERATIONS, LISTENER, scope="cluster")
     async def set_password(self, **arguments: Any) -> Json:
         """Change a user's password, and disconnect the clients that used the old one."""
         return await self._operations.change_users("set_password", **arguments)
@@ -137,6 +170,11 @@ class BanRoutes:
     async def add_ban(self, kind: BanKind, value: str, seconds: int, reason: str) -> Json:
         """Disconnect and refuse the clients of an address, a network, a user or a client ID."""
         return asdict(await self._service.add(kind, value, seconds or None, reason))
+
+    @route("GET", f"{API}/covering-bans", record(items=array(BAN)), BAN_KIND, BAN_VALUE, scope="shared")
+    async def list_covering_bans(self, kind: BanKind, value: str) -> Json:
+        """List up to ten bans that overlap a network, or apply to the last connections of a subject."""
+        return {"items": [asdict(each) for each in await self._service.find_covering(kind, value)]}
 
     @route("DELETE", f"{API}/bans", None, BAN_KIND, BAN_VALUE, scope="shared")
     async def remove_ban(self, kind: BanKind, value: str) -> None:

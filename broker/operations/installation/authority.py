@@ -5,6 +5,7 @@ The keys are RSA, which every device's TLS library supports.
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
@@ -61,7 +62,7 @@ def create_server(authority: Pair, hosts: Sequence[str], key_pem: bytes | None =
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
     builder = builder.add_extension(_key_usage("digital_signature", "key_encipherment"), critical=True)
     builder = builder.add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
-    builder = builder.add_extension(x509.SubjectAlternativeName(map(_general_name, hosts)), critical=False)
+    builder = builder.add_extension(x509.SubjectAlternativeName(_general_names(hosts)), critical=False)
     return _finish(builder, key, signer)
 
 
@@ -71,7 +72,7 @@ def hosts_of(certificate: bytes, authority: Pair) -> list[str]:
     if parsed.issuer != _load_certificate(authority.certificate).subject:
         raise ConfigError("the server certificate comes from another authority, so renew it there")
     found = (each.value for each in parsed.extensions if isinstance(each.value, x509.SubjectAlternativeName))
-    return [str(name.value) for names in found for name in names]
+    return list(dict.fromkeys(str(name.value) for names in found for name in names))
 
 
 def end_of(certificate: bytes) -> str:
@@ -104,11 +105,13 @@ def _name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
-def _general_name(host: str) -> x509.GeneralName:
-    try:
-        return x509.IPAddress(ip_address(host))
-    except ValueError:
-        return x509.DNSName(host)
+def _general_names(hosts: Sequence[str]) -> list[x509.GeneralName]:
+    """List IPv4 addresses as DNS names too, because Mbed TLS 2 and BearSSL compare only those."""
+    names: list[x509.GeneralName] = [x509.DNSName(host) for host in hosts if ":" not in host]
+    for host in hosts:
+        with contextlib.suppress(ValueError):
+            names.append(x509.IPAddress(ip_address(host)))
+    return names
 
 
 def _key_usage(*usages: str) -> x509.KeyUsage:

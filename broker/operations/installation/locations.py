@@ -15,13 +15,15 @@ from broker.runtime import system
 # Those of deploy/pybroker.service. Only the service itself gets STATE_DIRECTORY.
 SERVICE_FOLDER = "/var/lib/pybroker"
 SERVICE_SETTINGS = "/etc/pybroker/broker.toml"
+DEFAULT_CONFIG = "PYBROKER_DEFAULT_CONFIG"  # set by an image, whose data folder may have settings
 SOCKET_SUFFIX = "-ctl"
 STORELESS_SOCKET = "ctl"
 
 
 def named_settings(argument: str | None) -> str | None:
-    """Return the settings that the user has named, with `-c` or with the variable."""
-    return argument or os.environ.get(CONFIG_VARIABLE) or None
+    """Return the settings that the user has named, with `-c` or with the variable, or else an image's."""
+    default = os.environ.get(DEFAULT_CONFIG, "")
+    return argument or os.environ.get(CONFIG_VARIABLE) or (default if os.path.lexists(default) else None)
 
 
 def nearby_settings(argument: str | None) -> str | None:
@@ -42,6 +44,8 @@ def load_settings(path: str | None, sets: Iterable[str], listen: Iterable[str]) 
     environ = dict(os.environ)
     if not environ.get("PYBROKER_LISTEN", "").strip():  # only an embedded broker can do without listeners
         environ.pop("PYBROKER_LISTEN", None)
+    if not path and (named := named_settings(None)):
+        environ[CONFIG_VARIABLE] = named
     return load(path, environ, sets, listen)
 
 

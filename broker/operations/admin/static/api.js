@@ -15,6 +15,8 @@ export async function call(method, path, body) {
   const response = await fetch(`api/v1/${path}`, options).catch(() => {
     throw new Error("Cannot reach the broker.");
   });
+  const access = response.headers.get("Pybroker-Access");
+  if (access) document.body.classList.toggle("read-only", access === "read");
   if (response.ok) return response.status === 204 ? null : response.json();
   const { error } = await response.json().catch(() => ({ error: `HTTP ${response.status}` }));
   throw Object.assign(new Error(error), { status: response.status });

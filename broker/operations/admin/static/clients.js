@@ -1,6 +1,7 @@
 // Every known device, connected clients, offline sessions and refusals, with a dialog for each client.
 
 import { call, get } from "./api.js";
+import { GROUPS, groupLinks } from "./device-groups.js";
 import { badge, byId, empty, facts, html, onSubmit, render } from "./dom.js";
 import { askAbout } from "./explain.js";
 import { bytes, count, dateTime, duration } from "./format.js";
@@ -11,12 +12,32 @@ import { offerBan } from "./users.js";
 const STATE_LEVELS = { online: "ok", offline: "muted", refused: "problem" };
 const dialog = byId("client-dialog");
 const removeForm = byId("client-remove");
+const order = byId("device-order");
+let group = "all";
 let selectedId;
 let removal; // the kind of entry that the dialog's button removes
 
 const link = ({ client_id: id }) => (id ? html("button", { class: "link mono", onclick: () => openDialog(id) }, id) : null);
 const ago = (device, field) => (device[field] === null ? null : `${duration(Math.max(0, device.now - device[field]))} ago`);
 const moment = (device, field) => (device[field] === null ? null : `${dateTime(device[field])} (${ago(device, field)})`);
+
+function lastDenial(device) {
+  const isWrite = device.denied_write_at >= device.denied_read_at;
+  return isWrite ? `may not publish to ${device.denied_write_topic}` : `may not read ${device.denied_read_topic}`;
+}
+
+function denialsOf(device, action) {
+  const field = `denied_${action}`;
+  return `${count(device[`${field}s`])}, most recently ${device[`${field}_topic`]}\n${moment(device, `${field}_at`)}`;
+}
+
+function sortButton(title, name) {
+  const onclick = () => {
+    order.value = order.value === name ? `-${name}` : name;
+    clients.restart();
+  };
+  return html("button", { class: "link", onclick }, title, { [name]: " ▾", [`-${name}`]: " ▴" }[order.value]);
+}
 
 function describeState(device) {
   const [since, reason] = {
@@ -26,15 +47,17 @@ function describeState(device) {
   }[device.state];
   return [
     badge(device.state, STATE_LEVELS[device.state]),
+    ...(device.is_denied ? [" ", badge("denied", "problem")] : []),
     html("span", { class: "muted" }, ` ${ago(device, since) ?? ""}`),
     reason && html("small", { class: "lines" }, reason),
+    device.is_denied && html("small", { class: "lines problem" }, lastDenial(device)),
   ];
 }
 
 const KINDS = {
   devices: {
     path: "devices",
-    emptyText: "No client has connected since the broker started.",
+    emptyText: "There is no such device.",
     columns: [
       ["Client ID", link, "wrap"],
       ["User", device => device.user_name, "optional"],
@@ -42,6 +65,7 @@ const KINDS = {
       ["Last active", device => ago(device, "active_at"), "optional"],
       ["Published", device => count(device.messages_received), "number optional"],
       ["Delivered", device => count(device.messages_sent), "number optional"],
+      ["Denials", device => count(device.denied_writes + device.denied_reads || 0), "number optional"],
     ],
   },
   connected: {
@@ -74,6 +98,7 @@ const KINDS = {
     ],
   },
 };
+const ORDERS = { "Client ID": "id", State: "state", "Last active": "active", Denials: "denials" };
 const REFUSAL_COLUMNS = [
   ["Client", item => [link(item), html("small", { class: "muted lines" }, item.address)], "wrap"],
   ["Reason", item => item.text, "wrap reason"],
@@ -84,7 +109,11 @@ const columnsOf = kind => (inCluster ? [...kind.columns, ["Node", client => clie
 
 const clients = new PagedTable(byId("client-list"), () => {
   const kind = KINDS[byId("client-kind").value];
-  return { ...kind, columns: columnsOf(kind), query: { ...kind.query, search: byId("client-search").value.trim() } };
+  const search = byId("client-search").value.trim();
+  byId("device-controls").hidden = kind !== KINDS.devices;
+  if (kind !== KINDS.devices) return { ...kind, columns: columnsOf(kind), query: { ...kind.query, search } };
+  const columns = columnsOf(kind).map(([title, ...rest]) => [ORDERS[title] ? sortButton(title, ORDERS[title]) : title, ...rest]);
+  return { ...kind, columns, query: { search, state: group, order: order.value, silent_for: byId("device-silence").value } };
 });
 const subscriptions = new PagedTable(byId("subscription-list"), () => ({
   path: "subscriptions",
@@ -107,6 +136,8 @@ function historyOf(device) {
     Published: count(device.messages_received),
     Delivered: count(device.messages_sent),
     Connections: count(device.connections),
+    ...(device.denied_writes && { "Denied writes": denialsOf(device, "write") }),
+    ...(device.denied_reads && { "Denied reads": denialsOf(device, "read") }),
     ...(device.left_at && { "Last left": `${moment(device, "left_at")}\n${device.left_reason}` }),
     ...(device.refused_at && { "Last refused": `${moment(device, "refused_at")}\n${device.refused_reason}${repeats}` }),
   };
@@ -127,13 +158,26 @@ async function openDialog(clientId) {
   if (!byId("clients-page").hidden) dialog.showModal();
 }
 
+// Show the group that the address names.
+function followAddress() {
+  const [page, name] = location.hash.split("/");
+  if (page !== "#clients") return;
+  group = Object.hasOwn(GROUPS, name) ? name : "all";
+  if (name) byId("client-kind").value = "devices";
+  clients.restart();
+}
+
 export async function refresh() {
-  const [{ items }] = await Promise.all([get("refusals"), clients.refresh()]);
+  const [{ items }, counts] = await Promise.all([get("refusals"), inCluster ? null : get("device-counts"), clients.refresh()]);
+  render(byId("device-groups"), groupLinks(counts, group));
   render(byId("refusal-list"), [items.length ? table(REFUSAL_COLUMNS, items) : empty("No client has been refused.")]);
 }
 
 onSearch(byId("client-search"), () => clients.restart());
-byId("client-kind").onchange = () => clients.restart();
+for (const id of ["client-kind", "device-order", "device-silence"]) byId(id).onchange = () => clients.restart();
+window.addEventListener("hashchange", followAddress);
+followAddress();
+byId("show-refusals").onclick = () => byId("refusal-list").parentElement.scrollIntoView();
 byId("client-close").onclick = () => dialog.close();
 byId("client-explain").onclick = () => askAbout(selectedId);
 byId("client-ban").onclick = () => offerBan(selectedId);

@@ -20,7 +20,7 @@ let needsToken = false;
 let wake;
 
 function currentPage() {
-  const name = location.hash.slice(1);
+  const name = location.hash.slice(1).split("/")[0];
   return Object.hasOwn(PAGES, name) ? name : "overview";
 }
 

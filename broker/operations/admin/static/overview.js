@@ -1,11 +1,13 @@
 // Problems, totals, rate charts and drops. The page computes rates from the broker's samples of its counters.
 
 import { call, get } from "./api.js";
+import { groupLinks } from "./device-groups.js";
 import { byId, empty, facts, html, onSubmit, render, svg } from "./dom.js";
 import { bytes, compact, count, duration } from "./format.js";
 
 const WINDOWS_SECONDS = [30, 60, 120, 240, 600, 1200, 3600, 7200, 21600, 43200, 86400]; // the charts widen after a start
 const HISTORY_SECONDS = 2; // how often the broker takes a sample
+const PRESENT_SAMPLES = 3; // the present rate is the mean over these
 const CHART = { height: 190, left: 54, top: 8, bottom: 168 };
 
 let history = { uptime: -Infinity };
@@ -23,6 +25,12 @@ function rates(counter) {
     const rate = (sample[counter] - previous[counter]) / (sample.uptime - previous.uptime);
     return { age: samples.at(-1).uptime - sample.uptime, rate: Math.max(0, rate) };
   });
+}
+
+function presentRate(counter, format) {
+  const samples = history.recent.slice(-PRESENT_SAMPLES);
+  const [first, last] = [samples[0], samples.at(-1)];
+  return samples.length < 2 ? "–" : format(Math.max(0, last[counter] - first[counter]) / (last.uptime - first.uptime));
 }
 
 function gridStep(peak) {
@@ -53,8 +61,8 @@ function drawChart(card, title, counter, format) {
       svg("polygon", { points: `${x(points[0].age)},${bottom} ${line} ${width},${bottom}` }),
       svg("polyline", { points: line }));
   });
-  const legend = series.map(([name, points]) =>
-    html("span", { class: `badge ${name.toLowerCase()}` }, `${name} ${points.length ? format(points.at(-1).rate) : "–"}`));
+  const legend = [["In", "received"], ["Out", "sent"]].map(([name, direction]) =>
+    html("span", { class: `badge ${name.toLowerCase()}` }, `${name} ${presentRate(`${counter}_${direction}`, format)}`));
   const attributes = { class: "chart", viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": title };
   render(card, [
     html("div", { class: "row heading" }, html("h2", { class: "own-line" }, title), legend),
@@ -88,12 +96,15 @@ export async function refresh(status) {
   if (Math.abs(status.uptime - history.uptime) >= HISTORY_SECONDS) history = { ...await get("history"), uptime: status.uptime };
   byId("problems").hidden = !status.problems.length;
   render(byId("problems"), [html("h2", { class: "warning" }, countProblems(status)), ...status.problems.map(problemRow)]);
+  const devices = await get("device-counts");
+  render(byId("device-summary"), groupLinks(devices));
   const { values, drops } = status;
   const total = name => count(values[name]);
   render(byId("tiles"), [
-    tile("MQTT clients", total("clients/connected"), `${total("clients/disconnected")} more offline`),
+    tile("MQTT clients", total("clients/connected"), `${count(devices.offline + devices.refused)} more offline`),
     tile("Subscriptions", total("subscriptions/count"), `Retained topics: ${total("retained messages/count")}`),
-    tile("Messages received", compact(values["publish/messages/received"]), `${total("publish/messages/dropped")} dropped`),
+    tile("Messages received", compact(values["publish/messages/received"]),
+      `${presentRate("messages_received", compact)} a second now, ${total("publish/messages/dropped")} dropped`),
     tile("Memory budget", bytes(values["store/messages/bytes"]), `used of ${bytes(status.memory_limit)}`),
   ]);
   drawChart(byId("message-chart"), "Messages per second", "messages", compact);
@@ -110,11 +121,12 @@ export async function refresh(status) {
 }
 
 onSubmit(byId("reload"), async () => {
-  const { nodes, applied, needs_restart: waiting, warnings } = await call("POST", "reload");
+  const { nodes, applied, needs_restart: waiting, notes, warnings } = await call("POST", "reload");
   return [
     nodes ? `Reloaded ${nodes.join(", ")}.` : "Reloaded.",
     applied.length && `Applied: ${applied.join(", ")}.`,
     waiting.length && `Waiting for a restart: ${waiting.join(", ")}.`,
+    ...notes.map(text => `${text[0].toUpperCase()}${text.slice(1)}.`),
     ...warnings.map(text => `Warning: ${text}.`),
   ].filter(Boolean).join(" ");
 });

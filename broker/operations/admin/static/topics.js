@@ -21,7 +21,7 @@ let paused = false;
 export async function refresh(status) {
   if (paused) return;
   const retainedCount = ({ values }) => values["retained messages/count"];
-  if (status.uptime < lastStatus.uptime) tree = new Tree(tree.filter);
+  if (status.uptime < lastStatus.uptime) tree = new Tree(tree.query);
   const hasGap = Date.now() - tree.polledAt > RESTART_AFTER_MS;
   if (hasGap) tree.history.clear();
   tree.isStale ||= hasGap || retainedCount(status) !== retainedCount(lastStatus);

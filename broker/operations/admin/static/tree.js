@@ -21,12 +21,16 @@ export class Tree {
   isStale = false;
   reloadAt = 0;
 
-  constructor(filter) {
-    this.filter = filter;
+  // `query` is a topic filter, or a word to search for.
+  constructor(query) {
+    this.query = query;
+    this.search = /[/+#]|^\$/.test(query) ? "" : query.trim().toLowerCase();
+    this.filter = this.search ? "#" : query;
   }
 
   async poll() {
     const live = await get("topics", { filter: this.filter, after: this.sequence });
+    for (const key of ["topics", "tail"]) live[key] = live[key].filter(({ topic }) => topic.toLowerCase().includes(this.search));
     const messages = new Map([...live.topics, ...live.tail].map(message => [message.sequence, message]));
     for (const message of [...messages.values()].sort((a, b) => a.sequence - b.sequence)) {
       const earlier = this.history.get(message.topic) ?? [];
@@ -49,7 +53,7 @@ export class Tree {
     const branch = { levels: new Map(), remaining: 1 };
     for (let offset = 0; offset < wanted && branch.remaining; offset += 1000) {
       const limit = Math.min(1000, wanted - offset);
-      const { items, remaining } = await get("retained-tree", { prefix, filter: this.filter, offset, limit });
+      const { items, remaining } = await get("retained-tree", { prefix, filter: this.filter, search: this.search, offset, limit });
       items.forEach(item => branch.levels.set(item.name, item));
       branch.remaining = remaining;
     }

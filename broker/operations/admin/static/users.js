@@ -1,11 +1,12 @@
 // Users with their access rules, the rules that all clients share, and bans.
 
 import { call, get } from "./api.js";
-import { byId, html, onSubmit } from "./dom.js";
+import { badge, byId, html, onSubmit } from "./dom.js";
 import { count, duration } from "./format.js";
 import { PagedTable, onSearch } from "./table.js";
 
 const BAN_KINDS = { address: "Address", user_name: "User", client_id: "Client ID" };
+const MAX_RULE_ROWS = 16;
 const dialog = byId("user-dialog");
 const addForm = byId("user-add");
 const rulesForm = byId("user-rules");
@@ -28,6 +29,23 @@ function report(text, { notes = [], warnings = [] }) {
   return [text, ...notes.map(note => `${note[0].toUpperCase()}${note.slice(1)}.`), ...warnings.map(warning => `Warning: ${warning}.`)].join(" ");
 }
 
+const describeName = user => [
+  html("button", { class: "link mono", onclick: () => openDialog(user) }, user.user_name),
+  user.is_banned && badge("banned", "problem"),
+];
+
+// 128 random bits need no slow hash.
+function generateLogin() {
+  const digits = Array.from(crypto.getRandomValues(new Uint8Array(16)), byte => byte.toString(16).padStart(2, "0"));
+  return { password: digits.join(""), iterations: 1 };
+}
+
+function showRules(field, rules) {
+  field.value = rules.join("\n");
+  field.rows = Math.min(MAX_RULE_ROWS, rules.length + 2);
+  field.readOnly = document.body.classList.contains("read-only");
+}
+
 function describeRules({ rules }) {
   if (!files.acl_file) return "every topic";
   return rules.length ? rules.map(rule => html("span", { class: "mono lines rule" }, rule)) : "none of its own";
@@ -38,7 +56,7 @@ const users = new PagedTable(byId("user-list"), () => ({
   query: { search: byId("user-search").value.trim() },
   emptyText: "There are no users.",
   columns: [
-    ["User", user => html("button", { class: "link mono", onclick: () => openDialog(user) }, user.user_name), "wrap"],
+    ["User", describeName, "wrap"],
     ["Rules", describeRules, "wrap"],
     ["Password", user => (user.has_password ? "set" : "none"), "optional"],
     ["Connections", user => count(user.connections), "number optional"],
@@ -62,7 +80,7 @@ function openDialog(user) {
   byId("user-name").textContent = user.user_name;
   dialog.querySelectorAll("form").forEach(form => form.reset());
   dialog.querySelectorAll("output").forEach(output => { output.value = ""; });
-  rulesForm.elements.rules.value = user.rules.join("\n");
+  showRules(rulesForm.elements.rules, user.rules);
   byId("user-password").elements.user_name.value = user.user_name;
   rulesForm.hidden = !files.acl_file;
   byId("user-password").hidden = !files.password_file;
@@ -75,7 +93,9 @@ async function lift({ kind, value }) {
   const output = banForm.querySelector("output");
   try {
     await call("DELETE", `bans?${new URLSearchParams({ kind, value })}`);
-    Object.assign(output, { value: "The ban is lifted.", className: "ok" });
+    const { items } = await get("covering-bans", { kind, value });
+    const warnings = items.map(ban => `the ban of ${ban.value} still applies`);
+    Object.assign(output, { value: report("The ban is lifted.", { warnings }), className: items.length ? "warning" : "ok" });
   } catch (error) {
     Object.assign(output, { value: error.message, className: "problem" });
   }
@@ -93,24 +113,27 @@ export async function refresh() {
   files = await get("common-rules");
   byId("no-password-file").hidden = Boolean(files.password_file);
   byId("no-acl-file").hidden = Boolean(files.acl_file);
-  addForm.hidden = !files.password_file;
+  addForm.hidden = byId("show-user-add").hidden = !files.password_file;
   commonForm.hidden = addForm.elements.rules.parentElement.hidden = !files.acl_file;
   for (const audience of ["everyone", "anonymous"]) {
     const field = commonForm.elements[audience];
     if (field.value !== shownRules[audience].join("\n")) continue;
     shownRules[audience] = files[audience];
-    field.value = files[audience].join("\n");
+    showRules(field, files[audience]);
   }
   await Promise.all([users.refresh(), bans.refresh()]);
 }
 
 onSearch(byId("user-search"), () => users.restart());
+byId("show-user-add").onclick = () => addForm.scrollIntoView();
+byId("show-bans").onclick = () => byId("ban-list").parentElement.scrollIntoView();
 byId("user-close").onclick = () => dialog.close();
 onSubmit(addForm, async ({ user_name, password, rules }) => {
-  const result = await call("POST", "users", { user_name: user_name.trim(), password, rules: toRules(rules) });
+  const login = password ? { password } : generateLogin();
+  const result = await call("POST", "users", { user_name: user_name.trim(), ...login, rules: toRules(rules) });
   addForm.reset();
   await users.restart();
-  return report(`Added ${user_name}.`, result);
+  return report(`Added ${user_name}.`, result) + (password ? "" : ` Its password is shown only now: ${login.password}`);
 });
 onSubmit(rulesForm, async ({ rules }) => {
   const result = await call("POST", "rules", { user_name: selected.user_name, ...edits(selected.rules, rules) });
@@ -134,14 +157,15 @@ onSubmit(byId("user-remove"), async () => {
   await refresh();
 });
 onSubmit(commonForm, async values => {
+  let text = "The rules are in force.";
   for (const audience of ["everyone", "anonymous"]) {
     const change = edits(shownRules[audience], values[audience]);
-    if (change.rules.length || change.remove.length) await call("POST", "common-rules", { audience, ...change });
+    if (change.rules.length || change.remove.length) text = report(text, await call("POST", "common-rules", { audience, ...change }));
     shownRules[audience] = toRules(values[audience]);
     commonForm.elements[audience].value = shownRules[audience].join("\n");
   }
   await refresh();
-  return "The rules are in force.";
+  return text;
 });
 onSubmit(banForm, async ({ kind, value, seconds, reason }) => {
   const ban = await call("POST", "bans", { kind, value: value.trim(), seconds: Number(seconds), reason });

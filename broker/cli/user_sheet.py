@@ -1,0 +1,196 @@
+"""Reads a list of users from a CSV file as spreadsheets save it, and writes generated passwords as one."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from broker.auth.acl.file import ACCESS_WORDS, normalize_rule
+from broker.auth.password_file import check_password, check_user_name
+from broker.config.file import read_text
+from broker.errors import ConfigError
+from broker.runtime.diagnostics import quote
+
+MAX_USERS = 50_000
+MAX_TITLE_LINES = 30
+MAX_NAMED_ROWS = 50
+DELIMITERS = ",;\t|"
+BLANKS = " \t\n\u00a0\u200b\ufeff"
+NAME_HEADINGS = (
+    "username",
+    "user",
+    "login",
+    "deviceid",
+    "device",
+    "name",
+)  # the first that a file has counts
+TOTAL = re.compile(r"(grand |sub)?totals?|sum", re.IGNORECASE)
+DAMAGED_CELL = re.compile(r"\d([.,]\d+)?E\+\d+|#(N/A|REF!|VALUE!|NAME\?|DIV/0!)")
+# What a spreadsheet would take for a formula, a date or a truth value, or would change as a number.
+NOT_TEXT = re.compile(
+    r"[-=+@'].*|true|false|(?![1-9]\d{0,10}$)\d[-\d.,/ %]*(e[-+]?\d+)?"
+    r"|(jan|feb|mar|apr|may|jun|jul|aug|sept?|oct|nov|dec)[- ]?\d+",
+    re.IGNORECASE,
+)
+
+
+class Row(NamedTuple):
+    line_number: int
+    password: str
+    rules: list[str]
+
+
+class UserSheet:
+    """The rows of a file by user name. The constructor raises ConfigError, which names the bad rows."""
+
+    def __init__(self, path: str, shared_rules: Sequence[str], name_column: str = "") -> None:
+        self.path = path
+        self.rows: dict[str, Row] = {}
+        self._shared_rules = [normalize_rule(each) for each in shared_rules]
+        lines = io.StringIO(read_text(path).rstrip("\x1a")).readlines()
+        start, delimiter = self._find_headings(
+            lines, [_simplify(name_column)] if name_column else NAME_HEADINGS
+        )
+        faults = []
+        for number, cells in self._records(lines, start, delimiter):
+            try:
+                self._add(number, cells)
+            except ConfigError as error:
+                faults.append((number, str(error)))
+            if len(self.rows) + len(faults) > MAX_USERS:
+                raise ConfigError(f"{path} has more than {MAX_USERS} rows; split it")
+        self.refuse(faults)
+        if not self.rows:
+            raise ConfigError(f"{path} has no rows below its headings")
+
+    def refuse(self, faults: Sequence[tuple[int, str]]) -> None:
+        """Raise ConfigError if there are any *faults*, which are line numbers with their causes."""
+        lines = [f"  line {number}: {cause}" for number, cause in faults[:MAX_NAMED_ROWS]]
+        if len(faults) > MAX_NAMED_ROWS:
+            lines.append(f"  and {len(faults) - MAX_NAMED_ROWS} more")
+        if lines:
+            error = ConfigError(f"nothing was imported, because {self.path} has bad rows:")
+            for line in lines:
+                error.add_note(line)
+            raise error
+
+    def _find_headings(self, lines: list[str], names: Sequence[str]) -> tuple[int, str]:
+        """Return the number of the line with the most known headings, and its delimiter."""
+        known = {*names, "password", *ACCESS_WORDS}
+        candidates = []
+        for number, line in enumerate(lines[:MAX_TITLE_LINES], 1):
+            for delimiter in DELIMITERS:
+                titles = next(csv.reader([line[: csv.field_size_limit()]], delimiter=delimiter), [])
+                headings = set(map(_simplify, titles))
+                if headings.intersection(names):
+                    candidates.append((len(headings & known), -number, len(titles), delimiter, titles))
+        if not candidates:
+            raise ConfigError(
+                f"{self.path} has no column {quote(names[0])}; save it as CSV with a row of headings, "
+                "or choose the column of the user names with --name-column"
+            )
+        _, negative_number, _, delimiter, titles = max(candidates)
+        self._is_spaced = all(each.startswith(" ") for each in titles[1:])  # typed as `a, b, c`
+        self._headings = [_simplify(each) for each in titles]
+        self._name_heading = next(each for each in names if each in self._headings)
+        for heading in (self._name_heading, "password"):
+            if self._headings.count(heading) > 1:
+                raise ConfigError(f"{self.path} has two columns {quote(heading)}")
+        used = ("", self._name_heading, "password", *ACCESS_WORDS)
+        self.ignored_columns = [each.strip(BLANKS) for each in titles if _simplify(each) not in used]
+        return -negative_number, delimiter
+
+    def _records(self, lines: list[str], start: int, delimiter: str) -> Iterator[tuple[int, list[str]]]:
+        """Yield the line number and the cells of each row, except empty ones and repeated headings."""
+        reader = csv.reader(
+            islice(lines, start, None), delimiter=delimiter, strict=True, skipinitialspace=self._is_spaced
+        )
+        number = start + 1
+        try:
+            for cells in reader:
+                is_heading = all(_simplify(a) == b for a, b in zip(cells, self._headings, strict=False))
+                if "".join(cells).strip(BLANKS) and not (is_heading and len(cells) > 1):
+                    yield number, cells
+                number = start + reader.line_num + 1
+        except csv.Error as error:
+            self.refuse([(number, f"check its quotes ({error})")])
+
+    def _add(self, number: int, cells: list[str]) -> None:
+        if "".join(cells[len(self._headings) :]).strip(BLANKS):
+            raise ConfigError("it has more cells than there are headings; quote a cell that has a delimiter")
+        if any(self._headings[len(cells) :]):
+            raise ConfigError("it has fewer cells than there are headings")
+        pairs = list(zip(self._headings, cells, strict=False))
+        values = dict(pairs)
+        name = _read_name(values[self._name_heading])
+        if name in self.rows:
+            raise ConfigError(f"{quote(name)} is also on line {self.rows[name].line_number}")
+        rules = [*self._shared_rules, *(rule for pair in pairs for rule in _read_rules(*pair))]
+        password = _read_password(values.get("password", ""))
+        self.rows[name] = Row(number, password, [_insert_name(each, name) for each in rules])
+
+
+def _simplify(heading: str) -> str:
+    return re.sub(r"[-_\s\"\u200b\ufeff]", "", heading).casefold()
+
+
+def _read_name(cell: str) -> str:
+    name = cell.strip(BLANKS)
+    if name.startswith("'") and NOT_TEXT.fullmatch(name[1:]):
+        name = name[1:]
+    elif formula := re.fullmatch(r'="([^"]*)"', name):
+        name = formula[1]
+    elif DAMAGED_CELL.fullmatch(name):
+        raise ConfigError(
+            f"the spreadsheet has turned the name into {quote(name)}; format the column as text"
+        )
+    elif TOTAL.fullmatch(name):
+        raise ConfigError(f"{quote(name)} looks like a sum and not like a user; remove the row")
+    check_user_name(name)
+    return name
+
+
+def _read_password(cell: str) -> str:
+    if not cell.strip(BLANKS):
+        return ""
+    if cell != cell.strip(BLANKS):
+        raise ConfigError("the password starts or ends with a space")
+    if DAMAGED_CELL.fullmatch(cell) or cell.casefold() in ("-", "n/a", "na", "null", "none"):
+        raise ConfigError("the password is a placeholder or a rounded number; correct it, or empty the cell")
+    check_password(cell.encode())
+    return cell
+
+
+def _read_rules(heading: str, cell: str) -> list[str]:
+    if heading not in ACCESS_WORDS:
+        return []
+    filters = (each.strip(BLANKS) for each in re.split(r"[\n;,]", cell))
+    return [normalize_rule(f"{heading} {each}") for each in filters if each]
+
+
+def _insert_name(rule: str, name: str) -> str:
+    if "%c" in rule:
+        raise ConfigError("%c works only in the patterns of `pybroker ctl rules --everyone`")
+    if "%u" in rule and re.search(r"[/+#]|^\$", name):
+        raise ConfigError(f"in place of %u, the name {quote(name)} would reach the topics of others")
+    return rule.replace("%u", name)
+
+
+def as_text_cell(name: str) -> str:
+    return f"'{name}" if NOT_TEXT.fullmatch(name) else name
+
+
+def encode_passwords(passwords: Mapping[str, str]) -> bytes:
+    """Return a file that `UserSheet` and spreadsheets read back unchanged."""
+    output = io.StringIO()
+    plain = csv.writer(output, lineterminator="\n")
+    quoted = csv.writer(output, lineterminator="\n", quoting=csv.QUOTE_ALL)  # some split at semicolons too
+    plain.writerow(["username", "password"])
+    for name, password in passwords.items():
+        (quoted if ";" in name else plain).writerow([as_text_cell(name), password])
+    text = output.getvalue()
+    return text.encode("ascii" if text.isascii() else "utf-8-sig")  # Excel needs the mark to assume UTF-8

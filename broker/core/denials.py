@@ -1,0 +1,57 @@
+"""Remembers the topics that each client was not allowed to use."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final, NamedTuple
+
+MAX_CLIENTS: Final = 20_000
+MAX_TEXT_CHARACTERS: Final = 300
+
+
+class Denial(NamedTuple):
+    """A client's latest denial."""
+
+    time: float  # on the broker's clock
+    topic: str
+    total: int  # including the earlier ones
+    is_current: bool  # the client has neither connected again nor been allowed that topic since
+
+
+class Denials:
+    """The denials of either writing or reading."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._is_paused = False
+        self.by_client: OrderedDict[str, Denial] = OrderedDict()  # least recent first
+
+    def of(self, client_id: str) -> Denial | None:
+        return self.by_client.get(client_id[:MAX_TEXT_CHARACTERS])
+
+    def record(self, client_id: str, topic: str) -> None:
+        if self._is_paused:
+            return
+        client_id = client_id[:MAX_TEXT_CHARACTERS]
+        previous = self.by_client.pop(client_id, None)
+        total = previous.total + 1 if previous else 1
+        self.by_client[client_id] = Denial(self._clock(), topic[:MAX_TEXT_CHARACTERS], total, True)
+        if len(self.by_client) > MAX_CLIENTS:
+            self.by_client.popitem(last=False)
+
+    def resolve(self, client_id: str, topic: str | None = None) -> None:
+        """Note that the client may use *topic* now, or else that it has connected again."""
+        denial = self.of(client_id) if self.by_client else None
+        if denial and (topic is None or topic[:MAX_TEXT_CHARACTERS] == denial.topic):
+            self.by_client[client_id[:MAX_TEXT_CHARACTERS]] = denial._replace(is_current=False)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Record nothing while an operator asks what would happen."""
+        self._is_paused = True
+        try:
+            yield
+        finally:
+            self._is_paused = False

@@ -1,0 +1,78 @@
+"""Counts, filters and sorts devices, without building a description of each."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from math import inf
+
+from broker.core.state import Core
+from broker.operations.device_info import device_ids, is_denied, last_visit, state_of
+from broker.runtime.timing import sleep
+
+GROUPS = ("all", "attention", "online", "offline", "refused", "denied")
+STATE_RANKS = {"refused": 1, "offline": 2, "online": 3, None: 4}
+DEVICES_PER_STEP = 250
+
+
+def groups_of(core: Core, client_id: str) -> list[str]:
+    """Return the `GROUPS` of a device. A tool that has connected once and left needs no attention."""
+    state = state_of(core, client_id)
+    if state is None:
+        return []
+    if is_denied(core, client_id):
+        return ["all", state, "denied", "attention"]
+    is_well = state == "online"
+    if state == "offline" and core.sessions.get(client_id) is None:
+        departure = core.access.devices.history.last_departure(client_id)
+        is_well = departure is not None and departure.is_brief
+    return ["all", state] if is_well else ["all", state, "attention"]
+
+
+def active_at(core: Core, client_id: str) -> float:
+    """Return the time of a device's last packet on the broker's clock, or -inf if that is unknown."""
+    visit = last_visit(core, client_id)
+    return visit.active_at if visit else -inf
+
+
+def _rank_by_state(core: Core, client_id: str) -> float:
+    return 0 if is_denied(core, client_id) else STATE_RANKS[state_of(core, client_id)]
+
+
+def _rank_by_denials(core: Core, client_id: str) -> float:
+    devices = core.access.devices
+    return -sum(
+        each.total
+        for each in (devices.denied_writes.of(client_id), devices.denied_reads.of(client_id))
+        if each
+    )
+
+
+# Each order puts the suspects first, and then goes by ClientID. A minus sign before its name reverses it.
+RANKS: dict[str, Callable[[Core, str], float]] = {
+    "id": lambda core, client_id: 0,
+    "state": _rank_by_state,
+    "active": active_at,
+    "denials": _rank_by_denials,
+}
+ORDERS = (*RANKS, *(f"-{name}" for name in RANKS))
+
+
+async def each_device(core: Core) -> AsyncIterator[str]:
+    for number, client_id in enumerate(list(device_ids(core)), 1):
+        if number % DEVICES_PER_STEP == 0:
+            await sleep(0)
+        yield client_id
+
+
+async def count_devices(core: Core) -> dict[str, int]:
+    counts = dict.fromkeys(GROUPS, 0)
+    async for client_id in each_device(core):
+        for group in groups_of(core, client_id):
+            counts[group] += 1
+    return counts
+
+
+async def sort_devices(core: Core, order: str) -> list[str]:
+    rank = RANKS[order.removeprefix("-")]
+    ranked = [(rank(core, client_id), client_id) async for client_id in each_device(core)]
+    return [client_id for _, client_id in sorted(ranked, reverse=order.startswith("-"))]

@@ -1,0 +1,76 @@
+"""Says which users and rules a reload has changed, and what it has left behind."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator
+
+from broker.auth.acl.report import find_mistakes
+from broker.auth.acl.rules import Rule, RuleSet
+from broker.core.state import Core
+from broker.operations.accounts import LoadedFiles, list_briefly
+from broker.operations.reloading import ReloadResult
+from broker.runtime.text_files import in_steps
+
+log = logging.getLogger("broker.access")
+
+
+async def add_effects(result: ReloadResult, core: Core, before: LoadedFiles, after: LoadedFiles) -> None:
+    removed = await asyncio.to_thread(_compare_users, result, before, after)
+    await asyncio.to_thread(_compare_rules, result, before, after)
+    if removed and (
+        left := [
+            each.client_id for each in core.sessions if each.user_name in removed and each.expiry_interval
+        ]
+    ):
+        result.notes.append(
+            f"the sessions {list_briefly(left)} of removed users remain; `pybroker ctl forget` deletes them"
+        )
+    for text in result.notes:
+        log.info("%s", text)
+    if "bridges" in result.applied:
+        result.warnings.extend(text for service in core.services for text in service.leftovers())
+
+
+def _compare_users(result: ReloadResult, before: LoadedFiles, after: LoadedFiles) -> set[str]:
+    """Add the notes, and return the users that are no longer in any file."""
+    gone: set[str] = set()
+    for path in before.hashes | after.hashes:
+        old = before.hashes.get(path, {})
+        new = after.hashes.get(path, {})
+        changes = {
+            "added the users": [name for name in in_steps(new) if name not in old],
+            "removed the users": [name for name in in_steps(old) if name not in new],
+            "changed the passwords of": [
+                name for name in in_steps(new) if old.get(name, new[name]) != new[name]
+            ],
+        }
+        result.notes.extend(_describe(path, changes))
+        gone.update(changes["removed the users"])
+    return {name for name in gone if not any(name in each for each in after.hashes.values())}
+
+
+def _compare_rules(result: ReloadResult, before: LoadedFiles, after: LoadedFiles) -> None:
+    for path in before.rules | after.rules:
+        old = _line_numbers(before.rules.get(path))
+        new = _line_numbers(after.rules.get(path))
+        added = [text for text in in_steps(new) if text not in old]
+        removed = [text for text in in_steps(old) if text not in new]
+        result.notes.extend(_describe(path, {"added the rules": added, "removed the rules": removed}))
+        if numbers := {new[text] for text in added}:
+            rules = [each for each in in_steps(after.rules[path].iterate()) if each.line_number in numbers]
+            result.warnings.extend(find_mistakes(path, rules, None))
+
+
+def _line_numbers(rules: RuleSet | None) -> dict[str, int]:
+    return {} if rules is None else {_text_of(rule): rule.line_number for rule in in_steps(rules.iterate())}
+
+
+def _text_of(rule: Rule) -> str:
+    subject = "every client" if rule.is_pattern else rule.user_name or "anonymous clients"
+    return f"{subject}: {rule.access} {rule.topic_filter}"
+
+
+def _describe(path: str, changes: dict[str, list[str]]) -> Iterator[str]:
+    return (f"{change} {list_briefly(items)} ({path})" for change, items in changes.items() if items)
