@@ -34,6 +34,7 @@ nav:
       - Python:
           - python/embedding.md
           - python/applications.md
+          - python/handlers-in-production.md
           - python/hooks.md
           - python/pytest.md
           - Examples: repository/examples.md

@@ -1,6 +1,6 @@
-"""Measure the CPU time of a durable handler, and a bystander beside one that blocks.
+"""Measure the CPU time of a durable handler, a bystander beside one that blocks, and its scheduling.
 
-    python -m benchmarks.handlers [cpu | bystander]
+    python -m benchmarks.handlers [cpu | bystander | scheduling]
 
 docs/reference/performance.md describes the method.
 """
@@ -26,6 +26,7 @@ from pathlib import Path
 
 from peers import find_program
 
+from benchmarks.handler_scheduling import measure_scheduling
 from benchmarks.logins import IDLE_SECONDS, VERSION, expect, log_in, probe_p99, send_connect
 from broker import Broker
 from broker.packet.codec import encode
@@ -203,13 +204,17 @@ def measure_bystander(title: str, load: Callable[[int, int], None], count: int, 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("part", nargs="?", choices=["cpu", "bystander", "embedded", "consumer"])
+    parser.add_argument("part", nargs="?", choices=["cpu", "bystander", "scheduling", "embedded", "consumer"])
     parser.add_argument("--at", nargs=2, help=argparse.SUPPRESS)
     parser.add_argument("--rates", type=int, nargs="+", default=[100, 1000, 4000], help="messages a second")
     parser.add_argument("--turns", type=int, default=20, help="for each broker and rate")
+    parser.add_argument("--backlog", type=int, default=100_000, help="waiting messages, for scheduling")
     options = parser.parse_args()
     if options.at:
         {"embedded": run_embedded, "consumer": run_consumer}[options.part](int(options.at[0]), options.at[1])
+        return
+    if options.part == "scheduling":
+        measure_scheduling(options.backlog, options.turns)
         return
     if options.part != "bystander":
         measure_cpu(options.rates, options.turns)

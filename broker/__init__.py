@@ -8,6 +8,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from broker.app.application import Router
 from broker.broker import Broker
 from broker.config import VERSION as __version__
 from broker.config import (
@@ -51,11 +52,13 @@ from broker.errors import (
     ProtocolError,
     QuotaExceeded,
     ReasonCode,
+    Reject,
     SessionActive,
     StoreError,
     StoreUnavailable,
     TopicFilterInvalid,
     TopicNameInvalid,
+    Unavailable,
 )
 from broker.hook.base import AuthStep, ClientInfo, HookBase, LoginHook
 from broker.hook.restrictions import Permissions
@@ -73,6 +76,7 @@ __path__ += [
 
 if TYPE_CHECKING:
     from broker.app.background_remote import BackgroundRemoteBroker
+    from broker.app.middleware import Call
     from broker.app.remote import RemoteBroker
     from broker.auth.acl.hook import AclFile
     from broker.background import BackgroundBroker
@@ -94,6 +98,7 @@ else:  # type checkers would accept any name from a module that has __getattr__
         "Ban": "broker.core.bans",
         "BlockingSubscription": "broker.embedding.blocking",
         "BroadcastQueue": "broker.broadcast",
+        "Call": "broker.app.middleware",
         "Dedup": "broker.hook.dedup",
         "DeviceInfo": "broker.operations.device_info",
         "MessageLog": "broker.message_log.hook",
@@ -132,6 +137,7 @@ __all__ = [
     "Broker",
     "BrokerError",
     "CableConfig",
+    "Call",
     "Capacity",
     "ChannelsConfig",
     "ClientInfo",
@@ -167,9 +173,11 @@ __all__ = [
     "Queues",
     "QuotaExceeded",
     "ReasonCode",
+    "Reject",
     "ReloadResult",
     "RemoteBroker",
     "RemoteQueues",
+    "Router",
     "SessionActive",
     "SessionInfo",
     "Store",
@@ -182,6 +190,7 @@ __all__ = [
     "TopicFilterInvalid",
     "TopicNameInvalid",
     "Transport",
+    "Unavailable",
     "User",
     "Version",
     "WebSocket",

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from typing import Any, Self, TypeVar, cast
 
-from broker.app.application import DEFAULT_ATTEMPTS, DEFAULT_CONCURRENCY, F
+from broker.app.application import F, Router
 from broker.broker import Broker
 from broker.config import Config
 from broker.embedding.arguments import check_callable
@@ -26,7 +26,7 @@ from broker.runtime.timing import monotonic
 T = TypeVar("T")
 
 
-class BackgroundBroker:
+class BackgroundBroker(Router):
     """A broker that runs in a thread of its own, for Flask, Django, Jupyter and desktop programs.
 
     Use it in a `with` block, or call `start`. Any thread may call its methods, and they block until they are
@@ -51,6 +51,7 @@ class BackgroundBroker:
         store: str | os.PathLike[str] | None = None,
     ) -> None:
         self.broker = Broker(config, hooks=hooks, listen=listen, store=store)
+        self._application = self.broker._application
         self._has_run = False
         self._thread: BrokerThread | None = None
         self._serving: asyncio.Future[None] | None = None  # lets a hook call `request_stop`
@@ -69,17 +70,6 @@ class BackgroundBroker:
     def addresses(self) -> list[str]:
         """The URLs that the broker listens on, with the bound ports."""
         return self.broker.addresses
-
-    def on(
-        self,
-        topic: str,
-        *,
-        name: str | None = None,
-        concurrency: int = DEFAULT_CONCURRENCY,
-        attempts: int = DEFAULT_ATTEMPTS,
-    ) -> Callable[[F], F]:
-        """Like `Broker.on`."""
-        return self.broker.on(topic, name=name, concurrency=concurrency, attempts=attempts)
 
     def login(self, function: F) -> F:
         """Like `Broker.login`."""

@@ -12,7 +12,9 @@ from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from broker.app.application import DEFAULT_ATTEMPTS, DEFAULT_CONCURRENCY, Application, F
+from broker.app.application import F, Router
+from broker.app.blocking import block_on
+from broker.app.loops import mark_hop
 from broker.app.requests import DEFAULT_TIMEOUT_SECONDS, Requests
 from broker.app.service import HandlerService
 from broker.assembly import add_bridge_service, build_core, build_services, open_store
@@ -69,12 +71,12 @@ BURST_MESSAGES = 64
 BURST_BYTES = 64 * 1024
 
 
-class Broker:
+class Broker(Router):
     """An MQTT 3.1.1 and 5.0 broker inside this program.
 
     Use `Broker().run()` in a script, and `async with Broker()` or `await Broker().serve()` in a coroutine.
     The broker runs in the event loop that started it, and calls from other threads are forwarded there.
-    Several brokers can share a loop.
+    Several brokers can share a loop. It has `on`, `middleware` and `include` from `Router`.
 
     Args:
         config: A Config or the path of a TOML file. Environment variables are not read.
@@ -100,7 +102,7 @@ class Broker:
     ) -> None:
         for name, function in (("clock", clock), ("wall", wall)):
             check_callable(name, function)
-        self._application = Application()
+        super().__init__()
         self._login: Callable[..., object] | None = None
         self._queue_policies: dict[str, QueuePolicy] = {}
         self._lifecycle = Lifecycle(self._renew_if_spent)
@@ -116,7 +118,10 @@ class Broker:
         if self._login is not None:
             from broker.app.login import FunctionLogin
 
-            hooks.insert(len(recipe.hooks), FunctionLogin(self._login, config, recipe.clock))
+            hooks.insert(
+                len(recipe.hooks),
+                FunctionLogin(self._login, config, recipe.clock, self._application.middleware),
+            )
         self._core = build_core(recipe.resolved_config, hooks, recipe.clock, recipe.wall)
         self._recipe = recipe
         self.config = config
@@ -132,7 +137,9 @@ class Broker:
         queues = self._service(QueueService)
         queues.policies.update(self._queue_policies | queues.policies)
         self._queue_policies = queues.policies
-        self._core.services.append(HandlerService(queues, self._application, self.publish))
+        self._core.services.append(
+            HandlerService(queues, self._application, self.publish, self._is_own_request)
+        )
         self._mqtt_server = self._service(MqttServer)
         self._listeners = self._service(Listeners)
         self._locals = LocalSubscriptions(self._core, self._lifecycle.current_loop)
@@ -236,33 +243,10 @@ class Broker:
         inbox.on_message = requests.receive
         return requests
 
+    def _is_own_request(self, response_topic: str) -> bool:
+        return self._requests.is_waiting(response_topic)
+
     # ---- the application
-
-    def on(
-        self,
-        topic: str,
-        *,
-        name: str | None = None,
-        concurrency: int = DEFAULT_CONCURRENCY,
-        attempts: int = DEFAULT_ATTEMPTS,
-    ) -> Callable[[F], F]:
-        """Return a decorator that makes a function the handler of the messages on *topic*.
-
-        A plain function runs in a thread, and a coroutine function in the event loop. With a store, each
-        acknowledged message is handled at least once. See [the guide](../python/applications.md#handlers).
-
-        Args:
-            topic: A Topic Filter. `{name}` matches one level and `{name:path}` the rest, and the function
-                gets them in the parameters of those names. Its other parameter gets the payload.
-            name: Identifies the handler's waiting messages across restarts. The default is the function's.
-            concurrency: How many topics are handled at once. Those of one topic are handled in order.
-            attempts: How often a message is tried before it becomes a dead letter.
-
-        Raises:
-            ValueError: If the topic is invalid, or has another handler of this name.
-            TypeError: If a parameter or its annotation cannot be served.
-        """
-        return self._application.on(topic, name, concurrency, attempts)
 
     def login(self, function: F) -> F:
         """Decorate the function that admits clients, by returning `Permissions` or True.
@@ -400,9 +384,24 @@ class Broker:
         store and is not running.
         """
         message = build_message(topic_name, payload, qos, retain, properties, json)
+        message = mark_hop(message, self._application)
         if loop := self._lifecycle.other_loop():
             return await await_in_loop(loop, self._publish(message))
         return await self._publish(message)
+
+    def publish_blocking(
+        self,
+        topic_name: str,
+        payload: Payload = b"",
+        *,
+        json: Any = ...,
+        qos: int = 0,
+        retain: bool = False,
+        properties: Properties | None = None,
+    ) -> int:
+        """Like `publish`, for a plain handler or any other thread. Raise BrokerError in a coroutine."""
+        publish = self.publish(topic_name, payload, json=json, qos=qos, retain=retain, properties=properties)
+        return block_on(self._lifecycle.other_loop(), publish)
 
     async def _publish(self, message: Message) -> int:
         receipt = await self._core.publishing.publish(PROGRAM, message)

@@ -62,6 +62,22 @@ class BrokerError(Exception):
     """Base class of this package's exceptions."""
 
 
+class Reject(BrokerError):
+    """Raise this in a handler to make the message a dead letter at once. The text becomes its error."""
+
+
+class Unavailable(BrokerError):
+    """Raise this in a handler to declare an outage. Its messages wait, and use up no attempts.
+
+    The handler is called with one message after *retry_after* seconds, or else after 1 to 30 seconds, and
+    with the others once such a call has succeeded.
+    """
+
+    def __init__(self, text: str = "", *, retry_after: float | None = None) -> None:
+        super().__init__(text)
+        self.retry_after = None if retry_after is None else max(0.0, float(retry_after))
+
+
 class ConfigError(BrokerError):
     """A setting is invalid. The message names the setting, its source and how to fix it."""
 

@@ -1,43 +1,116 @@
-"""The handlers that a program has registered. They outlast any one run of its broker."""
+"""The handlers and the middleware that a program has registered. They outlast any one run of its broker."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
+from broker.config.schema import Default
+from broker.embedding.arguments import wrong_type
 from broker.queues.handler_names import EMBEDDED, handler_log_name
 
 if TYPE_CHECKING:
     from broker.app.handler import Handler
+    from broker.app.middleware import Middleware
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-DEFAULT_CONCURRENCY = 8
-DEFAULT_ATTEMPTS = 8
+DEFAULT_CONCURRENCY = Default(8)
 
 
 class Application:
     def __init__(self) -> None:
         self.handlers: dict[str, Handler] = {}  # by the name of the queue
+        self.middleware: list[Middleware] = []
+        self.parents: list[Application] = []  # those that include this one
         self.on_added: Callable[[Handler], None] | None = None  # set while the handlers run
 
-    def on(self, topic: str, name: str | None, concurrency: int, attempts: int) -> Callable[[F], F]:
-        """Implement `Broker.on`."""
-        from broker.app.handler import Handler, TopicPattern
+    def add(self, handler: Handler) -> None:
+        handler = handler.within(self.middleware)
+        key = handler_log_name(EMBEDDED, handler.name, handler.topic_filter)
+        if key in self.handlers:
+            raise ValueError(
+                f"there is already a handler called {handler.name} for {handler.topic_filter!r}; "
+                'tell them apart with @broker.on(..., name="...")'
+            )
+        for parent in self.parents:
+            parent.add(handler)
+        if self.on_added is not None:
+            self.on_added(handler)
+        self.handlers[key] = handler
+
+    def filters_of(self, name: str) -> list[str]:
+        return [each.topic_filter for each in tuple(self.handlers.values()) if each.name == name]
+
+
+class Router:
+    """Handlers and middleware that are defined without a broker, so that each module can have its own.
+
+    `Broker`, `RemoteBroker` and their blocking forms have these methods too.
+    """
+
+    def __init__(self) -> None:
+        self._application = Application()
+
+    def on(
+        self,
+        topic: str,
+        *,
+        name: str | None = None,
+        concurrency: int = DEFAULT_CONCURRENCY,
+        attempts: int | None = None,
+        order_by: str | Sequence[str] | None = None,
+        timeout: float | None = None,
+        batch: int | None = None,
+        overflow: Literal["reject", "drop_oldest"] = "reject",
+    ) -> Callable[[F], F]:
+        """Return a decorator that makes a function the handler of the messages on *topic*.
+
+        A plain function runs in a thread, and a coroutine function in the event loop. With a store, each
+        acknowledged message is handled at least once. See [the guide](../python/applications.md#handlers).
+
+        Args:
+            topic: A Topic Filter. `{name}` matches one level and `{name:path}` the rest, and the function
+                gets them in the parameters of those names. Its other parameter gets the payload.
+            name: Identifies the handler's waiting messages across restarts. The default is the function's.
+            concurrency: How many calls run at once. The messages of one topic are handled in order.
+            attempts: How often a message is tried before it becomes a dead letter, even in an outage. By
+                default it is tried 8 times, and the calls during an outage do not count.
+            order_by: The name of a level, or several. Topics that agree in them are handled in order.
+            timeout: The seconds after which a call fails. A coroutine is cancelled, but a thread runs on.
+            batch: Handle up to this many messages, at most 1,000, in one call. Each parameter gets a list.
+            overflow: Whether a full queue refuses publishers, or drops its oldest messages.
+
+        Raises:
+            ValueError: If an argument is invalid, or the topic has another handler of this name.
+            TypeError: If a parameter or its annotation cannot be served.
+        """
+        from broker.app.handler import Handler, Options, TopicPattern
 
         pattern = TopicPattern(topic)
+        options = Options(name, concurrency, attempts, pattern.order(order_by), timeout, batch, overflow)
 
         def register(function: F) -> F:
-            handler = Handler(pattern, function, name, concurrency, attempts)
-            key = handler_log_name(EMBEDDED, handler.name, handler.topic_filter)
-            if key in self.handlers:
-                raise ValueError(
-                    f"there is already a handler called {handler.name} for {topic!r}; "
-                    'tell them apart with @broker.on(..., name="...")'
-                )
-            if self.on_added is not None:
-                self.on_added(handler)
-            self.handlers[key] = handler
+            self._application.add(Handler(pattern, function, options))
             return function
 
         return register
+
+    def middleware(self, function: F) -> F:
+        """Decorate a generator function that takes a `Call`, and yields once to let that call run.
+
+        It surrounds each handler of this object, and a broker's login function, in the thread or task of
+        the call. The first one to be added is the outermost. Raise TypeError for another kind of function.
+        """
+        from broker.app.middleware import make_middleware
+
+        self._application.middleware.append(make_middleware(function))
+        return function
+
+    def include(self, router: Router) -> None:
+        """Add the present and future handlers of *router*. Raise ValueError as `on` does."""
+        if router is self or not isinstance(router, Router):
+            raise wrong_type("router", "another Router", router)
+        for handler in router._application.handlers.values():
+            self._application.add(handler)
+        router._application.parents.append(self._application)

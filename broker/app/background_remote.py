@@ -9,14 +9,14 @@ import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import Any, NoReturn, Self, TypeVar, cast
 
-from broker.app.application import DEFAULT_ATTEMPTS, DEFAULT_CONCURRENCY, F
+from broker.app.application import Router
 from broker.app.remote import RemoteBroker
 from broker.embedding.thread import BrokerThread, blocking, stop_at_exit
 
 T = TypeVar("T")
 
 
-class BackgroundRemoteBroker:
+class BackgroundRemoteBroker(Router):
     """A broker in another process, with the handlers and the blocking calls of `BackgroundBroker`.
 
     The arguments are those of `RemoteBroker`. So are the methods `publish`, `request` and `get_retained`,
@@ -35,8 +35,12 @@ class BackgroundRemoteBroker:
         password: str | bytes | None = None,
         tls: ssl.SSLContext | None = None,
         timeout: float = 30.0,
+        service: str = "",
     ) -> None:
-        self.broker = RemoteBroker(address, user_name=user_name, password=password, tls=tls, timeout=timeout)
+        self.broker = RemoteBroker(
+            address, user_name=user_name, password=password, tls=tls, timeout=timeout, service=service
+        )
+        self._application = self.broker._application
         self._thread: BrokerThread | None = None
         self._locks: dict[int, threading.Lock] = {}  # by process, because a fork may copy a held one
 
@@ -61,17 +65,6 @@ class BackgroundRemoteBroker:
                 yield
             finally:
                 self._thread = own_thread
-
-    def on(
-        self,
-        topic: str,
-        *,
-        name: str | None = None,
-        concurrency: int = DEFAULT_CONCURRENCY,
-        attempts: int = DEFAULT_ATTEMPTS,
-    ) -> Callable[[F], F]:
-        """Like `RemoteBroker.on`."""
-        return self.broker.on(topic, name=name, concurrency=concurrency, attempts=attempts)
 
     def login(self, function: Callable[..., object]) -> NoReturn:
         """Raise BrokerError, as `RemoteBroker.login` does."""

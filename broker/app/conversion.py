@@ -26,6 +26,7 @@ Converter = Callable[[Any], Any]
 MAX_SHOWN_CHARACTERS = 60
 MILLISECONDS_FROM = 10**11  # a larger Unix time is in milliseconds
 BOOLEANS = dict.fromkeys(("true", "on", "yes", "1"), True) | dict.fromkeys(("false", "off", "no", "0"), False)
+QUALIFIERS = ("Required", "NotRequired", "ReadOnly")  # of typing or typing_extensions
 SUPPORTED = "bytes, str, a number, bool, dict, list, a dataclass or a pydantic model"
 
 
@@ -59,6 +60,7 @@ def _unexpected(expected: str, value: object) -> InvalidValue:
 
 def payload_converter(annotation: Any) -> Callable[[bytes], Any]:
     """Return the function that turns a payload into *annotation*."""
+    annotation = _resolve_alias(annotation)
     if annotation is bytes:
         return bytes
     if (required := _without_none(annotation)) is not annotation:
@@ -67,8 +69,9 @@ def payload_converter(annotation: Any) -> Callable[[bytes], Any]:
         return lambda data: None if not data or (is_json and data.strip() == b"null") else convert(data)
     if annotation is str:
         return _decode
-    if hasattr(annotation, "model_validate_json"):
-        return lambda data: _call_pydantic(annotation.model_validate_json, _decode(data))
+    if _is_pydantic(annotation):
+        validate = _pydantic_validator(annotation)
+        return lambda data: _call_pydantic(validate, _decode(data))
     convert_value = _Builder().build(annotation)
     if _is_scalar(annotation):
         return partial(_convert_text, convert_value)
@@ -80,6 +83,34 @@ def level_converter(annotation: Any) -> Callable[[str], Any]:
     if annotation is not Any and not _is_scalar(annotation):
         raise TypeError(f"a topic level cannot be converted to {annotation!r}; use str, a number or an Enum")
     return _Builder().build(annotation)
+
+
+def item_type(annotation: Any, default: Any) -> Any:
+    """Return the type of a list's items, or None if *annotation* is not a list."""
+    annotation = _resolve_alias(annotation)
+    if (get_origin(annotation) or annotation) not in (list, abc.Sequence):
+        return None
+    return next(iter(get_args(annotation)), default)
+
+
+def _resolve_alias(annotation: Any) -> Any:
+    while _is_alias(annotation) and not get_args(annotation):
+        annotation = annotation.__value__
+    return annotation
+
+
+def _is_alias(annotation: Any) -> bool:
+    """Return True for the result of a `type` statement."""
+    return type(get_origin(annotation) or annotation).__name__ == "TypeAliasType"
+
+
+def _substitute(hint: Any, generic: Any) -> Any:
+    """Replace the type variables in *hint* with the arguments of *generic*, such as `Page[int]`."""
+    values = dict(zip(getattr(get_origin(generic), "__parameters__", ()), get_args(generic), strict=False))
+    if isinstance(hint, typing.TypeVar):
+        return values.get(hint, Any)
+    variables = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
+    return hint[tuple(values.get(each, Any) for each in variables)] if variables else hint
 
 
 def _decode(data: bytes) -> str:
@@ -121,6 +152,7 @@ def _without_none(annotation: Any) -> Any:
 
 def _is_scalar(annotation: Any) -> bool:
     """Return True if the type is written as plain text instead of JSON."""
+    annotation = _resolve_alias(annotation)
     if get_origin(annotation) is Annotated:
         return _is_scalar(get_args(annotation)[0])
     if _is_union(annotation):
@@ -195,6 +227,34 @@ def _as_text(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
+# ---- pydantic's types
+
+
+def _is_pydantic(annotation: Any) -> bool:
+    """Return True for a model or a dataclass of pydantic 2."""
+    kind = get_origin(annotation) or annotation
+    return hasattr(kind, "model_validate_json") or hasattr(kind, "__pydantic_validator__")
+
+
+def _is_table(annotation: Any) -> bool:
+    """A table of SQLModel skips validation, except in `model_validate`."""
+    return bool(getattr(annotation, "model_config", {}).get("table"))
+
+
+def _pydantic_validator(annotation: Any) -> Converter:
+    """Return a function that takes JSON text, because strict types accept a time or a UUID only from that."""
+    if _is_table(annotation):
+        return lambda text: _convert_json(annotation.model_validate, text.encode())
+    own = getattr(annotation, "model_validate_json", None) if isinstance(annotation, type) else None
+    validate: Converter = own or sys.modules["pydantic"].TypeAdapter(annotation).validate_json
+    return validate
+
+
+def _build_pydantic(annotation: Any) -> Converter:
+    validate = _pydantic_validator(annotation)
+    return lambda value: _call_pydantic(validate, json.dumps(value))
+
+
 def _call_pydantic(validate: Converter, value: Any) -> Any:
     try:
         return validate(value)
@@ -212,31 +272,47 @@ class _Builder:
     """Builds the converter of one annotation, which may refer to itself."""
 
     def __init__(self) -> None:
-        self._records: dict[type, Converter] = {}
+        self._named: list[tuple[Any, Converter]] = []  # records and aliases, which need not be hashable
 
     def build(self, annotation: Any) -> Converter:
-        origin = get_origin(annotation) or annotation
-        arguments = get_args(annotation)
-        if annotation is Any or annotation is object:
-            return lambda value: value
-        if origin is Annotated:
+        for build in (self._build_wrapper, _build_single, self._build_structure, self._build_collection):
+            if (convert := build(annotation)) is not None:
+                return convert
+        raise TypeError(f"cannot convert a payload to {annotation!r}; use {SUPPORTED}")
+
+    def _build_wrapper(self, annotation: Any) -> Converter | None:
+        if get_origin(annotation) is Annotated:
             return self._build_annotated(annotation)
-        if annotation is type(None):
-            return partial(_convert_choice, {"None": None})
-        if annotation in SCALARS:
-            return partial(_convert_scalar, *SCALARS[annotation])
+        if _is_alias(annotation):
+            return self._build_once(annotation, lambda alias: self.build(_substitute(alias.__value__, alias)))
         if hasattr(annotation, "__supertype__"):
             return self.build(annotation.__supertype__)
-        if origin is Literal:
-            return partial(_convert_choice, {_as_text(each): each for each in arguments})
-        if _is_union(annotation):
-            return partial(_convert_union, {each: self.build(each) for each in arguments})
-        if isinstance(annotation, type) and issubclass(annotation, Enum):
-            return partial(_convert_choice, {_as_text(each.value): each for each in annotation})
-        if validate := getattr(annotation, "model_validate", None) or getattr(annotation, "parse_obj", None):
+        if not _is_union(annotation):
+            return None
+        if all(_is_pydantic(each) and not _is_table(each) for each in get_args(annotation)):
+            return _build_pydantic(annotation)  # it picks the model that fits best
+        return partial(_convert_union, {each: self.build(each) for each in get_args(annotation)})
+
+    def _build_annotated(self, annotation: Any) -> Converter:
+        """Leave constraints such as `Field(gt=0)` to pydantic, if the application uses it."""
+        inner = get_args(annotation)[0]
+        if hasattr(sys.modules.get("pydantic"), "TypeAdapter") and not _is_table(inner):
+            return _build_pydantic(annotation)
+        return self.build(inner)
+
+    def _build_structure(self, annotation: Any) -> Converter | None:
+        kind = get_origin(annotation) or annotation
+        if _is_pydantic(annotation):
+            return _build_pydantic(annotation)
+        if validate := getattr(kind, "model_validate", None) or getattr(kind, "parse_obj", None):
             return partial(_call_pydantic, validate)
-        if dataclasses.is_dataclass(annotation) or typing.is_typeddict(annotation):
-            return self._build_record(origin)
+        if dataclasses.is_dataclass(kind) or hasattr(kind, "__required_keys__"):
+            return self._build_once(annotation, self._build_record)
+        return None
+
+    def _build_collection(self, annotation: Any) -> Converter | None:
+        origin = get_origin(annotation) or annotation
+        arguments = get_args(annotation)
         if origin in (dict, abc.Mapping):
             return partial(_convert_mapping, *map(self.build, arguments or (Any, Any)))
         if origin is tuple and arguments and ... not in arguments:
@@ -244,21 +320,20 @@ class _Builder:
         if origin in (list, tuple, abc.Sequence):
             item = self.build(arguments[0] if arguments else Any)
             return partial(_convert_list, tuple if origin is tuple else list, item)
-        raise TypeError(f"cannot convert a payload to {annotation!r}; use {SUPPORTED}")
+        return None
 
-    def _build_annotated(self, annotation: Any) -> Converter:
-        """Leave constraints such as `Field(gt=0)` to pydantic, if the application uses it."""
-        adapter = getattr(sys.modules.get("pydantic"), "TypeAdapter", None)
-        if adapter is None:
-            return self.build(get_args(annotation)[0])
-        return partial(_call_pydantic, adapter(annotation).validate_python)
+    def _build_once(self, annotation: Any, build: Callable[[Any], Converter]) -> Converter:
+        for known, convert in self._named:
+            if known == annotation:
+                return convert
+        self._named.append((annotation, lambda value: built(value)))
+        built: Converter = build(annotation)
+        return built
 
-    def _build_record(self, kind: Any) -> Converter:
-        if kind in self._records:
-            return self._records[kind]
+    def _build_record(self, annotation: Any) -> Converter:
+        kind: Any = get_origin(annotation) or annotation
         fields: dict[str, Converter] = {}
         required: set[str] = set()
-        convert = self._records[kind] = partial(_convert_record, kind, fields, required)
         try:
             hints = typing.get_type_hints(kind, localns={kind.__name__: kind}, include_extras=True)
         except NameError as error:
@@ -273,11 +348,27 @@ class _Builder:
         else:
             required.update(kind.__required_keys__)
         for name, hint in hints.items():
-            if get_origin(hint) is typing.NotRequired:
-                required.discard(name)
-            is_wrapped = get_origin(hint) in (typing.Required, typing.NotRequired)
-            fields[name] = self.build(get_args(hint)[0] if is_wrapped else hint)
-        return convert
+            inner = _substitute(hint, annotation)
+            while (qualifier := str(get_origin(inner)).rpartition(".")[2]) in QUALIFIERS:
+                if qualifier == "NotRequired":
+                    required.discard(name)
+                inner = get_args(inner)[0]
+            fields[name] = self.build(inner)
+        return partial(_convert_record, kind, fields, required)
+
+
+def _build_single(annotation: Any) -> Converter | None:
+    if annotation is Any or annotation is object:
+        return lambda value: value
+    if annotation is type(None):
+        return partial(_convert_choice, {"None": None})
+    if annotation in SCALARS:
+        return partial(_convert_scalar, *SCALARS[annotation])
+    if get_origin(annotation) is Literal:
+        return partial(_convert_choice, {_as_text(each): each for each in get_args(annotation)})
+    if isinstance(annotation, type) and issubclass(annotation, Enum):
+        return partial(_convert_choice, {_as_text(each.value): each for each in annotation})
+    return None
 
 
 def _convert_at(step: object, convert: Converter, value: Any) -> Any:

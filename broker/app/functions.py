@@ -3,19 +3,36 @@
 from __future__ import annotations
 
 import inspect
+import os
+import sys
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, suppress
 from contextvars import copy_context
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-from broker.auth.workers import Workers
+from broker.app.middleware import django_connections, release_shared_django_connections, uses_django
 from broker.embedding.arguments import check_callable
 from broker.runtime.timing import thread_time
 
 EMPTY = inspect.Parameter.empty
 CPU_DECAY = 0.9  # for each call
+INJECTION_PACKAGES = ("fastapi", "fast_depends", "faststream")
+MARKER_NAMES = ("Depends", "Dependant", "Security", "Context", "Header", "Cookie", "Query", "Path", "Body")
+
+Around = Sequence[Callable[[], AbstractContextManager[object]]]
+RunInThread = Callable[[Callable[[], Any]], Awaitable[Any]]
+
+
+def read_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature, even if an annotation names a type that is defined later."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
 
 
 class UserFunction:
@@ -34,16 +51,34 @@ class UserFunction:
         self.name: str = getattr(inner, "__name__", type(inner).__name__)
         code_owner = inner if inspect.isroutine(inner) else type(inner).__call__
         self._globals = getattr(inspect.unwrap(code_owner), "__globals__", {})
+        self.file_name = os.path.basename(self._globals.get("__file__") or "")
         self._is_async = inspect.iscoroutinefunction(code_owner)
+        self._wraps_coroutine = inspect.iscoroutinefunction(inspect.unwrap(code_owner))
         if inspect.isgeneratorfunction(code_owner) or inspect.isasyncgenfunction(code_owner):
             raise TypeError(f"{self.name} cannot use yield")
         bound = function.keywords if isinstance(function, partial) else {}
         self.parameters: dict[str, inspect.Parameter] = {}
-        for name, parameter in inspect.signature(function).parameters.items():
+        for name, parameter in read_signature(function).parameters.items():
             if parameter.kind is parameter.POSITIONAL_ONLY:
                 raise TypeError(f"{self.name} cannot have the positional-only parameter {name}")
             if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD) and name not in bound:
                 self.parameters[name] = parameter
+                self._refuse_injection(name)
+
+    def _refuse_injection(self, name: str) -> None:
+        markers = [self.parameters[name].default]
+        with suppress(Exception):  # an annotation that is never used need not be readable
+            metadata = getattr(self.annotation(name, None), "__metadata__", ())
+            markers += [
+                each for each in metadata if not hasattr(each, "metadata")
+            ]  # those only add constraints
+        for kind in map(type, markers):
+            is_marker = kind.__name__ in MARKER_NAMES
+            if is_marker and kind.__module__.partition(".")[0] in INJECTION_PACKAGES:
+                raise TypeError(
+                    f"parameter {name} of {self.name} uses {kind.__name__}, but the broker injects no "
+                    "dependencies; create the value in the function, or bind it with functools.partial"
+                )
 
     def annotation(self, name: str, default: Any) -> Any:
         """Return the type of a parameter, or *default* if it has none."""
@@ -59,17 +94,36 @@ class UserFunction:
                 "at the top level of the module, above the function"
             ) from None
 
-    async def call(self, arguments: Mapping[str, Any], workers: Workers) -> Any:
-        """Return the function's result."""
+    async def call(self, arguments: Mapping[str, Any], in_thread: RunInThread, around: Around) -> Any:
+        """Return the function's result, or None if one of *around* has suppressed its exception."""
         if self._is_async:
-            return await self._function(**arguments)
-        result = await workers.run(partial(copy_context().run, self._call_blocking, arguments))
-        return await result if inspect.isawaitable(result) else result  # from a decorator's plain wrapper
+            return await self._await(partial(self._function, **arguments), around)
+        in_place = () if self._wraps_coroutine else around
+        result = await in_thread(partial(copy_context().run, self._call_blocking, arguments, in_place))
+        if inspect.isawaitable(result):  # from a decorator's plain wrapper
+            return await self._await(lambda: result, around if self._wraps_coroutine else ())
+        return result
 
-    def _call_blocking(self, arguments: Mapping[str, Any]) -> Any:
+    async def _await(self, start: Callable[[], Awaitable[Any]], around: Around) -> Any:
+        try:
+            with ExitStack() as stack:
+                for enter in around:
+                    stack.enter_context(enter())
+                return await start()
+        except Exception:
+            if uses_django():
+                await release_shared_django_connections()
+            raise
+
+    def _call_blocking(self, arguments: Mapping[str, Any], around: Around) -> Any:
         started_at = thread_time()
         try:
-            return self._function(**arguments)
+            with ExitStack() as stack:
+                if uses_django():
+                    stack.enter_context(django_connections())
+                for enter in around:
+                    stack.enter_context(enter())
+                return self._function(**arguments)
         except StopIteration as error:  # a future cannot hold it, so its waiter would wait for ever
             raise RuntimeError(f"{self.name} raised StopIteration") from error
         finally:

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import copy
+import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
-from broker.app.conversion import InvalidValue, level_converter, payload_converter
+from broker.app.conversion import InvalidValue, item_type, level_converter, payload_converter
 from broker.app.functions import EMPTY, UserFunction
+from broker.app.middleware import Middleware
 from broker.embedding.arguments import check_text
 from broker.errors import TopicFilterInvalid
 from broker.packet.message import Message
+from broker.queues.handler_reports import WorkerReport
+from broker.queues.storage.lanes import Order
+from broker.topic.match import match
 from broker.topic.name import check_topic_filter
 
 PLACEHOLDER = re.compile(r"\{([^\W\d]\w*)(:path)?\}")
+MAX_BATCH_MESSAGES = 1000
 RESERVED_PREFIXES = ("$queue/", "$stream/", "$share/")
 
 
@@ -48,43 +56,100 @@ class TopicPattern:
                 f"invalid topic {text!r}: a handler has a queue and shares its messages by itself"
             )
 
+    def order(self, order_by: str | Sequence[str] | None) -> Order:
+        """Return the indexes of the named levels. Raise ValueError."""
+        if order_by is None:
+            return None
+        single = {name: place.start for name, place in self.placeholders.items() if place.stop is not None}
+        names = [order_by] if isinstance(order_by, str) else order_by
+        try:
+            return tuple(sorted(single[name.strip("{}")] for name in names))
+        except (KeyError, TypeError, AttributeError):
+            known = ", ".join(single) or "it has none"
+            raise ValueError(
+                f"order_by must name single levels of the topic ({known}), got {order_by!r}"
+            ) from None
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The arguments of `Router.on`. The constructor raises ValueError."""
+
+    name: str | None
+    concurrency: int
+    attempts: int | None
+    order: Order
+    timeout: float | None
+    batch: int | None
+    overflow: str
+
+    def __post_init__(self) -> None:
+        for option in ("concurrency", "attempts", "batch"):
+            value = getattr(self, option)
+            is_count = isinstance(value, int) and value is not True and value >= 1
+            if not is_count and (value is not None or option == "concurrency"):
+                raise ValueError(f"{option} must be a whole number of at least 1, got {value!r}")
+        if (self.batch or 0) > MAX_BATCH_MESSAGES:
+            raise ValueError(f"batch must be at most {MAX_BATCH_MESSAGES}, got {self.batch}")
+        if self.timeout is not None and not (
+            type(self.timeout) in (int, float) and 0 < self.timeout < math.inf
+        ):
+            raise ValueError(f"timeout must be a positive number of seconds, got {self.timeout!r}")
+        if self.overflow not in ("reject", "drop_oldest"):
+            raise ValueError(f'overflow must be "reject" or "drop_oldest", got {self.overflow!r}')
+
 
 class Handler:
     """The constructor raises TypeError or ValueError for a function that could never be called."""
 
-    def __init__(
-        self,
-        pattern: TopicPattern,
-        function: Callable[..., Any],
-        name: str | None,
-        concurrency: int,
-        attempts: int,
-    ) -> None:
-        for option, value in (("concurrency", concurrency), ("attempts", attempts)):
-            if type(value) is not int or value < 1:
-                raise ValueError(f"{option} must be a whole number of at least 1, got {value!r}")
+    def __init__(self, pattern: TopicPattern, function: Callable[..., Any], options: Options) -> None:
         self.function = UserFunction(function)
-        self.name = name or self.function.name
+        self.name = options.name or self.function.name
         check_text("name", self.name)
         self.topic_filter = pattern.topic_filter
-        self.concurrency = concurrency
-        self.attempts = attempts
+        self.options = options
+        self._middleware: tuple[list[Middleware], ...] = ()  # the lists of its routers, outermost first
         self._levels: list[tuple[str, slice, Callable[[str], Any]]] = []
         self._message_parameters: list[str] = []
         self._payload: tuple[str, Callable[[bytes], Any]] | None = None
         self._bind_parameters(pattern)
 
+    def within(self, middleware: list[Middleware]) -> Handler:
+        """Return a copy that is also surrounded by the present and future items of *middleware*."""
+        handler = copy.copy(self)
+        handler._middleware = (middleware, *self._middleware)
+        return handler
+
+    def middleware(self) -> list[Middleware]:
+        return [each for layer in self._middleware for each in layer]
+
+    def describe(self, filters: list[str], origin: str = "") -> WorkerReport:
+        """Return the options that concern the broker."""
+        options = self.options
+        order = None if options.order is None else list(options.order)
+        return WorkerReport(order, options.batch or 0, options.overflow == "drop_oldest", origin, filters)
+
+    def _annotation(self, name: str, default: Any) -> Any:
+        """Return the type that a parameter needs for each message."""
+        if not self.options.batch:
+            return self.function.annotation(name, default)
+        item = item_type(self.function.annotation(name, list), default)
+        if item is None:
+            raise TypeError(f"{self.function.name} takes a batch, so annotate {name} as list[...]")
+        return item
+
     def _bind_parameters(self, pattern: TopicPattern) -> None:
         function = self.function
+        whole = "messages" if self.options.batch else "message"
         required = []
         optional = []
         for name, parameter in function.parameters.items():
             if name in pattern.placeholders:
-                convert = level_converter(function.annotation(name, str))
+                convert = level_converter(self._annotation(name, str))
                 self._levels.append((name, pattern.placeholders[name], convert))
             elif parameter.default is not EMPTY:
                 optional += [name] if parameter.annotation is not EMPTY else []
-            elif function.annotation(name, Message if name == "message" else bytes) is Message:
+            elif self._annotation(name, Message if name == whole else bytes) is Message:
                 self._message_parameters.append(name)
             else:
                 required.append(name)
@@ -96,12 +161,14 @@ class Handler:
             )
         for name in (required or optional)[:1]:
             try:
-                self._payload = (name, payload_converter(function.annotation(name, bytes)))
+                self._payload = (name, payload_converter(self._annotation(name, bytes)))
             except TypeError as error:
                 raise TypeError(f"parameter {name} of {function.name}: {error}") from None
 
     def arguments(self, message: Message) -> dict[str, Any]:
         """Return the function's arguments. Raise InvalidValue."""
+        if not match(self.topic_filter, message.topic_name):  # it comes from the queue of another filter
+            raise InvalidValue(f"the topic does not match {self.topic_filter!r}")
         arguments: dict[str, Any] = dict.fromkeys(self._message_parameters, message)
         levels = message.topic_name.split("/")
         name = ""

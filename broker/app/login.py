@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from broker.app.functions import EMPTY, UserFunction
+from broker.app.middleware import Call, Middleware
 from broker.auth.throttle import LoginThrottle
 from broker.auth.workers import Workers, count_hash_threads
 from broker.config import Config
@@ -27,7 +28,14 @@ PARAMETERS = ("user_name", "username", "password", "client_id", "client")
 class FunctionLogin(LoginHook):
     """Asks a function, at a pace that slows down guessing. The constructor raises TypeError."""
 
-    def __init__(self, function: Callable[..., Any], config: Config, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        config: Config,
+        clock: Callable[[], float],
+        middleware: Sequence[Middleware] = (),
+    ) -> None:
+        self._middleware = middleware
         self._function = UserFunction(function)
         self.id = self._function.name
         parameters = self._function.parameters
@@ -70,12 +78,12 @@ class FunctionLogin(LoginHook):
                 given["password"] = password.decode()
             except UnicodeDecodeError:
                 raise NotAuthorized(f"the password is not UTF-8, and {self.id} does not take bytes") from None
-        result = await self._call({name: given[name] for name in self._wanted})
+        result = await self._call(client, {name: given[name] for name in self._wanted})
         if result is not True and not isinstance(result, Permissions):
             raise login_refusal(self.id, result)
         return result
 
-    async def _call(self, arguments: Mapping[str, object]) -> object:
+    async def _call(self, client: ClientInfo, arguments: Mapping[str, object]) -> object:
         """Let the first call run alone for a moment, to learn whether the function computes or waits."""
         function = self._function
         if self._first_call is None:
@@ -86,6 +94,8 @@ class FunctionLogin(LoginHook):
         first_call = self._first_call
         try:
             is_hashing = function.cpu_seconds > HASH_CPU_SECONDS
-            return await function.call(arguments, self._hash_workers if is_hashing else self._workers)
+            workers = self._hash_workers if is_hashing else self._workers
+            around = [partial(each, Call("login", self.id, client=client)) for each in self._middleware]
+            return await function.call(arguments, workers.run, around)
         finally:
             resolve(first_call)

@@ -13,11 +13,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn, Self, TypeVar
 
-from broker.app.application import DEFAULT_ATTEMPTS, DEFAULT_CONCURRENCY, Application, F
+from broker.app.application import Router
+from broker.app.blocking import block_on
+from broker.app.calls import Host
 from broker.app.handler import Handler
+from broker.app.loops import mark_hop
 from broker.app.remote_calls import Caller
+from broker.app.remote_session import RemoteSession
 from broker.app.requests import DEFAULT_TIMEOUT_SECONDS
-from broker.app.runner import Host
 from broker.app.runners import Runners
 from broker.embedding.arguments import check_text
 from broker.embedding.lifecycle import ALREADY_RUNNING
@@ -27,9 +30,9 @@ from broker.embedding.signals import stop_on_signals
 from broker.errors import BrokerError
 from broker.packet.message import Message
 from broker.packet.packets import Properties
-from broker.queues.handler_names import HANDLER_GROUP, SHARED, handler_log_name
-from broker.queues.names import QUEUE
-from broker.queues.remote import RemoteQueues, RemoteSession
+from broker.queues.handler_names import SHARED, handler_log_name
+from broker.queues.handler_reports import WorkerReport
+from broker.queues.remote import RemoteQueues
 from broker.runtime.threads import (
     await_in_loop,
     call_in_loop,
@@ -38,16 +41,17 @@ from broker.runtime.threads import (
     submit,
     wait_for_result,
 )
+from broker.runtime.timing import monotonic
 from broker.topic.name import check_topic_name
 
 T = TypeVar("T")
 
-WINDOW_MESSAGES = 1000  # a worker that joins takes over a topic once these have been handled
+REPORT_SECONDS = 5.0
 START_PATIENCE_SECONDS = 5.0
 GRACE_SECONDS = 5.0
 
 
-class RemoteBroker:
+class RemoteBroker(Router):
     """A broker in another process, or a cluster, with the handlers and calls of `Broker`.
 
     The calls connect when they are first used. The handlers run from `start` to `stop`, and all processes
@@ -59,6 +63,7 @@ class RemoteBroker:
         password: The password or token.
         tls: The context for a private CA or a client certificate.
         timeout: The seconds after which a call gives up with ConnectionError.
+        service: Goes before the names of the handlers, so that they share no messages with another program's.
     """
 
     def __init__(
@@ -69,14 +74,18 @@ class RemoteBroker:
         password: str | bytes | None = None,
         tls: ssl.SSLContext | None = None,
         timeout: float = 30.0,
+        service: str = "",
     ) -> None:
         addresses = [address] if isinstance(address, str) else list(address)
         self._make_queues: Callable[[], RemoteQueues] = partial(
             RemoteQueues, address=addresses, user_name=user_name, password=password, tls=tls, timeout=timeout
         )
         self._make_queues()  # validates the arguments
+        check_text("service", service)
+        self._service = service
         self._timeout = timeout
-        self._application = Application()
+        self._clock: Callable[[], float] = monotonic
+        super().__init__()
         self._links: tuple[RemoteQueues, Caller] | None = None
         self._linking = threading.Lock()
         self._process_id = os.getpid()
@@ -101,17 +110,6 @@ class RemoteBroker:
 
     # ---- handlers
 
-    def on(
-        self,
-        topic: str,
-        *,
-        name: str | None = None,
-        concurrency: int = DEFAULT_CONCURRENCY,
-        attempts: int = DEFAULT_ATTEMPTS,
-    ) -> Callable[[F], F]:
-        """Like `Broker.on`. From the first start, the broker keeps the messages while no worker runs."""
-        return self._application.on(topic, name, concurrency, attempts)
-
     def login(self, function: Callable[..., object]) -> NoReturn:
         """Raise BrokerError, because only the process that accepts the clients can check their logins."""
         raise BrokerError(
@@ -133,6 +131,7 @@ class RemoteBroker:
             self._is_lent = False
             self._make_queues = make_queues
             self._on_failure = on_failure
+            self._clock = monotonic
 
     async def start(self) -> None:
         """Run the handlers in this event loop. Raise MqttError if the broker refuses the login or a handler.
@@ -143,12 +142,21 @@ class RemoteBroker:
             await self._start()
 
     async def _start(self) -> None:
-        self._link()
+        _, caller = self._link()
         if self._loop is not None:
             raise BrokerError("the handlers are started already")
         self._loop = asyncio.get_running_loop()
         self._stopping = asyncio.Event()
-        runners = self._runners = Runners(Host(self._subscribe, self.publish, self._on_failure))
+        host = Host(
+            self._subscribe,
+            self._describe,
+            self.publish,
+            caller.requests.is_waiting,
+            self._on_failure,
+            self._clock,
+            REPORT_SECONDS,
+        )
+        runners = self._runners = Runners(host)
         self._application.on_added = self._add
         try:
             await runners.start(self._application.handlers.values(), START_PATIENCE_SECONDS)
@@ -157,8 +165,19 @@ class RemoteBroker:
             raise
 
     def _subscribe(self, handler: Handler) -> RemoteSession:
-        queue = handler_log_name(SHARED, handler.name, handler.topic_filter).removeprefix(QUEUE)
-        return self._link()[0].subscribe("handler", queue, group=HANDLER_GROUP, in_flight=WINDOW_MESSAGES)
+        queues, _ = self._link()
+        return RemoteSession(queues._server, queues._loop(), self._full_name(handler), handler.topic_filter)
+
+    def _full_name(self, handler: Handler) -> str:
+        return f"{self._service}.{handler.name}" if self._service else handler.name
+
+    def _log_name(self, handler: Handler) -> str:
+        return handler_log_name(SHARED, self._full_name(handler), handler.topic_filter)
+
+    def _describe(self, handler: Handler) -> WorkerReport:
+        self._log_name(handler)  # raises ValueError if the service makes it too long
+        origin = "" if self._service or handler.options.name else handler.function.file_name
+        return handler.describe(self._application.filters_of(handler.name), origin)
 
     def _add(self, handler: Handler) -> None:
         runners = self._runners
@@ -247,8 +266,23 @@ class RemoteBroker:
         A message whose connection is lost is sent again, so it may arrive twice.
         """
         message = build_message(topic_name, payload, qos, retain, properties, json)
+        message = mark_hop(message, self._application)
         check_topic_name(topic_name)
         return await self._call(lambda caller: caller.publish_message(message))
+
+    def publish_blocking(
+        self,
+        topic_name: str,
+        payload: Payload = b"",
+        *,
+        json: Any = ...,
+        qos: int = 0,
+        retain: bool = False,
+        properties: Properties | None = None,
+    ) -> int:
+        """Like `publish`, for a plain handler or any other thread. Raise BrokerError in a coroutine."""
+        publish = self.publish(topic_name, payload, json=json, qos=qos, retain=retain, properties=properties)
+        return block_on(self._link()[0]._loop(), publish)
 
     async def request(
         self,

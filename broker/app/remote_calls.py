@@ -10,11 +10,9 @@ from broker.errors import ReasonCode
 from broker.outgoing.mqtt import ConnectionEnded, OutgoingConnection
 from broker.packet.message import Message
 from broker.packet.packets import Publish, SubscribeRequest
-from broker.queues.remote_links import JobPublisher, Server, error_for
+from broker.queues.remote_links import NO_RETAINED, JobPublisher, Server, error_for
 from broker.runtime.futures import cancel_and_wait, resolve
 from broker.runtime.locks import KeyedLocks
-
-NO_RETAINED = 2  # a value of the Retain Handling option
 
 
 class Caller(JobPublisher):
@@ -27,7 +25,7 @@ class Caller(JobPublisher):
         self._retained: dict[str, asyncio.Future[Message | None]] = {}  # by topic
         self._subscribing = KeyedLocks()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._requests = Requests(self, self.publish_message)
+        self.requests = Requests(self, self.publish_message)
 
     async def publish_message(self, message: Message) -> int:
         """Return the Reason Code, which is 0 at QoS 0. Raise MqttError or ConnectionError."""
@@ -39,7 +37,7 @@ class Caller(JobPublisher):
 
     async def request(self, message: Message, timeout: float, reply_topic: str | None) -> Message:
         try:
-            return await self._requests.request(message, timeout, reply_topic)
+            return await self.requests.request(message, timeout, reply_topic)
         except TimeoutError:
             if self._connection is None or self._connection.ended.done():
                 raise ConnectionError(f"the broker could not be reached within {timeout:g} s") from None
@@ -66,7 +64,7 @@ class Caller(JobPublisher):
         if packet.retain:
             resolve(self._retained.get(packet.topic_name), message)
         else:
-            self._requests.receive(message)
+            self.requests.receive(message)
 
     async def listen(self, topic_filter: str) -> None:
         async def subscribe(connection: OutgoingConnection) -> None:

@@ -44,6 +44,9 @@ class Requests:
         self._waiting: dict[str, asyncio.Future[Message]] = {}  # by the topic of the answer
         self._turns = KeyedLocks()
 
+    def is_waiting(self, response_topic: str) -> bool:
+        return response_topic in self._waiting
+
     def receive(self, message: Message) -> None:
         resolve(self._waiting.get(message.topic_name), message)
 

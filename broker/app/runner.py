@@ -1,81 +1,37 @@
-"""Run one handler on the messages of its queue: in order within a topic, and concurrently across topics.
-
-Messages that have been read wait in the lane of their topic. Only the first message of a lane is handled, so
-one that waits for a retry holds up its own topic and no other.
-"""
+"""Run one handler: read its messages into a `Schedule`, start the calls that it allows, and watch them."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from dataclasses import dataclass, field
-from typing import Any, Protocol
+from contextvars import copy_context
+from dataclasses import dataclass, replace
 
-from broker.app.conversion import InvalidValue
+from broker.app.calls import MAX_HANGING_CALLS, Calls, Host
 from broker.app.handler import Handler
-from broker.auth.workers import Workers
-from broker.embedding.payloads import encode_result
+from broker.app.reporter import Reporter
+from broker.app.schedule import Item, Schedule
+from broker.app.timers import Timers
+from broker.config.schema import Default
 from broker.errors import BrokerError
-from broker.packet.message import Message
-from broker.runtime.backoff import Backoff
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import cancel_and_wait, fail, resolve
-from broker.runtime.timing import sleep
+from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.handlers")
 
-RETRY_DELAYS = Backoff(first=1.0, maximum=30.0)
 RESUBSCRIBE_SECONDS = 2.0
-
-
-class Delivery(Protocol):
-    """A QueueDelivery or a RemoteDelivery."""
-
-    message: Message
-
-    async def ack(self) -> bool: ...
-
-    async def reject(self, requeue: bool) -> bool: ...
-
-    async def _give_back(self) -> None: ...
-
-    def _discard_if_outdated(self) -> bool: ...
-
-
-class Session(Protocol):
-    """A QueueSession or a RemoteSession."""
-
-    async def __aenter__(self) -> object: ...
-
-    async def __anext__(self) -> Delivery: ...
-
-    async def close(self) -> None: ...
-
-
-@dataclass(frozen=True, slots=True)
-class Host:
-    """What a runner needs from an embedded or a remote broker."""
-
-    subscribe: Callable[[Handler], Session]
-    publish: Callable[..., Awaitable[object]]
-    on_failure: Callable[[str, BaseException], None]
+COLLECT_SECONDS = 0.05  # a batch that is not full waits this long for more
+HANGING_SECONDS = 60.0
+LAST_REPORT_SECONDS = 1.0
+COLLECT = "collect"
 
 
 @dataclass(eq=False, slots=True)
-class Lane:
-    """The unsettled messages of one topic."""
-
-    topic_name: str
-    deliveries: deque[Delivery] = field(default_factory=deque)
-    failures: int = 0  # of the first message
-    successes_before: int = 0  # the handler's count when that message first failed
-    # The last message used up its attempts while other topics worked. Those behind it get one attempt each,
-    # or they would pile up until the window had no room for other topics.
-    is_failing: bool = False
-    retry: asyncio.TimerHandle | None = None
+class Running:
+    items: list[Item]
+    started_at: float  # on the broker's clock
+    is_probe: bool
 
 
 class Runner:
@@ -83,65 +39,77 @@ class Runner:
 
     Attributes:
         subscribed: Gets the outcome of the first attempt to subscribe.
+        last_call_at: When the latest call began, in real time.
     """
 
-    def __init__(self, handler: Handler, host: Host) -> None:
+    def __init__(self, handler: Handler, host: Host, suspects: asyncio.Lock) -> None:
         self.handler = handler
         self._host = host
         self._loop = asyncio.get_running_loop()
+        self._context = copy_context()  # each call gets a copy, so none sees what another has set
         self._warnings = LogLimiter(log)
-        self._workers = Workers(f"handler-{handler.name}", handler.concurrency)
-        self._session: Session | None = None
-        self._lanes: dict[str, Lane] = {}
-        self._ready: deque[Lane] = deque()
-        self._running: dict[Lane, asyncio.Task[None]] = {}
-        self._successes = 0
+        self.timers = Timers(host.clock)
+        self.schedule = Schedule(handler.options, self.timers, self._start_calls)
+        self._reporter = Reporter(host.describe(handler), suspects)
+        self._calls = Calls(handler, host, self.schedule, self._reporter, self.timers, self._is_ending)
+        self._running: dict[Running, asyncio.Task[None]] = {}
+        self._hanging: dict[Running, None] = {}
+        self._has_work = asyncio.Event()
         self._is_paused = True
-        self._is_cancelling = False
+        self.last_call_at = 0.0
         self.subscribed: asyncio.Future[None] = self._loop.create_future()
         self._reader = self._loop.create_task(self._read())
+        self._watcher = self._loop.create_task(self._watch())
+
+    @property
+    def is_calling(self) -> bool:
+        return bool(self._running)
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._running)
+        """False if every message that has been read is finished, or waits for a retry."""
+        return bool(self._running) or self.schedule.has_ready
 
     def resume(self) -> None:
         self._is_paused = False
-        self._start_ready()
+        self._start_calls()
 
     async def stop(self, deadline: float) -> None:
         """Let the calls in progress finish until the loop's time is *deadline*, and give back the rest."""
         self._is_paused = True
         try:
-            await cancel_and_wait([self._reader])
+            await cancel_and_wait([self._reader, self._watcher])
             if self._running:
                 await asyncio.wait(self._running.values(), timeout=max(0, deadline - self._loop.time()))
         finally:
-            interrupted = dict(self._running)
-            self._is_cancelling = True
-            if interrupted:
+            if count := sum(len(each.items) for each in self._running):
                 text = "handler %s was still busy with %d messages at the stop; they stay in its queue"
-                log.warning(text, self.handler.name, len(interrupted))
-            await cancel_and_wait(interrupted.values())
-            self._workers.stop()
-            for lane in self._lanes.values():
-                if lane.retry is not None:
-                    lane.retry.cancel()
-                for delivery in list(lane.deliveries)[lane in interrupted :]:
-                    await delivery._give_back()
+                log.warning(text, self.handler.name, count)
+            await cancel_and_wait(list(self._running.values()))
+            self._calls.threads.stop()
+            self.timers.cancel_all()
+            await self._reporter.send(patience=LAST_REPORT_SECONDS)
+            for delivery in self.schedule.deliveries():
+                delivery.give_back()
             await self._close_session()
+
+    def _is_ending(self) -> bool:
+        """Return True during a stop, or while `asyncio.run` cancels all tasks."""
+        return self._reader.done() or self._reader.cancelling() > 0
 
     # ---- reading
 
     async def _read(self) -> None:
         while True:
             try:
-                session = self._session = self._host.subscribe(self.handler)
-                await session.__aenter__()
+                session = self._reporter.session = self._host.subscribe(self.handler)
+                await session.open(replace(self._reporter.options))
                 resolve(self.subscribed)
-                while True:
-                    self._add(await anext(session))
-            except StopAsyncIteration:
+                while deliveries := await session.receive():
+                    for delivery in deliveries:
+                        self.schedule.add(delivery)
+                    self._has_work.set()
+                    self._start_calls()
                 return
             except BrokerError as error:
                 if self.subscribed.done() or not self._is_paused:
@@ -152,118 +120,79 @@ class Runner:
             await sleep(RESUBSCRIBE_SECONDS)
 
     async def _close_session(self) -> None:
-        if self._session is not None:
-            await self._session.close()
-            self._session = None
-
-    def _add(self, delivery: Delivery) -> None:
-        topic_name = delivery.message.topic_name
-        lane = self._lanes.get(topic_name)
-        if lane is not None:
-            lane.deliveries.append(delivery)
-            return
-        lane = self._lanes[topic_name] = Lane(topic_name)
-        lane.deliveries.append(delivery)
-        self._make_ready(lane)
-
-    # ---- scheduling
-
-    def _make_ready(self, lane: Lane) -> None:
-        lane.retry = None
-        self._ready.append(lane)
-        self._start_ready()
-
-    def _start_ready(self) -> None:
-        while self._ready and len(self._running) < self.handler.concurrency and not self._is_paused:
-            lane = self._ready.popleft()
-            while lane.deliveries and lane.deliveries[0]._discard_if_outdated():
-                lane.deliveries.popleft()
-                lane.failures = 0
-            if lane.deliveries:
-                self._running[lane] = self._loop.create_task(self._handle_first(lane))
-            else:
-                del self._lanes[lane.topic_name]
-
-    async def _handle_first(self, lane: Lane) -> None:
-        delivery = lane.deliveries[0]
-        try:
-            succeeded = await self._attempt(lane, delivery.message)
-            if succeeded is not None:
-                with suppress(BrokerError):  # the session has ended, so the message comes again
-                    await (delivery.ack() if succeeded else delivery.reject(requeue=False))
-        finally:
-            del self._running[lane]
-        if succeeded is None:
-            delay = RETRY_DELAYS.full_delay(lane.failures)
-            lane.retry = self._loop.call_later(delay, self._make_ready, lane)
-        else:
-            lane.deliveries.popleft()
-            lane.failures = 0
-            if lane.deliveries:
-                self._ready.append(lane)
-            else:
-                del self._lanes[lane.topic_name]
-        self._start_ready()
+        if self._reporter.session is not None:
+            await self._reporter.session.close()
+            self._reporter.session = None
 
     # ---- calling
 
-    async def _attempt(self, lane: Lane, message: Message) -> bool | None:
-        """Return True to acknowledge the message, False to make it a dead letter, and None to retry it."""
-        handler = self.handler
-        try:
-            try:
-                arguments = handler.arguments(message)
-            except InvalidValue as error:
-                text = "the message on %s does not fit handler %s, and is a dead letter: %s"
-                subject = (lane.topic_name, error.path)
-                self._warnings.log(
-                    logging.WARNING, "invalid", subject, text, quote(lane.topic_name), handler.name, error
+    def _start_calls(self, has_collected: bool = False) -> None:
+        schedule = self.schedule
+        limit = self.handler.options.concurrency
+        size = self.handler.options.batch or 1
+        if isinstance(limit, Default):  # a limit that was asked for may protect something
+            limit += min(len(self._hanging), MAX_HANGING_CALLS)
+        while schedule.has_ready and len(self._running) < limit and not self._is_paused:
+            if size > 1 and not has_collected and not schedule.can_fill(size):
+                if COLLECT not in self.timers:
+                    self.timers.start(COLLECT, COLLECT_SECONDS, lambda: self._start_calls(True))
+                return
+            if items := schedule.take(size):
+                running = Running(items, self._host.clock(), schedule.is_suspended)
+                self.last_call_at = monotonic()
+                self._running[running] = self._loop.create_task(
+                    self._run(running), context=self._context.copy()
                 )
-                return False
-            result = await handler.function.call(arguments, self._workers)
-        except (KeyboardInterrupt, GeneratorExit):
-            raise
-        except BaseException as error:  # such as a CancelledError or SystemExit of the handler's own
-            if self._is_cancelling or _is_loop_closing(error, self._reader):
-                raise
-            return None if self._count_failure(lane, error) else False
-        self._successes += 1
-        lane.is_failing = False
-        if result is not None and "response_topic" in message.properties:
-            await self._answer(message, result)
-        return True
 
-    def _count_failure(self, lane: Lane, error: BaseException) -> bool:
-        """Report the error. Return True if the message has attempts left."""
-        handler = self.handler
-        if not lane.failures:
-            lane.successes_before = self._successes
-        lane.failures += 1
-        may_retry = lane.failures < handler.attempts and not lane.is_failing
-        if not may_retry and self._successes > lane.successes_before:
-            lane.is_failing = True
-        outcome = "it is tried again" if may_retry else "it is a dead letter"
-        self._warnings.log(
-            logging.ERROR, may_retry, lane.topic_name,
-            "handler %s failed on the message on %s (attempt %d of %d); %s",
-            handler.name, quote(lane.topic_name), lane.failures, handler.attempts, outcome, error=error,
-        )  # fmt: skip
-        self._host.on_failure(f"handler {handler.name}", error)
-        return may_retry
-
-    async def _answer(self, request: Message, result: Any) -> None:
-        """Publish the result. A failure is only reported, because the handler has done its work."""
-        topic_name = request.properties["response_topic"]
-        correlation = request.properties.get("correlation_data")
-        properties = None if correlation is None else {"correlation_data": correlation}
+    async def _run(self, running: Running) -> None:
+        deliveries = [delivery for _, delivery in running.items]
+        lanes = dict.fromkeys(lane for lane, _ in running.items)
         try:
-            await self._host.publish(topic_name, encode_result(result), qos=1, properties=properties)
-        except Exception as error:
-            text = "cannot send the result of handler %s to %s: %s"
-            self._warnings.log(logging.ERROR, "answer", "", text, self.handler.name, quote(topic_name), error)
-            self._host.on_failure(f"handler {self.handler.name}", error)
+            if self._reporter.must_announce(deliveries):
+                async with self._reporter.announce(deliveries):
+                    await self._calls.handle(running.items, running.is_probe)
+                if any(lane.error_type for lane in lanes):  # the message stays, but it has crashed nothing
+                    await self._reporter.send()
+            else:
+                await self._calls.handle(running.items, running.is_probe)
+        finally:
+            del self._running[running]
+            self._hanging.pop(running, None)
+        for lane in lanes:
+            self.schedule.release(lane)
+        # The rest of a lane that a malformed message has cut off has waited already.
+        self._start_calls(any(lane.deliveries and lane.deliveries[0] is each for lane, each in running.items))
 
+    # ---- watching
 
-def _is_loop_closing(error: BaseException, reader: asyncio.Task[None]) -> bool:
-    """Return True if the error comes from `asyncio.run`, which cancels all tasks."""
-    return isinstance(error, asyncio.CancelledError) and (reader.done() or reader.cancelling() > 0)
+    async def _watch(self) -> None:
+        while True:
+            await self._has_work.wait()
+            await sleep(self._host.report_seconds)
+            if not self.schedule.size:
+                self._has_work.clear()
+            await self.check()
+
+    async def check(self) -> None:
+        """Look for hanging calls, and report to the broker."""
+        now = self._host.clock()
+        for running in self._running:
+            if now - running.started_at >= HANGING_SECONDS and running not in self._hanging:
+                self._hanging[running] = None
+                self._warnings.log(
+                    logging.WARNING, "hanging", running.items[0][0].name, "%s", self._describe(running)
+                )
+        problem = self._describe(next(iter(self._hanging))) if self._hanging else ""
+        if outage := self.schedule.outage:
+            problem = f"handler {self.handler.name} keeps its messages until an outage ends: {outage}"
+        self._reporter.pending.problem = problem
+        if self._hanging:
+            self._start_calls()
+        await self._reporter.send()
+
+    def _describe(self, hanging: Running) -> str:
+        return (
+            f"handler {self.handler.name} has been busy with the message on "
+            f"{quote(hanging.items[0][1].message.topic_name)} for over {HANGING_SECONDS:g} s, and that topic "
+            "waits; set a limit with @broker.on(..., timeout=...)"
+        )

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
+from broker.app.calls import Host
 from broker.app.handler import Handler
-from broker.app.runner import Host, Runner
+from broker.app.runner import Runner
 
 
 class Runners:
@@ -15,15 +16,14 @@ class Runners:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._runners: list[Runner] = []
+        self._suspects = asyncio.Lock()
 
-    @property
-    def is_busy(self) -> bool:
-        return any(runner.is_busy for runner in self._runners)
+    def __iter__(self) -> Iterator[Runner]:
+        return iter(tuple(self._runners))
 
     async def start(self, handlers: Iterable[Handler], patience: float | None = None) -> None:
         """Subscribe, and raise any refusal. After *patience* seconds, go on subscribing in the background."""
-        runners = [Runner(handler, self._host) for handler in handlers]
-        self._runners += runners
+        runners = [self._create(handler) for handler in handlers]
         if runners:
             done, _ = await asyncio.wait([runner.subscribed for runner in runners], timeout=patience)
             for subscribed in done:
@@ -33,9 +33,13 @@ class Runners:
 
     def add(self, handler: Handler) -> Runner:
         """Run a handler that was registered after the start."""
-        runner = Runner(handler, self._host)
-        self._runners.append(runner)
+        runner = self._create(handler)
         runner.resume()
+        return runner
+
+    def _create(self, handler: Handler) -> Runner:
+        runner = Runner(handler, self._host, self._suspects)
+        self._runners.append(runner)
         return runner
 
     async def stop(self, seconds: float) -> None:

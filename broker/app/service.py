@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING
 
 from broker.app.application import Application
 from broker.core.service import Service
-from broker.queues.handler_names import EMBEDDED, HANDLER_GROUP, SHARED, handler_log_name
-from broker.queues.names import ReadOptions
+from broker.queues.handler_names import EMBEDDED, SHARED, handler_log_name
 from broker.queues.service import QueueService
 from broker.runtime.threads import runs_in_other_thread, submit, wait_for_result
 from broker.runtime.timing import monotonic, sleep
@@ -19,11 +18,12 @@ if TYPE_CHECKING:
     from broker.app.handler import Handler
     from broker.app.runner import Runner
     from broker.app.runners import Runners
-    from broker.queues.local import QueueSession
+    from broker.app.sessions import Session
+    from broker.queues.handler_reports import WorkerReport
 
 log = logging.getLogger("broker.handlers")
 
-WINDOW_MESSAGES = 10_000  # read ahead of a topic that is slow or failing
+REPORT_SECONDS = 1.0
 DRAIN_POLL_SECONDS = 0.01
 
 
@@ -34,21 +34,36 @@ class HandlerService(Service):
     """
 
     def __init__(
-        self, queues: QueueService, application: Application, publish: Callable[..., Awaitable[object]]
+        self,
+        queues: QueueService,
+        application: Application,
+        publish: Callable[..., Awaitable[object]],
+        is_own_request: Callable[[str], bool],
     ) -> None:
+        self._is_own_request = is_own_request
         self._queues = queues
         self._core = queues.core
         self._application = application
         self._publish = publish
         self._runners: Runners | None = None
 
-    def _log_name(self, handler: Handler) -> str:
+    def log_name(self, handler: Handler) -> str:
         prefix = SHARED if self._core.config.cluster.enabled else EMBEDDED  # every node must feed the queue
         return handler_log_name(prefix, handler.name, handler.topic_filter)
 
     async def load(self) -> None:
         for handler in self._application.handlers.values():
-            self._queues.feed_handler(self._log_name(handler))
+            if not self._core.config.cluster.enabled:  # before any new message can get ahead of the backlog
+                adopt = self._queues.handler_queues.adopt
+                await adopt(self.log_name(handler), self._describe(handler), lambda log_name: True)
+            self._queues.feed_handler(self.log_name(handler))
+
+    @property
+    def runners(self) -> Iterable[Runner]:
+        return self._runners or ()
+
+    def _describe(self, handler: Handler) -> WorkerReport:
+        return handler.describe(self._application.filters_of(handler.name))
 
     async def start(self) -> None:
         self._application.on_added = self._add
@@ -57,10 +72,19 @@ class HandlerService(Service):
 
     def _ensure_runners(self) -> Runners:
         if self._runners is None:
-            from broker.app.runner import Host
+            from broker.app.calls import Host
             from broker.app.runners import Runners
 
-            self._runners = Runners(Host(self._subscribe, self._publish, self._report_failure))
+            host = Host(
+                self._subscribe,
+                self._describe,
+                self._publish,
+                self._is_own_request,
+                self._report_failure,
+                self._core.clock,
+                REPORT_SECONDS,
+            )
+            self._runners = Runners(host)
         return self._runners
 
     def _add(self, handler: Handler) -> None:
@@ -77,16 +101,14 @@ class HandlerService(Service):
             await asyncio.wait([runner.subscribed], timeout=2 * self._core.config.cluster.lease)
 
     def _run(self, handler: Handler) -> Runner:
-        self._queues.feed_handler(self._log_name(handler))
+        self._queues.feed_handler(self.log_name(handler))
         return self._ensure_runners().add(handler)
 
-    def _subscribe(self, handler: Handler) -> QueueSession:
-        from broker.queues.local import LocalFeed, QueueSession
+    def _subscribe(self, handler: Handler) -> Session:
+        from broker.app.local_session import LocalSession
 
         client_id = f"$handler/{self._core.config.node_name}/{handler.name}"
-        feed = LocalFeed(self._queues, client_id, ack_wait=0, is_internal=True)
-        options = ReadOptions(in_flight=WINDOW_MESSAGES)
-        return QueueSession(feed, [self._log_name(handler)], HANDLER_GROUP, options)
+        return LocalSession(self._queues, client_id, self.log_name(handler))
 
     def _report_failure(self, name: str, error: BaseException) -> None:
         for observer in self._core.hooks.caller.failure_observers:
@@ -106,13 +128,25 @@ class HandlerService(Service):
             core.flush_pending()
             while not is_stored and self._count_waiting() and monotonic() < deadline:
                 await sleep(DRAIN_POLL_SECONDS)
-                if not runners.is_busy:  # the rest wait for a retry
+                if all(
+                    self.is_idle(each, self.log_name(each.handler)) for each in runners
+                ):  # the rest wait for a retry
                     break
         finally:
             await runners.stop(deadline - monotonic())
         if not is_stored and (count := self._count_waiting()):
             log.warning("the handlers have not finished %d messages, and there is no store for them", count)
 
+    def is_idle(self, runner: Runner, log_name: str) -> bool:
+        """Return True if the queue has nothing more for a runner in this event loop, except for retries."""
+        from broker.queues.handler_consumer import HandlerConsumer
+
+        for member in self._queues.membership.members_of(log_name):
+            if isinstance(member.consumer, HandlerConsumer):
+                window = member.consumer.window
+                return not runner.is_busy and window.is_settled and window.size == runner.schedule.size
+        return not (runner.is_busy or self._queues.handler_queues.count_waiting(log_name))
+
     def _count_waiting(self) -> int:
-        names = map(self._log_name, self._application.handlers.values())
+        names = map(self.log_name, self._application.handlers.values())
         return sum(map(self._queues.handler_queues.count_waiting, names))

@@ -1,4 +1,4 @@
-"""`pybroker ctl dead`."""
+"""`pybroker ctl dead` and `pybroker ctl move`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from broker.cli.ctl_capacity import Table
 if TYPE_CHECKING:
     from broker.operations.admin.remote import RemoteBroker
 
-COLUMNS = ("index", "consumer", "reason", "time", "topic", "size", "payload")
+COLUMNS = ("index", "consumer", "reason", "time", "topic", "size", "payload", "error")
 
 
 def add_actions(add_action: AddAction, table: Table) -> None:
@@ -23,6 +23,15 @@ def add_actions(add_action: AddAction, table: Table) -> None:
     add("--consumer", metavar="NAME", default="", help="only those of this client or $share/GROUP")
     add("--retry", metavar="INDEX|all", type=index_or_all, help="give back to the consumer that failed")
     add("--limit", metavar="N", type=index_or_all, default=0, help="list only this many")
+    add = add_action("move", "give the backlog of a renamed handler to its successor", _move).add_argument
+    add("queue", metavar="OLD", help="the queue of the former handler, which is deleted")
+    add("to", metavar="NEW", help="the queue of the present one")
+
+
+def _move(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    path = f"/handler-moves/{quote(args.queue, safe='', errors='surrogateescape')}"
+    result = broker.call("POST", path, {"to": args.to})
+    return result, [f"moved {result['moved']} waiting messages to {args.to}, and deleted {args.queue}"]
 
 
 def _dead(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
@@ -32,4 +41,4 @@ def _dead(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Outpu
         return result, [f"moved {result['retried']} dead letters back to the queue {args.queue}"]
     selected = (each for each in broker.items(path) if args.consumer in ("", each["consumer"]))
     letters = list(islice(selected, args.limit or None))
-    return letters, table(letters, COLUMNS)
+    return letters, table(letters, COLUMNS if any(each.get("error") for each in letters) else COLUMNS[:-1])

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from json import loads
 from math import ceil
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.packet import raw as raw_packets
 from broker.packet.enums import Version
@@ -24,6 +24,9 @@ from broker.packet.raw import packet_id_bytes as halves
 from broker.packet.raw import topic_size
 from broker.packet.wire import Seen, TopicNames, read_varint, string_bytes, varint_bytes
 from broker.runtime.bounded import BoundedCache
+
+if TYPE_CHECKING:
+    from datetime import datetime
 
 # The names from packet.raw and packet.properties are also part of this module's public interface.
 __all__ = [
@@ -91,6 +94,14 @@ Frames = dict[int, tuple[bytes, bytes]]  # (5.0 or not, qos, retain) in four bit
 
 
 NEVER_ROUTED: Final = -1e15  # `expires_at` of a QoS 2 placeholder, which is acknowledged but not routed
+
+
+class Arrival(NamedTuple):
+    """The `mark` of a message that a handler gets."""
+
+    id: str
+    received_at: datetime
+    user_name: str | None
 
 
 @dataclass(slots=True, init=False)
@@ -165,6 +176,21 @@ class Message:
     def text(self) -> str:
         """The payload decoded as UTF-8."""
         return self.payload.decode()
+
+    @property
+    def id(self) -> str:
+        """In a handler, unique text that is the same at every delivery. Elsewhere it is empty."""
+        return self.mark.id if isinstance(self.mark, Arrival) else ""
+
+    @property
+    def user_name(self) -> str | None:
+        """In a handler, the User Name of the publisher, if it has one. Elsewhere it is None."""
+        return self.mark.user_name if isinstance(self.mark, Arrival) else None
+
+    @property
+    def received_at(self) -> datetime | None:
+        """In a handler, when the broker received the message, in UTC. Elsewhere it is None."""
+        return self.mark.received_at if isinstance(self.mark, Arrival) else None
 
     def json(self) -> Any:
         """Return the payload parsed as JSON. Raise ValueError if it is not JSON."""

@@ -222,6 +222,17 @@ class Queues(LogAdministration):
         await self._logs.refresh()
         return await retry_dead_letters(self._logs, queue, index, consumer)
 
+    @in_broker_loop
+    async def move_backlog(self, queue: str, to: str) -> int:
+        """Give the waiting messages and dead letters of a former handler to another, and delete its queue.
+
+        Return the number of waiting messages, without those that the other handler got when they were
+        published. Raise NotFound, or Conflict if the former handler still runs or has unrelated topics.
+        """
+        self._check(writing=True)
+        await self._logs.refresh()
+        return await self._service.handler_queues.move(self._log_name(queue), self._log_name(to))
+
     # ---- clients
 
     def _describe(self, client: QueueClient) -> ClientDescription:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable, Container
+from typing import Protocol
 
 from broker.queues.names import QUEUE
 from broker.queues.storage import Cursor, Lease, Reader, Record
@@ -15,6 +16,19 @@ from broker.store.budget import ByteBudget
 READ_AHEAD_BYTES = 8 << 20
 READ_AHEAD_STEP = 16  # records
 READ_AHEAD_BUDGET_SHARE = 0.25  # no reading ahead once this much of the broker's memory is in use
+
+
+class Backlog(Protocol):
+    """What every consumer needs from the source of its records."""
+
+    dropped: tuple[int, int] | None
+
+    @property
+    def size(self) -> int: ...
+
+    def put_back(self, offset: int) -> None: ...
+
+    def close(self) -> None: ...
 
 
 class CursorBacklog:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -16,13 +17,12 @@ from broker.core.state import Core
 from broker.errors import MqttError
 from broker.packet.message import Message
 from broker.queues.attempts import SUSPECT_AFTER_LOSSES, AttemptHistory, Attempts, chances_left
-from broker.queues.backlog import CursorBacklog
-from broker.queues.handler_names import SHARED, handler_filter
+from broker.queues.backlog import Backlog, CursorBacklog
+from broker.queues.handler_reports import HandlerCounts, WorkerReport
 from broker.queues.messages import MessageBuilder, dead_letter, delayed, read_retry, retry_copy
 from broker.queues.names import GROUP, QUEUE, Target, dead_log_name, delay_log_name
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
 from broker.queues.storage import Cursor, Lease, Logs, Record
-from broker.queues.topic_order import TopicOrder
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.extension import replaceable
 
@@ -43,7 +43,7 @@ class Member:
     in_flight: int | None = None  # as requested
     requested_ack_wait: float | None = None  # by an MQTT subscriber
     ack_wait: float = 0  # for each record, if the subscriber pulls them
-    consumer: Consumer | None = None
+    consumer: BaseConsumer | None = None
     cursor: Cursor | None = None  # the last one used; a stream's position exists only here
     window: int = 0
     is_draining: bool = False  # unsubscribed, but acknowledgements may still arrive
@@ -54,6 +54,7 @@ class Member:
     is_internal: bool = False  # the broker's own, which no hook or limit concerns
     progress: Progress | None = None  # set for an MQTT member of a group
     held_alone: Assignment | None = None  # it gets nothing else while this is current
+    report: WorkerReport | None = None  # the latest, from the worker of a handler
 
     def may_read(self, topic_name: str) -> bool:
         return self.may_receive is None or (self.may_receive(topic_name) and not self.is_barred)
@@ -74,13 +75,15 @@ class Progress:
 class Assignment:
     """One delivery of a record to a member."""
 
-    consumer: Consumer
+    consumer: BaseConsumer
     member: Member
     record: Record
     message: Message
     redelivered: int  # earlier deliveries
     dropped: tuple[int, int] | None
     generation: int
+    error: str = ""  # for its dead letter
+    is_malformed: bool = False
 
     @property
     def is_current(self) -> bool:
@@ -98,8 +101,9 @@ class ConsumerContext:
     deadlines: dict[Assignment, float] = field(default_factory=dict)  # the ends of `ack_wait`
     delays: dict[Assignment, float] = field(default_factory=dict)  # answered, but still in a window
     attempts: AttemptHistory = field(default_factory=AttemptHistory)
-    watched: dict[Consumer, None] = field(default_factory=dict)  # groups, and those with resting records
+    watched: dict[BaseConsumer, None] = field(default_factory=dict)  # groups, and those with resting records
     problems: dict[str, tuple[float, str]] = field(default_factory=dict)  # the latest of each kind
+    handler_counts: dict[str, HandlerCounts] = field(default_factory=dict)  # by log name
 
     def report(self, kind: str, subject: str, text: str) -> None:
         """Log a warning, and show it to operators as a current problem."""
@@ -107,8 +111,11 @@ class ConsumerContext:
         self.warnings.log(logging.WARNING, kind, subject, "%s", text)
 
 
-class Consumer:
-    """Gives each record of a cursor to one member at a time, until it is acknowledged."""
+class BaseConsumer(ABC):
+    """Gives each record of a cursor to one member at a time, until it is acknowledged.
+
+    A subclass chooses the next record and its member.
+    """
 
     def __init__(
         self, context: ConsumerContext, cursor: Cursor, lease: Lease, policy: QueuePolicy, is_stream: bool
@@ -125,22 +132,13 @@ class Consumer:
         self.members: dict[Member, None] = {}  # the least recently served comes first
         self.longest_job_seconds = 0.0  # of the recent jobs of pushed members
         self._assigned: dict[int, Assignment] = {}
-        self.builder = MessageBuilder(cursor.log, self._settings.properties)
         self._backlog = self.make_backlog()
-        self._resting: list[tuple[float, int]] = []  # a heap of the times and offsets of retries
-        self._due: deque[int] = deque()  # retries that take turns with the other records
-        self._is_retry_turn = True
-        self._is_exhausted = False  # the backlog has run empty since it last reported new records
         self._known_oldest = 0
-        has_workers = self.log.name.startswith(SHARED) and handler_filter(self.log.name)
-        self._order = TopicOrder[Member]() if has_workers else None
-        self._next: Record | None = None  # a new record that waits for the member that has its topic
         self._generation = 0  # grows when earlier assignments can no longer be acknowledged
 
-    @replaceable
-    def make_backlog(self) -> CursorBacklog:
+    @abstractmethod
+    def make_backlog(self) -> Backlog:
         """Return a backlog that starts at the cursor's position. The constructor and `restart` call this."""
-        return CursorBacklog(self.cursor, self.lease, self._assigned, self._core.budget, self._wake_enough)
 
     # ---- members
 
@@ -161,8 +159,6 @@ class Consumer:
         del self.members[member]
         member.consumer = None
         self.withdraw(list(member.assigned.values()))
-        if self._order is not None:
-            self.wake()  # the others take over its topics
         if member.progress is not None:
             member.progress = Progress()
 
@@ -200,134 +196,21 @@ class Consumer:
         for member in self.members:
             member.wake(member)
 
-    def _wake_enough(self) -> None:
-        """Wake one member for each new record, so that a message costs no more in a large group."""
-        wanted = self.log.newest + 2 - self.cursor.next_offset  # the extra member finds the backlog empty
-        if wanted >= len(self.members):
-            self.wake()
-            return
-        self._is_exhausted = False
-        for member in islice((each for each in self.members if self.room(each) > 0), wanted):
-            member.wake(member)
-        asyncio.get_running_loop().call_soon(self._wake_unless_exhausted)  # runs after those members
-
-    def _wake_unless_exhausted(self) -> None:
-        if not self._is_exhausted:
-            self.wake()
-
     def close(self) -> None:
         self._generation += 1
-        for offset in (*self._due, *(offset for _, offset in self._resting)):
-            if offset in self.cursor.outstanding:
-                self._backlog.put_back(offset)
-        self._next = None
-        self._due.clear()
-        self._resting.clear()
         self._backlog.close()
         if not self.members:
             self._context.watched.pop(self, None)
 
     # ---- delivering
 
-    @replaceable
+    @abstractmethod
     def take(self, member: Member) -> Assignment | None:
         """Return the member's next message, or None if there is none yet or its window is full."""
-        if member.may_receive is not None and not member.may_read(self.log.name):
-            return None  # the records wait for another member, or for the permission to return
-        if self._known_oldest != self.log.oldest:
-            self.discard_dropped()
-        for _ in range(MAX_SKIPS_PER_TAKE):
-            if self.room(member) <= 0 or member.is_draining:
-                return None
-            record = self._pop()
-            if record is None:
-                self._is_exhausted = True
-                return None
-            if self._order is not None and not self._keeps_order(self._order, member, record):
-                return None
-            if member.assigned and self._must_go_alone(member, record):
-                self._backlog.unpop(record)
-                if self._order is None:  # otherwise no other member may have it
-                    self._wake_idle()
-                return None
-            assignment = self._assign(member, record)
-            if assignment is not None:
-                return assignment
-        asyncio.get_running_loop().call_soon(self.wake)
-        return None
 
-    @replaceable
-    def peek_run(self, member: Member, limit: int) -> list[Record]:
-        """Return new records that `assign_run` may give to *member* together, or none if `take` decides."""
-        if self._due or self._resting or self._known_oldest != self.log.oldest or member.is_draining:
-            return []
-        if self._order is not None:
-            return []
-        if len(self.members) > 1 and self._backlog.size < member.window * len(self.members):
-            return []  # the members take turns
-        limit = min(limit, self.room(member))
-        return self._backlog.peek_new(limit) if limit > 1 and member.may_read(self.log.name) else []
-
-    def assign_run(self, member: Member, records: list[Record]) -> list[Assignment]:
-        """Assign the first records from `peek_run`, which the caller encodes and sends unchanged."""
-        self._backlog.skip(len(records))
-        self.cursor.deliver_new(self.lease, len(records))
-        if member.progress is not None and not member.assigned:
-            member.progress.oldest_since = self._core.clock()
-        generation = self._generation
-        assigned = {
-            each.offset: Assignment(self, member, each, each.message, 0, None, generation) for each in records
-        }
-        self._assigned.update(assigned)
-        member.assigned.update(assigned)
-        return list(assigned.values())
-
-    def _pop(self) -> Record | None:
-        if self._next is not None:
-            record = self._backlog.pop(only_returned=True)
-            if record is None and not self._backlog.has_returned:
-                record = self._next
-                self._next = None
-            return record
-        return self._pop_in_turns() if self._due or self._resting else self._backlog.pop()
-
-    def _keeps_order(self, order: TopicOrder[Member], member: Member, record: Record) -> bool:
-        """Return True if *member* may have the record. Otherwise leave it at the head of the queue."""
-        if len(self.members) == 1:
-            return True
-        workers = [
-            (each.client_id, each)
-            for each in self.members
-            if each.may_read(self.log.name) and not each.is_draining
-        ]
-        chosen = order.choose(record.message.topic_name, workers)
-        if chosen is member:
-            return True
-        if record.offset in self.cursor.outstanding:
-            self._backlog.unpop(record)
-        else:
-            self._next = record
-        if chosen is not None:
-            chosen.wake(chosen)
-        return False
-
-    def _pop_in_turns(self) -> Record | None:
-        """Alternate between retries and other records, so that neither keeps the workers to itself."""
-        due = self._due
-        is_full = len(due) + len(self._resting) >= MAX_RESTING_RECORDS
-        record = None
-        if not (due and self._is_retry_turn):
-            record = self._backlog.pop(only_returned=is_full)
-        self._is_retry_turn = record is not None
-        while record is None and due and not self._backlog.has_returned:
-            self._backlog.put_back(due.popleft())
-            record = self._backlog.pop(only_returned=True)
-        return record or self._backlog.pop(only_returned=is_full)
-
-    def _wake_idle(self) -> None:
-        for member in self.members:
-            if not member.assigned:
-                member.wake(member)
+    @abstractmethod
+    def _build(self, member: Member, record: Record, earlier: int) -> Message:
+        """Return the message for a record that has had *earlier* deliveries."""
 
     def _must_go_alone(self, member: Member, record: Record) -> bool:
         """Return True if the next failure of *record* must not be mistaken for that of another."""
@@ -361,7 +244,7 @@ class Consumer:
                 return None
             earlier += retry.deliveries
         dropped = self._backlog.dropped
-        built = self.builder.build(record, member.qos, earlier, dropped)
+        built = self._build(member, record, earlier)
         is_readable = member.may_receive is None or member.may_receive(built.topic_name)
         message: Message | None = built
         if built.expires_at is not None or not is_readable or self._core.hooks.inspects_delivery:
@@ -376,9 +259,9 @@ class Consumer:
         if member.progress is not None and not member.assigned:
             member.progress.oldest_since = self._core.clock()
         self._assigned[offset] = member.assigned[offset] = assignment
-        if self._order is not None:
-            self._order.hold(record.message.topic_name, offset, member)
-        if (earlier or not is_readable) and (reason := self._dead_reason(assignment, is_readable)):
+        if (earlier or not is_readable or member.report) and (
+            reason := self._dead_reason(assignment, is_readable)
+        ):
             self.dead_letter(assignment, reason)
             return None
         if goes_alone:
@@ -421,8 +304,6 @@ class Consumer:
         if assignment is not None:
             member = assignment.member
             del member.assigned[offset]
-            if self._order is not None:
-                self._order.release(assignment.record.message.topic_name, offset)
             context = self._context
             if context.deadlines:
                 context.deadlines.pop(assignment, None)
@@ -460,23 +341,10 @@ class Consumer:
         return was_outstanding
 
     def ack_run(self, member: Member, assignments: list[Assignment]) -> None:
-        """Like `note_answer` and `ack` for each of the MQTT member's *assignments*."""
-        self.note_answer(assignments[0])
-        offsets = []
+        """Apply several acknowledgements of an MQTT member."""
         for assignment in assignments:
-            offset = assignment.record.offset
-            is_usual = member.assigned.get(offset) is assignment and offset in self.cursor.outstanding
-            if is_usual and not assignment.redelivered and self._order is None:
-                del member.assigned[offset], self._assigned[offset]
-                offsets.append(offset)
-            else:
-                self.note_answer(assignment)
-                self.ack(assignment)
-        if offsets:
-            self.cursor.ack_each(self.lease, offsets)
-            member.wake(member)
-        if self._policy.write_every_ack:
-            self._context.logs.clients.flush()
+            self.note_answer(assignment)
+            self.ack(assignment)
 
     def ack_all(self, assignment: Assignment) -> None:
         """Acknowledge every record up to this one. In a group, only the member's own records count."""
@@ -527,16 +395,12 @@ class Consumer:
         return self._context.attempts.edit(self.cursor, assignment.record.offset)
 
     def requeue(self, assignment: Assignment, delay: float) -> None:
-        """Deliver the record again after *delay* seconds. A lone window of one keeps the order meanwhile."""
-        if not delay:
-            self._put_back(assignment)
-            self.wake()
-        elif self._is_stream or (assignment.member.window == 1 and not self.is_group):
+        """Deliver the record again after *delay* seconds."""
+        if delay:
             self._hold(assignment, delay)
         else:
-            self._unassign(assignment.record.offset)
-            self._context.watched[self] = None
-            heapq.heappush(self._resting, (self._core.clock() + delay, assignment.record.offset))
+            self._put_back(assignment)
+            self.wake()
 
     def _hold(self, assignment: Assignment, delay: float) -> None:
         """Leave an answered record in the member's window until `end_hold`."""
@@ -579,14 +443,9 @@ class Consumer:
         progress.is_stalled = False
         member.wake(member)
 
+    @abstractmethod
     def sweep(self, now: float) -> None:
-        """Release the retries that are due, and apply windows that have grown with the backlog."""
-        while self._resting and self._resting[0][0] <= now:
-            self._due.append(heapq.heappop(self._resting)[1])
-        if self._due or self._backlog.size:
-            self.wake()
-        if not (self.is_group or self._resting or self._due):
-            del self._context.watched[self]
+        """Do the periodic work of a watched consumer."""
 
     # ---- moving records to other logs
 
@@ -598,10 +457,12 @@ class Consumer:
             self.ack(assignment)
             return
         self._attempts_of(assignment).dead_reason = reason
-        message = dead_letter(queue, assignment.record, reason, self.cursor.client_name)
+        message = dead_letter(queue, assignment.record, reason, self.cursor.client_name, assignment.error)
         if self._try_move(assignment, dead_log, message, DEAD_LETTER_RETRY_SECONDS):
             job = f"message {assignment.record.offset} of {self.log.name}"
-            text = f"{job} is a dead letter for {quote(self.cursor.client_name)} ({reason})"
+            text = (
+                f"{job} is a dead letter for {quote(self.cursor.client_name)} ({assignment.error or reason})"
+            )
             self._context.report("dead", dead_log, f"{text}; it is kept in {dead_log}")
 
     def _postpone(self, assignment: Assignment, delay: float) -> None:
@@ -655,6 +516,163 @@ class Consumer:
         self.close()
         self._backlog = self.make_backlog()
         self.wake()
+
+    @abstractmethod
+    def discard_dropped(self) -> None:
+        """Forget the outstanding records that retention has deleted."""
+
+
+class Consumer(BaseConsumer):
+    """Delivers records in the order of their log, to whichever member has room."""
+
+    _backlog: CursorBacklog
+
+    def __init__(
+        self, context: ConsumerContext, cursor: Cursor, lease: Lease, policy: QueuePolicy, is_stream: bool
+    ) -> None:
+        super().__init__(context, cursor, lease, policy, is_stream)
+        self.builder = MessageBuilder(cursor.log, self._settings.properties)
+        self._resting: list[tuple[float, int]] = []  # a heap of the times and offsets of retries
+        self._due: deque[int] = deque()  # retries that take turns with the other records
+        self._is_retry_turn = True
+        self._is_exhausted = False  # the backlog has run empty since it last reported new records
+
+    def _build(self, member: Member, record: Record, earlier: int) -> Message:
+        return self.builder.build(record, member.qos, earlier, self._backlog.dropped)
+
+    @replaceable
+    def make_backlog(self) -> CursorBacklog:
+        """Return a backlog that starts at the cursor's position. The constructor and `restart` call this."""
+        return CursorBacklog(self.cursor, self.lease, self._assigned, self._core.budget, self._wake_enough)
+
+    def _wake_enough(self) -> None:
+        """Wake one member for each new record, so that a message costs no more in a large group."""
+        wanted = self.log.newest + 2 - self.cursor.next_offset  # the extra member finds the backlog empty
+        if wanted >= len(self.members):
+            self.wake()
+            return
+        self._is_exhausted = False
+        for member in islice((each for each in self.members if self.room(each) > 0), wanted):
+            member.wake(member)
+        asyncio.get_running_loop().call_soon(self._wake_unless_exhausted)  # runs after those members
+
+    def _wake_unless_exhausted(self) -> None:
+        if not self._is_exhausted:
+            self.wake()
+
+    def close(self) -> None:
+        for offset in (*self._due, *(offset for _, offset in self._resting)):
+            if offset in self.cursor.outstanding:
+                self._backlog.put_back(offset)
+        self._due.clear()
+        self._resting.clear()
+        super().close()
+
+    @replaceable
+    def take(self, member: Member) -> Assignment | None:
+        """Return the member's next message, or None if there is none yet or its window is full."""
+        if member.may_receive is not None and not member.may_read(self.log.name):
+            return None  # the records wait for another member, or for the permission to return
+        if self._known_oldest != self.log.oldest:
+            self.discard_dropped()
+        for _ in range(MAX_SKIPS_PER_TAKE):
+            if self.room(member) <= 0 or member.is_draining:
+                return None
+            record = self._pop()
+            if record is None:
+                self._is_exhausted = True
+                return None
+            if member.assigned and self._must_go_alone(member, record):
+                self._backlog.unpop(record)
+                self._wake_idle()
+                return None
+            assignment = self._assign(member, record)
+            if assignment is not None:
+                return assignment
+        asyncio.get_running_loop().call_soon(self.wake)
+        return None
+
+    @replaceable
+    def peek_run(self, member: Member, limit: int) -> list[Record]:
+        """Return new records that `assign_run` may give to *member* together, or none if `take` decides."""
+        if self._due or self._resting or self._known_oldest != self.log.oldest or member.is_draining:
+            return []
+        if len(self.members) > 1 and self._backlog.size < member.window * len(self.members):
+            return []  # the members take turns
+        limit = min(limit, self.room(member))
+        return self._backlog.peek_new(limit) if limit > 1 and member.may_read(self.log.name) else []
+
+    def assign_run(self, member: Member, records: list[Record]) -> list[Assignment]:
+        """Assign the first records from `peek_run`, which the caller encodes and sends unchanged."""
+        self._backlog.skip(len(records))
+        self.cursor.deliver_new(self.lease, len(records))
+        if member.progress is not None and not member.assigned:
+            member.progress.oldest_since = self._core.clock()
+        generation = self._generation
+        assigned = {
+            each.offset: Assignment(self, member, each, each.message, 0, None, generation) for each in records
+        }
+        self._assigned.update(assigned)
+        member.assigned.update(assigned)
+        return list(assigned.values())
+
+    def _pop(self) -> Record | None:
+        return self._pop_in_turns() if self._due or self._resting else self._backlog.pop()
+
+    def _pop_in_turns(self) -> Record | None:
+        """Alternate between retries and other records, so that neither keeps the workers to itself."""
+        due = self._due
+        is_full = len(due) + len(self._resting) >= MAX_RESTING_RECORDS
+        record = None
+        if not (due and self._is_retry_turn):
+            record = self._backlog.pop(only_returned=is_full)
+        self._is_retry_turn = record is not None
+        while record is None and due and not self._backlog.has_returned:
+            self._backlog.put_back(due.popleft())
+            record = self._backlog.pop(only_returned=True)
+        return record or self._backlog.pop(only_returned=is_full)
+
+    def _wake_idle(self) -> None:
+        for member in self.members:
+            if not member.assigned:
+                member.wake(member)
+
+    def ack_run(self, member: Member, assignments: list[Assignment]) -> None:
+        """Like `note_answer` and `ack` for each of the MQTT member's *assignments*."""
+        self.note_answer(assignments[0])
+        offsets = []
+        for assignment in assignments:
+            offset = assignment.record.offset
+            is_usual = member.assigned.get(offset) is assignment and offset in self.cursor.outstanding
+            if is_usual and not assignment.redelivered:
+                del member.assigned[offset], self._assigned[offset]
+                offsets.append(offset)
+            else:
+                self.note_answer(assignment)
+                self.ack(assignment)
+        if offsets:
+            self.cursor.ack_each(self.lease, offsets)
+            member.wake(member)
+        if self._policy.write_every_ack:
+            self._context.logs.clients.flush()
+
+    def requeue(self, assignment: Assignment, delay: float) -> None:
+        """Deliver the record again after *delay* seconds. A lone window of one keeps the order meanwhile."""
+        if not delay or self._is_stream or (assignment.member.window == 1 and not self.is_group):
+            super().requeue(assignment, delay)
+        else:
+            self._unassign(assignment.record.offset)
+            self._context.watched[self] = None
+            heapq.heappush(self._resting, (self._core.clock() + delay, assignment.record.offset))
+
+    def sweep(self, now: float) -> None:
+        """Release the retries that are due, and apply windows that have grown with the backlog."""
+        while self._resting and self._resting[0][0] <= now:
+            self._due.append(heapq.heappop(self._resting)[1])
+        if self._due or self._backlog.size:
+            self.wake()
+        if not (self.is_group or self._resting or self._due):
+            del self._context.watched[self]
 
     def discard_dropped(self) -> None:
         """Forget the outstanding records that retention has deleted.

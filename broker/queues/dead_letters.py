@@ -8,7 +8,15 @@ from datetime import UTC, datetime
 
 from broker.errors import Conflict, QuotaExceeded, StoreUnavailable
 from broker.packet.message import Message
-from broker.queues.messages import DEAD_TIME, moved_dead_letter, read_dead_letter, retry_copy
+from broker.queues.messages import (
+    DEAD_ERROR,
+    DEAD_TIME,
+    STAMP,
+    moved_dead_letter,
+    read_dead_letter,
+    retry_copy,
+    without_pairs,
+)
 from broker.queues.names import QUEUE, dead_log_name
 from broker.queues.storage import Append, Log, Logs, Record
 from broker.queues.storage.policy import Unread
@@ -30,6 +38,7 @@ class DeadLetter:
         timestamp: When it became a dead letter.
         message: The message as it was published, but without an expiry.
         offset: Its position in the dead-letter queue.
+        error: The exception of a handler, or the Reason String of a consumer's refusal.
     """
 
     index: int
@@ -38,6 +47,7 @@ class DeadLetter:
     timestamp: datetime
     message: Message
     offset: int
+    error: str = ""
 
 
 def _describe(record: Record, queue: str, time: StoreTime) -> DeadLetter | None:
@@ -53,7 +63,15 @@ def _describe(record: Record, queue: str, time: StoreTime) -> DeadLetter | None:
     failed_ms = int(failed_at) if has_moved else time.to_unix_ms(record.timestamp_ms)
     timestamp = datetime.fromtimestamp(failed_ms / 1000, UTC)
     consumer = fields.get("dead-consumer", "")
-    return DeadLetter(int(index), consumer, fields.get("dead-reason", ""), timestamp, message, record.offset)
+    return DeadLetter(
+        int(index),
+        consumer,
+        fields.get("dead-reason", ""),
+        timestamp,
+        without_pairs(message, STAMP),
+        record.offset,
+        fields.get(DEAD_ERROR, ""),
+    )
 
 
 async def _dead_log(logs: Logs, queue: str) -> Log | None:
@@ -142,7 +160,8 @@ class DeadLetterRetry:
             return None
         unread = Unread(self._cursors[name].ack_floor + 1, name)
         self._unread = min(unread, self._unread or unread)
-        return retry_copy(letter.message, name, 0)
+        stamped, _ = read_dead_letter(record.message)
+        return retry_copy(stamped.with_(topic_name=letter.message.topic_name), name, 0)
 
     async def _move_page(self, page: list[Record]) -> None:
         """Move the records that fit. Room is checked first, because a cluster refuses an append too late."""

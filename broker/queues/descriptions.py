@@ -8,6 +8,7 @@ from typing import Any
 
 from broker.queues.names import QUEUE
 from broker.queues.storage import Cursor, Log, Logs, QueueClient
+from broker.queues.storage.handler_cursor import HandlerCursor
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +95,8 @@ def describe_client(client: QueueClient, logs: Logs) -> ClientDescription:
 def _describe_cursor(cursor: Cursor) -> CursorDescription:
     outstanding = sorted(offset for offset in cursor.outstanding if offset >= cursor.log.oldest)
     floor = min(cursor.acked, outstanding[0] - 1) if outstanding else cursor.acked
+    if isinstance(cursor, HandlerCursor):
+        floor = cursor.ack_floor
     return CursorDescription(cursor.log.name.removeprefix(QUEUE), cursor.acked, outstanding, floor)
 
 

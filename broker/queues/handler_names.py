@@ -8,6 +8,7 @@ A name contains its Topic Filter, so the broker needs no other record of what to
 from __future__ import annotations
 
 import re
+from itertools import zip_longest
 from typing import Final
 
 from broker.errors import TopicFilterInvalid
@@ -47,6 +48,16 @@ def handler_filter(log_name: str) -> str | None:
     except TopicFilterInvalid:
         return None
     return topic_filter
+
+
+def filters_overlap(first: str, second: str) -> bool:
+    """Return True if a topic can match both filters."""
+    for one, other in zip_longest(first.split("/"), second.split("/")):
+        if "#" in (one, other):
+            return True
+        if one is None or other is None or (one != other and "+" not in (one, other)):
+            return False
+    return True
 
 
 def _escape(text: str) -> str:

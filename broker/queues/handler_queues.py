@@ -1,28 +1,41 @@
-"""Keep the queues of handlers short, and report those that nobody reads."""
+"""Keep the queues of handlers short, move their backlogs, and report those that nobody reads."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 
 from broker.core.service import Problem
-from broker.errors import StoreUnavailable
-from broker.queues.handler_names import EMBEDDED, HANDLER_GROUP, handler_filter
+from broker.errors import Conflict, MqttError, NotFound, StoreUnavailable
+from broker.queues.handler_names import EMBEDDED, HANDLER_GROUP, filters_overlap, handler_filter
+from broker.queues.handler_reports import WorkerReport
+from broker.queues.membership import Membership
 from broker.queues.names import GROUP, QUEUE, dead_log_name
 from broker.queues.storage import Log, Logs
+from broker.queues.storage.handler_cursor import HandlerCursor
 
 logger = logging.getLogger("broker.queues")
 
 CHECK_SECONDS = 5.0
 STUCK_SECONDS = 60.0  # a queue with waiting messages and no progress for this long is reported
+WARNING_SHARE = 0.5  # of a queue's size limit
+DEPLOY_SECONDS = 3600.0  # the longest that the old and new workers of a deploy run together
 REMIND_SECONDS = 3600.0
 
 
 class HandlerQueues:
     """Knows which handlers' queues exist, and which of them are fed."""
 
-    def __init__(self, logs: Logs, is_cluster: bool) -> None:
+    def __init__(
+        self, logs: Logs, membership: Membership, is_cluster: bool, on_rules: Callable[[], None]
+    ) -> None:
+        self._membership = membership
+        self._on_rules = on_rules
+        self._moving = asyncio.Lock()
+        self._unfed = ""  # one side of the move in progress
+        self._read_at: dict[str, float] = {}  # when each queue was last seen with a worker
         self._logs = logs
         self._is_cluster = is_cluster
         self._existing: dict[str, str] = {}  # the Topic Filters, by log name
@@ -43,14 +56,18 @@ class HandlerQueues:
         if log_name in self._logs:
             self._existing[log_name] = topic_filter
         else:
-            for table in (self._existing, self._progress, self._problems, self._warned_at):
+            for table in (self._existing, self._progress, self._problems, self._warned_at, self._read_at):
                 table.pop(log_name, None)
         return True
 
     def rules(self) -> list[tuple[str, str]]:
         """Return the Topic Filter and the name of each queue that is fed."""
         shared = {name: each for name, each in self._existing.items() if not name.startswith(EMBEDDED)}
-        return [(each, name.removeprefix(QUEUE)) for name, each in (shared | self._embedded).items()]
+        return [
+            (each, name.removeprefix(QUEUE))
+            for name, each in (shared | self._embedded).items()
+            if name != self._unfed
+        ]
 
     def count_waiting(self, log_name: str) -> int:
         """Return the number of messages that the handler has not settled."""
@@ -63,13 +80,94 @@ class HandlerQueues:
         return cursor.count_unread(log.newest + 1)
 
     def problems(self) -> Iterator[Problem]:
-        return (Problem(text, "queues") for text in self._problems.values())
+        yield from (Problem(text, "queues") for text in self._problems.values())
+        members = (member for name in self._existing for member in self._membership.members_of(name))
+        texts = {member.report.problem for member in members if member.report and member.report.problem}
+        yield from (Problem(text, "queues") for text in sorted(texts))
+
+    # ---- moving backlogs
+
+    async def move(self, source: str, target: str) -> int:
+        """Implement `Queues.move_backlog`, for the names of logs."""
+        for name in (source, target):
+            if name not in self._existing:
+                raise NotFound(f"no handler has the queue {name.removeprefix(QUEUE)!r}")
+        if source == target or not filters_overlap(self._existing[source], self._existing[target]):
+            raise Conflict("the queues must belong to two handlers that have topics in common")
+        if self._is_in_use(source):
+            raise Conflict(f"the handler of {source.removeprefix(QUEUE)!r} still runs; stop it first")
+        return await self._move(source, target)
+
+    async def adopt(self, target: str, report: WorkerReport, may_read: Callable[[str], bool]) -> None:
+        """Give a starting handler the backlog that it had with another filter.
+
+        Only a new queue inherits. Two queues that have long existed together belong to different handlers.
+        """
+        if self._logs.clients.get_cursor(GROUP + HANDLER_GROUP, target) is None:
+            for source in filter(may_read, self._predecessors(target, report)):
+                await self._try_move(source, target)
+
+    def _is_in_use(self, log_name: str) -> bool:
+        return log_name in self._embedded or self._membership.has_workers(log_name)
+
+    def _predecessors(self, target: str, report: WorkerReport) -> list[str]:
+        prefix = "/".join(target.split("/")[:3]) + "/"
+        found = []
+        for name, topic_filter in self._existing.items():
+            if name.startswith(prefix) and name != target and topic_filter not in report.filters:
+                cursor = self._logs.clients.get_cursor(GROUP + HANDLER_GROUP, name)
+                is_same = isinstance(cursor, HandlerCursor) and cursor.lanes.origin == report.origin
+                if is_same and filters_overlap(topic_filter, handler_filter(target) or ""):
+                    found.append(name)
+        return [name for name in found if not self._is_in_use(name)]
+
+    def _adopt_after_overlap(self, target: str, now: float) -> Iterator[Coroutine[Any, Any, None]]:
+        """In a rolling deploy, the workers with the old filter leave after the new ones have started."""
+        log = self._logs.get(target)
+        if log is None or self._logs.time.now() - log.defined_at > DEPLOY_SECONDS:
+            return
+        for member in self._membership.members_of(target)[:1]:
+            for source in self._predecessors(target, member.report) if member.report else ():
+                is_left = now - self._read_at.setdefault(source, now) >= STUCK_SECONDS
+                if is_left and member.may_read(source) and not self._moving.locked():
+                    yield self._try_move(source, target)
+
+    async def _try_move(self, source: str, target: str) -> None:
+        try:
+            await self._move(source, target)
+        except MqttError as error:
+            logger.error("cannot move the backlog of %s to %s: %s", source, target, error)
+
+    async def _move(self, source: str, target: str) -> int:
+        from broker.queues.handler_moves import move_backlog
+
+        async with self._moving:
+            log = self._logs.get(source)
+            if log is None:
+                return 0
+            if target not in self._logs and target not in self._embedded:
+                self._set_unfed(target)  # new messages stay behind the backlog
+            try:
+                count = await move_backlog(self._logs, log, target, lambda: self._set_unfed(source))
+            finally:
+                self._set_unfed("")
+        logger.warning("moved %d waiting messages from %s to %s, which replaces it", count, source, target)
+        return count
+
+    def _set_unfed(self, log_name: str) -> None:
+        self._unfed = log_name
+        self._on_rules()
+
+    # ---- periodic work
 
     def sweep(self, now: float) -> Iterator[Coroutine[Any, Any, None]]:
         if now < self._due:
             return
         self._due = now + CHECK_SECONDS
         for log_name in tuple(self._existing):
+            if self._membership.has_workers(log_name):
+                self._read_at[log_name] = now
+                yield from self._adopt_after_overlap(log_name, now)
             log = self._logs.get(log_name)
             if log is None:  # deleted since the previous step
                 continue
@@ -100,7 +198,7 @@ class HandlerQueues:
         if is_abandoned:
             return (
                 f"{waiting} messages wait in the queue {queue} or among its dead letters, but this program "
-                "no longer has that handler; register one with that name and topic, or delete the queue"
+                "no longer has that handler; move them with `pybroker ctl move`, or delete the queue"
             )
         settled = log.newest - waiting
         known, since = self._progress.get(log.name, (-1, now))
@@ -109,9 +207,12 @@ class HandlerQueues:
         elif now - since >= STUCK_SECONDS:
             return (
                 f"{waiting} messages wait in the queue {queue}, and its handler has finished none for "
-                f"{now - since:.0f} s; publishers are refused when it is full. Check its workers, or delete "
-                "the queue if the handler was renamed or removed"
+                f"{now - since:.0f} s; publishers are refused when it is full. Check its workers. If the "
+                "handler was renamed, use `pybroker ctl move`; if it was removed, delete the queue"
             )
+        size = log.size * waiting // max(1, log.newest + 1 - log.oldest)
+        if limit := log.retention.exceeded_limit(int(waiting / WARNING_SHARE), int(size / WARNING_SHARE)):
+            return f"{waiting} messages wait in the queue {queue}, which is more than half full ({limit})"
         return ""
 
     def _report(self, log_name: str, text: str, now: float) -> None:

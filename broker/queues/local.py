@@ -126,20 +126,6 @@ class QueueDelivery(StreamRecord):
         self._check_open()
         return self._assignment.consumer.reject(self._assignment, True, seconds)
 
-    async def _give_back(self) -> None:
-        """Return a job that was never started, without counting its delivery."""
-        self._assignment.consumer.release(self._assignment)
-
-    def _discard_if_outdated(self) -> bool:
-        """Return True, and forget the job, if it has expired or was deleted after it had been read."""
-        assignment = self._assignment
-        core = self._service.core
-        expires_at = self.message.expires_at
-        if assignment.is_current and expires_at is not None and expires_at <= core.clock():
-            core.dropped(self._feed.client_id, self.message, "expired")
-            assignment.consumer.ack(assignment)
-        return not assignment.is_current
-
     @in_broker_loop
     async def extend(self) -> bool:
         """Start `ack_wait` again. Return False if the message has been acknowledged or has timed out."""

@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 from broker.errors import MqttError, NotAuthorized
-from broker.queues.consumer import Consumer, ConsumerContext, Member
+from broker.queues.consumer import BaseConsumer, Consumer, ConsumerContext, Member
 from broker.queues.feed import PROGRAM, Feed
 from broker.queues.handler_names import handler_filter
 from broker.queues.names import (
@@ -43,7 +43,7 @@ class Membership(ABC):
         self._context = context
         self._logs = context.logs
         self._policies = policies
-        self._consumers: dict[Cursor, Consumer] = {}
+        self._consumers: dict[Cursor, BaseConsumer] = {}
         self._feeds: dict[str, dict[Member, Feed]] = {}  # of the connected members, by log name
         self._waiting: dict[Member, Feed] = {}  # connected members without a consumer
         # Each stream cursor belongs to one subscription, so one lease that never ends serves them all.
@@ -60,6 +60,15 @@ class Membership(ABC):
                     self._context.warnings.log(logging.WARNING, "barred", member.client_id, text, *names)
         for consumer in self._consumers.values():
             consumer.wake()
+
+    def members_of(self, log_name: str) -> list[Member]:
+        """Return the subscriptions to a log that are connected to this node."""
+        return list(self._feeds.get(log_name, ()))
+
+    @replaceable
+    def has_workers(self, log_name: str) -> bool:
+        """Return True if a worker reads the queue of a handler, on any node."""
+        return log_name in self._feeds
 
     # ---- registrations
 
@@ -96,11 +105,11 @@ class Membership(ABC):
     @abstractmethod
     def make_queue_consumer(
         self, feed: Feed, member: Member, cursor: Cursor, policy: QueuePolicy
-    ) -> Consumer:
+    ) -> BaseConsumer:
         """Return a consumer that holds the lease for a result of `open_queue_cursor`. This must not fail."""
 
     @abstractmethod
-    def release_lease(self, consumer: Consumer) -> None:
+    def release_lease(self, consumer: BaseConsumer) -> None:
         """End a closed consumer's use of its lease. The client's other consumers may still need it."""
 
     # ---- joining
@@ -137,6 +146,7 @@ class Membership(ABC):
             member.in_flight = options.in_flight
             member.requested_ack_wait = options.ack_wait
             member.mark = options.mark
+            member.report = options.report or member.report
             member.is_barred = not feed.may_join(member.target)
             consumer.add(member)
             seek = options.seek or (options.start if member.target.is_stream else None)
@@ -219,7 +229,8 @@ class Membership(ABC):
             persistent = True
         return persistent, user_name
 
-    def _start_consumer(self, feed: Feed, member: Member, cursor: Cursor) -> Consumer:
+    def _start_consumer(self, feed: Feed, member: Member, cursor: Cursor) -> BaseConsumer:
+        consumer: BaseConsumer
         if member.target.is_stream:
             consumer = Consumer(self._context, cursor, self._stream_lease, DEFAULT_POLICY, is_stream=True)
         else:

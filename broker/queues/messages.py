@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import zlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -19,9 +21,14 @@ BLOCK_LENGTHS = tuple(map(varint_bytes, range(400)))  # enough for the longest n
 
 DEAD_FIELDS = ("dead-queue", "dead-index", "dead-reason", "dead-consumer")
 DEAD_TIME = "dead-timestamp"  # only in a dead letter that has moved within its queue
+DEAD_ERROR = "dead-error"
 # The broker's own notes on a stored record. Each is the last User Property, and no subscriber sees it.
 RETRY = "$retry"
 DUE = "$due"
+# On the messages of handlers: the identity, the arrival in Unix milliseconds, the tags of the handlers that
+# got it if there are several, and any User Name, with spaces between them.
+STAMP = "$stamp"
+MAX_STAMP_BYTES = 65535
 
 Pairs = list[tuple[str, str]]
 
@@ -45,8 +52,8 @@ class MessageBuilder:
 
     def build(self, record: Record, qos: int, redelivered: int, dropped: tuple[int, int] | None) -> Message:
         stored = record.message
-        if stored.properties and read_retry(stored):
-            stored = without_pairs(stored, RETRY)
+        if stored.properties and (read_retry(stored) or _read_stamp(stored)):
+            stored = without_pairs(stored, RETRY, STAMP)
         if stored.expires_at is not None and self._is_dead_letter(stored):
             stored = without_expiry(stored)  # releases up to 0.4.0 stored it with the job's deadline
         topic_name = self._log_name if stored.topic_name.startswith(QUEUE) else stored.topic_name
@@ -108,22 +115,82 @@ class MessageBuilder:
         self._shared_wire = self._encoded_epoch + encoded + self._encoded_queue
 
 
-def dead_letter(queue: str, record: Record, reason: str, consumer: str) -> Message:
+def stamped(message: Message, unix_ms: int, log_names: Sequence[str], user_name: str | None) -> Message:
+    """Return the copy of a new message for the queues of these handlers."""
+    tags = ",".join(map(_tag, log_names)) if len(log_names) > 1 else ""
+    stamp = f"{os.urandom(12).hex()} {unix_ms} {tags}" + ("" if user_name is None else f" {user_name}")
+    copy = message.with_()
+    _add_pairs(copy, [(STAMP, stamp.encode()[:MAX_STAMP_BYTES].decode(errors="ignore"))])
+    return copy
+
+
+def _tag(log_name: str) -> str:
+    return f"{zlib.crc32(log_name.encode()):08x}"
+
+
+def _read_stamp(message: Message) -> list[str]:
+    fields = dict(_pairs(message)).get(STAMP, "").split(" ", 3)
+    return fields if len(fields) >= 3 and fields[1].isdecimal() and len(fields[1]) <= 14 else []
+
+
+def _stamp_of(log: Log, record: Record) -> list[str]:
+    """A record of version 0.4.0 has no stamp, so its position identifies it."""
+    if stamp := _read_stamp(record.message):
+        return stamp
+    return [f"{log.epoch}-{record.offset}", str(log.storage.time.to_unix_ms(record.timestamp_ms)), ""]
+
+
+def with_stamp(log: Log, record: Record) -> Message:
+    """Return a copy of a handler's message that keeps its identity in another log."""
+    return with_pair(without_pairs(record.message, RETRY), STAMP, " ".join(_stamp_of(log, record)))
+
+
+def was_appended_to(message: Message, log_name: str) -> bool:
+    """Return True if that handler's queue also got the message when it was published."""
+    stamp = _read_stamp(message)
+    return bool(stamp) and _tag(log_name) in stamp[2] and read_retry(message) is None
+
+
+def handler_message(log: Log, record: Record, qos: int, more: Pairs) -> Message:
+    """Return the message for a handler's worker, with its position, identity and sender."""
+    stored = record.message
+    identity, unix_ms, _, *user_name = _stamp_of(log, record)
+    pairs = [pair for pair in _pairs(stored) if pair[0] not in (RETRY, STAMP)]
+    pairs += [("offset", str(record.offset)), ("epoch", log.epoch), ("timestamp", unix_ms)]
+    pairs += [("queue", log.name.removeprefix(QUEUE)), ("message-id", identity), ("sender", stored.client_id)]
+    pairs += [("sender-user", each) for each in user_name]
+    properties = {**stored.properties, "user_property": pairs + more}
+    return Message(
+        stored.topic_name, stored.payload, qos, False, properties, stored.client_id, stored.expires_at
+    )
+
+
+def delivery_fields(pairs: Pairs) -> dict[str, str]:
+    """Return the broker's User Properties of a delivery. They come last, and begin with the offset."""
+    own = {}
+    for name, value in reversed(pairs):
+        own[name] = value
+        if name == "offset":
+            break
+    return own if "epoch" in own and INTEGER.fullmatch(own.get("offset", "")) else {}
+
+
+def dead_letter(queue: str, record: Record, reason: str, consumer: str, error: str = "") -> Message:
     """Return the copy of *record* for the dead-letter queue of *queue*.
 
     An ordinary topic is kept, so that `can_read` protects the copy as it does the original.
     """
-    message = without_expiry(without_pairs(record.message, RETRY))
+    message = without_expiry(without_pairs(record.message, RETRY, DEAD_ERROR))
     if message.topic_name.startswith(QUEUE):
         message.topic_name = dead_log_name(queue)
     _add_pairs(message, list(zip(DEAD_FIELDS, (queue, str(record.offset), reason, consumer), strict=True)))
-    return message
+    return with_pair(message, DEAD_ERROR, error) if error else message
 
 
 def read_dead_letter(message: Message) -> tuple[Message, dict[str, str]]:
     """Return the original message without its expiry, and the User Properties that `dead_letter` added."""
-    fields = {name: value for name, value in _pairs(message) if name in (*DEAD_FIELDS, DEAD_TIME)}
-    return without_expiry(without_pairs(message, *DEAD_FIELDS, DEAD_TIME)), fields
+    fields = {name: value for name, value in _pairs(message) if name in (*DEAD_FIELDS, DEAD_TIME, DEAD_ERROR)}
+    return without_expiry(without_pairs(message, *fields)), fields
 
 
 def moved_dead_letter(record: Record, time: StoreTime) -> Message:
@@ -171,6 +238,13 @@ def read_delayed(message: Message) -> tuple[Message, float, list[str]]:
     """Return the arguments of `delayed`."""
     due, _, names = _pairs(message)[-1][1].partition(" ")
     return without_pairs(message, DUE), float(due), [QUEUE + name for name in names.split(",")]
+
+
+def with_pair(message: Message, name: str, value: str) -> Message:
+    """Return a copy in which this is the only User Property of its name."""
+    copy = without_pairs(message, name)
+    _add_pairs(copy, [(name, value)])
+    return copy
 
 
 def without_pairs(message: Message, *names: str) -> Message:

@@ -19,6 +19,7 @@ from broker.errors import (
 )
 from broker.packet.packets import Properties
 from broker.queues.handler_names import EMBEDDED, HANDLER_GROUP, HANDLER_PREFIXES, handler_filter
+from broker.queues.handler_reports import REPORT_OPTION, WorkerReport
 from broker.topic.name import has_wildcard, split_share
 
 QUEUE = "$queue/"
@@ -77,6 +78,7 @@ class ReadOptions:
     in_flight: int | None = None
     mark: int | None = None
     ack_wait: float | None = None
+    report: WorkerReport | None = None
 
 
 def refusal(kind: type[MqttError], text: str) -> MqttError:
@@ -212,7 +214,15 @@ def parse_options(properties: Properties, target: Target, filter_start: Start | 
     in_flight = parse_in_flight(given.get("in-flight"))
     mark = _parse_mark(given["mark"]) if target.is_stream and "mark" in given else None
     ack_wait = parse_seconds("ack-wait", given.get("ack-wait"))
-    return ReadOptions(filter_start or start, seek, given.get("epoch"), in_flight, mark, ack_wait)
+    report = _parse_report(given.get(REPORT_OPTION)) if handler_filter(target.log_name) else None
+    return ReadOptions(filter_start or start, seek, given.get("epoch"), in_flight, mark, ack_wait, report)
+
+
+def _parse_report(text: str | None) -> WorkerReport | None:
+    try:
+        return None if text is None else WorkerReport.decode(text)
+    except ValueError:
+        raise bad_option(REPORT_OPTION, text, "the report of a RemoteBroker") from None
 
 
 def _parse_mark(text: str) -> int:

@@ -6,7 +6,7 @@ runs only for the oldest job that a member holds, and nothing is repeated unless
 
 from __future__ import annotations
 
-from broker.queues.consumer import Consumer, ConsumerContext, Member
+from broker.queues.consumer import BaseConsumer, ConsumerContext, Member
 from broker.runtime.diagnostics import quote
 
 MAX_PATIENCE_FACTOR = 20  # long jobs stretch the default `ack_wait` by up to this much
@@ -14,7 +14,7 @@ LONG_HOLD_SECONDS = 300.0  # a job that has no time limit is reported after this
 RETRY_STALLED_AFTER_WAITS = 10  # then a stalled member gets one job, in case it has only lost the others
 
 
-def check_members(context: ConsumerContext, consumer: Consumer, now: float) -> None:
+def check_members(context: ConsumerContext, consumer: BaseConsumer, now: float) -> None:
     if consumer.count_workers() == 1:
         _open_window(next(iter(consumer.members)), now)
     overdue = {}
@@ -66,7 +66,7 @@ def _open_window(member: Member, now: float) -> None:
         progress.extra_jobs = max(progress.extra_jobs, 2 ** max(seconds, 0) - 1)
 
 
-def _allowed_seconds(context: ConsumerContext, consumer: Consumer, member: Member) -> float:
+def _allowed_seconds(context: ConsumerContext, consumer: BaseConsumer, member: Member) -> float:
     if member.requested_ack_wait is not None:
         return member.requested_ack_wait
     ack_wait = context.core.config.queues.ack_wait
@@ -82,7 +82,9 @@ def _is_working(member: Member) -> bool:
     return not (is_stalled or member.is_draining) and member.may_read(member.target.log_name)
 
 
-def _warn(context: ConsumerContext, consumer: Consumer, member: Member, seconds: float, outcome: str) -> None:
+def _warn(
+    context: ConsumerContext, consumer: BaseConsumer, member: Member, seconds: float, outcome: str
+) -> None:
     job = f"message {next(iter(member.assigned))} of {consumer.log.name}"
     text = f"client {quote(member.client_id)} has not answered {job} for {seconds:.0f} s; {outcome}"
     context.report("overdue", member.client_id, text)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
+from functools import partial
 
 from broker.core.source import Source
 from broker.core.subscriptions import FilterProvider
 from broker.errors import MqttError, NotAuthorized, TopicFilterInvalid
 from broker.packet.packets import Connect, Properties
 from broker.queues.consumer import ConsumerContext
+from broker.queues.handler_queues import HandlerQueues
 from broker.queues.membership import Membership
 from broker.queues.names import QUEUE, ReadOptions, Target, parse_filter, parse_options, refusal
 from broker.queues.restore import restore_feed
@@ -29,7 +31,14 @@ class QueueProvider(FilterProvider):
 
     exclusive = True
 
-    def __init__(self, context: ConsumerContext, membership: Membership, prefixes: tuple[str, ...]) -> None:
+    def __init__(
+        self,
+        context: ConsumerContext,
+        membership: Membership,
+        handlers: HandlerQueues,
+        prefixes: tuple[str, ...],
+    ) -> None:
+        self._handlers = handlers
         self._context = context
         self._membership = membership
         self._prefixes = prefixes
@@ -74,7 +83,15 @@ class QueueProvider(FilterProvider):
             self._check_group(source, target, options)
         if source.session is None:
             return options
+        if options.report is not None:
+            await self._handlers.adopt(
+                target.log_name, options.report, partial(self._may_read, source.session)
+            )
         return (await self._membership.prepare(self._feed(source.session), [target], options))[0]
+
+    def _may_read(self, session: Session, log_name: str) -> bool:
+        permissions = self._context.core.router.read_permissions
+        return permissions is None or permissions.allows(session, log_name)
 
     def _check_group(self, source: Source, target: Target, options: ReadOptions) -> None:
         hooks = self._context.core.hooks

@@ -21,7 +21,7 @@ from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Properties, Publish
 from broker.queues.arguments import build_job, check_client_name, check_group, queue_log_names
 from broker.queues.names import DELAY_PROPERTY, QUEUE, format_seconds, parse_in_flight, parse_start
-from broker.queues.remote_links import UNSTARTED, Answer, Job, JobPublisher, Server, Subscriber
+from broker.queues.remote_links import Answer, Job, JobPublisher, Server, Subscriber
 from broker.runtime.futures import resolve
 from broker.runtime.threads import await_in_loop
 from broker.runtime.timing import monotonic
@@ -295,7 +295,6 @@ class RemoteDelivery:
         self.redelivered = int(fields.get("redelivered", 0))
         first, _, last = fields.get("dropped", "").partition("-")
         self.dropped = (int(first), int(last)) if last else None
-        self._received_at = job.received_at
         self._job = job
         self._session = session
 
@@ -330,18 +329,6 @@ class RemoteDelivery:
     async def reject(self, requeue: bool = True) -> bool:
         """Like `retry`, or else move the job to `<queue>.dead`."""
         return await self._session._answer(self._job, RETRY if requeue else DEAD_LETTER)
-
-    async def _give_back(self) -> None:
-        """Return a job that was never started, without counting its delivery."""
-        self._session._subscriber.answer(self._job, UNSTARTED)
-
-    def _discard_if_outdated(self) -> bool:
-        """Return True, and forget the job, if it has expired or the broker is going to deliver it again."""
-        interval = self.message.properties.get("message_expiry_interval")
-        if interval is not None and monotonic() >= self._received_at + interval:
-            self._session._subscriber.answer(self._job, ACKNOWLEDGE)
-            return True
-        return self._session._subscriber.forget_if_interrupted(self._job)
 
     async def extend(self) -> bool:
         """Start `ack_wait` again, for all jobs that this session holds from the job's queue."""

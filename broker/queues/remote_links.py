@@ -19,7 +19,8 @@ from broker.errors import BrokerError, LeaseLost, MqttError, ReasonCode
 from broker.outgoing.health import Health
 from broker.outgoing.mqtt import ConnectionEnded, ConnectRefused, OutgoingConnection, connect, describe_reason
 from broker.outgoing.mqtt.protocol import Acknowledgement
-from broker.packet.packets import Connect, Properties, Publish, SubscribeRequest
+from broker.packet.packets import NO_PROPERTIES, Connect, Properties, Publish, SubscribeRequest
+from broker.queues.messages import delivery_fields
 from broker.queues.names import GROUP
 from broker.runtime.backoff import Backoff
 from broker.runtime.futures import cancel_and_wait
@@ -31,6 +32,7 @@ FIRST_RETRY_SECONDS = 0.1
 MAX_RETRY_SECONDS = 5.0
 CONNECT_TIMEOUT_SECONDS = 10.0
 GIVE_BACK_SECONDS = 0.5  # jobs that have waited this long behind another go back to their group
+NO_RETAINED = 2  # a value of Retain Handling; mosquitto 2.0 sends retained messages even to a group
 MAX_REMEMBERED_JOBS = 10_000
 REMEMBER_SECONDS = 300.0  # after that, a finished job that comes again is more likely a replay
 ERRORS: dict[int, type[MqttError]] = {
@@ -84,10 +86,18 @@ class Server:
         self._tls = tls
         self._keep_alive = keep_alive
 
-    async def connect(self, client_id: str) -> OutgoingConnection:
-        """Try the addresses in turn until one answers. Raise MqttError if trying again cannot help."""
+    async def connect(self, client_id: str, session: Properties = NO_PROPERTIES) -> OutgoingConnection:
+        """Try the addresses in turn until one answers. Raise MqttError if trying again cannot help.
+
+        With the CONNECT properties *session*, resume the client's session.
+        """
         packet = Connect(
-            client_id, keep_alive=self._keep_alive, user_name=self._user_name, password=self._password
+            client_id,
+            keep_alive=self._keep_alive,
+            user_name=self._user_name,
+            password=self._password,
+            clean_start=not session,
+            properties=session,
         )
         backoff = Backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS, factor=1.5)
         health = Health("the connection to the broker", log, backoff=backoff)
@@ -181,13 +191,7 @@ class Job:
         self.connection = connection
         self.received_at = monotonic()
         self.answer: Answer | None = None
-        pairs = packet.properties.get("user_property", ())
-        own = {}
-        for name, value in reversed(pairs):  # the broker's come last, and begin with the offset
-            own[name] = value
-            if name == "offset":
-                break
-        self.fields = own if "epoch" in own and own.get("offset", "").isdecimal() else {}
+        self.fields = delivery_fields(packet.properties.get("user_property", []))
         offset = int(self.fields.get("offset", 0))
         self.key = (self.fields.get("queue", packet.topic_name), self.fields.get("epoch", ""), offset)
 
@@ -272,20 +276,27 @@ class Subscriber:
 
     async def add(self, topic_filters: list[str], options: Pairs) -> None:
         """Subscribe, with *options* for this time only. Raise MqttError."""
+        self._start()
+        if topic_filters:
+            await self._when_connected(lambda connection: self._subscribe(topic_filters, options))
+            self._filters.update(dict.fromkeys(topic_filters))
+
+    def _start(self) -> None:
         if self._task is None:
             self._loop = asyncio.get_running_loop()
             self._task = asyncio.create_task(self._run())
-        while topic_filters:
+
+    async def _when_connected(self, work: Callable[[OutgoingConnection], Awaitable[T]]) -> T:
+        """Return the result of *work*, which begins again if its connection ends."""
+        self._start()
+        while True:
             await self._is_connected.wait()
             if self._failure is not None:
                 raise self._failure
-            try:
-                await self._subscribe(topic_filters, options)
-            except ConnectionEnded:
-                await sleep(FIRST_RETRY_SECONDS)
-            else:
-                self._filters.update(dict.fromkeys(topic_filters))
-                return
+            assert self._connection is not None
+            with suppress(ConnectionEnded):
+                return await work(self._connection)
+            await sleep(FIRST_RETRY_SECONDS)
 
     async def remove(self, topic_filters: list[str]) -> None:
         for topic_filter in topic_filters:
@@ -321,7 +332,7 @@ class Subscriber:
 
     async def _subscribe(self, topic_filters: list[str], options: Pairs) -> None:
         assert self._connection is not None
-        requests = [SubscribeRequest(each, 1) for each in topic_filters]
+        requests = [SubscribeRequest(each, 1, retain_handling=NO_RETAINED) for each in topic_filters]
         suback = await self._connection.subscribe(requests, {"user_property": self._options + options})
         for topic_filter, code in zip(topic_filters, suback.reason_codes, strict=True):
             if code >= ReasonCode.UNSPECIFIED_ERROR:
@@ -358,10 +369,13 @@ class Subscriber:
 
     # ---- the connection
 
+    async def _connect(self) -> OutgoingConnection:
+        return await self._server.connect(self.client_id)
+
     async def _run(self) -> None:
         try:
             while True:
-                connection = self._connection = await self._server.connect(self.client_id)
+                connection = self._connection = await self._connect()
                 try:
                     await self._serve(connection)
                 except (ConnectionEnded, MqttError) as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from dataclasses import asdict
 from math import inf
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -63,10 +64,13 @@ class QueueService(Service):
         self.logs.clients.on_unread_deleted = self._report_unread
         self._delays: Delays | None = None
         self.membership = self.make_membership(context)
-        self._provider = QueueProvider(context, self.membership, self._prefixes)
+        self.handler_counts = context.handler_counts
+        self.handler_queues = HandlerQueues(
+            self.logs, self.membership, core.config.cluster.enabled, self._apply_handler_rules
+        )
+        self._provider = QueueProvider(context, self.membership, self.handler_queues, self._prefixes)
         self._status = StatusTopics(core, self.logs)
         self._sink = self.make_sink()
-        self.handler_queues = HandlerQueues(self.logs, core.config.cluster.enabled)
         if settings.enabled:
             core.sinks.add(self._sink)
 
@@ -105,13 +109,18 @@ class QueueService(Service):
     def _log_changed(self, log_name: str) -> None:
         self._sink.log_changed(log_name)
         if self.handler_queues.log_changed(log_name):
-            self._sink.set_handler_rules(self.handler_queues.rules())
+            self._apply_handler_rules()
+            if log_name not in self.logs:
+                self.handler_counts.pop(log_name, None)
         self.membership.log_changed(log_name)
 
     def feed_handler(self, log_name: str) -> None:
         """Feed the queue of one of this program's handlers from now on. Raise BrokerError."""
         self.check_usable(needs_queues=True)
         self.handler_queues.add_embedded(log_name)
+        self._apply_handler_rules()
+
+    def _apply_handler_rules(self) -> None:
         self._sink.set_handler_rules(self.handler_queues.rules())
 
     def _report_unread(self, log: Log, count: int, client_name: str) -> None:
@@ -154,6 +163,9 @@ class QueueService(Service):
 
     def gauges(self) -> Mapping[str, int | str]:
         gauges = self.logs.gauges()
+        for log_name, counts in self.handler_counts.items():
+            for name, value in asdict(counts).items():
+                gauges[f"handlers/{log_name.removeprefix(QUEUE)}/{name}"] = value
         return gauges if any(gauges.values()) else {}
 
     # ---- periodic work

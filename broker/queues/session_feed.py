@@ -17,8 +17,9 @@ from broker.errors import MqttError, ReasonCode
 from broker.packet.enums import Version
 from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.raw import MAX_PACKET_ID
-from broker.queues.consumer import Assignment, ConsumerContext, Member, Progress
+from broker.queues.consumer import Assignment, Consumer, ConsumerContext, Member, Progress
 from broker.queues.feed import Feed, Registration
+from broker.queues.handler_reports import printable
 from broker.queues.membership import Membership
 from broker.queues.names import QUEUE, ReadOptions, Target, bad_option, parse_delay
 from broker.queues.scheduler import Scheduler
@@ -271,7 +272,7 @@ class SessionFeed(Feed):
         """Send several plain messages of a queue at QoS 1 as `send_one` would, or return 0."""
         member = cast(SessionMember, next(iter(self._ready)))
         consumer = member.consumer
-        if consumer is None or member.target.is_stream or not self._may_send_runs:
+        if not isinstance(consumer, Consumer) or member.target.is_stream or not self._may_send_runs:
             return 0
         options = member.subscription.options
         if options.qos != 1 or options.no_local or options.identifiers or not client.takes_encoded:
@@ -353,6 +354,8 @@ class SessionFeed(Feed):
         elif reason_code in REQUEUE_CODES:
             self._retry(assignment, properties)
         elif reason_code != ReasonCode.PACKET_TOO_LARGE:
+            assignment.error = printable(properties.get("reason_string", ""))
+            assignment.is_malformed = reason_code == ReasonCode.PAYLOAD_FORMAT_INVALID
             assignment.consumer.reject(assignment, False)
         elif assignment.is_current:
             assignment.consumer.dead_letter(assignment, "packet_too_large")

@@ -20,7 +20,7 @@ from broker.hook.base import ClientInfo, Hold, Origin
 from broker.packet.message import Message
 from broker.packet.properties import EncodedProperties
 from broker.queues.handler_names import HANDLER_PREFIXES
-from broker.queues.messages import delayed
+from broker.queues.messages import delayed, stamped
 from broker.queues.names import (
     DELAYS,
     QUEUE,
@@ -180,8 +180,8 @@ class LogSink(TopicSink):
         """Return the logs, the record and the expected index. A delayed job goes to another log first."""
         expect = _expected_index(source, message)
         stored = _stored_form(message, names)
-        if "response_topic" in message.properties and names and names[-1].startswith(HANDLER_PREFIXES):
-            stored = self._screen_response_topic(source, stored)
+        if names and names[-1].startswith(HANDLER_PREFIXES):
+            stored = self._for_handlers(source, stored, names)
         delay = parse_delay(message.properties) if message.topic_name.startswith(QUEUE) else None
         if not delay:
             return names, stored, expect
@@ -196,6 +196,16 @@ class LogSink(TopicSink):
                 raise refusal(InvalidOption, text)
             self._logs.check_append(names, stored)  # when it is due, it can no longer be refused
         return [delay_log_name(delay)], delayed(stored, self._core.store_time.now() + delay, names), None
+
+    def _for_handlers(self, source: Source, message: Message, names: Sequence[str]) -> Message:
+        if "response_topic" in message.properties:
+            message = self._screen_response_topic(source, message)
+        sender = source.info if source.session is None else source.session
+        time = self._core.store_time
+        handlers = [name for name in names if name.startswith(HANDLER_PREFIXES)]
+        return stamped(
+            message, time.to_unix_ms(time.now_ms()), handlers, None if sender is None else sender.user_name
+        )
 
     def _screen_response_topic(self, source: Source, message: Message) -> Message:
         properties = dict(message.properties)
@@ -221,6 +231,11 @@ class LogSink(TopicSink):
             if is_release and any(name.startswith(QUEUE) for name in names):
                 journal.check_writable()
             logs, stored, expect = self._plan_append(source, message, names, is_release)
+            may_wait = not message.qos and source.origin != "will" and type(source) is not StreamPublisher
+            if may_wait and logs and logs[0].startswith(HANDLER_PREFIXES):  # they come last
+                logs = [name for name in logs if not self._logs.append_unwritten(name, stored)]
+                if not logs:
+                    return message, MATCHED
             append = self._logs.append(logs, stored, expect=expect, owned=is_release)
         except MqttError as error:
             if is_release and isinstance(error, Conflict):  # PUBCOMP has no failure code

@@ -7,13 +7,14 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 
 from broker.errors import SessionActive
-from broker.queues.consumer import Consumer, ConsumerContext, Member
+from broker.queues.consumer import BaseConsumer, Consumer, ConsumerContext, Member
 from broker.queues.expiry import TransientClients
 from broker.queues.feed import Feed
 from broker.queues.membership import Membership, client_name, start_offset
 from broker.queues.names import OLDEST, ReadOptions
 from broker.queues.policy import QueuePolicy
 from broker.queues.storage import Cursor, Lease, QueueClient
+from broker.queues.storage.handler_cursor import HandlerCursor
 
 
 class StandaloneMembership(Membership):
@@ -85,14 +86,18 @@ class StandaloneMembership(Membership):
 
     def make_queue_consumer(
         self, feed: Feed, member: Member, cursor: Cursor, policy: QueuePolicy
-    ) -> Consumer:
+    ) -> BaseConsumer:
         leases = self._logs.leases
         holder = None if member.target.group else feed
         lease = leases.get(cursor.client_name) or leases.acquire(cursor.client_name, holder)
         self._lease_users[lease] += 1
+        if isinstance(cursor, HandlerCursor):
+            from broker.queues.handler_consumer import HandlerConsumer
+
+            return HandlerConsumer(self._context, cursor, lease, policy)
         return Consumer(self._context, cursor, lease, policy, is_stream=False)
 
-    def release_lease(self, consumer: Consumer) -> None:
+    def release_lease(self, consumer: BaseConsumer) -> None:
         lease = consumer.lease
         self._lease_users[lease] -= 1
         if not self._lease_users[lease]:

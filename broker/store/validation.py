@@ -234,6 +234,9 @@ def _check_chunk(row: Row) -> None:
 
 def _check_cursor(row: Row) -> None:
     *_, acked, outstanding = row.values
+    if lanes := re.search(r",?(\{.*\})\]\Z", outstanding):  # in the cursor of a handler
+        json.loads(lanes[1])
+        outstanding = outstanding[: lanes.start()] + "]"
     pair = r"\[[1-9][0-9]*,[1-9][0-9]*\]"
     if not re.fullmatch(rf"\[({pair}(,{pair})*)?\]", outstanding):
         raise ValueError("outstanding is not a list of offsets and delivery counts")

@@ -317,6 +317,8 @@ class MqttBroker:
     ) -> Any:
         """Check that no matching message has arrived or arrives soon, except those `expect` matched.
 
+        Busy handlers first get up to `timeout` seconds to finish.
+
         Args:
             topic_filter: A topic, which may contain `+` and `#`.
             payload: As for `expect`.
@@ -331,7 +333,7 @@ class MqttBroker:
         history = self._driver.history
 
         async def watch() -> None:
-            await self._driver.settle()
+            await self._driver.wait_for_handlers(self.timeout)
             find = history.messages.claimer(expectation.matches, peek=True)
             if message := await history.wait_for(find, seconds):
                 raise self._driver.failure(f"Expected no message {expectation}, but received {message}.")
@@ -339,6 +341,25 @@ class MqttBroker:
         return self._calls.run("expect_none", watch)
 
     # ---- waiting
+
+    def wait_for_handlers(self, *, within: float | None = None) -> Any:
+        """Wait until the handlers have finished every message, except those that wait for a retry.
+
+        Args:
+            within: How many real seconds to wait.
+
+        Raises:
+            AssertionError: If a handler is still busy then.
+        """
+        seconds = self._within(within)
+
+        async def wait() -> None:
+            if busy := await self._driver.wait_for_handlers(seconds):
+                raise self._driver.failure(
+                    f"These handlers are still busy after {seconds:g} s: {', '.join(busy)}."
+                )
+
+        return self._calls.run("wait_for_handlers", wait)
 
     def wait_for_connection(
         self, client_id: str | None = None, *, within: float | None = None

@@ -13,6 +13,8 @@ from typing import cast
 
 from broker.app.background_remote import BackgroundRemoteBroker
 from broker.app.remote import RemoteBroker
+from broker.app.runner import Runner
+from broker.app.service import HandlerService
 from broker.background import BackgroundBroker
 from broker.broker import Broker
 from broker.config import Config
@@ -45,6 +47,10 @@ class Loan:
     async def stop_handlers(self) -> None:
         pass
 
+    def runners(self, service: HandlerService) -> dict[str, Runner]:
+        """Return the running handlers, by the names of their logs."""
+        return {service.log_name(each.handler): each for each in service.runners}
+
     def give_back(self) -> None:
         """Restore the application's object, after the broker has stopped."""
         self._cleanup.close()
@@ -75,6 +81,14 @@ class RemoteLoan(Loan):
     def __init__(self, app: RemoteBroker | BackgroundRemoteBroker) -> None:
         super().__init__(app)
         self._app = app if isinstance(app, RemoteBroker) else app.broker
+
+    def create_broker(self, config: Config, hooks: Sequence[HookBase], clock: Clock, wall: Clock) -> Broker:
+        self._app._clock = clock
+        return super().create_broker(config, hooks, clock, wall)
+
+    def runners(self, service: HandlerService) -> dict[str, Runner]:
+        own = {self._app._log_name(each.handler): each for each in self._app._runners or ()}
+        return super().runners(service) | own
 
     async def start_handlers(self, url: str, on_failure: Callable[[str, BaseException], None]) -> None:
         await self._app._stop()  # an earlier call may have connected to the real broker

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack
 from typing import Any
 
+from broker.app.runner import Runner
+from broker.app.service import HandlerService
 from broker.broker import Broker
 from broker.config import Config
 from broker.core.source import PROGRAM
@@ -27,6 +29,7 @@ from broker.topic.name import has_wildcard, split_share
 
 CLOCK_START = 1_000_000.0  # a whole number, because the broker rounds the time of a client's last packet up
 SETTLE_TIMEOUT_SECONDS = 1.0  # reached only if a hook keeps waiting or a client keeps sending
+MAX_HANDLER_SECONDS = 5.0  # for which a step of the clock waits while handlers keep getting messages
 SETTLE_POLL_SECONDS = 0.001
 ITERATIONS_TO_READ = 3  # for the loop to poll its sockets, read them and start the handlers
 
@@ -166,6 +169,7 @@ class Driver:
     async def advance(self, seconds: float, keep_connected: bool) -> None:
         """Stop at each deadline on the way, because one can start another, such as a will's delay."""
         await self.settle()
+        await self._settle_handlers()
         self.history.note(f"the clock advanced by {seconds:g} s")
         target = self._advanced + seconds
         while not self._outages:
@@ -176,9 +180,13 @@ class Driver:
                 for client in self._connected(None):
                     if not client.handler_running:
                         client.record_activity()
+            for runner in self._runners().values():
+                runner.timers.fire_due()
             await self.broker.sweep()
             await self.settle()
+            await self._settle_handlers()
             if self._advanced >= target:
+                await self._check_handlers()
                 return
         self._advanced = target
 
@@ -186,7 +194,47 @@ class Driver:
         deadlines = [] if keep_connected else [keep_alive_deadline(each) for each in self._connected(None)]
         for session in self.broker._core.sessions:
             deadlines += [session.will_due, session.expires_at]
+        for runner in self._runners().values():
+            deadlines += runner.timers.deadlines()
         return deadlines
+
+    # ---- handlers
+
+    def _runners(self) -> dict[str, Runner]:
+        return self._loan.runners(self.broker._service(HandlerService))
+
+    def _busy_runners(self) -> list[Runner]:
+        if self._outages:
+            return []
+        self.broker._core.flush_pending()
+        service = self.broker._service(HandlerService)
+        return [each for log_name, each in self._runners().items() if not service.is_idle(each, log_name)]
+
+    async def _check_handlers(self) -> None:
+        for runner in self._runners().values():
+            await runner.check()
+
+    async def _settle_handlers(self) -> None:
+        """Let calls end before the clock moves on, but wait only once for a call that hangs."""
+        began = monotonic()
+        while busy := self._busy_runners():
+            latest = max(each.last_call_at if each.is_calling else began for each in busy)
+            if monotonic() - min(latest, began + MAX_HANDLER_SECONDS) >= SETTLE_TIMEOUT_SECONDS:
+                return
+            await sleep(SETTLE_POLL_SECONDS)
+
+    async def wait_for_handlers(self, seconds: float) -> list[str]:
+        """Return the names of the handlers that are still busy after *seconds*."""
+        deadline = monotonic() + seconds
+        while True:
+            await self.settle()
+            if not self._busy_runners():
+                await self._check_handlers()
+                await self.settle()  # for what a remote handler has published
+            busy = self._busy_runners()
+            if not busy or monotonic() >= deadline:
+                return [each.handler.name for each in busy]
+            await sleep(SETTLE_POLL_SECONDS)
 
     # ---- messages and clients
 

@@ -40,9 +40,8 @@ class Command(BaseModel):
 @broker.on("{tenant}/{device}/reading")
 def save(tenant: str, device: str, reading: Reading) -> None:
     """A message can come again after a crash, so the device's number makes the row unique."""
-    with devices.transaction() as database:
-        row = (tenant, device, reading.number, reading.value)
-        database.execute("INSERT OR IGNORE INTO reading VALUES (?, ?, ?, ?)", row)
+    row = (tenant, device, reading.number, reading.value)
+    devices.query("INSERT INTO reading VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING", *row)
 
 
 @asynccontextmanager
@@ -57,9 +56,8 @@ app = FastAPI(lifespan=lifespan)
 
 @app.get("/tenants/{tenant}/readings")
 def list_readings(tenant: str) -> list[tuple[str, int, float]]:
-    with devices.transaction() as database:
-        query = "SELECT device, number, value FROM reading WHERE tenant = ? ORDER BY rowid DESC LIMIT 100"
-        return database.execute(query, [tenant]).fetchall()
+    sql = "SELECT device, number, value FROM reading WHERE tenant = ? ORDER BY number DESC LIMIT 100"
+    return devices.query(sql, tenant)
 
 
 @app.post("/devices/{name}/command")

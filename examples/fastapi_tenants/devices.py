@@ -1,33 +1,42 @@
-"""The SQLite database of devices and readings. Add a device with: python devices.py TENANT NAME PASSWORD"""
+"""The database of devices and readings. Add a device with: python devices.py TENANT NAME PASSWORD
+
+It is a SQLite file, unless PGDATABASE is set. PostgreSQL needs psycopg, which also reads PGHOST and PGUSER.
+"""
 
 import hashlib
 import hmac
 import os
 import sqlite3
 import sys
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
+from typing import Any
 
 from broker import Permissions
 
-SCHEMA = """
-PRAGMA journal_mode = WAL;
-CREATE TABLE IF NOT EXISTS device (name TEXT PRIMARY KEY, tenant TEXT, salt BLOB, hash BLOB);
-CREATE TABLE IF NOT EXISTS reading (
-    tenant TEXT, device TEXT, number INTEGER, value REAL, PRIMARY KEY (tenant, device, number)
-);
-"""
+IS_POSTGRESQL = "PGDATABASE" in os.environ
+TABLES = [
+    "device (name TEXT PRIMARY KEY, tenant TEXT, salt BYTEA, hash BYTEA)",
+    "reading (tenant TEXT, device TEXT, number BIGINT, value FLOAT, PRIMARY KEY (tenant, device, number))",
+]
 
 
-@contextmanager
-def transaction() -> Iterator[sqlite3.Connection]:
+def query(sql: str, *values: object) -> list[Any]:
+    """Run one statement in a transaction of its own, and return its rows."""
+    if IS_POSTGRESQL:
+        import psycopg
+
+        with psycopg.connect(connect_timeout=10) as server:
+            cursor = server.execute(sql.replace("?", "%s"), values)
+            return cursor.fetchall() if cursor.description else []
     with closing(sqlite3.connect("devices.db", timeout=30)) as database, database:
-        yield database
+        return database.execute(sql, values).fetchall()
 
 
 def create_tables() -> None:
-    with transaction() as database:
-        database.executescript(SCHEMA)
+    if not IS_POSTGRESQL:
+        query("PRAGMA journal_mode = WAL")
+    for table in TABLES:
+        query(f"CREATE TABLE IF NOT EXISTS {table}")
 
 
 def hash_password(password: str, salt: bytes) -> bytes:
@@ -36,18 +45,15 @@ def hash_password(password: str, salt: bytes) -> bytes:
 
 def add_device(tenant: str, name: str, password: str) -> None:
     salt = os.urandom(16)
-    row = (name, tenant, salt, hash_password(password, salt))
-    with transaction() as database:
-        database.execute("INSERT INTO device VALUES (?, ?, ?, ?)", row)
+    query("INSERT INTO device VALUES (?, ?, ?, ?)", name, tenant, salt, hash_password(password, salt))
 
 
 def login(user_name: str, password: str) -> Permissions | None:
     """This blocks, so the broker runs it in a thread."""
-    with transaction() as database:
-        row = database.execute("SELECT tenant, salt, hash FROM device WHERE name = ?", [user_name]).fetchone()
-    if row is None or not hmac.compare_digest(row[2], hash_password(password, row[1])):
-        return None
-    return Permissions(publish=[f"{row[0]}/{user_name}/#"], subscribe=[f"cmd/{user_name}"])
+    for tenant, salt, expected in query("SELECT tenant, salt, hash FROM device WHERE name = ?", user_name):
+        if hmac.compare_digest(expected, hash_password(password, salt)):
+            return Permissions(publish=[f"{tenant}/{user_name}/#"], subscribe=[f"cmd/{user_name}"])
+    return None
 
 
 if __name__ == "__main__":

@@ -2,14 +2,16 @@
 
 import json
 import re
+import sys
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
-from typing import Annotated, Any, Literal, NotRequired, TypedDict
+from typing import Annotated, Any, Generic, Literal, NotRequired, TypedDict, TypeVar
 
 import pydantic
 import pytest
+import typing_extensions
 
 from broker import Broker, Message
 from tests.app.support import until
@@ -40,6 +42,28 @@ class Model(pydantic.BaseModel):
 class Fields(TypedDict):
     on: bool
     level: NotRequired[int]
+
+
+T = TypeVar("T")
+
+
+@dataclass
+class Page(Generic[T]):
+    items: list[T]
+
+
+@pydantic.dataclasses.dataclass
+class Aliased:
+    celsius: float = pydantic.Field(0, alias="Temp")
+
+
+class Strict(pydantic.BaseModel, strict=True):
+    at: datetime
+
+
+class Extended(typing_extensions.TypedDict):
+    level: typing_extensions.ReadOnly[int]
+    unit: typing_extensions.ReadOnly[NotRequired[str]]
 
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
@@ -73,6 +97,14 @@ VALID = [
     (Model, b'{"value": 2}', Model(value=2)),
     (list[Model], b'[{"value": 2}]', [Model(value=2)]),
     (Annotated[int, pydantic.Field(gt=0)], b"3", 3),
+    (Aliased, b'{"Temp": 21}', Aliased(Temp=21)),
+    (list[Aliased], b'[{"Temp": 21}]', [Aliased(Temp=21)]),
+    (list[Strict], b'[{"at": "2030-01-01T12:00:00Z"}]', [Strict(at=NOON)]),
+    (typing_extensions.TypeAliasType("Celsius", float), b"21", 21.0),
+    (typing_extensions.TypeAliasType("Event", Aliased | Model), b'{"value": 2}', Model(value=2)),
+    (typing_extensions.TypeAliasType("Many", list[T], type_params=(T,))[int], b'["1"]', [1]),
+    (Extended, b'{"level": "1"}', {"level": 1}),
+    (Page[int], b'{"items": ["1"]}', Page([1])),
 ]
 INVALID = [
     (str, b"\xff", "'data': expected UTF-8 text"),
@@ -181,3 +213,27 @@ def generator():
 def test_mistake_is_refused_when_the_function_is_decorated(topic, function, text):
     with pytest.raises((TypeError, ValueError), match=re.escape(text)):
         Broker().on(topic)(function)
+
+
+@pytest.mark.full
+@run_async
+async def test_table_of_sqlmodel_is_validated():
+    import sqlmodel
+
+    class Row(sqlmodel.SQLModel, table=True):
+        celsius: float = sqlmodel.Field(primary_key=True)
+
+    broker = Broker(listen=[])
+    calls = []
+    register(broker, Row, calls)
+    async with broker:
+        await broker.publish("t", json={"celsius": "broken"})
+        await broker.publish("t", json={"celsius": "21"})
+    assert [row.celsius for row in calls] == [21.0]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate annotations at once")
+def test_return_type_can_be_defined_later():
+    def handle(data: int) -> Later: ...  # noqa: F821
+
+    assert Broker(listen=[]).on("t")(handle) is handle

@@ -20,7 +20,7 @@ from broker import (
     Queues,
     RemoteBroker,
 )
-from broker.app import runner
+from broker.app import schedule
 from broker.errors import MqttError
 from broker.packet.packets import Pingreq, Puback, Publish, Suback, Subscribe, SubscribeRequest
 from broker.queues.handler_names import SHARED, handler_filter, handler_log_name
@@ -34,7 +34,7 @@ NO_SWEEPS = Config(capacity=Capacity(sweep_interval=0))
 
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch):
-    monkeypatch.setattr(runner, "RETRY_DELAYS", Backoff(0.01, 0.02))
+    monkeypatch.setattr(schedule, "RETRY_DELAYS", Backoff(0.01, 0.02))
 
 
 async def dead_letters(broker, count):
@@ -99,31 +99,31 @@ async def test_failing_message_becomes_a_dead_letter_that_can_be_retried(form, c
 
 
 @FORMS
-@pytest.mark.parametrize("is_outage", [False, True])
+@pytest.mark.parametrize("is_alone", [False, True])
 @run_async
-async def test_broken_topic_does_not_pile_up_but_an_outage_gets_all_attempts(form, is_outage):
+async def test_broken_topic_does_not_pile_up_while_others_work(form, is_alone):
     calls = []
     released = asyncio.Event()
     async with application(form) as (broker, app):
 
-        @app.on("{name}", attempts=4)
+        @app.on("{name}")
         async def handle(name: str):
             calls.append(name)
             if name == "broken":
                 if calls.count(name) == 2:
                     await released.wait()
-                raise OSError
+                raise KeyError(name)
 
         await start_application(app)
         for _ in range(5):
             await broker.publish("broken", qos=1)
         await until(lambda: len(calls) == 2)
-        if not is_outage:
+        if not is_alone:
             await broker.publish("healthy", qos=1)
             await until(lambda: "healthy" in calls)
         released.set()
         await dead_letters(broker, 5)
-    assert calls.count("broken") == (20 if is_outage else 8)
+    assert calls.count("broken") == (40 if is_alone else 12)
 
 
 @FORMS

@@ -2,6 +2,7 @@
 
 import asyncio
 import queue
+import threading
 
 import pytest
 
@@ -56,3 +57,36 @@ def test_handler_on_every_node_keeps_the_order_of_a_topic_and_outlasts_its_nodes
         wait_for(lambda stage=stage: len(set(seen)) == 60 * stage + 60, "the handlers")
         leaving.stop()
     assert in_order("a") == in_order("b") == list(range(90))
+
+
+def test_workers_on_different_nodes_run_in_parallel_past_a_blocked_topic(cluster):
+    nodes = [cluster.node(), cluster.node()]
+    released = threading.Event()
+    busy = [threading.Event(), threading.Event()]
+    seen = []
+
+    def worker(index):
+        remote = BackgroundRemoteBroker(nodes[index].url())
+
+        @remote.on("{name}/n")
+        def handle(name: str, number: int):
+            if name == "flood":
+                released.wait(120)
+            else:
+                busy[index].set()
+                busy[1 - index].wait(120)
+            seen.append((name, number))
+
+        return remote
+
+    with worker(0) as first:
+        with worker(1):
+            for number in range(200):
+                first.publish("flood/n", number, qos=1)
+            for name in range(30):
+                first.publish(f"{name}/n", 0, qos=1)
+            wait_for(lambda: len(seen) == 30, "the other topics")
+            released.set()
+        wait_for(lambda: len(seen) >= 230, "the backlog")
+    assert all(each.is_set() for each in busy)
+    assert [number for name, number in seen if name == "flood"] == list(range(200))

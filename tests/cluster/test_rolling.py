@@ -1,7 +1,10 @@
 """Nodes and servers are restarted or upgraded one at a time, under load."""
 
+import time
+
 import pytest
 
+from broker import BackgroundRemoteBroker
 from tests.cluster.backlogs import SMALL, metric, publish, receive_until, spilled_pages
 from tests.cluster.commands import leave_subscribed
 from tests.cluster.devices import QUEUE, Devices
@@ -89,6 +92,31 @@ def test_backlogs_spill_only_when_no_older_node_is_left(cluster, release):
     publish(new, range(40, 80), [200_000])
     received = receive_until(resume(new), 79, [200_000])
     assert received == sorted(set(received)) and received[kept:] == list(range(40, 80))
+
+
+def test_handler_keeps_its_backlog_and_order_beside_0_4_0(cluster, tmp_path):
+    old, new = serve(cluster, unpack_release("61cd20dc", tmp_path / "release")), serve(cluster, ROOT)
+    seen = []
+
+    def worker(node):
+        remote = BackgroundRemoteBroker(f"tcp://127.0.0.1:{node.port()}")
+
+        @remote.on("{name}/n")
+        def record(number: int):
+            time.sleep(0.03)
+            seen.append(number)
+
+        return remote
+
+    with worker(new) as staying:
+        with worker(old):
+            for number in range(600):
+                staying.publish(f"{number % 3}/n", number, qos=1)
+            wait_for(lambda: len(seen) > 200, "the first messages")
+        old.stop()
+        wait_for(lambda: len(set(seen)) == 600, "the backlog")
+    for topic in range(3):
+        assert [each for each in dict.fromkeys(seen) if each % 3 == topic] == list(range(topic, 600, 3))
 
 
 def test_servers_are_restarted_one_at_a_time(replicated):

@@ -7,6 +7,8 @@ import secrets
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from broker.queues.storage.lanes import Lanes
+
 
 class Outstanding(NamedTuple):
     deliveries: int
@@ -30,6 +32,7 @@ class CursorRecord:
     generation: str = field(default_factory=lambda: secrets.token_hex(4))  # a seek starts a new one
     turns: list[str] = field(default_factory=list)  # the nodes of a group, least recently served first
     outstanding: dict[int, Outstanding] = field(default_factory=dict)
+    lanes: Lanes = field(default_factory=Lanes)  # of a handler
 
     def to_json(self) -> list[Any]:
         runs: list[list[Any]] = []
@@ -38,6 +41,8 @@ class CursorRecord:
                 runs[-1][1] = offset
             else:
                 runs.append([offset, offset, state])
+        if lanes := self.lanes.to_json():  # as an empty run, which version 0.4.0 can read
+            runs.append([1, 0, [0, lanes]])
         return [self.epoch, self.acked, self.next_offset, self.generation, self.turns, runs]
 
     def deliveries(self) -> dict[int, int]:
@@ -70,5 +75,7 @@ def decode_client(value: bytes) -> ClientRecord:
     for log_name, (*fields, runs) in cursors.items():
         cursor = record.cursors[log_name] = CursorRecord(*fields)
         for first, last, state in runs:
+            if first > last:
+                cursor.lanes = Lanes.from_json(state[1])
             cursor.outstanding.update(dict.fromkeys(range(first, last + 1), Outstanding(*state)))
     return record

@@ -11,16 +11,20 @@ from functools import lru_cache, partial
 from itertools import starmap
 
 from broker.cluster.errors import WriteConflict
+from broker.cluster.migration import PARKED_LANES_FROM_STATE
 from broker.cluster.node import Node
 from broker.cluster.queue_storage.access import store_errors
 from broker.cluster.queue_storage.client_record import ClientRecord, CursorRecord, Outstanding, decode_client
 from broker.cluster.queue_storage.cursors import GroupCursor, OpenCursor
+from broker.cluster.queue_storage.handler_cursor import SharedHandlerCursor
 from broker.cluster.records import Record
 from broker.errors import QuotaExceeded, StoreUnavailable
 from broker.queues.feed import Feed
+from broker.queues.handler_names import handler_filter
 from broker.queues.names import GROUP
 from broker.queues.storage import Cursor, Lease, Leases, Log, QueueClient, QueueClients
 from broker.queues.storage.clients import CLIENT_OVERHEAD_BYTES, CURSOR_OVERHEAD_BYTES
+from broker.queues.storage.handler_cursor import HandlerCursor
 from broker.queues.storage.storage import LogStorage
 from broker.runtime.diagnostics import LogLimiter
 from broker.runtime.locks import KeyedLocks
@@ -104,7 +108,10 @@ class SharedClients(QueueClients):
         log = self._logs.get(log_name)
         if log is None or stored is None or log.epoch != stored.epoch:
             return None
-        cursor = Cursor(0, name, log, stored.next_offset, lambda _: None)
+        kind = HandlerCursor if handler_filter(log_name) else Cursor
+        cursor = kind(0, name, log, stored.next_offset, lambda _: None)
+        if isinstance(cursor, HandlerCursor):
+            cursor.lanes = stored.lanes
         cursor.acked = stored.acked
         cursor.outstanding = stored.deliveries()
         return cursor
@@ -299,11 +306,15 @@ class SharedClients(QueueClients):
         active = self.active[name]
         is_group = name.startswith(GROUP)
         active.lease.holder = None if is_group else feed
-        kind = GroupCursor if is_group else OpenCursor
+        usual_kind = GroupCursor if is_group else OpenCursor
         for log in logs:
+            kind = SharedHandlerCursor if handler_filter(log.name) else usual_kind
             if log.name not in active.cursors or active.cursors[log.name].log is not log:
                 active.cursors[log.name] = kind(name, log, self._node.id, partial(self.save_soon, name))
-            active.cursors[log.name].reservations[feed] = deadline
+            cursor = active.cursors[log.name]
+            cursor.reservations[feed] = deadline
+            if isinstance(cursor, HandlerCursor):
+                cursor.may_park = partial(self._node.members.all_read, PARKED_LANES_FROM_STATE)
         self._read(name, self.record(name))
 
     async def delete_cursors(self, log: Log) -> None:

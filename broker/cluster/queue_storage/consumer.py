@@ -7,33 +7,19 @@ import math
 from collections.abc import Callable, Container
 
 from broker.cluster.queue_storage.cursors import GroupCursor, OpenCursor
+from broker.cluster.queue_storage.handler_cursor import SharedHandlerCursor
 from broker.packet.message import Message
 from broker.queues.backlog import CursorBacklog
-from broker.queues.consumer import DEAD_LETTER_RETRY_SECONDS, Assignment, Consumer, Member
+from broker.queues.consumer import DEAD_LETTER_RETRY_SECONDS, Assignment, BaseConsumer, Consumer, Member
+from broker.queues.handler_consumer import HandlerConsumer
 from broker.queues.storage import Lease, Record
 from broker.store.budget import ByteBudget
 
 
-class SharedConsumer(Consumer):
+class NodeConsumer(BaseConsumer):
+    """Moves records to other logs in two steps."""
+
     cursor: OpenCursor
-
-    def take(self, member: Member) -> Assignment | None:
-        reservations = self.cursor.reservations
-        if reservations and any(feed.wake == member.wake for feed in reservations):
-            return None  # it is subscribing again, and the records after a seek must follow the SUBACK
-        return super().take(member)
-
-    def peek_run(self, member: Member, limit: int) -> list[Record]:
-        return [] if self.cursor.reservations else super().peek_run(member, limit)
-
-    def make_backlog(self) -> CursorBacklog:
-        if isinstance(self.cursor, GroupCursor):
-            return GroupBacklog(self.cursor, self.lease, self._assigned, self._core.budget, self.wake)
-        return super().make_backlog()
-
-    def count_workers(self) -> int:
-        """Assume that the other nodes have as many members as this one."""
-        return len(self.members) * (self.cursor.node_count if isinstance(self.cursor, GroupCursor) else 1)
 
     def reject(self, assignment: Assignment, requeue: bool, delay: float | None = None) -> bool:
         is_moving = assignment.record.offset in self.cursor.dead_letters
@@ -68,6 +54,32 @@ class SharedConsumer(Consumer):
         assert stored is not None
         cursor.dead_letters[offset] = stored
         stored.add_done_callback(finish)
+
+
+class SharedHandlerConsumer(NodeConsumer, HandlerConsumer):
+    cursor: SharedHandlerCursor
+
+
+class SharedConsumer(NodeConsumer, Consumer):
+    cursor: OpenCursor
+
+    def take(self, member: Member) -> Assignment | None:
+        reservations = self.cursor.reservations
+        if reservations and any(feed.wake == member.wake for feed in reservations):
+            return None  # it is subscribing again, and the records after a seek must follow the SUBACK
+        return super().take(member)
+
+    def peek_run(self, member: Member, limit: int) -> list[Record]:
+        return [] if self.cursor.reservations else super().peek_run(member, limit)
+
+    def make_backlog(self) -> CursorBacklog:
+        if isinstance(self.cursor, GroupCursor):
+            return GroupBacklog(self.cursor, self.lease, self._assigned, self._core.budget, self.wake)
+        return super().make_backlog()
+
+    def count_workers(self) -> int:
+        """Assume that the other nodes have as many members as this one."""
+        return len(self.members) * (self.cursor.node_count if isinstance(self.cursor, GroupCursor) else 1)
 
 
 class GroupBacklog(CursorBacklog):

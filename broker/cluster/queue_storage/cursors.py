@@ -8,9 +8,8 @@ from bisect import insort
 from collections.abc import Callable
 
 from broker.cluster.queue_storage.client_record import CursorRecord, Outstanding
-from broker.queues.consumer import Consumer
+from broker.queues.consumer import BaseConsumer
 from broker.queues.feed import Feed
-from broker.queues.handler_names import handler_filter
 from broker.queues.storage import Cursor, Lease, Log
 from broker.runtime.timing import monotonic
 
@@ -27,7 +26,7 @@ class OpenCursor(Cursor):
     ) -> None:
         super().__init__(0, client_name, log, 1, lambda cursor: save(None))
         self.generation = ""
-        self.consumer: Consumer | None = None
+        self.consumer: BaseConsumer | None = None
         self.reservations: dict[Feed, float] = {}  # the feeds that are about to join, with their deadlines
         self.dead_letters: dict[int, asyncio.Future[None]] = {}  # the copies being stored, by offset
         self._node_id = node_id
@@ -67,8 +66,6 @@ class GroupCursor(OpenCursor):
 
     A node claims when a member has nothing to do. It claims twice as many each time while its members
     are fast, so that fast ones need few writes and slow ones do not keep work from other nodes.
-
-    A handler must get the messages of a topic in order, so only one node at a time has claims on its queue.
     """
 
     def __init__(
@@ -84,8 +81,6 @@ class GroupCursor(OpenCursor):
         self._first_unclaimed = 1
         self._next_unclaimed = 1  # the first that no node has ever claimed
         self.node_count = 1  # of those that have members
-        self._is_ordered = handler_filter(log.name) is not None
-        self._must_wait = False  # for another node to finish its claims
         self._rank = 0
         self._claim_size = 1
         self._claimed_at = -math.inf
@@ -130,7 +125,7 @@ class GroupCursor(OpenCursor):
 
     def _schedule_claim(self) -> None:
         has_unclaimed = max(self._first_unclaimed, self.log.oldest) <= self.log.newest
-        if self._wants_records and has_unclaimed and not self._must_wait:
+        if self._wants_records and has_unclaimed:
             self._save(self._rank * TURN_SECONDS)
 
     def _reset(self, stored: CursorRecord) -> None:
@@ -157,8 +152,6 @@ class GroupCursor(OpenCursor):
             if self.consumer is not None:
                 self.consumer.wake()
         self._first_unclaimed = min(self._unclaimed(stored), default=stored.next_offset)
-        claimants = (state.node_id for state in stored.outstanding.values())
-        self._must_wait = self._is_ordered and any(each not in ("", self._node_id) for each in claimants)
         self._rank = stored.turns.index(self._node_id) if self._node_id in stored.turns else 0
         self._schedule_claim()
         if self.ready:
@@ -184,7 +177,7 @@ class GroupCursor(OpenCursor):
                 stored.outstanding[offset] = Outstanding(self._returned[offset])
             elif offset in self.outstanding:
                 stored.outstanding[offset] = Outstanding(self.outstanding[offset], self._node_id)
-        if self._wants_records and not self._must_wait:
+        if self._wants_records:
             self._claim(stored)
 
     def _claim(self, stored: CursorRecord) -> None:
@@ -196,7 +189,7 @@ class GroupCursor(OpenCursor):
         log = self.log
         returned = [offset for offset in self._unclaimed(stored) if offset <= log.newest]
         new = range(max(stored.next_offset, log.oldest), log.newest + 1)
-        share = math.ceil((len(returned) + len(new)) / (1 if self._is_ordered else max(1, len(stored.turns))))
+        share = math.ceil((len(returned) + len(new)) / max(1, len(stored.turns)))
         count = min(room, share, self._claim_size)
         for offset in returned[:count]:
             stored.outstanding[offset] = stored.outstanding[offset]._replace(node_id=self._node_id)

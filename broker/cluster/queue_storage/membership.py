@@ -13,12 +13,14 @@ from broker.cluster.node import Node
 from broker.cluster.queue_storage.access import store_errors, unavailable
 from broker.cluster.queue_storage.client_record import ClientRecord, CursorRecord, Holder
 from broker.cluster.queue_storage.clients import ActiveClient
-from broker.cluster.queue_storage.consumer import SharedConsumer
+from broker.cluster.queue_storage.consumer import SharedConsumer, SharedHandlerConsumer
 from broker.cluster.queue_storage.cursors import OpenCursor
+from broker.cluster.queue_storage.handler_cursor import SharedHandlerCursor
 from broker.cluster.queue_storage.registry import SharedLogs
 from broker.errors import MqttError, SessionActive
-from broker.queues.consumer import Consumer, ConsumerContext, Member
+from broker.queues.consumer import BaseConsumer, ConsumerContext, Member
 from broker.queues.feed import Feed
+from broker.queues.handler_names import HANDLER_GROUP
 from broker.queues.membership import Membership, client_name, log_seek, start_offset
 from broker.queues.names import GROUP, OLDEST, ReadOptions, Target
 from broker.queues.policy import QueuePolicy
@@ -45,6 +47,14 @@ class SharedMembership(Membership):
         self._reserved: set[str] = set()  # the clients that may have reservations
         self._resuming: set[Member] = set()
         node.on_command(SAVE_COMMAND, self._answer_save)
+
+    def has_workers(self, log_name: str) -> bool:
+        if super().has_workers(log_name):
+            return True
+        holders = self._clients.record(GROUP + HANDLER_GROUP).holders
+        return any(
+            log_name in each.log_names for node_id, each in holders.items() if node_id != self._node.id
+        )
 
     # ---- registrations
 
@@ -219,9 +229,12 @@ class SharedMembership(Membership):
 
     def make_queue_consumer(
         self, feed: Feed, member: Member, cursor: Cursor, policy: QueuePolicy
-    ) -> Consumer:
+    ) -> BaseConsumer:
         assert isinstance(cursor, OpenCursor)
         lease = self._clients.active[cursor.client_name].lease
+        if isinstance(cursor, SharedHandlerCursor):
+            cursor.consumer = SharedHandlerConsumer(self._context, cursor, lease, policy)
+            return cursor.consumer
         cursor.consumer = SharedConsumer(self._context, cursor, lease, policy, is_stream=False)
         return cursor.consumer
 
@@ -241,7 +254,7 @@ class SharedMembership(Membership):
 
     # ---- leaving
 
-    def release_lease(self, consumer: Consumer) -> None:
+    def release_lease(self, consumer: BaseConsumer) -> None:
         cursor = consumer.cursor
         assert isinstance(cursor, OpenCursor)
         cursor.consumer = None

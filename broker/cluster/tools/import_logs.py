@@ -23,6 +23,7 @@ from broker.packet.message import Message
 from broker.packet.raw import MAX_PACKET_ID
 from broker.queues.messages import format_due
 from broker.queues.names import DELAYS, QUEUE, parse_filter
+from broker.queues.storage.handler_cursor import read_entries
 from broker.queues.storage.registry import PRIVATE
 from broker.runtime.diagnostics import quote
 from broker.store.base import LogPoint, Row, Table
@@ -136,8 +137,11 @@ class LogImport:
             if cursor_epoch != epoch or acked > newest:
                 record.cursors[log_name] = CursorRecord(epoch, oldest - 1, oldest)
             else:
-                unacknowledged = {offset: Outstanding(count) for offset, count in json.loads(outstanding)}
-                record.cursors[log_name] = CursorRecord(epoch, acked, acked + 1, outstanding=unacknowledged)
+                counts, next_offset, lanes = read_entries(json.loads(outstanding), acked)
+                unacknowledged = {offset: Outstanding(count) for offset, count in counts.items()}
+                record.cursors[log_name] = CursorRecord(
+                    epoch, acked, next_offset, outstanding=unacknowledged, lanes=lanes
+                )
         try:
             self._add_deliveries(name, record)
         except (LookupError, TypeError, ValueError, MqttError) as error:

@@ -90,7 +90,7 @@ CLUSTER_METRICS = {
     "cluster/fences": ("cluster_fences_total", "Times that this node lost NATS and closed its clients."),
     "cluster/qos0_dropped": ("cluster_qos0_dropped_total", "QoS 0 messages not sent to the other nodes."),
 }
-UNITS_PER_SECOND = {"cluster/checkpoint_age_ms": 1e3, "cluster/append_time_us": 1e6}
+UNITS_PER_SECOND = {"cluster/checkpoint_age_ms": 1e3, "cluster/append_time_us": 1e6, "microseconds": 1e6}
 NODE_STATES = ("joining", "ready", "unavailable", "fenced", "stopped")
 # The same for the last level of bridges/<name>/...
 BRIDGE_METRICS = {
@@ -103,6 +103,13 @@ BRIDGE_METRICS = {
     "sent": ("bridge_messages_sent_total", "Messages sent to the remote broker."),
     "received": ("bridge_messages_received_total", "Messages received from the remote broker."),
     "connections": ("bridge_connections_total", "Connections made to the remote broker."),
+}
+# And for handlers/<queue>/...
+HANDLER_METRICS = {
+    "calls": ("handler_calls_total", "Calls of a handler. A batch is one call."),
+    "failures": ("handler_failures_total", "Calls that raised an exception or timed out."),
+    "microseconds": ("handler_call_seconds_total", "Time spent in the calls of a handler."),
+    "dead_letters": ("handler_dead_letters_total", "Messages that a handler has given up."),
 }
 
 
@@ -119,6 +126,7 @@ def render(
     states: dict[str, float] = {}
     others: dict[str, float] = {}
     bridges: dict[str, dict[str, float]] = {level: {} for level in BRIDGE_METRICS}
+    handlers: dict[str, dict[str, float]] = {level: {} for level in HANDLER_METRICS}
     for topic, value in values.items():
         parent, _, level = topic.rpartition("/")
         if isinstance(value, str):
@@ -134,11 +142,14 @@ def render(
             refusals[level] = value
         elif parent.startswith("bridges/") and level in bridges:
             bridges[level][parent.removeprefix("bridges/")] = value
+        elif parent.startswith("handlers/@") and level in handlers:
+            handlers[level][parent.removeprefix("handlers/")] = value / UNITS_PER_SECOND.get(level, 1)
         elif topic != "publish/messages/dropped":
             others[topic] = value
     slowest = heapq.nlargest(MAX_QUEUE_SERIES, ((max(each), name) for name, each in lags.items()))
     queue_lags = {name: lag for lag, name in slowest}
     families += [_labelled(*BRIDGE_METRICS[level], "bridge", samples) for level, samples in bridges.items()]
+    families += [_labelled(*HANDLER_METRICS[level], "queue", samples) for level, samples in handlers.items()]
     families += [
         _single("memory_limit_bytes", "The setting capacity.maximum_bytes.", memory_limit),
         _single("cpu_seconds_total", "CPU time of the broker's process.", time.process_time()),

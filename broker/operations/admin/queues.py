@@ -18,12 +18,24 @@ from broker.operations.admin.streams import (
 )
 from broker.queues.api import Queues
 from broker.queues.descriptions import describe_client
+from broker.queues.handler_names import handler_filter
+from broker.queues.handler_reports import HandlerCounts
 from broker.queues.names import QUEUE, dead_log_name
 from broker.queues.service import QueueService
 from broker.queues.storage import Cursor, Logs, QueueClient
 from broker.runtime.timing import sleep
 
 QUEUE_SCHEMA = record(**LOG_FIELDS, consumers=INTEGER, lag=INTEGER, dead_letters=INTEGER)
+HANDLER = record(
+    name=STRING,
+    filter=STRING,
+    active=BOOLEAN,
+    lag=INTEGER,
+    dead_letters=INTEGER,
+    calls=INTEGER,
+    failures=INTEGER,
+    microseconds=INTEGER,
+)
 CURSOR = record(
     name=STRING, acked_index=INTEGER, outstanding_index=array(INTEGER), ack_floor=INTEGER, lag=INTEGER
 )
@@ -78,6 +90,44 @@ class QueueRoutes(LogRoutes):
     async def trim_queue(self, name: str, before: int, keep: int) -> Json:
         """Delete the oldest messages of a queue, acknowledged or not. The default is all of them."""
         return await self._trim(name, before, keep)
+
+    @route("GET", f"{API}/handlers", page_of(HANDLER), *PAGING, scope="shared")
+    async def list_handlers(self, limit: int, cursor: str) -> Json:
+        """List the queues of handlers. The calls are those of this node's workers, since its start."""
+        await self._refresh()
+
+        def names() -> Iterator[str]:
+            return iter(tuple(self._logs.under(QUEUE)))
+
+        def select(log_name: str) -> Iterator[str]:
+            if handler_filter(log_name) and log_name in self._logs:
+                yield log_name
+
+        return await self._pager.page("handlers", names, select, self._describe_handler, limit, cursor)
+
+    def _describe_handler(self, log_name: str) -> Json:
+        counts = self._service.handler_counts.get(log_name) or HandlerCounts()
+        queue: Json = {"name": log_name.removeprefix(QUEUE)}
+        return queue | {
+            "filter": handler_filter(log_name),
+            "active": self._service.membership.has_workers(log_name),
+            "lag": self._service.handler_queues.count_waiting(log_name),
+            "dead_letters": self._count_dead(queue),
+            "calls": counts.calls,
+            "failures": counts.failures,
+            "microseconds": counts.microseconds,
+        }
+
+    @route(
+        "POST",
+        API + "/handler-moves/{name}",
+        record(moved=INTEGER),
+        Field("to", "The queue of the handler that takes over."),
+        scope="shared",
+    )
+    async def move_backlog(self, name: str, to: str) -> Json:
+        """Give the waiting messages and dead letters of a former handler to another, and delete its queue."""
+        return {"moved": await self._queues.move_backlog(name, to)}
 
     def _with_lags(self, queues: list[Json]) -> list[Json]:
         lags: dict[str, list[int]] = {QUEUE + queue["name"]: [] for queue in queues}

@@ -8,7 +8,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from broker.errors import QuotaExceeded, SessionActive
+from broker.queues.handler_names import handler_filter
 from broker.queues.storage.cursor import Cursor, validate_start
+from broker.queues.storage.handler_cursor import HandlerCursor
 from broker.queues.storage.lease import Leases
 from broker.queues.storage.log import Log
 from broker.queues.storage.policy import Unread
@@ -40,6 +42,10 @@ class QueueClient:
         return Row((self.name, self.user_name, int(self.persistent), self.defined_at))
 
 
+def _cursor_row(cursor: Cursor) -> Row:
+    return cursor.to_row()
+
+
 class QueueClients:
     """All clients by name. Cursor movements are written every *cursor_interval* seconds, the rest at once."""
 
@@ -59,6 +65,7 @@ class QueueClients:
         self.on_unread_deleted: Callable[[Log, int, str], None] = lambda log, count, client_name: None
         storage.on_full = self.trim_finished
         storage.first_unread = self.first_unread
+        storage.is_finished = self.is_finished
         storage.report_unread = self.report_unread
 
     def __iter__(self) -> Iterator[QueueClient]:
@@ -149,7 +156,7 @@ class QueueClients:
         start = log.oldest if start is None or cursor is not None else validate_start(log, start)
         self._check_memory(CURSOR_OVERHEAD_BYTES)
         cursor = self._add_cursor(self._journal.new_id(), client, log, start)
-        self._save(Table.CURSOR, Cursor.to_row, cursor)
+        self._save(Table.CURSOR, _cursor_row, cursor)
         return cursor
 
     def delete_cursor(self, client: QueueClient, log_name: str) -> bool:
@@ -192,7 +199,8 @@ class QueueClients:
 
     def _add_cursor(self, row_id: int, client: QueueClient, log: Log, start: int) -> Cursor:
         self.delete_cursor(client, log.name)
-        cursor = client.cursors[log.name] = Cursor(row_id, client.name, log, start, self._on_cursor_moved)
+        kind = HandlerCursor if handler_filter(log.name) else Cursor
+        cursor = client.cursors[log.name] = kind(row_id, client.name, log, start, self._on_cursor_moved)
         self._cursors.setdefault(log.name, set()).add(cursor)
         self._storage.budget.reserve(CURSOR_OVERHEAD_BYTES)
         self._trimmable.add(log.name)
@@ -206,11 +214,18 @@ class QueueClients:
         """Return the position of the slowest cursor in *log*, or None if it has no cursor."""
         cursors = self.cursors_on([log.name])
         positions = (
-            Unread(cursor.ack_floor + 1, cursor.client_name)
+            cursor.first_unread()
             for cursor in cursors
             if not only_groups or cursor.client_name.startswith(GROUP_PREFIX)
         )
         return min(positions, default=None)
+
+    def is_finished(self, log: Log) -> bool:
+        """Return True if *log* has cursors, and they have acknowledged all its records."""
+        cursors = self.cursors_on([log.name])
+        return bool(cursors) and all(
+            not each.outstanding and each.ack_floor >= log.newest for each in cursors
+        )
 
     def report_unread(self, log: Log, end: int) -> None:
         """Report the loss, if there is one, of the records below offset *end*, which are about to go."""
@@ -244,11 +259,13 @@ class QueueClients:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
             self._flush_timer = None
-        for cursor in self._moved:
+        for cursor in [each for each in self._moved if each.needs_row or each.log.deleted]:
+            self._moved.remove(cursor)
             client = self._clients.get(cursor.client_name)
             if client is not None and client.cursors.get(cursor.log.name) is cursor:
-                self._journal.put(Table.CURSOR, cursor.row_id, Cursor.to_row, cursor)
-        self._moved.clear()
+                self._journal.put(Table.CURSOR, cursor.row_id, _cursor_row, cursor)
+                if cursor.log.is_unwritten:  # its row must not end before the cursor
+                    cursor.log.save()
 
     def _on_cursor_moved(self, cursor: Cursor) -> None:
         self._trimmable.add(cursor.log.name)
@@ -282,6 +299,6 @@ class QueueClients:
             if client is None or log is None:
                 self._delete(Table.CURSOR, row_id)
             elif epoch != log.epoch or acked > log.newest:
-                self._save(Table.CURSOR, Cursor.to_row, self._add_cursor(row_id, client, log, log.oldest))
+                self._save(Table.CURSOR, _cursor_row, self._add_cursor(row_id, client, log, log.oldest))
             else:
-                self._add_cursor(row_id, client, log, acked + 1).outstanding.update(json.loads(outstanding))
+                self._add_cursor(row_id, client, log, acked + 1).restore(json.loads(outstanding))

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from typing import Any
 
 from broker.errors import LeaseLost
 from broker.queues.storage.lease import Lease
 from broker.queues.storage.log import Log
+from broker.queues.storage.policy import Unread
 from broker.runtime.extension import replaceable
 from broker.store.base import Row
 
@@ -37,6 +39,14 @@ class Cursor:
     def ack_floor(self) -> int:
         """The highest offset up to which everything is acknowledged."""
         return min(self.acked, min(self.outstanding, default=self.next_offset) - 1)
+
+    @property
+    def needs_row(self) -> bool:
+        """False while storing the cursor would make no difference after a crash."""
+        return True
+
+    def first_unread(self) -> Unread:
+        return Unread(self.ack_floor + 1, self.client_name)
 
     def count_unread(self, end: int) -> int:
         """Return how many of the stored records below offset *end* are not acknowledged."""
@@ -119,6 +129,10 @@ class Cursor:
     def _check(self, lease: Lease) -> None:
         if not lease.is_held or lease.name != self.client_name:
             raise LeaseLost(f"this session of client {self.client_name!r:.100} has ended or was taken over")
+
+    def restore(self, entries: list[Any]) -> None:
+        """Apply the outstanding offsets from `to_row`."""
+        self.outstanding.update(entries)
 
     def to_row(self) -> Row:
         below = sorted(entry for entry in self.outstanding.items() if entry[0] < self.acked)

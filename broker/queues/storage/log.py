@@ -5,7 +5,8 @@ From old to new, the records of a log are in three places:
     store only  |  tail (in memory and in the store)  |  staged (not committed, invisible)
     oldest ...                             ... newest
 
-Without a store, the tail holds every record and an append commits immediately.
+Without a store, the tail holds every record and an append commits immediately. So it does while a log is
+*unwritten*: the store has it as empty, for as long as its readers promptly finish records that may be lost.
 """
 
 from __future__ import annotations
@@ -33,12 +34,13 @@ from broker.queues.storage.storage import (
 )
 from broker.runtime.extension import replaceable
 from broker.store.base import Fsync, LogPoint, Row, Table
-from broker.store.chunks import Chunk, Record
+from broker.store.chunks import Chunk, Record, encode_record
 
 logger = logging.getLogger("broker.store")
 
 RETENTION_SLACK = 1.1  # an append triggers retention once a limit is exceeded by this factor
 READ_RECORDS = 512
+UNWRITTEN_SECONDS = 1.0  # an unfinished record is written after one or two of these
 NO_OFFSET = 1 << 62  # later than every record
 
 
@@ -81,6 +83,9 @@ class Log:
         # or a burst above the limit would be dropped before a reader that keeps up could see it.
         self._unseen: list[LogPoint] = []
         self._is_trimming = False
+        self.is_unwritten = False
+        self._unwritten_timer: asyncio.TimerHandle | None = None
+        self._late_batch = 0  # the journal batch with the records that were visible before they were written
         # The first record that the size limits must spare, as last seen. None asks the cursors again.
         self.known_protected: Unread | None = None
 
@@ -93,6 +98,11 @@ class Log:
     def staged_newest(self) -> int:
         """The value of `newest` once all staged records commit. Never show it to a client."""
         return self.newest + len(self._staged)
+
+    @property
+    def staged(self) -> list[Record]:
+        """The records that wait for their commit."""
+        return self._staged
 
     @property
     def staged_size(self) -> int:
@@ -137,6 +147,7 @@ class Log:
             if records is not None:
                 return records
             newest = self.newest
+            await self._wait_for_late_batch()
             stored = await self.storage.read(self.row_id, start, limit)
             records = [record for record in stored if self.oldest <= record.offset <= newest]
             if records:
@@ -188,6 +199,7 @@ class Log:
         if found is not None:
             return found
         end = self._end()
+        await self._wait_for_late_batch()
         record = await self.storage.find(self.row_id, point, self.newest)
         return end if record is None else _point_of(record)
 
@@ -232,7 +244,16 @@ class Log:
 
     def stage(self, message: Message, timestamp_ms: int, encoded: bytes) -> int:
         """Add an uncommitted record and return its offset."""
-        size = len(encoded)
+        if self.is_unwritten:
+            self._trim_read()
+            self.resume_writing()
+        record = self._add_staged(message, timestamp_ms, len(encoded))
+        if self.storage.is_durable:
+            self.storage.journal.disk.unwritten_bytes += record.size
+            self._write(record, encoded)
+        return record.offset
+
+    def _add_staged(self, message: Message, timestamp_ms: int, size: int) -> Record:
         record = Record(self.staged_newest + 1, self._staged_position, timestamp_ms, size, message)
         if record.offset == self.oldest:
             self._oldest_ms = timestamp_ms
@@ -241,10 +262,7 @@ class Log:
         self.last_ms = timestamp_ms
         self.policy.size += size
         self.storage.reserve(size + RECORD_OVERHEAD_BYTES)
-        if self.storage.is_durable:
-            self.storage.journal.disk.unwritten_bytes += size
-            self._write(record, encoded)
-        return record.offset
+        return record
 
     def stage_run(self, messages: list[Message], timestamp_ms: int, encoded: list[bytes]) -> None:
         """Like `stage` for each message, with the accounting done once."""
@@ -308,6 +326,53 @@ class Log:
         self.policy.size -= self._staged_position - self._end_position
         self._staged_position = self._end_position
 
+    # ---- unwritten records
+
+    def try_stop_writing(self) -> bool:
+        """Return True if the log is unwritten, which it can become when its readers have finished it."""
+        if not self.is_unwritten and self.storage.is_durable and self.readers and not self._staged:
+            if self.storage.is_finished(self):
+                self.trim_finished(self.newest + 1)
+            self.is_unwritten = self.oldest > self.newest
+        return self.is_unwritten
+
+    def append_unwritten(self, message: Message, timestamp_ms: int, size: int) -> None:
+        self.commit(self._add_staged(message, timestamp_ms, size).offset)
+        if self._unwritten_timer is None:
+            self._check_unwritten(0)
+
+    def _check_unwritten(self, due_offset: int) -> None:
+        self._unwritten_timer = None
+        if not self.is_unwritten:
+            return
+        self._trim_read()
+        if self.oldest <= due_offset:
+            self.resume_writing()
+        elif self.oldest <= self.newest:
+            loop = asyncio.get_running_loop()
+            self._unwritten_timer = loop.call_later(UNWRITTEN_SECONDS, self._check_unwritten, self.newest)
+
+    def _trim_read(self) -> None:
+        if (unread := self.storage.first_unread(self, False)) is not None:
+            self.trim_finished(unread.offset)
+
+    def resume_writing(self) -> None:
+        """Pass the records of an unwritten log to the journal."""
+        if not self.is_unwritten:
+            return
+        self.is_unwritten = False
+        journal = self.storage.journal
+        for record in self._tail:
+            self._write(record, encode_record(record.message, record.timestamp_ms, journal.clock_offset))
+        self._staged_chunks.clear()  # they are visible, so a failed commit must repeat them
+        journal.disk.unwritten_bytes += self.size
+        self._late_batch = journal.open_batch
+        self.save()
+
+    async def _wait_for_late_batch(self) -> None:
+        if self._late_batch > self.storage.journal.committed_batch:
+            await self.storage.journal.wait_committed(self._late_batch)
+
     # ---- gaps
 
     def skip(self) -> None:
@@ -353,16 +418,16 @@ class Log:
         ):
             return
         known = self.known_protected
-        if known is None or retention.exceeded_limit(*self._extent(known.offset, count, size)):
-            offset, client_name = self._first_protected()
-            extent = self._extent(offset, count, size)
+        if known is None or retention.exceeded_limit(*self._extent(known, count, size)):
+            unread = self._first_protected()
+            extent = self._extent(unread, count, size)
             if retention.exceeded_limit(*extent):
-                self.trim_finished(offset)  # which also makes the size exact
-                check_fits(self.name, retention, *extent, client_name)
+                self.trim_finished(unread.offset)  # which also makes the size exact
+                check_fits(self.name, retention, *extent, unread.client_name)
 
     def check_room_after(self, unread: Unread, count: int, size: int) -> None:
         """Like `check_room`, but also protect the records from *unread* on, whatever the overflow setting."""
-        check_fits(self.name, self.retention, *self._extent(unread.offset, count, size), unread.client_name)
+        check_fits(self.name, self.retention, *self._extent(unread, count, size), unread.client_name)
         self.check_room(count, size)
 
     def _first_protected(self) -> Unread:
@@ -370,23 +435,28 @@ class Log:
         unread = None
         if retention.reject or retention.keeps_jobs:
             unread = self.storage.first_unread(self, not retention.reject)
+        if unread is not None and unread.may_drop:
+            unread = Unread(NO_OFFSET, "")
         self.known_protected = unread or Unread(self.oldest if retention.reject else NO_OFFSET, "")
         return self.known_protected
 
-    def _extent(self, offset: int, count: int, size: int) -> tuple[int, int]:
-        """Return the records and bytes from *offset* on, with *count* more of *size* bytes.
+    def _extent(self, unread: Unread, count: int, size: int) -> tuple[int, int]:
+        """Return the records and bytes from *unread* on, with *count* more of *size* bytes.
 
-        If only the store knows the position of *offset*, the records before it are taken to be average.
+        Finished records whose size only the store knows are taken to be average.
         """
-        if offset == NO_OFFSET:
+        if unread.offset == NO_OFFSET:
             return 0, 0
-        offset = max(offset, self.oldest)
+        offset = max(unread.offset, self.oldest)
         point = self._find_in_memory(LogPoint(offset, 0, 0))
         if point is None:
             deletable = self.size * (offset - self.oldest) // (self.newest + 1 - self.oldest)
         else:
             deletable = point.position - self._start_position
-        return self.staged_newest + 1 - offset + count, self.staged_size - deletable + size
+        finished = max(0, unread.finished - (offset - unread.offset))
+        if finished:
+            deletable += (self.size - deletable) * finished // max(finished, self.newest + 1 - offset)
+        return self.staged_newest + 1 - offset - finished + count, self.staged_size - deletable + size
 
     @replaceable
     async def trim(self, before_offset: int, *, is_moved: bool = False) -> None:
@@ -426,7 +496,7 @@ class Log:
         return step if step.position <= position else await self._find(LogPoint(self.oldest, position, 0))
 
     def _is_one_trim(self, offset: int, position: int) -> bool:
-        if not self.storage.is_durable:
+        if not self.storage.is_durable or self.is_unwritten:
             return True
         return (
             offset - self.oldest <= TRIM_STEP_RECORDS and position - self._start_position <= TRIM_STEP_BYTES
@@ -523,13 +593,14 @@ class Log:
             self._oldest_ms = self._staged[0].timestamp_ms
         if self.records_count_as_use:
             self.used_at = self.storage.time.now()
-        if self.storage.is_durable:
+        if self.storage.is_durable and not self.is_unwritten:
             self.storage.trim(self.row_id, self.oldest, steps)
             self.save()
         self._report_change()
 
     def shrink_tail(self) -> None:
         """Drop the oldest quarter of the tail from memory. The records stay in the store."""
+        self.resume_writing()
         self._drop_from_tail(len(self._tail) // 4 + 1)
 
     def _drop_from_tail(self, count: int) -> None:
@@ -566,9 +637,9 @@ class Log:
                 self.epoch,
                 self.defined_at,
                 -self.used_at if self.is_on_demand else self.used_at,
-                self.oldest,
+                self.newest + 1 if self.is_unwritten else self.oldest,
                 self.staged_newest,
-                self._start_position,
+                self._end_position if self.is_unwritten else self._start_position,
                 self._staged_position,
                 self._oldest_ms,
                 self.last_ms,

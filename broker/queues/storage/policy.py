@@ -35,6 +35,8 @@ class Unread(NamedTuple):
 
     offset: int
     client_name: str
+    finished: int = 0  # later records that do not count against the size limits
+    may_drop: bool = False  # the client prefers losing old records to refusing new ones
 
 
 @dataclass(eq=False, slots=True)

@@ -80,6 +80,8 @@ class Logs:
     @replaceable
     async def stop(self) -> None:
         """End background reads and pass the cursors to the journal, which the caller stops next."""
+        for log in self._logs.values():
+            log.resume_writing()
         self.clients.flush()
         await self._storage.cancel_tasks()
 
@@ -252,6 +254,19 @@ class Logs:
         append.is_history = not queues
         self._appender.stage(append, timestamp_ms, encoded)
         return append
+
+    def append_unwritten(self, name: str, message: Message) -> bool:
+        """Append a message that is stored only if it is not finished soon. Raise as `append` does.
+
+        Return False, and do nothing, if the log has stored records that are unfinished.
+        """
+        log = self._logs.get(name)
+        if log is None or not self._journal.ready or not log.try_stop_writing():
+            return False
+        timestamp_ms, encoded = self._appender.encode([log], message)
+        self._check_room([name], len(encoded))
+        log.append_unwritten(message.with_(retain=False), timestamp_ms, len(encoded))
+        return True
 
     def _without_streams(self, names: Sequence[str]) -> list[str]:
         return [name for name in names if not self._policy_for(name).is_history]

@@ -79,8 +79,9 @@ class LogStorage:
         self.tail_bytes = 0  # committed records only
         self.tails: OrderedDict[CachedTail, None] = OrderedDict()  # least recently appended first
         self.on_full: Callable[[], None] = lambda: None  # may free memory to avoid a refusal
-        # These two take a queue's log; see the methods of the same names in `QueueClients`.
+        # These three take a queue's log; see the methods of the same names in `QueueClients`.
         self.first_unread: Callable[[Any, bool], Unread | None] = lambda log, only_groups: None
+        self.is_finished: Callable[[Any], bool] = lambda log: False
         self.report_unread: Callable[[Any, int], None] = lambda log, end: None
         # Called with a stream's log when its records or readers change, and whether that is a use of it.
         self.on_history_change: Callable[[Any, bool], None] = lambda log, is_used: None

@@ -4,7 +4,6 @@ from dataclasses import dataclass
 
 from django.conf import settings
 from django.contrib.auth import authenticate
-from django.db import close_old_connections
 
 from broker import BackgroundBroker, Permissions
 from fleet.models import Reading
@@ -20,7 +19,6 @@ class Measurement:
 
 @broker.login
 def login(user_name: str, password: str) -> Permissions | None:
-    close_old_connections()  # as Django does for each request
     if authenticate(username=user_name, password=password) is None:
         return None
     return Permissions(publish=[f"devices/{user_name}/#"], subscribe=[f"cmd/{user_name}"])
@@ -28,7 +26,6 @@ def login(user_name: str, password: str) -> Permissions | None:
 
 @broker.on("devices/{device}/reading")
 def save(device: str, measurement: Measurement) -> None:
-    close_old_connections()
     Reading.objects.get_or_create(
         device=device, number=measurement.number, defaults={"value": measurement.value}
     )

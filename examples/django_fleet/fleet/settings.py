@@ -18,4 +18,10 @@ DATABASES = {
         "TEST": {"NAME": "test-fleet.db"},  # the threads of handlers cannot share a database in memory
     }
 }
+if "PGDATABASE" in os.environ:  # needs psycopg[binary,pool], which also reads PGHOST, PGUSER and PGPASSWORD
+    DATABASES["default"] = {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": os.environ["PGDATABASE"],
+        "OPTIONS": {"pool": True},
+    }
 MQTT_LISTEN = os.environ.get("MQTT_LISTEN", "tcp://127.0.0.1:1883")

@@ -158,3 +158,5 @@ def test_handlers_measures_each_part() -> None:
     command = [sys.executable, "-m", "benchmarks.handlers", "--turns", "1", "--rates", "100"]
     output = subprocess.check_output(command, text=True, timeout=100, cwd=BENCHMARKS.parent)
     assert "| 100 |" in output and output.count("ratio") == 2
+    command = [*command[:3], "scheduling", "--turns", "1", "--backlog", "1000"]
+    assert subprocess.check_output(command, text=True, timeout=100, cwd=BENCHMARKS.parent).count("goal") == 4

@@ -18,6 +18,7 @@ import paho.mqtt.client as paho
 import pytest
 
 from tests.support.ports import free_port
+from tests.support.postgresql import run_postgresql
 from tests.system.platforms.pythons import NATIVE, ROOT
 
 pytestmark = pytest.mark.slow
@@ -52,6 +53,8 @@ class Site:
         self.port = free_port()
         self.environ = os.environ | NATIVE.environ | {"HOME": str(folder), "MQTT_PASSWORD": "service-secret"}
         self.environ["MQTT_LISTEN"] = f"tcp://127.0.0.1:{self.mqtt_port}"
+        self.environ.pop("PGDATABASE", None)
+        self.postgresql = None
         self.log = folder / "log.txt"
 
     def run(self, *arguments):
@@ -81,6 +84,8 @@ class Site:
 
     def stored(self):
         name, table = ("fleet.db", "fleet_reading") if self.is_django else ("devices.db", "reading")
+        if self.postgresql:  # the transaction IDs give the order of the inserts
+            return self.postgresql.query(f"SELECT device, number FROM {table} ORDER BY xmin::text::bigint")
         with contextlib.closing(sqlite3.connect(self.folder / name, timeout=60)) as database:
             return database.execute(f"SELECT device, number FROM {table} ORDER BY rowid").fetchall()
 
@@ -198,6 +203,28 @@ def test_stops_and_kills_lose_no_reading(name, command, rounds, make_site):
         assert site.http("/devices/pump-1/command", b'{"on": true}') == {"on": True}
     site.check(devices)
     assert "Traceback" not in site.log.read_text()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("name", "command"), [("fastapi_tenants", UVICORN), ("django_fleet", GUNICORN)])
+def test_outage_of_postgresql_leaves_no_hole(name, command, make_site):
+    site = make_site(name)
+    database = site.postgresql = site.stack.enter_context(run_postgresql())
+    site.environ |= database.environ
+    devices = site.add_devices()
+    site.start(command)
+    wait_until(lambda: len(dict(site.stored())) == len(DEVICES), site.log.read_text)
+    database.stop()
+    goal = len(devices[0].acknowledged) + 100
+    wait_until(lambda: len(devices[0].acknowledged) > goal, site.log.read_text)
+    for device in devices:
+        device.finish()
+    time.sleep(100)  # longer than all attempts of a bad message
+    database.start()
+    site.check(devices)
+    assert "waits for the end of the outage" in site.log.read_text()
+    assert "dead letter" not in site.log.read_text()
+    assert site.http("/devices/pump-1/readings" if site.is_django else "/tenants/acme/readings")
 
 
 @ROUNDS

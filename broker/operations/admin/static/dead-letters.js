@@ -16,7 +16,8 @@ const letters = new PagedTable(byId("dead-list"), () => ({
   columns: [
     ["Index", letter => count(letter.index), "number"],
     ["Consumer", letter => text(letter.consumer), "optional"],
-    ["Reason", letter => letter.reason.replaceAll("_", " "), "optional"],
+    ["Reason", letter => (letter.error ? text(letter.error) : letter.reason.replaceAll("_", " ")), "optional"],
+    ["Topic", letter => text(letter.topic), "optional"],
     ["Time", letter => new Date(letter.time).toLocaleString(), "optional"],
     ["Payload", letter => text(letter.payload)],
     ["", ({ index, consumer }) => html("button", { onclick: () => retry({ index, consumer }) }, "Retry")],

@@ -58,6 +58,31 @@ const consumers = new PagedTable(byId("consumer-list"), () => ({
   ],
 }));
 
+const handlerList = html("div", { id: "handler-list" });
+const handlerNote = html("p", { class: "note" }, "Calls are counted since this broker or node started.");
+const handlerCard = html("div", { class: "card" }, html("h2", {}, "Handlers"), handlerList, handlerNote);
+handlerCard.hidden = true;
+byId("queue-list").closest(".card").before(handlerCard);
+const meanTime = ({ calls, microseconds }) => (calls ? `${(microseconds / calls / 1000).toFixed(1)} ms` : null);
+const handlers = new PagedTable(handlerList, () => ({
+  path: "handlers",
+  emptyText: "There are no handlers.",
+  columns: [
+    ["Queue", name],
+    ["State", handler => (handler.active ? badge("active", "ok") : badge("no worker", "warning")), "optional"],
+    ["Calls", handler => count(handler.calls), "number optional"],
+    ["Failures", handler => count(handler.failures), "number"],
+    ["Mean time", meanTime, "number optional"],
+    ["Lag", lag, "number"],
+    ["Dead", deadLetters, "number"],
+  ],
+}));
+
+async function refreshHandlers() {
+  await handlers.refresh();
+  handlerCard.hidden = !handlerList.querySelector(".mono");
+}
+
 function showFacts({ messages, indexes, epoch, ...log }) {
   const range = messages ? `${count(indexes.oldest)} to ${count(indexes.newest)}` : null;
   render(byId("log-facts"), facts({ Messages: count(messages), Size: bytes(log.bytes), Indexes: range, Epoch: epoch }));
@@ -74,7 +99,7 @@ function openDialog(kind, log) {
   dialog.showModal();
 }
 
-export const refresh = () => Promise.all([queues.refresh(), consumers.refresh(), streams.refresh()]);
+export const refresh = () => Promise.all([refreshHandlers(), queues.refresh(), consumers.refresh(), streams.refresh()]);
 
 byId("log-close").onclick = () => dialog.close();
 onSubmit(trimForm, async ({ keep }) => {

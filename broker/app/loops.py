@@ -1,0 +1,37 @@
+"""Stop handlers that keep calling each other, or themselves, through the messages that they publish."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextvars import ContextVar
+
+from broker.app.application import Application
+from broker.packet.message import Message
+from broker.queues.messages import with_pair
+from broker.runtime.timing import monotonic
+from broker.topic.match import match
+
+HOPS = "handler-hops"
+MAX_HOPS = 32
+PACED_SECONDS = 0.5  # a handler that waits this long before it publishes repeats on purpose
+
+# The messages of the running call, and when it began.
+current_call: ContextVar[tuple[Sequence[Message], float] | None] = ContextVar("current_call", default=None)
+
+
+def count_hops(message: Message) -> int:
+    """Return how many calls in a row have led to *message*."""
+    for name, value in message.properties.get("user_property", ()):
+        if name == HOPS and value.isdecimal():
+            return int(value[:9])
+    return 0
+
+
+def mark_hop(message: Message, application: Application) -> Message:
+    """Return the message to publish. It carries a count if it goes from a handler to one of this program."""
+    call = current_call.get()
+    if call is None or monotonic() - call[1] >= PACED_SECONDS:
+        return message
+    if not any(match(each.topic_filter, message.topic_name) for each in tuple(application.handlers.values())):
+        return message
+    return with_pair(message, HOPS, str(1 + min(map(count_hops, call[0]))))

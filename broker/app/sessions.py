@@ -1,0 +1,64 @@
+"""What a runner needs from a broker: its own, a remote pybroker, or any other."""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Protocol
+
+from broker.packet.message import Arrival, Message
+from broker.queues.handler_reports import WorkerReport
+
+
+class Delivery(ABC):
+    """A message that waits for an answer. *fields* are the broker's User Properties."""
+
+    def __init__(self, message: Message, fields: Mapping[str, str]) -> None:
+        self.message = message
+        self.offset = int(fields.get("offset", 0))
+        self.incident = fields.get("suspect", "")  # names the end of a worker that it may have caused
+        self.crashes = int(fields.get("crashes", 0))
+        identity = fields.get("message-id")
+        if identity is None:
+            identity = f"{fields['epoch']}-{self.offset}" if self.offset else os.urandom(12).hex()
+        message.client_id = fields.get("sender", "")
+        received_at = (
+            datetime.fromtimestamp(int(fields["timestamp"]) / 1000, UTC) if fields else datetime.now(UTC)
+        )
+        message.mark = Arrival(identity, received_at, fields.get("sender-user"))
+
+    @property
+    @abstractmethod
+    def is_outdated(self) -> bool:
+        """True if the message has expired, was deleted, or is going to be delivered again."""
+
+    @abstractmethod
+    def discard_if_outdated(self) -> bool:
+        """Return True, and forget the message, if it is outdated."""
+
+    @abstractmethod
+    def ack(self) -> None: ...
+
+    @abstractmethod
+    def reject(self, error: str, is_malformed: bool) -> None:
+        """Make the message a dead letter."""
+
+    @abstractmethod
+    def give_back(self) -> None:
+        """Leave the message to another worker, without counting this delivery."""
+
+
+class Session(Protocol):
+    """One subscription to a handler's messages. The coroutines raise BrokerError."""
+
+    async def open(self, report: WorkerReport) -> None: ...
+
+    async def receive(self) -> Sequence[Delivery]:
+        """Wait for messages. Return none once the session has been closed."""
+
+    async def send(self, report: WorkerReport, is_durable: bool) -> None:
+        """With *is_durable*, wait until the report and the earlier answers would outlast this process."""
+
+    async def close(self) -> None: ...

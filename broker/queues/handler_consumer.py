@@ -1,0 +1,198 @@
+"""Share the lanes of a handler's queue among its workers, and find the message that crashes them.
+
+A lane belongs to the worker with the highest hash of both, so only a worker's own share moves when it comes
+or goes. A lane that moves waits until its former worker has answered the messages that it holds.
+
+Recording every call would cost a write for each. So only the messages that were waiting when a worker ended
+are marked `suspect`. For a while, a worker reports its calls with those before it makes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import OrderedDict, defaultdict
+
+from broker.packet.message import Message
+from broker.queues.consumer import MAX_SKIPS_PER_TAKE, Assignment, BaseConsumer, ConsumerContext, Member
+from broker.queues.handler_reports import LANE_PLACES, HandlerCounts, WorkerReport
+from broker.queues.lane_window import Lane, LaneWindow
+from broker.queues.messages import handler_message, with_stamp
+from broker.queues.names import QUEUE, dead_log_name
+from broker.queues.policy import QueuePolicy
+from broker.queues.storage import Cursor, Lease, Record
+from broker.queues.storage.handler_cursor import HandlerCursor
+from broker.runtime.diagnostics import quote
+
+
+class HandlerConsumer(BaseConsumer):
+    cursor: HandlerCursor
+    _backlog: LaneWindow
+
+    def __init__(self, context: ConsumerContext, cursor: Cursor, lease: Lease, policy: QueuePolicy) -> None:
+        super().__init__(context, cursor, lease, policy, is_stream=False)
+        self.workers: list[Member] = []  # the members that can take messages
+        self._turns: defaultdict[Member, OrderedDict[Lane, None]] = defaultdict(OrderedDict)
+        self._running: dict[Member, set[int]] = {}
+        self._counts = context.handler_counts.setdefault(self.log.name, HandlerCounts())
+        self.suspect_waiting()
+
+    def make_backlog(self) -> LaneWindow:
+        return LaneWindow(self.cursor, self.lease, self.is_assigned, self._offer)
+
+    @property
+    def window(self) -> LaneWindow:
+        return self._backlog
+
+    def suspect_waiting(self) -> None:
+        """Note that one of the messages so far may have crashed a worker."""
+        self._last_suspect = self.log.newest
+        self._incident = os.urandom(4).hex()
+
+    # ---- workers
+
+    def add(self, member: Member) -> None:
+        is_new = member not in self.members
+        super().add(member)
+        self._context.watched[self] = None
+        if (report := member.report) is not None:
+            if is_new:
+                order = None if report.order is None else tuple(report.order)
+                self.cursor.configure(order, bool(report.drops_oldest), report.origin)
+                self._backlog.lane_places = max(LANE_PLACES, 2 * report.batch)
+                self._backlog.refresh()
+            self.apply_report(member, report)
+        self._update_workers()
+
+    def remove(self, member: Member) -> None:
+        if member.assigned:
+            self.suspect_waiting()
+        self._running.pop(member, None)
+        super().remove(member)
+        self._update_workers()
+
+    def apply_report(self, member: Member, report: WorkerReport) -> None:
+        member.report = report
+        self._counts.calls += report.calls
+        self._counts.failures += report.failures
+        self._counts.microseconds += report.microseconds
+        report.calls = report.failures = report.microseconds = 0  # a member that rejoins brings it again
+        before = self._running.get(member, set())
+        running = self._running[member] = member.assigned.keys() & report.running
+        for offset in running - before:
+            self.cursor.set_crashes(offset, self.cursor.lanes.crashes.get(offset, 0) + 1)
+        for offset in before - running:
+            self.cursor.set_crashes(offset, 0)
+
+    def _update_workers(self) -> None:
+        workers = [each for each in self.members if each.may_read(self.log.name) and not each.is_draining]
+        if set(workers) != set(self.workers):
+            self.workers = workers
+            self._turns.clear()
+            self.cursor.claim()
+            for lane in self._backlog.lanes.values():
+                self._offer(lane)
+
+    def wake(self) -> None:
+        self._update_workers()
+        super().wake()
+
+    def sweep(self, now: float) -> None:
+        self.wake()
+        origins = {each.report.origin for each in self.members if each.report and each.report.origin}
+        if len(origins) > 1:
+            self._context.report(
+                "clash", self.log.name,
+                f"different functions, in {' and '.join(map(quote, sorted(origins)))}, each get only a part "
+                f"of the messages in {self.log.name}; separate them with RemoteBroker(service=...)",
+            )  # fmt: skip
+
+    # ---- delivering
+
+    def _offer(self, lane: Lane) -> None:
+        if self.workers and self._backlog.peek(lane) is not None:
+            worker = self.workers[0]
+            if len(self.workers) > 1:
+                worker = max(self.workers, key=lambda each: hash(f"{each.client_id} {lane.key}"))
+            self._turns[worker][lane] = None
+            worker.wake(worker)
+
+    def take(self, member: Member) -> Assignment | None:
+        if member.is_draining or not member.may_read(self.log.name):
+            self._update_workers()
+            return None
+        turns = self._turns[member]
+        for _ in range(MAX_SKIPS_PER_TAKE):
+            if not turns or self.room(member) <= 0:
+                return None
+            lane = next(iter(turns))
+            record = self._backlog.peek(lane)
+            if record is None or (lane.held and next(iter(lane.held)) not in member.assigned):
+                del turns[lane]
+                continue
+            if member.assigned and self._must_go_alone(member, record):
+                return None
+            turns.move_to_end(lane)
+            lane.held.add(record.offset)
+            if assignment := self._assign(member, record):
+                return assignment
+        asyncio.get_running_loop().call_soon(self.wake)
+        return None
+
+    def _build(self, member: Member, record: Record, earlier: int) -> Message:
+        pairs = [("redelivered", str(earlier))] if earlier else []
+        if record.offset <= self._last_suspect:
+            pairs.append(("suspect", self._incident))
+        if crashes := self.cursor.lanes.crashes.get(record.offset):
+            pairs.append(("crashes", str(crashes)))
+        return handler_message(self.log, record, member.qos, pairs)
+
+    def _must_go_alone(self, member: Member, record: Record) -> bool:
+        return member.report is None and super()._must_go_alone(member, record)
+
+    def _dead_reason(self, assignment: Assignment, is_readable: bool) -> str:
+        if assignment.member.report is None or not is_readable:
+            return super()._dead_reason(assignment, is_readable)
+        crashes = self.cursor.lanes.crashes.get(assignment.record.offset, 0)
+        if not (
+            crashes and 0 < self._settings.maximum_deliveries <= crashes + 1
+        ):  # the first is not recorded
+            return ""
+        assignment.error = f"the handler's process ended during {crashes} calls in a row with this message"
+        return "maximum_deliveries"
+
+    def _unassign(self, offset: int) -> None:
+        super()._unassign(offset)
+        if offset in self._backlog.records:
+            lane = self._backlog.records[offset][0]
+            lane.held.discard(offset)
+            if not lane.held:
+                self._offer(lane)
+
+    # ---- settling
+
+    def dead_letter(self, assignment: Assignment, reason: str) -> None:
+        """Malformed messages get only half of the room, so they displace none that is worth a retry."""
+        if not self._context.attempts.get(self.cursor, assignment.record.offset).dead_reason:
+            self._counts.dead_letters += 1
+        record = assignment.record
+        dead = self._context.logs.get(dead_log_name(self.log.name.removeprefix(QUEUE)))
+        if assignment.is_malformed and dead is not None:
+            count = dead.staged_newest + 2 - dead.oldest
+            if dead.retention.exceeded_limit(2 * count, 2 * (dead.staged_size + record.size)):
+                self._core.dropped(assignment.member.client_id, record.message, "queue_full")
+                text = f"{dead.name} is half full, so further malformed messages are discarded"
+                self._context.report("malformed", dead.name, text)
+                self.ack(assignment)
+                return
+        assignment.record = record._replace(message=with_stamp(self.log, record))
+        super().dead_letter(assignment, reason)
+
+    def discard_dropped(self) -> None:
+        oldest = self.log.oldest
+        if oldest != self._known_oldest:
+            self._known_oldest = oldest
+            for offset in [each for each in self._assigned if each < oldest]:
+                self._unassign(offset)
+                self.cursor.ack(self.lease, offset)
+            self._backlog.refresh()

@@ -1,0 +1,64 @@
+"""What a handler's worker tells the broker. A remote one repeats its SUBSCRIBE with this option."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from typing import Any
+
+REPORT_OPTION = "handler"
+WINDOW_PLACES = 10_000  # the messages of one handler that are in memory
+LANE_PLACES = 64  # those of one lane, unless batches need more
+MAX_TEXT_CHARACTERS = 500
+
+
+@dataclass(slots=True)
+class HandlerCounts:
+    """The work of one handler on this broker or node, since its start."""
+
+    calls: int = 0
+    failures: int = 0
+    microseconds: int = 0
+    dead_letters: int = 0
+
+
+@dataclass
+class WorkerReport:
+    order: list[int] | None = None
+    batch: int = 0
+    drops_oldest: bool = False
+    origin: str = ""  # the file of a function that was not given a name
+    filters: list[str] = field(default_factory=list)  # of the program's handlers with this name
+    running: list[int] = field(default_factory=list)  # the offsets to blame if the worker ends now
+    problem: str = ""
+    # Since the previous report:
+    calls: int = 0
+    failures: int = 0
+    microseconds: int = 0
+
+    def encode(self) -> str:
+        return json.dumps(vars(self), separators=(",", ":"))
+
+    @classmethod
+    def decode(cls, text: str) -> WorkerReport:
+        """Ignore unknown fields. Raise ValueError."""
+        try:
+            given = json.loads(text)
+            report = cls(**{name: given[name] for name in vars(cls()) if name in given})
+            numbers: list[Any] = [report.batch, report.calls, report.failures, report.microseconds]
+            numbers = numbers + report.running + ([] if report.order is None else report.order)
+            texts = [report.origin, report.problem] + report.filters  # noqa: RUF005
+        except (TypeError, RecursionError) as error:
+            raise ValueError(error) from None
+        if not all(type(each) is int and 0 <= each < 1 << 62 for each in numbers):
+            raise ValueError("expected whole numbers")
+        if not all(type(each) is str for each in texts) or len(report.order or ()) > MAX_TEXT_CHARACTERS:
+            raise ValueError("expected text")
+        report.origin = printable(report.origin)
+        report.problem = printable(report.problem)
+        return report
+
+
+def printable(text: str) -> str:
+    """Return a short line that is safe in a log and in a property."""
+    return "".join(each if each.isprintable() else " " for each in text[:MAX_TEXT_CHARACTERS])

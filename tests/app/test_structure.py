@@ -1,0 +1,120 @@
+"""Routers, middleware, the context of a message, and mistakes in a definition."""
+
+import asyncio
+import threading
+from contextvars import ContextVar
+from datetime import UTC, datetime
+from typing import Annotated
+
+import pytest
+from fastapi import Depends
+
+from broker import Broker, BrokerError, Message, Router
+from tests.app.support import ANY_PORT, application, device, start_application, until
+from tests.support.peer import run_async
+
+FORMS = pytest.mark.parametrize("form", ["embedded", "remote"])
+
+
+@run_async
+async def test_middleware_surrounds_logins_and_the_handlers_of_routers_in_their_thread():
+    broker = Broker(listen=ANY_PORT)
+    router = Router()
+    broker.include(router)
+    broker.login(lambda: True)
+    local = threading.local()
+    events = []
+
+    @router.on("t")
+    def save():
+        events.append(local.topic)
+
+    @router.middleware
+    def inner(call):
+        local.topic = call.messages[0].topic
+        yield
+        events.append("inner")
+
+    @broker.middleware
+    def outer(call):
+        yield
+        events.append(call.client.user_name if call.kind == "login" else call.name)
+
+    async with broker, device(broker, username="ann") as client:
+        await client.publish("t", qos=1)
+    assert events == ["ann", "t", "inner", "save"]
+
+
+@FORMS
+@run_async
+async def test_message_has_its_true_sender_and_a_context_of_its_own(form):
+    user = ContextVar("user", default=None)
+    seen = []
+    async with application(form) as (broker, app):
+
+        @app.on("t")
+        async def save(message: Message):
+            seen.append((message.client_id, message.user_name, user.get(), len(message.id)))
+            assert abs((datetime.now(UTC) - message.received_at).total_seconds()) < 60
+            user.set(message.user_name)
+
+        await start_application(app)
+        async with device(broker, identifier="pump", username="ann b") as client:
+            await client.publish("t", qos=1)
+        await broker.publish("t", properties={"user_property": {"$stamp": "x 1  eve", "sender-user": "eve"}})
+        await until(lambda: len(seen) == 2)
+    assert seen == [("pump", "ann b", None, 24), ("", None, None, 24)]
+
+
+@FORMS
+@run_async
+async def test_events_of_one_client_are_ordered(form):
+    seen = []
+    async with application(form) as (broker, app):
+
+        @app.on("$SYS/clients/pump/{state}")
+        async def track(state: str):
+            await asyncio.sleep(0.05 if state == "offline" else 0)
+            seen.append(state)
+
+        await start_application(app)
+        for _ in range(3):
+            async with device(broker, identifier="pump"):
+                pass
+        await until(lambda: len(seen) == 6)
+    assert seen == ["online", "offline"] * 3
+
+
+@FORMS
+@run_async
+async def test_answer_to_the_programs_own_request_is_reported(form, caplog):
+    async with application(form) as (_, app):
+        app.on("dev/#", name="record")(lambda: True)
+        await start_application(app)
+        assert not caplog.text
+        await app.request("dev/absent/cmd", "on", timeout=30)
+        with pytest.raises(BrokerError, match="would block the event loop"):
+            app.publish_blocking("t")
+    assert "handler record answers this program's own request" in caplog.text
+
+
+def by_default(data: int, database=Depends(dict)): ...  # noqa: B008
+def by_annotation(database: Annotated[dict, Depends(dict)]): ...
+def single(data: int): ...
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "text"),
+    [
+        (by_default, {}, "database of by_default uses Depends"),
+        (by_annotation, {}, "injects no dependencies"),
+        (single, {"batch": 10}, "annotate data as list"),
+        (single, {"batch": 1001}, "at most 1000"),
+        (single, {"order_by": "rest"}, r"single levels of the topic \(device\)"),
+        (single, {"timeout": 0}, "positive number"),
+        (single, {"overflow": "drop"}, "drop_oldest"),
+    ],
+)
+def test_mistake_is_refused_at_the_definition(function, options, text):
+    with pytest.raises((TypeError, ValueError), match=text):
+        Router().on("{device}/{rest:path}", **options)(function)

@@ -1,0 +1,60 @@
+"""A PostgreSQL server of the test's own, on loopback."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+from tests.support.ports import free_port
+from tests.support.tools import require_tool
+
+UNPACKED = Path(__file__).parents[2] / "build/postgresql/bin/initdb"
+
+
+class PostgreSql:
+    def __init__(self, folder):
+        initdb = require_tool(str(UNPACKED), "initdb", install="PostgreSQL, with tests/install.sh --full")
+        self._programs = Path(initdb).resolve().parent
+        self._folder = folder
+        self._user = "nobody" if os.geteuid() == 0 else None  # the server refuses to run as root
+        self.port = free_port()
+        self.url = f"postgresql://test@127.0.0.1:{self.port}/postgres"
+        self.environ = {
+            "PGHOST": "127.0.0.1",
+            "PGPORT": str(self.port),
+            "PGUSER": "test",
+            "PGDATABASE": "postgres",
+        }
+        if self._user:
+            shutil.chown(folder, self._user)
+        self._run("initdb", "--no-sync", "--auth=trust", "--username=test", "--encoding=UTF8", "--no-locale")
+
+    def _run(self, program, *arguments):
+        command = [self._programs / program, "-D", "data", *arguments]
+        subprocess.run(command, cwd=self._folder, user=self._user, check=True, stdout=subprocess.DEVNULL)
+
+    def start(self):
+        self._run("pg_ctl", "start", "-l", "log.txt", "-o", f"-F -h 127.0.0.1 -p {self.port} -k ''")
+
+    def stop(self):
+        if Path(self._folder, "data/postmaster.pid").exists():
+            self._run("pg_ctl", "stop", "-m", "fast")
+
+    def query(self, sql):
+        import psycopg
+
+        with psycopg.connect(self.url) as connection:
+            return connection.execute(sql).fetchall()
+
+
+@contextlib.contextmanager
+def run_postgresql():
+    with tempfile.TemporaryDirectory() as folder:
+        server = PostgreSql(folder)
+        try:
+            server.start()
+            yield server
+        finally:
+            server.stop()
