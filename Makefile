@@ -37,9 +37,16 @@ pinned = PIP_CONSTRAINT=$(1) PIP_BUILD_CONSTRAINT=$(1)
 PINNED := $(call pinned,constraints.txt)
 RESOLVE := $(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group build \
 	--no-annotate --no-emit-package pybroker
+# Run two commands at once, and fail if either does. Only the second can read from the terminal.
+together = { $(1); } & first=$$!; $(2); status=$$?; wait $$first && exit $$status
+# `make -n` would run a line that names MAKE itself.
+SUBMAKE := $(MAKE)
 # Empty if ARGS names another command, which may not take --http.
 SERVES := $(filter -% serve,$(firstword $(ARGS) serve))
 FULL := test test-matrix test-long test-faults test-cluster test-spark test-compiled test-readable test-lowest test-newest
+
+# The test processes share the modules that pytest has rewritten.
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: run demo check test-core test-full test-rest $(FULL) test-env test-env-full compiled docs constraints wheel clean
 .DEFAULT_GOAL := run
@@ -53,9 +60,7 @@ demo: $(VENV)/.demo
 
 check: $(VENV)/.test
 	$(BIN)/ruff check .
-	$(BIN)/mypy
-	$(BIN)/lint-imports --no-cache --no-logo
-	$(BIN)/python tests/project/types/check_examples.py
+	$(call together,$(BIN)/mypy,$(BIN)/lint-imports --no-cache --no-logo && $(BIN)/python tests/project/types/check_examples.py)
 
 test-core: $(VENV)/.core
 	$(BIN)/python $(call pytest,$(CORE))
@@ -109,9 +114,9 @@ test-lowest: test-env $(BIN)/uv
 test-newest: test-env
 	$(PINNED) tests/newest.sh $(PYTEST_ARGS)
 
-# System packages come first: they include the venv module.
+# The Python packages are installed meanwhile, and again afterwards if they needed a system package.
 test-env:
-	PYTHON=$(PYTHON) tests/install.sh
+	@$(call together,$(SUBMAKE) $(VENV)/.test >/dev/null 2>&1 || true,PYTHON=$(PYTHON) tests/install.sh)
 	@$(MAKE) --no-print-directory --silent $(VENV)/.test
 
 test-env-full: test-env
