@@ -31,6 +31,7 @@ from spark.log.plan import Hole, as_offset, of_offset
 from spark.log.planner import Planner
 from spark.log.pruning import may_match
 from spark.log.rows import columns_of
+from spark.log.stream_offsets import StreamOffsets
 from spark.log.workers import settle_in
 from spark.projection import selected_columns
 from spark.schema import ddl
@@ -103,6 +104,10 @@ class FilteringReader(BatchReader):
 class StreamReader(Reading, DataSourceStreamReader, SupportsTriggerAvailableNow):
     """`latestOffset` and `partitions` run in one process beside the driver, `read` in the workers."""
 
+    def __init__(self, chosen: Options, schema: StructType | None = None) -> None:
+        super().__init__(chosen, schema)
+        self.offsets = StreamOffsets(self.planner)
+
     def initialOffset(self) -> dict[str, Any]:
         return as_offset(self.planner.beginning())
 
@@ -115,10 +120,10 @@ class StreamReader(Reading, DataSourceStreamReader, SupportsTriggerAvailableNow)
 
     def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:
         max_rows = limit.max_rows if isinstance(limit, ReadMaxRows) else None
-        return as_offset(self.planner.next_end(of_offset(start), max_rows))
+        return self.offsets.next_end(start, max_rows)
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[InputPartition]:
-        return [InputPartition(step) for step in self.planner.steps_between(of_offset(start), of_offset(end))]
+        return [InputPartition(step) for step in self.offsets.steps_between(start, end)]
 
     def commit(self, end: dict[str, Any]) -> None:
         self.planner.commit(of_offset(end))

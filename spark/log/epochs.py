@@ -23,7 +23,8 @@ ADVICE = "Give each broker its own message_log.node"
 class Epochs:
     """Keeps what is known of each epoch in *stored*, which the caller saves as JSON with its position."""
 
-    def __init__(self, stored: dict[str, Any]) -> None:
+    def __init__(self, stored: dict[str, Any], remedy: str = "ingest the whole log into new tables") -> None:
+        self._remedy = remedy
         self._ends: dict[str, int] = stored.setdefault("ends", {})
         # For each epoch, the checksum of its first line, by that of the segment in which it was found.
         self._first_lines: dict[str, dict[str, int]] = stored.setdefault("first_lines", {})
@@ -61,8 +62,8 @@ class Epochs:
             if (start := self._ends.get(f"{node}.{epoch}", 0)) < end:
                 why = (
                     f"offsets {start} to {end - 1} of node {node} epoch {epoch} were never read, "
-                    f"but ingest has reached epoch {position[node][0]}. "
-                    f"{ADVICE}, and ingest the whole log into new tables"
+                    f"but reading has reached epoch {position[node][0]}. "
+                    f"{ADVICE}, and {self._remedy}"
                 )
                 holes.append(Hole(node, epoch, start, end, DATA_LOSS + why))
         return holes

@@ -67,5 +67,12 @@ def read_all(root: Path, kind: str = "messages", **how: Any) -> list[dict[str, A
     return [row for piece in pieces for row in rows_of(rows.read(piece))]
 
 
+class Position(dict):
+    """Equals a node's part of a stream offset, whatever else that holds."""
+
+    def __eq__(self, other):
+        return self.items() <= other.items()
+
+
 def at(offset: int, epoch: int = EPOCH, node: str = NODE) -> dict[str, dict[str, int]]:
-    return {node: {"e": epoch, "o": offset}}
+    return {node: Position(e=epoch, o=offset)}

@@ -276,3 +276,36 @@ def test_a_log_of_another_version_is_refused(tmp_path: Path) -> None:
     (tmp_path / "v9" / "closed").mkdir(parents=True)
     with pytest.raises(LogUnreadable, match="v9"):
         source(tmp_path).initialOffset()
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("known", [0, 4])
+def test_an_earlier_epoch_that_appears_or_grows_stops_the_stream(tmp_path, is_restarted, known):
+    if known:
+        closed(tmp_path, 0, known, epoch=EPOCH - 1)
+    closed(tmp_path, 0, 3)
+    reader = source(tmp_path)
+    start = json.loads(json.dumps(reader.latestOffset(reader.initialOffset(), ALL)))
+    assert source(tmp_path).latestOffset(start, ALL) == start
+    closed(tmp_path, known, 5, epoch=EPOCH - 1)
+    named = f"offsets {known} to {known + 4} of node {NODE} epoch {EPOCH - 1} were never read"
+    with pytest.raises(Lost, match=named):
+        (source(tmp_path) if is_restarted else reader).latestOffset(start, ALL)
+
+    end = source(tmp_path, failOnDataLoss=False).latestOffset(start, ALL)
+    reader = source(tmp_path, failOnDataLoss=False)
+    [problem] = read(reader, start, end)
+    assert named in problem
+    closed(tmp_path, 3, 1)
+    assert read(reader, end, reader.latestOffset(end, ALL)) == [3]
+
+
+def test_a_checkpoint_without_epochs_continues_and_is_checked_from_then_on(tmp_path):
+    closed(tmp_path, 0, 4, epoch=EPOCH - 1)
+    closed(tmp_path, 0, 3)
+    reader = source(tmp_path)
+    end = reader.latestOffset(at(2), ALL)
+    assert read(reader, at(2), end) == [2]
+    closed(tmp_path, 0, 4, epoch=EPOCH - 2)
+    with pytest.raises(Lost, match=f"epoch {EPOCH - 2} were never read"):
+        source(tmp_path).latestOffset(end, ALL)
