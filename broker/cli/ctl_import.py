@@ -63,7 +63,9 @@ def import_users(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     for name, password in generated.items():
         hashes[name] = hash_pbkdf2(password.encode(), args.iterations or GENERATED_ITERATIONS)
     request["users"] = [f"{name}:{hashes.get(name, '')}" for name in sheet.rows]
+    earlier_notes = result["notes"]
     result = _apply(broker, request, generated, args.generate)
+    result["notes"] = list(dict.fromkeys([*earlier_notes, *result["notes"]]))
     lines = _describe(result, sheet, False)
     if generated:
         lines.append(f"the only copy of the generated passwords is in {args.generate}")

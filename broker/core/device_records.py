@@ -112,6 +112,7 @@ class DeviceRecords(Service):
         client_id, user_name, address, times, received, sent, ended_by, reason, connections, denials = row
         now = self._core.clock()
         connected_at, active_at, left_at = (min(now, each - self._offset) for each in times)
+        reason = reason.replace("is shutting down", "was stopped")
         visit = Visit(user_name, address, connected_at, active_at, received, sent)
         self._devices.history.record(client_id, visit, left_at, ended_by, reason, connections)
         for table, denial in zip(self._denials, denials, strict=True):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 from broker.auth.acl.report import find_mistakes
-from broker.auth.acl.rules import Rule, RuleSet
+from broker.auth.acl.rules import EVERYONE, Rule, RuleSet, Subject
 from broker.core.state import Core
 from broker.operations.accounts import LoadedFiles, list_briefly
 from broker.operations.reloading import ReloadResult
@@ -33,7 +33,17 @@ async def add_effects(result: ReloadResult, core: Core, before: LoadedFiles, aft
         result.warnings.extend(text for service in core.services for text in service.leftovers())
 
 
-def _compare_users(result: ReloadResult, before: LoadedFiles, after: LoadedFiles) -> set[str]:
+def describe_other_edits(before: LoadedFiles, after: LoadedFiles, own: Container[Subject]) -> list[str]:
+    """Name the edits by hand that came into force with a live change to the *own* subjects."""
+    result = ReloadResult()
+    _compare_users(result, before, after, own)
+    _compare_rules(result, before, after, own)
+    return [f"also applied an edit of the file, which {text}" for text in result.notes]
+
+
+def _compare_users(
+    result: ReloadResult, before: LoadedFiles, after: LoadedFiles, skipped: Container[Subject] = ()
+) -> set[str]:
     """Add the notes, and return the users that are no longer in any file."""
     gone: set[str] = set()
     for path in before.hashes | after.hashes:
@@ -46,15 +56,18 @@ def _compare_users(result: ReloadResult, before: LoadedFiles, after: LoadedFiles
                 name for name in in_steps(new) if old.get(name, new[name]) != new[name]
             ],
         }
+        changes = {verb: [each for each in names if each not in skipped] for verb, names in changes.items()}
         result.notes.extend(_describe(path, changes))
         gone.update(changes["removed the users"])
     return {name for name in gone if not any(name in each for each in after.hashes.values())}
 
 
-def _compare_rules(result: ReloadResult, before: LoadedFiles, after: LoadedFiles) -> None:
+def _compare_rules(
+    result: ReloadResult, before: LoadedFiles, after: LoadedFiles, skipped: Container[Subject] = ()
+) -> None:
     for path in before.rules | after.rules:
-        old = _line_numbers(before.rules.get(path))
-        new = _line_numbers(after.rules.get(path))
+        old = _line_numbers(before.rules.get(path), skipped)
+        new = _line_numbers(after.rules.get(path), skipped)
         added = [text for text in in_steps(new) if text not in old]
         removed = [text for text in in_steps(old) if text not in new]
         result.notes.extend(_describe(path, {"added the rules": added, "removed the rules": removed}))
@@ -63,8 +76,12 @@ def _compare_rules(result: ReloadResult, before: LoadedFiles, after: LoadedFiles
             result.warnings.extend(find_mistakes(path, rules, None))
 
 
-def _line_numbers(rules: RuleSet | None) -> dict[str, int]:
-    return {} if rules is None else {_text_of(rule): rule.line_number for rule in in_steps(rules.iterate())}
+def _line_numbers(rules: RuleSet | None, skipped: Container[Subject]) -> dict[str, int]:
+    return {
+        _text_of(rule): rule.line_number
+        for rule in in_steps(() if rules is None else rules.iterate())
+        if (EVERYONE if rule.is_pattern else rule.user_name) not in skipped
+    }
 
 
 def _text_of(rule: Rule) -> str:

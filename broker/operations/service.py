@@ -143,7 +143,7 @@ class Operations(Service):
         async def change() -> Json:
             changes = UserChanges(self._core, listener)
             try:
-                await getattr(changes, action)(**arguments)
+                await changes.run(action, arguments)
             finally:
                 if self._record is not None:
                     await self._record.save(listener, changes.accounts.changed_lines)

@@ -32,6 +32,7 @@ from broker.operations.accounts import (
     list_briefly,
 )
 from broker.operations.disconnection import Disconnector
+from broker.operations.reload_report import describe_other_edits
 from broker.operations.user_import import UserImport
 from broker.runtime.diagnostics import quote
 
@@ -87,6 +88,17 @@ class UserChanges:
         self._bans = next(each for each in core.services if isinstance(each, BanService))
         self.accounts = Accounts(core, listener)
         self.report: dict[str, Any] = {"status": "changed"}  # with `notes` and `warnings`, if there are any
+
+    async def run(self, action: str, arguments: dict[str, Any]) -> None:
+        """Call the method *action*, and report what else has changed because it read the files again."""
+        before = self.accounts.loaded_files()
+        await getattr(self, action)(**arguments)
+        own = {line.subject for line in self.accounts.changed_lines}
+        own.add(
+            AUDIENCES[arguments["audience"]] if "audience" in arguments else arguments.get("user_name", "")
+        )
+        for text in await asyncio.to_thread(describe_other_edits, before, self.accounts.loaded_files(), own):
+            self._note(text)
 
     def _note(self, text: str) -> None:
         log.info("%s", text)

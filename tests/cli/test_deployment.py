@@ -26,6 +26,8 @@ def as_service(root, monkeypatch):
     move = re.search("^mv -T.*", relocated("docs/operations/deployment.md", root), re.M)[0]
     subprocess.run(["sh", "-c", move], check=True)
     monkeypatch.setattr(locations, "SERVICE_FOLDER", str(root / "var/lib/pybroker"))
+    monkeypatch.delenv("STATE_DIRECTORY", raising=False)  # only the service gets it
+    monkeypatch.setenv("XDG_STATE_HOME", str(root / "home"))
     command = re.search("ExecStart=(.*)", relocated("deploy/pybroker.service", root))[1]
     return command.split()[1:], root / "var/lib/pybroker"
 

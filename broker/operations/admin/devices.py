@@ -47,6 +47,7 @@ SILENT_FOR = Field(
 )
 FORGOTTEN = record(devices=INTEGER, sessions=INTEGER, queued=INTEGER, examples=array(STRING))
 MAX_EXAMPLES = 10
+COUNT_PAUSE_FACTOR = 20  # counts are reused for this many times as long as they took
 REFUSAL = record(
     client_id=STRING, address=STRING, cause=STRING, text=STRING, count=INTEGER, seconds_ago=INTEGER
 )
@@ -72,6 +73,8 @@ class DeviceRoutes:
         self._disconnector = disconnector
         self._core = core
         self._pager = pager
+        self._counts: Json = {}
+        self._count_at = -inf
 
     @route(
         "GET",
@@ -117,7 +120,11 @@ class DeviceRoutes:
     @route("GET", f"{API}/device-counts", record(**dict.fromkeys(GROUPS, INTEGER)))
     async def get_device_counts(self) -> Json:
         """Count this node's devices for each value of `state`."""
-        return await count_devices(self._core)
+        clock = self._core.clock
+        if (started_at := clock()) >= self._count_at:
+            self._counts = await count_devices(self._core)
+            self._count_at = clock() + COUNT_PAUSE_FACTOR * (clock() - started_at)
+        return self._counts
 
     @route(
         "POST",

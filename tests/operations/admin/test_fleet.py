@@ -217,6 +217,8 @@ def test_changes_name_their_effects(site, ctl):
     ):
         assert text in output
     assert ctl("reload") == "reloaded\n"
+    write_users("cy")
+    assert "edit of the file, which removed the users 'bob'" in ctl("user", "add", "dee", "--random")
 
 
 def test_renamed_bridge_reports_its_backlog(tmp_path):

@@ -99,6 +99,7 @@ def click_through(page, url, width):
     names = page.locator("#client-list td button")
     expect(names).to_have_text([*MISCONFIGURED, *CUT_OFF])
     expect(page.locator("#device-groups")).to_contain_text("All devices 5,000")
+    expect(page.locator("#client-list")).to_contain_text("the broker was stopped")
     check_layout("attention")
     names.first.click()
     expect(page.locator("dialog[open]")).to_contain_text(f"machine/{MISCONFIGURED[0]}/strokes")

@@ -47,10 +47,9 @@ function describeState(device) {
   }[device.state];
   return [
     badge(device.state, STATE_LEVELS[device.state]),
-    ...(device.is_denied ? [" ", badge("denied", "problem")] : []),
     html("span", { class: "muted" }, ` ${ago(device, since) ?? ""}`),
     reason && html("small", { class: "lines" }, reason),
-    device.is_denied && html("small", { class: "lines problem" }, lastDenial(device)),
+    device.is_denied && html("small", { class: "lines problem" }, badge("denied", "problem"), " ", lastDenial(device)),
   ];
 }
 
@@ -128,7 +127,7 @@ const subscriptions = new PagedTable(byId("subscription-list"), () => ({
 function historyOf(device) {
   const repeats = device.refusals > 1 ? ` (${count(device.refusals)} times)` : "";
   return {
-    State: badge(device.state, STATE_LEVELS[device.state]),
+    State: [badge(device.state, STATE_LEVELS[device.state]), " ", device.is_denied && badge("denied", "problem")],
     User: device.user_name,
     Address: device.address,
     Connected: moment(device, "connected_at"),
