@@ -24,10 +24,9 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from peers import find_program
-
 from benchmarks.handler_scheduling import measure_scheduling
 from benchmarks.logins import IDLE_SECONDS, VERSION, expect, log_in, probe_p99, send_connect
+from benchmarks.peers import find_program
 from broker import Broker
 from broker.packet.codec import encode
 from broker.packet.packets import Publish, Subscribe, SubscribeRequest

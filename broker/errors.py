@@ -121,6 +121,7 @@ class MqttError(BrokerError):
     """
 
     reason: ReasonCode = ReasonCode.UNSPECIFIED_ERROR
+    is_routine = False  # the client expects this refusal of a filter, so it is not logged
 
     def __init__(
         self,

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 DEFAULT_CONCURRENCY = Default(8)
+DEFAULT_ATTEMPTS = Default(8)
 
 
 class Application:
@@ -58,7 +59,7 @@ class Router:
         *,
         name: str | None = None,
         concurrency: int = DEFAULT_CONCURRENCY,
-        attempts: int | None = None,
+        attempts: int = DEFAULT_ATTEMPTS,
         order_by: str | Sequence[str] | None = None,
         timeout: float | None = None,
         batch: int | None = None,
@@ -73,7 +74,7 @@ class Router:
             topic: A Topic Filter. `{name}` matches one level and `{name:path}` the rest, and the function
                 gets them in the parameters of those names. Its other parameter gets the payload.
             name: Identifies the handler's waiting messages across restarts. The default is the function's.
-            concurrency: How many calls run at once. The messages of one topic are handled in order.
+            concurrency: How many calls run at once, by default 8. Each topic is handled in order.
             attempts: How often a message is tried before it becomes a dead letter, even in an outage. By
                 default it is tried 8 times, and the calls during an outage do not count.
             order_by: The name of a level, or several. Topics that agree in them are handled in order.

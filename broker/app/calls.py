@@ -15,7 +15,7 @@ from broker.app.handler import Handler
 from broker.app.loops import MAX_HOPS, count_hops, current_call
 from broker.app.middleware import Call
 from broker.app.reporter import Reporter
-from broker.app.schedule import DEFAULT_ATTEMPTS, Item, Lane, Schedule
+from broker.app.schedule import Item, Lane, Schedule
 from broker.app.sessions import Delivery, Session
 from broker.app.threads import HandlerThreads
 from broker.app.timers import Timers
@@ -196,7 +196,7 @@ class Calls:
             self._warnings.log(
                 logging.ERROR, may_retry, topic,
                 "handler %s failed on the message on %s (attempt %d of %d); %s",
-                name, topic, lane.attempts, self._handler.options.attempts or DEFAULT_ATTEMPTS,
+                name, topic, lane.attempts, self._handler.options.attempts,
                 "it is tried again" if may_retry else "it is a dead letter", error=error,
             )  # fmt: skip
         if not isinstance(error, Reject | Unavailable):

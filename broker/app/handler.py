@@ -77,7 +77,7 @@ class Options:
 
     name: str | None
     concurrency: int
-    attempts: int | None
+    attempts: int
     order: Order
     timeout: float | None
     batch: int | None
@@ -87,7 +87,7 @@ class Options:
         for option in ("concurrency", "attempts", "batch"):
             value = getattr(self, option)
             is_count = isinstance(value, int) and value is not True and value >= 1
-            if not is_count and (value is not None or option == "concurrency"):
+            if not is_count and (value is not None or option != "batch"):
                 raise ValueError(f"{option} must be a whole number of at least 1, got {value!r}")
         if (self.batch or 0) > MAX_BATCH_MESSAGES:
             raise ValueError(f"batch must be at most {MAX_BATCH_MESSAGES}, got {self.batch}")

@@ -23,13 +23,13 @@ from broker.app.failures import Fault, describe_error, find_fault
 from broker.app.handler import Options
 from broker.app.sessions import Delivery
 from broker.app.timers import Timers
+from broker.config.schema import Default
 from broker.errors import Reject, Unavailable
 from broker.queues.handler_reports import WINDOW_PLACES
 from broker.queues.storage.lanes import lane_name
 from broker.runtime.backoff import Backoff
 
 RETRY_DELAYS = Backoff(first=1.0, maximum=30.0)
-DEFAULT_ATTEMPTS = 8
 BROKEN_SECONDS = 90.0  # slower messages cannot pile up, so they get all attempts
 PROBE = "probe"
 
@@ -183,15 +183,15 @@ class Schedule:
                 self._suspend(error.retry_after)
             return True
         lane.attempts += 1
-        if self._options.attempts is not None:
+        if not isinstance(self._options.attempts, Default):
             return lane.attempts < self._options.attempts
         is_broken = fault is Fault.MESSAGE and self._update_broken(lane, type(error))
-        return lane.attempts < DEFAULT_ATTEMPTS and not is_broken
+        return lane.attempts < self._options.attempts and not is_broken
 
     def _update_broken(self, lane: Lane, error_type: type[BaseException]) -> bool:
         now = self._timers.clock()
         known_type, died_at = self._broken.pop(lane.name, (None, 0.0))
-        has_died_alone = lane.attempts >= DEFAULT_ATTEMPTS and self._successes > lane.successes_before
+        has_died_alone = lane.attempts >= self._options.attempts and self._successes > lane.successes_before
         if not (has_died_alone or (known_type is error_type and now - died_at < BROKEN_SECONDS)):
             return False
         self._broken[lane.name] = (error_type, now)
@@ -202,7 +202,7 @@ class Schedule:
     # ---- outages
 
     def is_outage(self, error: BaseException, fault: Fault) -> bool:
-        if self._options.attempts is not None:
+        if not isinstance(self._options.attempts, Default):
             return isinstance(error, Unavailable)
         if fault is Fault.UNKNOWN:
             return self._failing[type(error)] > max(1, len(self._working))

@@ -24,7 +24,6 @@ from broker.runtime.timing import sleep
 logger = logging.getLogger("broker.queues")
 
 PLACE_BYTES = 8192  # a larger record takes several places
-MAX_PARKED_LANES = 10_000
 CACHED_PAGES = 4
 PAUSE_SECONDS_PER_LANE = 2e-6  # a step looks at every parked lane, so acknowledgements collect meanwhile
 MIN_PAUSE_SECONDS = 0.0002
@@ -60,6 +59,7 @@ class LaneWindow:
         self._lease = lease
         self._is_assigned = is_assigned
         self._on_ready = on_ready
+        self._capacity = cursor.capacity or WINDOW_PLACES  # in places, and also in parked lanes
         self.lane_places = LANE_PLACES
         self.lanes: dict[int, Lane] = {}
         self.records: dict[int, tuple[Lane, Record]] = {}
@@ -80,7 +80,7 @@ class LaneWindow:
     @property
     def is_settled(self) -> bool:
         """True if every record that has room is in the window."""
-        has_read_all = self._cursor.next_offset > self._log.staged_newest or self._places >= WINDOW_PLACES
+        has_read_all = self._cursor.next_offset > self._log.staged_newest or self._places >= self._capacity
         return self._is_resting and not self._changed.is_set() and has_read_all
 
     def refresh(self) -> None:
@@ -124,7 +124,7 @@ class LaneWindow:
         if offset not in self.records:
             return
         lane, record = self.records.pop(offset)
-        was_full = self._places >= WINDOW_PLACES
+        was_full = self._places >= self._capacity
         lane.held.discard(offset)
         lane.places -= _places(record)
         self._places -= _places(record)
@@ -159,9 +159,9 @@ class LaneWindow:
         cursor = self._cursor
         if self._is_stale or self._order != cursor.lanes.order:
             await self._load_outstanding()
-        if not cursor.may_advance() or self._places >= WINDOW_PLACES:
+        if not cursor.may_advance() or self._places >= self._capacity:
             return False
-        if cursor.next_offset <= self._log.newest and len(cursor.lanes.parked) < MAX_PARKED_LANES:
+        if cursor.next_offset <= self._log.newest and len(cursor.lanes.parked) < self._capacity:
             newest = self._log.newest
             await self._read(cursor.next_offset, self._plan_new)
             if cursor.next_offset <= newest:  # a quiet lane may be further on
@@ -199,7 +199,7 @@ class LaneWindow:
 
     def _wants_more(self, key: int) -> bool:
         lane = self.lanes.get(key)
-        return lane is None or (2 * lane.places <= self.lane_places and 2 * self._places < WINDOW_PLACES)
+        return lane is None or (2 * lane.places <= self.lane_places and 2 * self._places < self._capacity)
 
     def _room_taker(self) -> Callable[[int, Record], bool]:
         """Return a function that reserves room. Half of the window is for the first records of lanes."""
@@ -209,7 +209,7 @@ class LaneWindow:
         def take_room(key: int, record: Record) -> bool:
             nonlocal total
             places = added[key] + (self.lanes[key].places if key in self.lanes else 0)
-            if places >= self.lane_places or total >= (WINDOW_PLACES // 2 if places else WINDOW_PLACES):
+            if places >= self.lane_places or total >= (self._capacity // 2 if places else self._capacity):
                 return False
             added[key] += _places(record)
             total += _places(record)

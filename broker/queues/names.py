@@ -139,7 +139,9 @@ def parse_filter(topic_filter: str) -> tuple[Target, Start | None]:
     if rest.startswith(EMBEDDED) and handler_filter(rest):
         raise refusal(TopicFilterInvalid, "this queue belongs to a handler of the broker's program")
     if handler_filter(rest) and group != HANDLER_GROUP:
-        raise refusal(TopicFilterInvalid, f"the queue of a handler is read as $share/{HANDLER_GROUP}/")
+        error = refusal(TopicFilterInvalid, f"the queue of a handler is read as $share/{HANDLER_GROUP}/")
+        error.is_routine = not group  # a RemoteBroker recognises pybroker by this
+        raise error
     if rest.startswith(QUEUE):
         return Target(queue_log_name(rest.removeprefix(QUEUE), TopicFilterInvalid), group=group), None
     if group:

@@ -19,7 +19,7 @@ def check_members(context: ConsumerContext, consumer: BaseConsumer, now: float) 
         _open_window(next(iter(consumer.members)), now)
     overdue = {}
     for member in consumer.members:
-        progress = member.progress
+        progress = None if member.report else member.progress  # a handler reports its own long calls
         if progress is not None and (member.assigned or progress.is_stalled):
             wait = _allowed_seconds(context, consumer, member)
             if wait and now - progress.oldest_since >= wait:

@@ -67,7 +67,7 @@ def test_an_hour_without_the_database_ends_by_itself(app, mqtt, error, devices):
 def test_message_that_fails_alone_becomes_a_dead_letter_with_its_error(app, mqtt, error, attempts, calls):
     seen = []
 
-    @app.on("t", attempts=attempts)
+    @app.on("t", **({"attempts": attempts} if attempts else {}))
     async def save(text: str):
         seen.append(text)
         if text == "bad":

@@ -440,3 +440,16 @@ async def test_workers_share_unanswered_messages_that_are_only_on_disk(tmp_path)
             task.cancel()
     assert sorted(done) == list(range(40))
     assert 0 < reads.call_count < 10
+
+
+@pytest.mark.parametrize(
+    "report", ["{", "7", '{"calls": -1}', '{"order": "a"}', '{"origin": 1}', "[" * 5000], ids=range(6)
+)
+@run_async
+async def test_invalid_report_of_a_worker_is_refused(report):
+    async with memory_broker() as broker:
+        peer = Peer(broker)
+        await peer.connect("worker")
+        options = {"user_property": [("handler", report)]}
+        peer.send(Subscribe(1, [SubscribeRequest("$share/handlers/$queue/@on/h/*", 1)], options))
+        assert "invalid handler" in (await peer.expect(Suback)).properties["reason_string"]

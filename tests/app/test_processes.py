@@ -67,6 +67,43 @@ async def test_only_the_message_that_crashes_the_process_becomes_a_dead_letter(i
     assert letter.message.text == "3" and "process ended" in letter.error
 
 
+KILLED = """
+import asyncio, os, sys
+from broker import Broker
+
+broker = Broker(listen=[], store="db")
+
+@broker.on("{name}")
+async def save(name: str, number: int):
+    if name == "stuck" and sys.argv[1] == "first":
+        raise ConnectionError
+    print(number)
+    if number == (399 if sys.argv[1] == "first" else 400):
+        await asyncio.sleep(0.5)
+        os._exit(0)
+
+async def main():
+    await broker.start()
+    if sys.argv[1] == "first":
+        for number in range(400):
+            await broker.publish("fine" if number % 2 else "stuck", number, qos=int(number > 300))
+    else:
+        await broker.publish("stuck", 400)
+    await broker.serve()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.full
+@run_async
+async def test_kill_keeps_the_backlog_of_a_topic_that_was_passed_over(tmp_path):
+    assert list(map(int, (await run(tmp_path, KILLED, "first")).stdout.split())) == list(range(1, 400, 2))
+    subprocess.run([sys.executable, "-m", "broker", "store", "verify", tmp_path / "db"], cwd=ROOT, check=True)
+    numbers = map(int, (await run(tmp_path, KILLED, "second")).stdout.split())
+    assert [each for each in numbers if each % 2 == 0] == list(range(0, 401, 2))
+
+
 HANGING = """
 import asyncio, time
 from broker import Broker, Capacity, Config

@@ -3,6 +3,7 @@
 import asyncio
 import queue
 import threading
+import time
 
 import pytest
 
@@ -90,3 +91,27 @@ def test_workers_on_different_nodes_run_in_parallel_past_a_blocked_topic(cluster
         wait_for(lambda: len(seen) >= 230, "the backlog")
     assert all(each.is_set() for each in busy)
     assert [number for name, number in seen if name == "flood"] == list(range(200))
+
+
+@pytest.mark.full
+def test_backlog_follows_a_new_filter_and_order_to_another_node(cluster):
+    old, new = (BackgroundRemoteBroker(cluster.node().url()) for _ in range(2))
+    seen = []
+
+    @old.on("{name}/n", name="save")
+    def fail(number: int):
+        raise ConnectionError
+
+    @new.on("{name}/+", name="save", order_by="name", batch=7)
+    def save(numbers: list[int]):
+        seen.extend(numbers)
+
+    with old:
+        for number in ("malformed", *range(150)):
+            old.publish("a/n", number, qos=1)
+    time.sleep(2)  # for the other node to learn that the worker has left
+    with new:
+        new.publish("a/other", "malformed", qos=1)
+        new.publish("a/other", 150, qos=1)
+        wait_for(lambda: len(seen) >= 151, "the backlog")
+    assert seen == list(range(151))

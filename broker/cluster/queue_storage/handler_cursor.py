@@ -20,6 +20,7 @@ from broker.queues.storage.handler_cursor import HandlerCursor
 from broker.queues.storage.lanes import Advance, Lanes, Order
 
 RETRY_SECONDS = 1.0
+CLUSTER_PLACES = 1000  # the cursors of all handlers must fit into one message of NATS
 
 
 @lru_cache(WINDOW_PLACES)
@@ -40,6 +41,7 @@ class SharedHandlerCursor(OpenCursor, HandlerCursor):
         self, client_name: str, log: Log, node_id: str, save: Callable[[float | None], None]
     ) -> None:
         super().__init__(client_name, log, node_id, save)
+        self.capacity = CLUSTER_PLACES
         self._window: dict[int, Outstanding] = {}
         self._nodes: tuple[str, ...] = ()
         self._acknowledged: set[int] = set()

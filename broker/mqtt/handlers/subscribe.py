@@ -245,7 +245,8 @@ def add_subscription(
 
 def _refusal_code(core: MqttState, client: Client, request: SubscribeRequest, refusal: MqttError) -> int:
     """Return the SUBACK code. MQTT 3.1 has none for failure, so there a refused filter looks granted."""
-    core.access.log_refused_filter(client.client_id, request.topic_filter, refusal)
+    if not refusal.is_routine:
+        core.access.log_refused_filter(client.client_id, request.topic_filter, refusal)
     if client.version is not Version.MQTT_3_1:
         return _reason_code(refusal, SUBACK_FAILURE_CODES)
     if core.config.protocol.refused_filter_3_1 == "close":

@@ -28,6 +28,7 @@ class HandlerCursor(Cursor):
     ) -> None:
         super().__init__(row_id, client_name, log, start, on_change)
         self.lanes = Lanes()
+        self.capacity: int | None = None  # set if it cannot store a window of the usual size
         self.on_ack: Callable[[int], None] = lambda offset: None
         self.may_park: Callable[[], bool] = lambda: True  # a node of version 0.4.0 would forget the lanes
         self._next_order: list[Order] = []  # waits here while lanes of the present order are parked
@@ -85,7 +86,6 @@ class HandlerCursor(Cursor):
     def claim(self) -> None:
         """Called when the window has loaded records, or the workers have changed."""
 
-    @replaceable
     def deliver(self, lease: Lease, offset: int) -> int:
         """Count a delivery of an outstanding record."""
         self._check(lease)
