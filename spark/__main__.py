@@ -51,6 +51,7 @@ def parser() -> argparse.ArgumentParser:
     add("--last", metavar="TIME", help="period of the report, such as 12h; default: all, or 7d with --follow")
     add("--follow", action="store_true", help="keep running: ingest, decode, compact and refresh the report")
     add("--trigger", default="30 seconds", metavar="INTERVAL", help="pause of --follow; default: %(default)r")
+    add("--sensors-only", action="store_true", help="update the sensor tables, without traffic and report")
     add("--redo", action="store_true", help="first decode all earlier messages again with these rules")
     return result
 
@@ -71,7 +72,9 @@ class Runner:
         self._options = options
         self._began = time.monotonic()
         self._output: Path = options.output or Path(f"report.{SUFFIXES[options.format]}")
-        check_replaceable(self._output)
+        self._is_sensors_only: bool = getattr(options, "sensors_only", False)
+        if not self._is_sensors_only:
+            check_replaceable(self._output)
         self._pause = max(trigger_seconds(options.trigger), IDLE_SECONDS)
         self._period: str | None = options.last or (FOLLOWED_PERIOD if options.follow else None)
         self._period_start()
@@ -88,7 +91,7 @@ class Runner:
         self._ingest(pipeline)
         self.say("2/3 decoding")
         self._decode(pipeline)
-        self.say("3/3 computing the report")
+        self.say("3/3 updating the sensor tables" if self._is_sensors_only else "3/3 computing the report")
         return DONE if self._report(pipeline) else LOSS
 
     def follow(self, pipeline: Pipeline) -> int:
@@ -108,19 +111,26 @@ class Runner:
                     return code
                 self.say("will try again")
             pipeline.ending.wait(self._pause)
-        return DONE
+        if not is_alive(pipeline.session):  # a supervisor may send the signal to the JVM too
+            self.say("Spark has already ended, so there is no last report")
+            return DONE
+        return carried_out("spark", lambda: self._report_changes(pipeline))
 
     def _cycle(self, pipeline: Pipeline) -> int:
         self._ingest(pipeline)
         self._decode(pipeline)
         if not pipeline.ending and time.monotonic() >= self._compaction_due:
             self._compact(pipeline)
+        return self._report_changes(pipeline) if time.monotonic() >= self._report_due else DONE
+
+    def _report_changes(self, pipeline: Pipeline) -> int:
         state = pipeline.marks()
-        if state != self._reported and (pipeline.ending or time.monotonic() >= self._report_due):
+        if state != self._reported:
             began = time.monotonic()
             self._report(pipeline)  # a failed audit is shown, and is no reason to stop ingesting
+            if self._reported is not None:  # the first report pays for a cold JVM and the backlog
+                self._report_due = time.monotonic() + REPORT_PAUSE_FACTOR * (time.monotonic() - began)
             self._reported = state
-            self._report_due = time.monotonic() + REPORT_PAUSE_FACTOR * (time.monotonic() - began)
         return DONE
 
     def _ingest(self, pipeline: Pipeline) -> None:
@@ -148,6 +158,9 @@ class Runner:
         return self._period and time_ago("--last", self._period).isoformat()
 
     def _report(self, pipeline: Pipeline) -> bool:
+        if self._is_sensors_only:
+            pipeline.update_sensors()
+            return True
         options = self._options
         made = pipeline.report(
             self._output, format=options.format, since=self._period_start(), series=options.series

@@ -28,6 +28,7 @@ from spark.session import Ending, age_of, announce, crash_point, tuned_for
 from spark.storage import Location, hadoop_path, list_names
 from spark.tables import BRONZE_TABLES, GAPS_TABLE, LINES_TABLE
 from spark.tables.base import IDENTITY, Table
+from spark.tables.guest import cached
 from spark.tables.lake import BRONZE, DERIVED, Lake
 
 IS_GAP = f"(startswith(bad, '{GAP}') OR startswith(bad, '{DATA_LOSS}'))"
@@ -214,13 +215,10 @@ class Ingest:
         with self._lake.locked(*([DERIVED, BRONZE] if may_repeat else [BRONZE])):
             self._bronze.create()
             if records is not None:
-                records.persist()
-                try:
+                with cached(records):
                     counts, hours = self._count(records)
                     self.progress.begin(end)
                     self._write(records, counts, hours, may_repeat)
-                finally:
-                    records.unpersist()
                 line |= counts
             self.progress.notes["epochs"] = deepcopy(self._known_epochs)
             self.progress.finish(end, hours)

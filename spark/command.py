@@ -17,7 +17,7 @@ from spark.pipeline import Pipeline
 from spark.schema import KINDS
 from spark.session import job_session, pairs, uses_connect
 from spark.silver.rules import DEFAULT, load_rules
-from spark.storage import locate
+from spark.storage import Location, locate
 from spark.tables.lake import FORMATS
 
 
@@ -49,7 +49,7 @@ def add_rule_options(parser: argparse.ArgumentParser) -> None:
     add(
         "--schemas", type=Path, default=DEFAULT, metavar="FILE.toml", help="decoding rules; default: built in"
     )
-    add("--zone", help="time zone of payload times that name none; overrides the rules")
+    add("--zone", help="time zone of payload times that name none, unless your rule has one")
     add("--compat", choices=["0.1", "none"], help="keep the layout of 0.1.0, also in later runs")
 
 
@@ -69,17 +69,23 @@ def opened(
         raise Refused("--master cannot be combined with Spark Connect")
     if "schemas" in chosen:
         load_rules(options.schemas, options.zone)
-    try:
-        if "log" in chosen and not isinstance(options.log, HadoopPath):
-            Log(options.log, "messages").check()
-    except LogUnreadable as error:
-        raise Refused(str(error), UNREADABLE) from error
+    if "log" in chosen and not isinstance(options.log, HadoopPath):
+        _check_log(options.log)
     if needs_tables and isinstance(out, Path) and not out.is_dir():
         raise Refused(f"--out {out}: there is no such folder; spark.ingest makes it", UNREADABLE)
     with ExitStack() as stack:
         session = given or stack.enter_context(job_session(name, options.master, conf))
+        if isinstance(chosen.get("log"), HadoopPath):
+            _check_log(options.log)
         settings = {key: chosen.get(key) for key in ("database", "table", "zone", "compat", "max_records")}
         yield Pipeline(session, out, rules=chosen.get("schemas"), json_lines=True, **settings)
+
+
+def _check_log(log: Location) -> None:
+    try:
+        Log(log, "messages").check()
+    except LogUnreadable as error:
+        raise Refused(str(error), UNREADABLE) from error
 
 
 def require_tables(pipeline: Pipeline) -> None:

@@ -32,7 +32,7 @@ def parser() -> argparse.ArgumentParser:
     add(
         "--schemas", type=Path, default=DEFAULT, metavar="FILE.toml", help="decoding rules; default: built in"
     )
-    add("--zone", help="time zone of payload times that name none; overrides the rules")
+    add("--zone", help="time zone of payload times that name none, unless your rule has one")
     return result
 
 

@@ -8,17 +8,19 @@ from pathlib import Path
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from spark.gold import values
+from spark.gold import intervals, values
+from spark.gold.readings import SERIES, classify, drop_repeats, mark_repeats
 from spark.log.frame import read_steps, to_bronze
 from spark.log.options import Options
 from spark.log.planner import Planner
 from spark.schema import DATA_LOSS, quoted
 from spark.session import choose_worker_python
 from spark.silver.frame import Decoded, declared_kinds
+from spark.silver.marks import CLOCKS
 from spark.silver.messages import POINT, RESULTS
 from spark.silver.rules import DEFAULT, load_rules
 
-__all__ = ["Decoded", "decode", "read_log", "summarize"]
+__all__ = ["Decoded", "decode", "read_log", "readings", "summarize"]
 
 KEPT_COLUMNS = ("node", "epoch", "offset", "client_id", "date", "hour")
 MESSAGE_COLUMNS = ("topic", "payload", "received_at", "retain", "size")
@@ -83,21 +85,56 @@ def decode(
     return Decoded(rows.where("topic IS NOT NULL"), loaded, kinds, edges or {})
 
 
-def summarize(
-    points: DataFrame, interval: str = values.INTERVAL, *, watermark: str | None = None
-) -> DataFrame:
-    """Return `count`, `sum`, `min`, `max` and `mean` for each series, field and interval.
+def readings(points: DataFrame, *, clock: str | None = None, watermark: str | None = None) -> DataFrame:
+    """Return *points* with `series`, `time`, `time_source`, `quality`, `repeated` and `used`.
 
-    `event_time` is the start of the interval, and `first` and `last` are the times of its values. Commands
-    and values of bad quality are left out. In a stream, *watermark* says how long to wait for late values.
+    *clock* is `device` or `arrival`, for the points whose rule trusts neither. A stream drops its repeats
+    instead of marking them, and remembers each reading until *watermark* has passed, or else for ever.
+    """
+    rows = _classified(points, clock, watermark)
+    return drop_repeats(rows) if rows.isStreaming else mark_repeats(rows)
+
+
+def summarize(
+    points: DataFrame,
+    interval: str = values.INTERVAL,
+    *,
+    watermark: str | None = None,
+    clock: str | None = None,
+) -> DataFrame:
+    """Return `count`, `sum`, `min`, `max` and `mean` of the used readings, by series, field and interval.
+
+    *points* may also be the result of `readings`. `event_time` is the start of the interval, and `first` and
+    `last` are the times of its values. A batch also has `first_value`, `last_value` and `increase`.
+
+    In a stream, *watermark* says how long to wait for late values. Pass a stream through `readings` to count
+    repeats once; that adds state, so Spark needs a new checkpoint for it.
     """
     _require_frame("points", points, "such as decode(messages).points")
     if not isinstance(interval, str):
         raise TypeError(f"interval must be text such as '10 minutes', not {interval!r}")
-    rows = values.measurements(points)
-    if watermark is not None:
-        rows = rows.withWatermark("time", watermark)
-    return values.intervals(rows, values.SERIES, interval).selectExpr("*", "sum / count AS mean")
+    if {"time_source", "used"} <= set(points.columns):
+        if clock or watermark:
+            raise ValueError("these points are already readings: pass clock and watermark to readings()")
+        rows = points
+    elif points.isStreaming:
+        rows = _classified(points, clock, None).where(values.IS_MEASUREMENT)
+        rows = rows if watermark is None else rows.withWatermark("time", watermark)
+    else:
+        rows = readings(points, clock=clock)
+    if rows.isStreaming:
+        return values.intervals(rows, SERIES, interval).selectExpr("*", "sum / count AS mean")
+    result = intervals.with_increase(intervals.by_interval(rows.where(values.IS_MEASUREMENT), interval))
+    statistics = ("count", "sum", "min", "max", "first", "last", "event_time", "mean")
+    return result.select(*SERIES, *statistics, "first_value", "last_value", "increase")
+
+
+def _classified(points: DataFrame, clock: str | None, watermark: str | None) -> DataFrame:
+    _require_frame("points", points, "such as decode(messages).points")
+    if clock not in (None, *CLOCKS):
+        raise ValueError(f"clock must be 'device' or 'arrival', not {clock!r}")
+    rows = classify(points, clock)
+    return rows if watermark is None else rows.withWatermark("time", watermark)
 
 
 def _require_frame(name: str, value: object, example: str) -> None:

@@ -21,12 +21,13 @@ from spark.bronze import Ingest, ingest_table
 from spark.claim import check_places, mark_places
 from spark.errors import UNREADABLE, Refused
 from spark.gold.refresh import Gold, writers
-from spark.gold.summary import summary
+from spark.gold.sensors import Sensors
+from spark.gold.summary import sensor_summary, summary
 from spark.gold.tables import GOLD_TABLES
 from spark.hours import HOUR_FORMAT, hour_key, period_keys, time_ago
 from spark.page.document import document
 from spark.page.file import check_replaceable, write_report
-from spark.page.text import doubts, text
+from spark.page.text import doubts, outcomes, text
 from spark.schema import KINDS
 from spark.session import (
     ENDED_TOO,
@@ -43,16 +44,17 @@ from spark.silver.tables import Silver, decode_progress
 from spark.storage import Location
 from spark.tables import GAPS_TABLE, LINES_TABLE
 from spark.tables.base import Table
-from spark.tables.lake import DERIVED, open_lake
+from spark.tables.damage import damage_advice
+from spark.tables.guest import guest_session
+from spark.tables.lake import DERIVED, Lake, open_lake
 from spark.upgrade import upgrade
 
 SUFFIXES = {"html": "html", "json": "json", "table": "txt"}
 RECORDS_PER_CORE = 100_000
 MIN_BATCH_RECORDS = 200_000
 IDLE_SECONDS = 0.05  # the shortest pause after finding nothing new
-# The session has these only while a step runs.
+# The jobs' session has these only while a step runs.
 SETTINGS = {
-    "spark.sql.session.timeZone": "UTC",
     "spark.sql.caseSensitive": "false",
     "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS",
     "spark.sql.parquet.datetimeRebaseModeInWrite": "CORRECTED",  # a device may state any year
@@ -96,7 +98,8 @@ class Pipeline:
             raise Refused("`max_records` wants a number above 0")
         choose_worker_python(session)
         self.session = session
-        self.lake = open_lake(session, out, database, table)
+        self.lake = open_lake(guest_session(session), out, database, table)
+        self._place = (out, database, table)
         self.ending = Ending()  # once it is asked, steps return after their current batch
         self.keeps_valid_rules = False  # go on with the previous rules if the file becomes invalid
         self._rule_file = DEFAULT if rules is None else Path(rules)
@@ -121,7 +124,7 @@ class Pipeline:
     def table(self, name: str) -> DataFrame:
         """Return a table by its name, such as `bronze/messages`, `silver/points` or `gold/values`."""
         with self.step(writes=False):
-            tables = self._tables()
+            tables = self._tables(open_lake(self.session, *self._place))  # for the caller's views and zone
             if (table := tables.get(name.replace("/", "_"))) is None:
                 raise Refused(f"there is no table {name}; the tables are {', '.join(sorted(tables))}")
             return table.read()
@@ -189,6 +192,17 @@ class Pipeline:
         with self.step(), self.lake.job("decode"):
             self._current_decoder().redo(rules, *period)
 
+    def update_sensors(self) -> dict[str, Any]:
+        """Update the sensor tables, such as `gold/latest`, without the traffic tables and the report.
+
+        Return `readings` and `doubts` as in the report, for the hours of arrival that have changed.
+        """
+        with self.step(), self.lake.locked(DERIVED):
+            sensors = Sensors(self.lake, Silver(self.lake))
+            result = sensor_summary(sensors, sensors.refresh())
+        self._tell_of_readings(result)
+        return result
+
     def report(
         self,
         output: str | Path | None = None,
@@ -213,14 +227,13 @@ class Pipeline:
         with self.step(), self.lake.locked(DERIVED):
             gold = Gold(self.lake)
             gold.refresh(*period)
-            with tuned_for(self.session, gold.records):
+            with tuned_for(self.lake.session, gold.records):
                 report = summary(gold, *period, series, explorer=format == "html")
         if output is not None:
             write_report(Path(output), render(report, format))
         spent = f"{len(gold.computed)} hours computed in {time.monotonic() - began:.1f} s"
         print(f"{spent}, audit {'OK' if gold.ok else 'FAILED'}", file=sys.stderr, flush=True)
-        if serious := [each for each in report["doubts"] if each["kind"] != "words"]:
-            self._say("doubts", doubts(serious), [(each["topics"], each["rule"]) for each in serious])
+        self._tell_of_readings(report)
         return report
 
     def compact(self, after: str = "2h", *, since: str | None = None, dry_run: bool = False) -> None:
@@ -276,7 +289,7 @@ class Pipeline:
 
     @contextmanager
     def step(self, writes: bool = True) -> Iterator[None]:
-        """Give the session the settings that the jobs need, and upgrade the tables of an earlier release.
+        """Give the jobs' session the settings that they need, and upgrade the tables of an earlier release.
 
         Raise Foreign if other data is in the way. If the step *writes*, mark the pipeline's places.
         """
@@ -284,7 +297,7 @@ class Pipeline:
         for key, default in CLUSTER_DEFAULTS.items():
             if self.session.conf.get(key, None) in (None, default):
                 settings[key] = parallelism(self.session)
-        with temporary_settings(self.session, settings):
+        with temporary_settings(guest_session(self.session), settings):
             self.lake.forget_tables()
             if not self._is_opened:
                 check_places(self.lake)
@@ -296,18 +309,18 @@ class Pipeline:
             try:
                 yield
             except (Py4JError, PySparkException, ConnectionError) as error:
-                if advice := worker_advice(error):
+                if advice := worker_advice(error) or damage_advice(error):
                     raise Refused(advice, UNREADABLE) from error
                 # A supervisor may send the signal to the JVM too.
                 if self.ending.heard and not isinstance(error, PySparkException):
                     raise Refused(ENDED_TOO, UNREADABLE) from error
                 raise
 
-    def _tables(self) -> dict[str, Table]:
+    def _tables(self, lake: Lake) -> dict[str, Table]:
         """Return all tables, by their names in a database."""
-        silver = Silver(self.lake)
-        tables = [ingest_table(self.lake, kind) for kind in KINDS] + silver.shared_tables()
-        tables += [self.lake.table(each) for each in (LINES_TABLE, GAPS_TABLE, *GOLD_TABLES.values())]
+        silver = Silver(lake)
+        tables = [ingest_table(lake, kind) for kind in KINDS] + silver.shared_tables()
+        tables += [lake.table(each) for each in (LINES_TABLE, GAPS_TABLE, *GOLD_TABLES.values())]
         of_rules = {f"silver_{rule}": table for rule, table in silver.rule_tables().items()}
         return {table.name.replace("/", "_"): table for table in tables} | of_rules
 
@@ -330,6 +343,12 @@ class Pipeline:
                 raise
             self._say("rules", f"keeping the previous rules: {error.with_flags()}")
         return self._decoder
+
+    def _tell_of_readings(self, report: Mapping[str, Any]) -> None:
+        if report["readings"]["points"]:
+            self._say("readings", outcomes(report["readings"]))
+        if serious := [each for each in report["doubts"] if each["kind"] != "words"]:
+            self._say("doubts", doubts(serious), [(each["topics"], each["rule"]) for each in serious])
 
     def _say(self, subject: str, message: str, content: object = None) -> None:
         """Print *message*, unless it or its *content* is the last thing said about *subject*."""

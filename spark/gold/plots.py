@@ -1,4 +1,4 @@
-"""The data of the report's plots of decoded values, on one time axis."""
+"""The data of the report's plots of decoded values."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ from typing import Any, NamedTuple
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.gold.values import SERIES, SPAN_MERGES, measurements
+from spark.gold.readings import SERIES
+from spark.gold.values import IS_MEASUREMENT, SPAN_MERGES
+from spark.silver.times import CURRENT_SECONDS
 from spark.silver.values import MAX_EXACT_INTEGER
+from spark.tables.guest import cached
 
 SECOND = 1_000_000
 FEATURED_SERIES = 6
@@ -26,6 +29,7 @@ MAX_AXIS_BUCKETS = 120
 MAX_NAME_CHARACTERS = 200
 DETAILED_POINTS = 4_000_000  # with more, plots come from the intervals of gold/values
 GAP_FACTOR = 5  # a pause this many times the usual one interrupts a line
+TIME_FIELD = r"(?i)(^|[./])(ts[it]?|time|timestamp|last_seen)$"  # not listed if its values are times
 CLOCK_FIELD = re.compile(
     r"(^|[./])(ts[it]?|time|timestamp|last_seen|uptime\w*|bdseq|seq|(message_?)?id)$", re.IGNORECASE
 )
@@ -106,18 +110,16 @@ class Plots:
     def __init__(
         self, values: DataFrame | None, points: Callable[[], DataFrame | None], search: str, limit: int
     ) -> None:
-        """*values* is of gold/values. *points* returns the same period of silver/points, if it is small."""
+        """*values* is of gold/values. *points* returns the same period of gold/readings, if it is small."""
         self.total = 0
         self.series: list[Row] = []  # the featured ones first
         if values is None:
             return
         values = values.withColumns({name: F.unix_micros(name) for name in ("first", "last")})
         totals = values.groupBy(*SERIES).agg(*map(F.expr, (*SPAN_MERGES, "min(topic) AS topic")))
-        totals.persist()
-        try:
+        is_clock = F.col("field").rlike(TIME_FIELD) & (F.col("max") >= CURRENT_SECONDS[0])
+        with cached(totals.where(~is_clock)) as totals:
             self._choose(totals, values, points, search, limit)
-        finally:
-            totals.unpersist()
 
     def _choose(
         self,
@@ -143,7 +145,7 @@ class Plots:
         if detailed is not None:
             same = ("number AS sum", "number AS min", "number AS max")
             times = ("unix_micros(time) AS first", "unix_micros(time) AS last")
-            values = measurements(detailed).selectExpr(*SERIES, "1L AS count", *same, *times)
+            values = detailed.where(IS_MEASUREMENT).selectExpr(*SERIES, "1L AS count", *same, *times)
         is_featured = F.concat_ws("\0", *SERIES).isin(["\0".join(_key(row)) for row in featured])
         self._add_buckets(values, frequent.union(totals.where(is_featured)).distinct())
 

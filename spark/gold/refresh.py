@@ -25,7 +25,8 @@ from pyspark.sql.types import ArrayType
 from spark.bronze import deletions, ingest_progress, ingest_table
 from spark.gold import audit, delivery, traffic, values
 from spark.gold.audit import Account
-from spark.gold.tables import GOLD_TABLES
+from spark.gold.sensors import Sensors
+from spark.gold.tables import DAYS_AT_ONCE, GOLD_TABLES, REPORT_TABLES, write_partitions
 from spark.hours import by_days, days_of, hours_of, is_within, key_of, moved
 from spark.progress import Progress, before, furthest
 from spark.schema import KINDS
@@ -35,8 +36,6 @@ from spark.storage import list_names, write_durably
 from spark.tables import GAPS_TABLE, LINES_TABLE
 from spark.tables.base import Table, struct_type
 from spark.tables.lake import Lake
-
-DAYS_AT_ONCE = 31
 
 
 def writers(lake: Lake) -> dict[str, Progress]:
@@ -60,7 +59,8 @@ class Gold:
         self.records = 0  # in the period
         self._lines = lake.table(LINES_TABLE, like=self.bronze["messages"])
         self._progress = Progress(lake.root / "gold" / "_computed")
-        self._jobs = writers(lake)
+        self.sensors = Sensors(lake, self.silver)
+        self._jobs = writers(lake) | {"sensors": self.sensors.progress}
 
     @property
     def ok(self) -> bool:
@@ -70,6 +70,7 @@ class Gold:
         return self.lake.table(GOLD_TABLES[name], like=self.bronze["messages"])
 
     def refresh(self, since: str | None = None, until: str | None = None) -> None:
+        self.sensors.refresh((since, until))
         notes = self._progress.notes
         totals: dict[str, Any] = notes.setdefault("days", {})
         jobs = self._jobs
@@ -128,12 +129,12 @@ class Gold:
         with tuned_for(self.lake.session, 0):
             self._audit(totals.values())
         notes |= {name: job.mark for name, job in jobs.items()}
-        notes["tables"] = [name for name in GOLD_TABLES if self.table(name).exists()]
+        notes["tables"] = [name for name in REPORT_TABLES if self.table(name).exists()]
         self._progress.save()
         (self.lake.root / "gold" / "_made_from.json").unlink(missing_ok=True)  # of earlier releases
 
     def _stored_keys(self, since: str | None, until: str | None) -> dict[str, Collection[str]]:
-        return {name: self.table(name).partitions(since, until) for name in GOLD_TABLES}
+        return {name: self.table(name).partitions(since, until) for name in REPORT_TABLES}
 
     def _incomplete_hours(self, since: str | None, until: str | None) -> set[str]:
         """Return the hours that a gold table has lost, or may have: 0.4.0 did not list the tables."""
@@ -183,12 +184,7 @@ class Gold:
         return rows if rows is None or not end else rows.where(before(end))
 
     def _write(self, name: str, keys: Collection[str], rows: DataFrame | None) -> None:
-        """Write one file for each partition."""
-        table = self.table(name)
-        if rows is not None:
-            is_one_task = self.lake.session.conf.get("spark.sql.shuffle.partitions") == "1"
-            rows = rows.coalesce(1) if is_one_task else rows.repartition(*table.definition.partitions)
-        table.overwrite(keys, rows)
+        write_partitions(self.table(name), keys, rows)
 
     def _compute(self, hours: set[str], entries: Mapping[str, Any]) -> dict[str, Any]:
         """Write all tables for *hours*, and return their entries. *entries* has those of other hours."""
@@ -257,14 +253,8 @@ class Gold:
         self._write("late", hours, delivery.late(rules.items()))
         unmatched, points = find(silver.unmatched), find(silver.points)
         self._write("unmatched", hours, unmatched and values.unmatched(unmatched))
-        keys = (*values.HOUR, *values.SERIES, "topic")
-        by_topic = points and values.intervals(values.measurements(points), keys).persist()
-        try:
-            self._write("values", hours, by_topic and values.values(by_topic))
-            self._write("series", hours, by_topic and values.series(by_topic))
-        finally:
-            if by_topic is not None:
-                by_topic.unpersist()
+        readings = self.table("readings").find(hours)
+        self._write("series", hours, readings and values.series(readings))
         roles = {"bronze": messages, "quarantined": find(silver.quarantine), "unmatched": unmatched}
         roles |= {"points": points, "empty": find(silver.empty)}
         sources = {role: [rows] for role, rows in roles.items() if rows} | {"decoded": list(rules.values())}
@@ -289,7 +279,7 @@ class Gold:
                     accounts.append(Account(kind, node, epoch, lost_in_log=lost or 0))
         merged = sorted(audit.merged(accounts), key=lambda each: list(KINDS).index(each.kind))
         self.books = [each.report(self._deleted_before(each.kind, each.node)) for each in merged]
-        self.failed_hours = sorted(hour for total in totals for hour in total["failed"])
+        self.failed_hours = sorted(self.sensors.failed_hours().union(*(total["failed"] for total in totals)))
         digest = hashlib.sha256(json.dumps(self.books).encode()).hexdigest()
         if digest != self._progress.notes.get("audit"):
             schema = struct_type(self.lake.session, GOLD_TABLES["audit"].columns)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from functools import reduce
 from typing import Any
@@ -13,8 +13,10 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from spark.gold import quality
 from spark.gold.plots import FEATURED_SERIES, MAX_SERIES, Axis, Plots
 from spark.gold.refresh import Gold
+from spark.gold.sensors import Sensors
 from spark.gold.sketch import middle, quantile_of
 from spark.gold.values import COUNTS
 from spark.session import temporary_settings
@@ -25,7 +27,7 @@ from spark.tables.base import Table
 STEPS = (1, 2, 5, 10, 15, 30, 60, 120, 360, 720, 1440)  # minutes of one point of a plot
 POINTS = 240  # of a plot at most
 DETAILED_MINUTES = 20  # shorter periods get rates with steps of less than a minute
-DETAILED_FILES = 2000  # of silver/points; with more, plots come from gold/values
+DETAILED_FILES = 2000  # of gold/readings; with more, plots come from gold/values
 ROOTS = 6  # of a plot; the others are added up
 LISTED = 12  # rows of a table
 REASONS = 100  # of drops
@@ -72,7 +74,7 @@ def summary(
         else None,
         "values": plots.featured() if minutes else None,
         **({"explorer": plots.explorer()} if explorer else {}),
-        "doubts": queries.doubts(),
+        **sensor_summary(gold.sensors, gold.sensors.hours(since, until), queries.doubts()),
         "unmatched": found["unmatched"],
         "decoding": {name: sum(row[name] for row in gold.balances.values()) for name in COUNTS}
         | {"failed_hours": gold.failed_hours},
@@ -86,6 +88,18 @@ def summary(
         "quarantine": found["quarantine"],
         "audit": gold.books,
         "ok": gold.ok,
+    }
+
+
+def sensor_summary(sensors: Sensors, hours: Collection[str], doubts: Sequence[Doubt] = ()) -> Row:
+    """Return what became of the points that arrived in *hours*, and the doubts about them and *doubts*."""
+    topics = sensors.notable_topics(hours)
+    reduced = (row for row in topics if row["repeated"] or row["bad"])
+    listed = sorted(reduced, key=lambda row: -row["repeated"] - row["bad"])[:LISTED]
+    return {
+        "readings": sensors.counts(hours)
+        | {"topics": [{name: row[name] for name in ("topic", *quality.COUNTS)} for row in listed]},
+        "doubts": advice(quality.add_doubts(doubts, topics, sensors.rule_settings)),
     }
 
 
@@ -109,9 +123,9 @@ class Queries:
         return self._found[name]
 
     def points(self) -> DataFrame | None:
-        partitions = self._gold.silver.points.partitions(*self._period)
+        partitions = self._gold.table("readings").partitions(*self._period)
         is_small = sum(each.files for each in partitions.values()) <= DETAILED_FILES
-        return self._gold.silver.points.find(partitions) if is_small else None
+        return self._gold.table("readings").find(partitions) if is_small else None
 
     def lists(self) -> dict[str, list[Row]]:
         """Run the queries whose results are short lists, as one Spark job."""
@@ -196,7 +210,7 @@ class Queries:
             every += [{"kind": kind, "qos": qos, **percentiles(sketch)} for (qos,), sketch in by_qos]
         return {"points": [points[at] for at in sorted(points)], "all": every}
 
-    def doubts(self) -> list[Row]:
+    def doubts(self) -> list[Doubt]:
         """Look at the newest payloads of each topic that the catch-all rule decoded."""
         table = self._gold.silver.rule_table(CATCH_ALL)
         hours = []
@@ -220,7 +234,7 @@ class Queries:
         with temporary_settings(
             rows.sparkSession, {f"spark.sql.{key}": each for key, each in buffers.items()}
         ):
-            return advice([Doubt(*row[:-1]) for row in few.where(f"rank <= {MAX_DOUBTS}").collect()])
+            return [Doubt(*row[:-1]) for row in few.where(f"rank <= {MAX_DOUBTS}").collect()]
 
     def _rows_of(self, table: Table) -> DataFrame | None:
         partitions = table.partitions(*self._period)

@@ -1,9 +1,15 @@
-"""The columns of the gold tables."""
+"""The columns of the gold tables, and how their partitions are written."""
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
+from pyspark.sql import DataFrame
+
 from spark.gold.sketch import TYPE as SKETCH
-from spark.tables.base import Definition
+from spark.tables.base import Definition, Table
+
+DAYS_AT_ONCE = 31
 
 
 def _typed(kind: str, names: str) -> str:
@@ -37,8 +43,6 @@ _HOURLY = {
     "decoding": f"{_typed('bigint', 'bronze decoded quarantined unmatched')}, ok boolean, pending bigint",
     "unmatched": f"topic string, {_TRAFFIC}",
     "series": f"rule string, topic string, field string, {_STATISTICS}",
-    "values": f"rule string, series string, field string, event_time timestamp, {_STATISTICS}, "
-    "first timestamp, last timestamp, topic string",
 }
 _DAILY = {
     "topics": f"{_TOPIC}, mean_gap double, dead boolean, {_sketch('size')}",
@@ -53,9 +57,45 @@ _AUDIT = (
     + f", {_typed('bigint', 'quarantined damaged lost_in_log')}, ok boolean, "
     "missing_ranges array<struct<first:bigint,last:bigint>>"
 )
-
-GOLD_TABLES = {
-    **{name: Definition(f"gold/{name}", f"{each}, date date, hour int") for name, each in _HOURLY.items()},
-    **{name: Definition(f"gold/{name}", f"{each}, date date", ("date",)) for name, each in _DAILY.items()},
-    "audit": Definition("gold/audit", _AUDIT, ()),
+_SERIES = "rule string, series string, field string"
+_INTERVAL = f"{_SERIES}, event_time timestamp, {_STATISTICS}, first timestamp, last timestamp"
+_VALUE = "number double, text string"
+_SENSORS_HOURLY = {
+    "readings": f"{_SERIES}, time timestamp, time_source string, {_VALUE}, quality string, repeated boolean, "
+    "used boolean, topic string, received_at timestamp, event_time timestamp, clock string, "
+    "unread_time string, node string, epoch bigint, offset bigint",
+    "quality": "rule string, topic string, "
+    + _typed("bigint", "used repeated bad commands by_arrival implausible unreadable numbers shift")
+    + ", sample struct<replaced:boolean,arrival:bigint,stated:bigint,unread_time:string>, unjudged string, "
+    "intervals array<bigint>",
+    "values": f"{_INTERVAL}, topic string",
 }
+_SENSORS_DAILY = {
+    "intervals": f"{_INTERVAL}, "
+    + _typed("double", "mean first_value last_value increase previous_value inner_increase")
+    + f", readings bigint, {_VALUE}",
+    "sensor_days": f"{_SERIES}, day date, readings bigint, first timestamp, last timestamp, "
+    f"previous_value double, last_value double, {_VALUE}",
+}
+_LATEST = f"{_SERIES}, time timestamp, {_VALUE}, readings bigint, usual_gap double, silent_after timestamp"
+
+
+def _definitions(hourly: dict[str, str], daily: dict[str, str], **whole: str) -> dict[str, Definition]:
+    return {
+        **{name: Definition(f"gold/{name}", f"{each}, date date, hour int") for name, each in hourly.items()},
+        **{name: Definition(f"gold/{name}", f"{each}, date date", ("date",)) for name, each in daily.items()},
+        **{name: Definition(f"gold/{name}", each, ()) for name, each in whole.items()},
+    }
+
+
+REPORT_TABLES = _definitions(_HOURLY, _DAILY, audit=_AUDIT)
+SENSOR_TABLES = _definitions(_SENSORS_HOURLY, _SENSORS_DAILY, latest=_LATEST)
+GOLD_TABLES = REPORT_TABLES | SENSOR_TABLES
+
+
+def write_partitions(table: Table, keys: Collection[str], rows: DataFrame | None) -> None:
+    """Replace these partitions, with one file for each."""
+    if rows is not None:
+        is_one_task = table.session.conf.get("spark.sql.shuffle.partitions") == "1"
+        rows = rows.coalesce(1) if is_one_task else rows.repartition(*table.definition.partitions)
+    table.overwrite(keys, rows)

@@ -1,4 +1,4 @@
-"""Summaries of points, and the balance between bronze and the results of decoding."""
+"""Summaries of readings by arrival, and the balance between bronze and the results of decoding."""
 
 from __future__ import annotations
 
@@ -8,49 +8,36 @@ from functools import reduce
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.silver.layout import SERIES_TAG
+from spark.gold.readings import SERIES
 
 HOUR = ("date", "hour")
-SERIES = ("rule", "series", "field")
 INTERVAL = "10 minutes"
-# A device whose clock is unset or in another zone is placed by the time of arrival.
-IS_PLAUSIBLE = "unix_seconds(received_at) - unix_seconds(event_time) BETWEEN -5 * 60 AND 366 * 24 * 60 * 60"
+INTERVAL_SECONDS = 600
+INTERVAL_NUMBER = f"floor(unix_seconds(time) / {INTERVAL_SECONDS})"
+IS_MEASUREMENT = "used AND number IS NOT NULL"
+TOTALS = ("count(number) AS count", "sum(number) AS sum", "min(number) AS min", "max(number) AS max")
+STATISTICS = (*TOTALS, "min(time) AS first", "max(time) AS last")
 OUTCOMES = ("decoded", "quarantined", "unmatched")
 COUNTS = ("bronze", *OUTCOMES, "pending")
 MERGES = ("sum(count) AS count", "sum(sum) AS sum", "min(min) AS min", "max(max) AS max")
 SPAN_MERGES = (*MERGES, "min(first) AS first", "max(last) AS last")
 
 
-def measurements(points: DataFrame) -> DataFrame:
-    """Return the numeric points with their `series` and `time`, without commands and bad values."""
-    is_finite = "abs(number) < double('inf')"
-    is_good = "NOT coalesce(try_element_at(tags, 'quality') RLIKE '^(bad|stale|-?[0-9]+)$', false)"
-    rows = points.where(f"{is_finite} AND {is_good} AND NOT try_element_at(tags, 'command') <=> 'true'")
-    return rows.selectExpr(
-        "*",
-        f"coalesce(try_element_at(tags, '{SERIES_TAG}'), topic) AS series",
-        f"if({IS_PLAUSIBLE}, event_time, received_at) AS time",
-    )
+def intervals(readings: DataFrame, keys: Sequence[str], interval: str = INTERVAL) -> DataFrame:
+    """Aggregate the used numbers by *keys* and by intervals, whose start is `event_time`."""
+    groups = readings.where(IS_MEASUREMENT).groupBy(*keys, F.window("time", interval))
+    return groups.agg(*map(F.expr, STATISTICS)).withColumn("event_time", F.col("window.start")).drop("window")
 
 
-def intervals(rows: DataFrame, keys: Sequence[str], interval: str = INTERVAL) -> DataFrame:
-    """Aggregate `measurements` by *keys* and by intervals, whose start is `event_time`."""
-    measures = ("count(*) AS count", "sum(number) AS sum", "min(number) AS min", "max(number) AS max")
-    spans = map(F.expr, (*measures, "min(time) AS first", "max(time) AS last"))
-    grouped = rows.groupBy(*keys, F.window("time", interval)).agg(*spans)
-    return grouped.withColumn("event_time", F.col("window.start")).drop("window")
+def values(readings: DataFrame) -> DataFrame:
+    """Return one row per hour of arrival, series and interval."""
+    groups = intervals(readings, (*HOUR, *SERIES, "topic")).groupBy(*HOUR, *SERIES, "event_time")
+    return groups.agg(*map(F.expr, (*SPAN_MERGES, "min(topic) AS topic")))
 
 
-def values(by_topic: DataFrame) -> DataFrame:
-    """From `intervals` by hour, topic and series: one row per hour, series and interval."""
-    return by_topic.groupBy(*HOUR, *SERIES, "event_time").agg(
-        *map(F.expr, (*SPAN_MERGES, "min(topic) AS topic"))
-    )
-
-
-def series(by_topic: DataFrame) -> DataFrame:
-    """From the same: one row per hour, rule, topic and field, whatever the sensor."""
-    return by_topic.groupBy(*HOUR, "rule", "topic", "field").agg(*map(F.expr, MERGES))
+def series(readings: DataFrame) -> DataFrame:
+    """Return one row per hour of arrival, rule, topic and field, whatever the sensor."""
+    return readings.where(IS_MEASUREMENT).groupBy(*HOUR, "rule", "topic", "field").agg(*map(F.expr, TOTALS))
 
 
 def unmatched(rows: DataFrame) -> DataFrame:

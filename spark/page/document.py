@@ -10,7 +10,7 @@ from typing import Any
 
 from spark.page import explorer, plots
 from spark.page import numbers as n
-from spark.page.text import DOUBT_ADVICE, VALUES, balance, reason, topics_of
+from spark.page.text import DOUBT_ADVICE, VALUES, balance, outcomes, reason, topics_of
 
 COLORS = ("c1", "c2", "c3", "c4", "c5", "c6")
 REST = "c7"  # of what is added up as others
@@ -191,7 +191,7 @@ def values(report: dict[str, Any]) -> str:
     if not found or not found["series"]:
         return card(title, note, empty("No numbers were decoded in this period."), wide=True)
     note += (
-        f" Showing {len(found['series'])} of the {n.count(found['total'])} numeric series in silver/points."
+        f" Showing {len(found['series'])} of the {n.count(found['total'])} numeric series in gold/readings."
     )
     name = ("series", lambda row: n.name(f"{row['field']} · {row.get('series', row['topic'])}", LONG))
     return card(title, note, table(found["series"], [name, *VALUES[2:]]), wide=True)
@@ -421,6 +421,9 @@ def audit(report: dict[str, Any]) -> str:
             f'<div class="book"><header><strong>decoding</strong><span>{escape(balance(counts))}</span>'
             f'<b class="{state}">{verdict}</b></header></div>'
         )
+    if report.get("readings", {}).get("points"):
+        line = escape(outcomes(report["readings"]))
+        body += f'<div class="book"><header><strong>readings</strong><span>{line}</span></header></div>'
     return card(title, note, body, wide=True)
 
 

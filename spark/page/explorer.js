@@ -82,12 +82,17 @@ for (const canvas of document.querySelectorAll(".timeline")) {
     return Object.assign(document.createElement(tag), { textContent: text, className });
   }
 
-  // All plots show the same period: the one that the reader chose, or else that of all plotted series.
-  function period() {
+  // Plots share the period that the reader chose, or else that of all plotted series.
+  // A series that would fill less than half of that gets its own.
+  function period(shown) {
     if (zoomed) return [...zoomed];
-    const first = Math.min(...[...figures.keys()].map((each) => each.start));
-    const last = Math.max(...[...figures.keys()].map((each) => each.start + (each.at.at(-1) ?? 0)));
-    const margin = Math.max((last - first) / 50, 1000);
+    const endOf = (each) => each.start + (each.at.at(-1) ?? 0);
+    const span = (some) => [Math.min(...some.map((each) => each.start)), Math.max(...some.map(endOf))];
+    const shared = span([...figures.keys()]);
+    const own = span([shown]);
+    const isSqueezed = shown.at.length > 1 && 2 * (own[1] - own[0]) < shared[1] - shared[0];
+    const [first, last] = isSqueezed ? own : shared;
+    const margin = last > first ? Math.max((last - first) / 30, 2) : 1000;
     return [dateOf(first - margin), dateOf(last + margin)];
   }
 
@@ -116,10 +121,10 @@ for (const canvas of document.querySelectorAll(".timeline")) {
       y: joined(stretches(each.means)),
       mode: x.length > 150 && !hasLonePoints ? "lines" : "lines+markers",
       line: { color: color(line), width: 1.5 },
-      marker: { size: x.length > 150 ? 3 : 4 },
+      marker: { size: x.length > 150 ? 3 : x.length > 10 ? 4 : 7 },
       hovertemplate: "%{x|%Y-%m-%d %H:%M:%S}<br><b>%{y:.10~g}</b><extra></extra>",
     };
-    plot(canvas, [...band, mean], { height: 190, xaxis: { range: period() } });
+    plot(canvas, [...band, mean], { height: 190, xaxis: { range: period(each) } });
   }
 
   function add(each) {
@@ -127,7 +132,8 @@ for (const canvas of document.querySelectorAll(".timeline")) {
     const figure = element("div", "", "series");
     const canvas = element("div");
     const line = `c${(drawn++ % 6) + 1}`;
-    const note = `${each.series} · ${each.count.toLocaleString("en")} values, ${number(each.min)} to ${number(each.max)}`;
+    const range = each.count === 1 ? `value, ${number(each.min)}` : `values, ${number(each.min)} to ${number(each.max)}`;
+    const note = `${each.series} · ${each.count.toLocaleString("en")} ${range}`;
     figure.append(element("h3", each.field), element("p", note, "note"), canvas);
     plots.prepend(figure);
     figures.set(each, { figure, canvas, line });

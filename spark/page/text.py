@@ -10,8 +10,9 @@ from spark.page import numbers as n
 Column = tuple[str, Callable[[dict[str, Any]], str]]
 
 DOUBT_ADVICE = (
-    "These topics have no rule of their own, and may have been misread. To use the rules below, paste them "
-    "into a file that begins with builtin = true, and pass it with --schemas (in Python, rules=)."
+    "They may have been misread. To use the rules below, paste them into a file that begins with builtin = "
+    "true, above other rules, and pass it with --schemas (in Python, rules=). "
+    "If a topic already had a rule, add --redo once."
 )
 
 
@@ -19,6 +20,8 @@ def text(report: dict[str, Any]) -> str:
     parts = [headline(report), audit(report["audit"])]
     if report.get("decoding", {}).get("bronze"):
         parts.append(f"Decoding: {balance(report['decoding'])}")
+    if report.get("readings", {}).get("points"):
+        parts.append(f"Readings: {outcomes(report['readings'])}")
     period, totals = report["period"], report["totals"]
     if period["first"] is None:
         return "\n\n".join([*parts, "No messages in this period."]) + "\n"
@@ -94,6 +97,17 @@ def balance(counts: dict[str, Any]) -> str:
         hours = ", ".join(failed[:6]) + (" and later" if len(failed) > 6 else "")
         line += f". FAILED: rows are missing or repeated in {hours}; run spark.decode --redo"
     return line
+
+
+def outcomes(counts: dict[str, Any]) -> str:
+    """Return the equation of the points, and name the topics of those that were left out."""
+    words = {"repeated": "repeated", "bad": "of bad quality", "commands": "commands"}
+    line = (
+        f"{counts['points']:,} points = {counts['used']:,} used ({counts['by_arrival']:,} placed by arrival)"
+    )
+    line += "".join(f" + {counts[name]:,} {word}" for name, word in words.items() if counts[name])
+    topics = [f"{n.name(row['topic'])} ({row['repeated'] + row['bad']:,})" for row in counts["topics"][:3]]
+    return f"{line}. Most left out: {', '.join(topics)}" if topics else line
 
 
 def reason(book: dict[str, Any]) -> str:

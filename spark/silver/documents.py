@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -13,13 +14,15 @@ from spark.silver.ddl import Type
 from spark.silver.formats import PADDING, JsonReader, Reading, decode_text, parse_json
 from spark.silver.isolation import isolated
 from spark.silver.layout import SERIES_TAG, Layout, describe
+from spark.silver.marks import BAD, MARK_TAGS
 from spark.silver.paths import lookup, without
 from spark.silver.points import MAX_NAME_CHARACTERS, Points, Tags
 from spark.silver.rules import Rule
-from spark.silver.times import has_zone, parse_time
+from spark.silver.times import MAX_TIME_CHARACTERS, has_zone, parse_time
 from spark.silver.values import BOOLEANS, NUMBER, to_text
 
 ROW_FORMATS = ("csv", "jsonl", "regex")
+DATE_LIKE = re.compile(r"\d[-./: ]\w+[-./:, ]+\d")  # unlike a duration or an uptime called `time`
 
 
 def binary_parser(rule: Rule) -> encodings.Parser | None:
@@ -58,14 +61,22 @@ def records_of(value: Any, layout: Layout) -> list[tuple[str, Any]]:
         entries = [entry for item in items for entry in item.items()]
     else:
         raise ValueError(f"no object of records at {place}")
-    return [(key, each) for key, item in entries for each in (item if isinstance(item, list) else [item])]
+    records = ((key, each) for key, item in entries for each in (item if isinstance(item, list) else [item]))
+    return [(key, each) for key, item in records for each in (item if _has_records(item, layout) else [item])]
+
+
+def _has_records(item: Any, layout: Layout) -> bool:
+    """Return True for an inner list of records, and False for a row such as [time, value]."""
+    if not isinstance(item, list) or not all(isinstance(each, dict) for each in item):
+        return False
+    paths = (layout.name, layout.value, layout.time, *dict(layout.tags).values())
+    return not item or any(lookup(item[0], path) is not None for path in paths if path)
 
 
 class DocumentReader(JsonReader):
     def __init__(self, rule: Rule, kind: Type) -> None:
         super().__init__(rule, kind)
         self.parser = binary_parser(rule)
-        self.time_path = rule.event_time.path if rule.event_time else None
         self.layout = rule.layout
         if rule.format == "influx":
             self.layout = shapes.INFLUX
@@ -128,7 +139,10 @@ class DocumentReader(JsonReader):
         if layout.time:
             stated = lookup(record, layout.time)
             time = self._time(lookup(document, layout.time) if stated is None else stated, received_at)
-        points.begin_group(time, self._tags(key, record, document, layout))
+        marks = self._marks(record, document, layout.time if time is None else None)
+        if layout.value == shapes.KEPWARE.value and not self.rule.quality and lookup(record, ("q",)) is False:
+            marks += BAD
+        points.begin_group(time, self._tags(key, record, document, layout) + marks)
         name = None if layout.name is None else lookup(record, layout.name)
         if layout.name is not None and name is None:
             raise ValueError(f"a record without {'.'.join(layout.name)}")
@@ -153,6 +167,8 @@ class DocumentReader(JsonReader):
         label = describe(tags, list(tags))
         if len(label) > MAX_NAME_CHARACTERS:
             raise ValueError(f"tags longer than {MAX_NAME_CHARACTERS} characters")
+        for name in tags.keys() & MARK_TAGS:
+            tags[f"_{name}"] = tags.pop(name)
         return (*tags.items(), (SERIES_TAG, label))
 
 
@@ -206,6 +222,11 @@ class AutoReader(DocumentReader):
             if "\n" not in text:
                 raise
             return self._parse_lines(text)
+
+    def _is_meant_as_time(self, value: Any) -> bool:
+        if self.rule.event_time or self.layout.time:
+            return value is not None
+        return isinstance(value, str) and bool(DATE_LIKE.search(value[:MAX_TIME_CHARACTERS]))
 
     def _time(self, value: Any, received_at: int) -> int | None:
         """A time that was only guessed at is no error. Without a zone it needs --zone."""

@@ -20,9 +20,10 @@ from typing import Any, NamedTuple
 from spark.silver.documents import AutoReader, DocumentReader
 from spark.silver.formats import PADDING
 from spark.silver.layout import SERIES_TAG
+from spark.silver.marks import MARK_TAGS
 from spark.silver.points import NUMERIC_TEXT, QUANTITY, Points
 from spark.silver.rules import Rule, rule_of
-from spark.silver.shapes import IDENTITY_KEY, words
+from spark.silver.shapes import IDENTITY_KEY, TIME_KEYS, words
 from spark.silver.suggestions import (
     AUTO,
     GROUPED_NUMBER,
@@ -33,7 +34,7 @@ from spark.silver.suggestions import (
     toml_lines,
 )
 
-KINDS = ("mixed", "split", "text", "words")
+KINDS = ("mixed", "split", "time", "quality", "text", "words")
 MAX_ADVICE_PER_KIND = 12
 MAX_LISTED_TOPICS = 20
 MAX_SAMPLE_CHARACTERS = 200
@@ -49,6 +50,7 @@ DECIMAL_OR_COLUMNS = (
     'A decimal comma needs numbers = ["value"]; two readings need format = "csv" and columns = ["a", "b"].'
 )
 TWO_INTEGERS = re.compile(r"[-+]?\d+,\d+")
+TIME_IN_LIST = re.compile(rf"([^\[]+)(?:\[\d+\])+\.({'|'.join(TIME_KEYS)})")
 MIN_PATTERN_MESSAGES = 10  # fewer messages show a pattern by chance
 
 # These patterns are sought in a key as `words` spells it.
@@ -85,7 +87,7 @@ class Record(NamedTuple):
 
     message: int
     tags: dict[str, str]
-    has_time: bool
+    time: int | None
     numbers: dict[str, float]
     texts: dict[str, str]
 
@@ -112,7 +114,8 @@ class Trial:
         self.sensors: dict[str, list[Record]] = {}
         ends = [group[0] for group in points.groups[1:]] + [len(points.fields)]
         for (start, message, event_time, tags), end in zip(points.groups, ends, strict=False):
-            record = Record(message, dict(tags), event_time is not None, {}, {})
+            own_tags = {name: value for name, value in tags if name not in MARK_TAGS}
+            record = Record(message, own_tags, event_time, {}, {})
             for index in range(start, end):
                 if (number := points.numbers[index]) is not None:
                     record.numbers[points.fields[index]] = number
@@ -137,7 +140,7 @@ class Trial:
         reader = AutoReader(_rule(AUTO), "STRING")
         messages = dict.fromkeys(record.message for record in self.records)
         [(layout, _)] = Counter(reader.parse(self.payloads[index])[1] for index in messages).most_common(1)
-        has_times = any(record.has_time for record in self.records)
+        has_times = any(record.time is not None for record in self.records)
         return settings_of(layout if has_times else replace(layout, time=None)) | self.settings
 
 
@@ -153,17 +156,23 @@ def find_doubts(topic: str, payloads: Sequence[str]) -> list[Doubt]:
     texts = [text for payload in payloads if (text := payload.removeprefix("\ufeff").strip(PADDING))]
     while len(texts) > MIN_PATTERN_MESSAGES and sum(map(len, texts)) > MAX_EXAMINED_CHARACTERS:
         del texts[0]
-    messages = {}
+    messages: dict[str, str] = {}
     settings = ""
     sample = -1
     with suppress(Exception):  # advice is never worth a failed batch
         trial = first = Trial(texts, AUTO)
-        for kind, check in (("text", _check_text), ("split", _check_split), ("mixed", _check_mixed)):
+        for kind, check in (
+            ("text", _check_text),
+            ("split", _check_address),
+            ("split", _check_samples),
+            ("split", _check_split),
+            ("mixed", _check_mixed),
+        ):
             message, trial = check(trial)
             if message == NO_NUMBER and not re.search(r"\d", texts[-1]):
                 kind = "words"
             if message:
-                messages[kind] = printable(message)
+                messages[kind] = f"{messages.get(kind, '')} {printable(message)}".lstrip()
         if all(map(TWO_INTEGERS.fullmatch, texts)) and trial is not first:
             if messages.pop("mixed", None):  # as decimals they jump, which speaks for two columns
                 trial = first
@@ -255,11 +264,44 @@ def _mean_step(values: Sequence[float], distance: int = 1) -> float:
     return fmean([abs(b - a) for a, b in zip(values, values[distance:], strict=False)] or [0])
 
 
+def _is_counter(field: str) -> bool:
+    """Only the last key counts, because an envelope such as `uplink_message` says nothing about a value."""
+    return bool(COUNTER_KEY.search(words(field.rpartition(".")[2])))
+
+
 def _readings(records: Sequence[Record]) -> dict[str, list[float]]:
     """Return the numbers that vary, by field, without counters and clocks."""
     columns = _columns([record.numbers for record in records]).items()
-    varying = (each for each in columns if len(set(each[1])) > 1 and not COUNTER_KEY.search(words(each[0])))
+    varying = (each for each in columns if len(set(each[1])) > 1 and not _is_counter(each[0]))
     return dict(islice(varying, MAX_COMPARED_FIELDS))
+
+
+def _check_address(trial: Trial) -> tuple[str, Trial]:
+    """Look for a sensor that is named by its network address, although it states a lasting EUI."""
+    for record in trial.records:
+        for address in (name for name in record.tags if words(name).endswith(("addr", "address"))):
+            for eui in (name for name in (*record.tags, *record.texts) if words(name).endswith("dev eui")):
+                settings = trial.explicit_settings()
+                others = [path for path in settings.get("payload_tags", []) if path not in (address, eui)]
+                message = f"{_quoted(address)} names the sensor, so each new address starts a new series."
+                return message, trial.with_settings(settings | {"payload_tags": [eui, *others]})
+    return "", trial
+
+
+def _check_samples(trial: Trial) -> tuple[str, Trial]:
+    """Look for a list of timed samples whose fields are named by their index."""
+    fields = dict.fromkeys(name for record in trial.records for name in (*record.numbers, *record.texts))
+    lists = dict.fromkeys(found.groups() for found in map(TIME_IN_LIST.fullmatch, fields) if found)
+    for path, key in islice(lists, MAX_ADDED_TAGS):
+        settings = trial.explicit_settings()
+        if settings.get("records"):
+            break
+        better = trial.with_settings(settings | {"records": {"path": path, "time": key, "rest": True}})
+        # The gateways that heard one radio message also have times, but within the same second.
+        times = _columns([{str(each.message): each.time} for each in better.records if each.time is not None])
+        if any(max(each) - min(each) >= 10**6 for each in times.values()):
+            return f"Each index of {_quoted(path)} is a series, and the times in it are not used.", better
+    return "", trial
 
 
 def _check_split(trial: Trial) -> tuple[str, Trial]:
@@ -318,7 +360,7 @@ def _check_mixed(trial: Trial) -> tuple[str, Trial]:
 def _with_tag(settings: Settings, field: str) -> Iterator[Settings]:
     """Yield settings that make *field* a tag, for each way in which its name could be a path."""
     records = settings.pop("records", {})
-    if not records and (in_list := re.fullmatch(r"([^\[]*)\[\d+\]\.(.+)", field)):
+    if not records and (in_list := re.fullmatch(r"([^\[]*)(?:\[\d+\])+\.(.+)", field)):
         records = {"path": in_list[1], "rest": True} if in_list[1] else {}
         field = in_list[2]
     prefix = records["value"] + "." if "value" in records else ""
@@ -352,7 +394,7 @@ def _labels(records: Sequence[Record]) -> Iterator[Label]:
     for name, values in islice(varying, MAX_COMPARED_FIELDS):
         key = words(name)
         is_named = bool(LABEL_KEY.search(key) or IDENTITY_KEY.fullmatch(key))
-        if COUNTER_KEY.search(words(name.rpartition(".")[2])) or (not is_named and _is_status(name, values)):
+        if _is_counter(name) or (not is_named and _is_status(name, values)):
             continue
         labelled = [(row[name], each.numbers) for row, each in zip(rows, records, strict=True) if name in row]
         for field in readings:

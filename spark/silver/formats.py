@@ -10,10 +10,11 @@ from typing import Any
 
 from spark.silver import senml
 from spark.silver.ddl import Type, write_type
-from spark.silver.paths import lookup
-from spark.silver.points import Points
+from spark.silver.marks import UNREAD_TIME_TAG
+from spark.silver.paths import Path, lookup, spell_path
+from spark.silver.points import Points, Tags
 from spark.silver.rules import Rule
-from spark.silver.times import configured_zone, parse_time
+from spark.silver.times import MAX_TIME_CHARACTERS, configured_zone, parse_time
 from spark.silver.values import BOOLEANS, NUMBER, Converter, to_text
 
 SCALAR_TYPES: dict[str, Type] = {"number": "DOUBLE", "boolean": "BOOLEAN", "text": "STRING", "raw": "BINARY"}
@@ -113,6 +114,7 @@ class JsonReader(PayloadReader):
     def __init__(self, rule: Rule, kind: Type) -> None:
         super().__init__(rule, kind)
         self.zone = configured_zone(rule.event_time.zone if rule.event_time else rule.zone or "UTC")
+        self.time_path = rule.event_time.path if rule.event_time else None
         self.converter = Converter(coerce=True, zone=self.zone)
         needs_all_digits = rule.schema is not None and "DECIMAL(" in write_type(kind).upper()
         self.decoder = json.JSONDecoder(parse_float=Decimal if needs_all_digits else None, strict=False)
@@ -132,11 +134,25 @@ class JsonReader(PayloadReader):
         """Add the points of *value*, which is the declared part of *document*. Return the event time."""
         if isinstance(value, list):
             return self._add_array(points, value, received_at)
-        setting = self.rule.event_time
-        time = None if setting is None else self._time(lookup(document, setting.path), received_at)
-        points.begin_group(time)
+        path = self.time_path
+        time = None if path is None else self._time(lookup(document, path), received_at)
+        points.begin_group(time, self._marks(document, document, path if time is None else None))
         points.add_document(value)
         return time
+
+    def _marks(self, record: Any, document: Any, unread: Path | None) -> Tags:
+        """Return the marks of a record. *unread* is the path that should have given its time."""
+        marks = self.rule.quality.marks(record, document) if self.rule.quality else ()
+        if unread and self.rule.clock != "arrival":
+            stated = lookup(record, unread)
+            if stated is None:
+                stated = lookup(document, unread)
+            if self._is_meant_as_time(stated):
+                marks += ((UNREAD_TIME_TAG, f"{spell_path(unread)}={to_text(stated)[:MAX_TIME_CHARACTERS]}"),)
+        return marks
+
+    def _is_meant_as_time(self, value: Any) -> bool:
+        return value is not None
 
     def _declared(self, document: Any) -> Any:
         value = self.converter.convert(document, self.kind)
@@ -169,7 +185,7 @@ class JsonReader(PayloadReader):
                 whole = lookup(items, setting.path)  # a path such as [0].time
                 times = [self._time(whole if each is None else each, received_at) for each in stated]
             for index, (item, time) in enumerate(zip(items, times, strict=True)):
-                points.begin_group(time)
+                points.begin_group(time, self._marks(item, items, self.time_path if time is None else None))
                 points.add_document(item, "" if is_series else f"[{index}]")
         return max((time for time in times if time is not None), default=None)
 
@@ -178,7 +194,8 @@ class JsonReader(PayloadReader):
             self.missing_times += 1
             return None
         unit = self.rule.event_time.unit if self.rule.event_time else "iso"
-        time = parse_time(value, unit, self.zone, received_at)
+        pattern = self.rule.event_time.pattern if self.rule.event_time else ""
+        time = parse_time(value, unit, self.zone, received_at, pattern)
         if time is None:
             self.unreadable_times += 1
         return time

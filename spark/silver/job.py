@@ -8,7 +8,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from functools import reduce
 from typing import Any, NamedTuple
@@ -31,6 +31,7 @@ from spark.silver.tables import FORMAT_FILE, Silver
 from spark.silver.values import with_added_fields
 from spark.storage import make_folder, write_durably
 from spark.tables.base import IDENTITY, AppendOnly, Table
+from spark.tables.guest import cached
 from spark.tables.lake import DERIVED, CatalogLake, Lake
 
 CATCH_ALL = "auto"  # the built-in rule for topics that no other rule matches
@@ -83,6 +84,7 @@ class Decoder:
             self._progress = progress = self._silver.progress
             self._lake.check_format(self._silver.points)
             progress.notes["like_0_1"] = self.rules[0].like_0_1
+            progress.notes["settings"] = {rule.name: rule.settings for rule in self.rules}  # for advice
             if not progress.exists:
                 if any(table.partitions() for table in self._silver.all_tables()):  # the progress was lost
                     progress.attempted = ingest_progress(self._lake, "messages").position
@@ -302,15 +304,13 @@ class Decoder:
             sample = messages.where(f"pmod(hash(offset), {records // SAMPLED_RECORDS}) = 0")
             counts = _count(replace(decoded, messages=sample).rows, False)
             decoded = decoded.with_kinds(self._wider_kinds(decoded.kinds, counts))
-        try:
-            counts = _count(decoded.rows.persist(), topics is not None)
+        with ExitStack() as cache:
+            counts = _count(cache.enter_context(cached(decoded.rows)), topics is not None)
             if wider := self._wider_kinds(decoded.kinds, counts):
-                decoded.rows.unpersist()
+                cache.close()
                 decoded = decoded.with_kinds(wider)
-                counts = _count(decoded.rows.persist(), topics is not None)
+                counts = _count(cache.enter_context(cached(decoded.rows)), topics is not None)
             yield self._outcome(decoded, counts, topics is not None)
-        finally:
-            decoded.rows.unpersist()
 
     def _wider_kinds(self, kinds: Mapping[str, Type], counts: list[Any]) -> dict[str, Type]:
         wider = {}

@@ -17,7 +17,7 @@ def fingerprint_repr(settings: Any) -> str:
 
     Stored fingerprints hash the repr of a rule, so a new field must not show in rules that do not use it.
     """
-    values = ((each, getattr(settings, each.name)) for each in fields(settings))
+    values = ((each, getattr(settings, each.name)) for each in fields(settings) if each.compare)
     shown = (f"{each.name}={value!r}" for each, value in values if each.repr or value != each.default)
     return f"{type(settings).__name__}({', '.join(shown)})"
 

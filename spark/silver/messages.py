@@ -20,6 +20,7 @@ from spark.silver.documents import AutoReader, DocumentReader, binary_parser
 from spark.silver.encodings import GZIP_MAGIC, gunzip
 from spark.silver.formats import SCALAR_TYPES, JsonReader, PayloadReader, Reading, ScalarReader
 from spark.silver.layout import Layout
+from spark.silver.marks import mark_data_values, mark_faults
 from spark.silver.points import Points, Tags
 from spark.silver.rules import DOCUMENT_FORMATS, Router, Rule
 from spark.silver.sparkplug import EdgeNode
@@ -160,10 +161,7 @@ class MessageDecoder:
                         payload = gunzip(payload, rule.max_bytes)
                         expanded += len(payload)
                     reading = reader.read(points, topic, payload, received[position])
-                    if rule.numbers:
-                        points.read_quantities(rule.numbers)
-                    if rule.switches:
-                        points.read_switches()
+                    refine_points(points, rule, payload)
             except (ValueError, ArithmeticError, RecursionError) as error:
                 points.discard_message()
                 reader.on_quarantine(topic)
@@ -272,6 +270,19 @@ class Batch:
         ]
         ends = pc.cumulative_sum(pa.array(offsets, pa.int32()))
         return pa.ListArray.from_arrays(ends, pa.StructArray.from_arrays(parts, fields=list(GROUP)))
+
+
+def refine_points(points: Points, rule: Rule, payload: bytes) -> None:
+    """Apply the keys of *rule* that act on single points of the current message."""
+    if rule.numbers:
+        points.read_quantities(rule.numbers)
+    if rule.switches:
+        points.read_switches()
+    if b'"Value"' in payload:
+        guesses_times = rule.format == "auto" and not rule.event_time and rule.layout == Layout()
+        mark_data_values(points, reads_status=not rule.quality, reads_time=guesses_times)
+    if rule.faults:
+        mark_faults(points, rule.faults)
 
 
 def is_removal(rule: Rule, payload: bytes | None, retain: pa.Scalar, is_truncated: bool) -> bool:

@@ -16,6 +16,10 @@ def parse_path(text: str) -> Path:
     return tuple(PART.findall(text) if "`" in text else text.split(".")) if text else ()
 
 
+def spell_path(path: Path) -> str:
+    return ".".join(f"`{key}`" if "." in key and "`" not in key else key for key in path)
+
+
 @lru_cache(maxsize=1024)
 def _key_and_indexes(part: str) -> tuple[str, tuple[int, ...]]:
     found = INDEXED.fullmatch(part)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from decimal import Decimal
+from itertools import groupby
 from typing import Any
 
 from spark.schema import quoted
@@ -52,6 +53,28 @@ class Points:
         self._truncate(self.message_start)
         while self.groups and self.groups[-1][1] == self.message:
             self.groups.pop()
+
+    def message_groups(self) -> list[range]:
+        """Return the indexes of the points in each group of the current message."""
+        found = []
+        end = len(self.fields)
+        for start, message, _, _ in reversed(self.groups):
+            if message != self.message:
+                break
+            found.append(range(start, end))
+            end = start
+        return found[::-1]
+
+    def regroup(self, changes: Mapping[int, tuple[int | None, Tags]]) -> None:
+        """Give points of the current message, by index, another time (unless None) and further tags."""
+        if not changes:
+            return
+        ranges = self.message_groups()
+        groups = self.groups[-len(ranges) :]
+        del self.groups[-len(ranges) :]
+        for indexes, (_, message, time, tags) in zip(ranges, groups, strict=True):
+            for (own_time, added), run in groupby(indexes, lambda index: changes.get(index, (None, ()))):
+                self.groups.append((next(run), message, time if own_time is None else own_time, tags + added))
 
     def read_quantities(self, names: Collection[str]) -> None:
         """Give numbers to the texts of these fields in the current message, where they are quantities."""

@@ -12,8 +12,9 @@ from typing import Any
 
 from spark.errors import UNREADABLE, Refused
 from spark.silver.layout import SERIES_TAG, Layout, describe, fingerprint_repr, layout_of
+from spark.silver.marks import CLOCK_TAG, Faults, Quality, mark_settings
 from spark.silver.paths import parse_path
-from spark.silver.times import configured_zone
+from spark.silver.times import check_pattern, configured_zone
 
 DOCUMENT_FORMATS = ("json", "jsonl", "csv", "influx", "cbor", "msgpack", "protobuf", "python", "regex")
 FORMATS = (*DOCUMENT_FORMATS, "auto", "number", "text", "boolean", "raw", "sparkplug")
@@ -30,6 +31,7 @@ ZONE = re.compile(r"[+-]\d\d:\d\d|[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+)*")
 RESERVED = {"points"}
 KEYS = {"name", "filter", "format", "schema", "event_time", "tags", "max_bytes", "fallback", "timeout"}
 KEYS |= {"records", "payload_tags", "series", "compression", "encoding", "numbers", "switches"}
+KEYS |= {"quality", "faults", "clock"}
 KEYS.update(*FORMAT_KEYS.values())
 MAX_TIMEOUT_SECONDS = 3600
 DEFAULT = Path(__file__).parent.parent / "schemas.toml"
@@ -44,6 +46,9 @@ class EventTime:
     path: tuple[str, ...]
     unit: str = "iso"
     zone: str = "UTC"  # of times that name none
+    pattern: str = field(default="", repr=False)
+
+    __repr__ = fingerprint_repr
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,12 +77,24 @@ class Rule:
     switches: bool = field(default=False, repr=False)  # the texts ON and OFF also get 1 and 0
     encoding: str | None = field(default=None, repr=False)  # of text that is not UTF-8
     timeout: float = field(default=10.0, repr=False)  # seconds for one message; 0: run in this process
+    quality: Quality | None = field(default=None, repr=False)
+    faults: Faults = field(default=(), repr=False)
+    clock: str | None = field(default=None, repr=False)  # None: the device's, where that is plausible
+    table: dict[str, Any] = field(default_factory=dict, compare=False)  # as in the file
 
     __repr__ = fingerprint_repr
 
     @property
     def is_inferred(self) -> bool:
         return self.format in DOCUMENT_FORMATS and self.schema is None
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The keys that another rule needs to read payloads in the same way."""
+        found = {key: value for key, value in self.table.items() if key not in ("name", "filter")}
+        if self.zone and self.event_time and "event_time" in found:
+            found["event_time"] = found["event_time"] | {"zone": self.event_time.zone}
+        return found
 
     def tags_for(self, topic_name: str) -> dict[str, str] | None:
         """Name the topic's levels. A name with a leading * takes all levels that the others leave."""
@@ -95,6 +112,8 @@ class Rule:
         self, topic_name: str, of_topic: dict[str, str] | None, added: Sequence[tuple[str, str]]
     ) -> dict[str, str] | None:
         """Combine the tags of the topic and the payload, and name the series if the topic does not."""
+        if self.clock:
+            added = (*added, (CLOCK_TAG, self.clock))
         if not added and not self.series:
             return of_topic
         tags = dict(added) | (of_topic or {})
@@ -138,10 +157,15 @@ def load_rules(path: Path, zone: str | None = None, compat: str | None = None) -
         raise Refused(str(error)) from error
     except OSError as error:
         raise Refused(f"`rules`: {error}", UNREADABLE) from error
-    return [
-        replace(rule, zone=zone, event_time=rule.event_time and replace(rule.event_time, zone=zone))
-        for rule in rules
-    ]
+    built_in = [rule.table for rule in read_rules(DEFAULT)]
+    return [with_zone(rule, zone, rule.table in built_in) for rule in rules]
+
+
+def with_zone(rule: Rule, zone: str, is_built_in: bool) -> Rule:
+    """Apply --zone, unless the user has given the rule a zone of its own."""
+    if rule.event_time and (is_built_in or "zone" not in rule.table["event_time"]):
+        rule = replace(rule, event_time=replace(rule.event_time, zone=zone))
+    return replace(rule, zone=zone)
 
 
 def rules_of(raw: dict[str, Any], where: str = "rules", folder: Path = Path()) -> list[Rule]:
@@ -199,7 +223,9 @@ def rule_of(table: dict[str, Any], folder: Path = Path()) -> Rule:
         event_time=event_time_of(table.get("event_time"), table["format"]),
         tags=tags_of(table.get("tags", [])),
         max_bytes=size_of(table.get("max_bytes", Rule.__dataclass_fields__["max_bytes"].default)),
+        table=table,
         **payload_settings(table, folder),
+        **mark_settings(table, table["format"] in ("auto", *DOCUMENT_FORMATS)),
     )
 
 
@@ -302,14 +328,18 @@ def event_time_of(raw: dict[str, Any] | None, format: str) -> EventTime | None:
         raise RulesError('event_time is for format = "json" and other formats with fields')
     if not isinstance(raw, dict) or not isinstance(raw.get("path"), str):
         raise RulesError('event_time is a table with a path: { path = "time.at", unit = "ms" }')
-    if unknown := set(raw) - {"path", "unit", "zone"}:
+    if unknown := set(raw) - {"path", "unit", "zone", "pattern"}:
         raise RulesError(f"event_time: {', '.join(sorted(unknown))} is not known")
     unit, zone = raw.get("unit", "iso"), raw.get("zone", "UTC")
     if unit not in UNITS:
         raise RulesError(f"event_time: unit {unit!r} is none of {', '.join(UNITS)}")
     if not isinstance(zone, str) or not ZONE.fullmatch(zone):
         raise RulesError(f"event_time: zone {zone!r} is no zone")
-    return EventTime(path=parse_path(raw["path"]) or ("",), unit=unit, zone=zone)
+    if "pattern" in raw:
+        check_pattern(raw["pattern"])
+    return EventTime(
+        path=parse_path(raw["path"]) or ("",), unit=unit, zone=zone, pattern=raw.get("pattern", "")
+    )
 
 
 def tags_of(raw: Sequence[str]) -> tuple[str, ...]:

@@ -52,6 +52,8 @@ TELEGRAF = Layout(value=("fields",), time=("timestamp",), tags=_tags("name", "ta
 INFLUX = Layout(records=(), value=("fields",), time=("time",), tags=_tags("measurement", "tags"))
 KEPWARE = Layout(name=("id",), value=("v",), time=("t",))
 OPC_UA = Layout(value=("Payload",), time=("Timestamp",), tags=_tags("PublisherId", "DataSetWriterId"))
+OPC_UA_HEADERS = {"DataSetWriterId", "DataSetWriterName", "PublisherId", "WriterGroupName", "SequenceNumber"}
+OPC_UA_HEADERS |= {"MetaDataVersion", "MinorVersion", "Timestamp", "Status", "MessageType"}
 THINGSBOARD = Layout(value=("values",), time=("ts",))
 RTL_433 = Layout(time=("time",), tags=_tags("model", "channel", "id"))
 # The keys that a record must have, and those that it may have. Any other key could hold a measurement.
@@ -135,6 +137,8 @@ def _of_all(records: list[Any]) -> Layout:
     if not records or not all(isinstance(record, dict) for record in records):
         return PLAIN
     layouts = dict.fromkeys(_of_record(record, in_list=True) for record in records)
+    if OPC_UA in layouts and all("DataSetWriterId" in each or "Payload" not in each for each in records):
+        return OPC_UA  # a keep-alive has only headers
     fullest = max(layouts, key=lambda layout: (len(layout.tags), bool(layout.time)))
     if len(layouts) == 1:
         return fullest
@@ -195,6 +199,8 @@ def _is_sender(record: dict[str, Any], origin: str | int) -> bool:
 @lru_cache(maxsize=256)
 def _of_keys(keys: tuple[str, ...]) -> Keys:
     present = set(keys)
+    if "DataSetWriterId" in present and present <= OPC_UA_HEADERS:
+        return Keys(OPC_UA)
     for required, optional, layout in KNOWN:
         if required <= present and (optional is None or present <= required | optional):
             return Keys(layout)

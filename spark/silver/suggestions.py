@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import Any
 
 from spark.silver.layout import Layout
-from spark.silver.paths import Path
+from spark.silver.paths import spell_path
 from spark.silver.points import QUANTITY
 from spark.silver.times import has_zone, parse_time
 from spark.silver.values import NUMBER
@@ -61,7 +61,7 @@ def to_toml(value: Any) -> str:
         return f"{{ {', '.join(toml_lines(value))} }}" if value else "{}"
     if isinstance(value, list):
         return f"[{', '.join(map(to_toml, value))}]"
-    if isinstance(value, bool):
+    if isinstance(value, int | float):
         return str(value).lower()
     if "\\" in value and "'" not in value and value.isprintable():
         return f"'{value}'"
@@ -75,20 +75,16 @@ def toml_lines(table: Settings) -> list[str]:
 
 def settings_of(layout: Layout) -> Settings:
     """Return the keys of a rule that reads what `auto` reads with *layout*, but guesses nothing."""
-
-    def spelled(path: Path) -> str:
-        return ".".join(f"`{key}`" if "." in key else key for key in path)
-
     paths = {"path": layout.records, "name": layout.name, "value": layout.value}
-    records: Settings = {key: spelled(path) for key, path in paths.items() if path}
+    records: Settings = {key: spell_path(path) for key, path in paths.items() if path}
     records |= {key: value for key, value in (("key", layout.key), ("rest", layout.rest)) if value}
     settings = dict(AUTO)
     if records or not layout.tags:
         settings["records"] = records
     if layout.tags:
-        settings["payload_tags"] = [spelled(path) for _, path in layout.tags]
+        settings["payload_tags"] = [spell_path(path) for _, path in layout.tags]
     if layout.time:
-        settings["event_time"] = {"path": spelled(layout.time)}
+        settings["event_time"] = {"path": spell_path(layout.time)}
     return settings
 
 

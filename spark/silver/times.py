@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 from functools import lru_cache
@@ -23,6 +24,26 @@ NAMED_ZONE = re.compile(r":\d\d(?:[.,]\d+)? ?(?:[Zz]|UTC|GMT|[-+]\d|\[)")
 ORDINAL_DATE = re.compile(r"^(\d{4})-?(\d{3})(?=T|$)")
 LEAP_SECOND = re.compile(r"(?<=:59:)60")
 UNPADDED = re.compile(r"(?<=[-+T :])\d(?!\d)")
+DATE_PATTERNS = (
+    "%d.%m.%Y",
+    "%d/%m/%Y",
+    "%m/%d/%Y",
+    "%Y/%m/%d",
+    "%d-%m-%Y",
+    "%d.%m.%y",
+    "%d/%m/%y",
+    "%m/%d/%y",
+)
+NAMED_DATE_PATTERNS = (
+    "%d %b %Y",
+    "%d-%b-%Y",
+    "%d %B %Y",
+    "%b %d %Y",
+    "%b %d, %Y",
+    "%B %d, %Y",
+    "%a, %d %b %Y",
+)
+CLOCK_PATTERNS = ("%H:%M:%S", "%H:%M", "%H:%M:%S.%f", "%I:%M:%S %p", "%H:%M:%S %z", "%H:%M:%S GMT")
 # Short names that Spark accepts and the time zone database lacks.
 ZONE_ALIASES = {
     "ACT": "Australia/Darwin",
@@ -72,20 +93,23 @@ def configured_zone(name: str) -> tzinfo:
     return parse_zone(ZONE_ALIASES.get(name, name))
 
 
-def parse_time(value: object, unit: str, zone: tzinfo, near: int | None = None) -> int | None:
+def parse_time(
+    value: object, unit: str, zone: tzinfo, near: int | None = None, pattern: str = ""
+) -> int | None:
     """Return the time in *value*, or None if there is none. *zone* applies to text that names no zone.
 
     A local time in the hour that repeats when summer time ends is read as the one closer to *near*.
+    *pattern* is for `strptime`, and replaces ISO 8601.
     """
-    if isinstance(value, str):
-        text = value.strip()
+    if isinstance(value, str) or pattern:
+        text = str(value).strip()
         if len(text) > MAX_TIME_CHARACTERS:
             return None
         is_basic_date = unit == "iso" and len(text) == len("20260701")
-        if NUMBER.fullmatch(text) and not is_basic_date:
+        if NUMBER.fullmatch(text) and not is_basic_date and not pattern:
             return from_number(Decimal(text), unit)
         try:
-            moment = from_text(text, zone)
+            moment = from_pattern(text, pattern, zone) if pattern else from_text(text, zone)
             microseconds = (moment - EPOCH) // MICROSECOND
             if near is not None and isinstance(moment.tzinfo, ZoneInfo):
                 later = (moment.replace(fold=1) - EPOCH) // MICROSECOND
@@ -97,6 +121,36 @@ def parse_time(value: object, unit: str, zone: tzinfo, near: int | None = None) 
     if isinstance(value, int | float | Decimal) and not isinstance(value, bool):
         return from_number(value, unit)
     return None
+
+
+def from_pattern(text: str, pattern: str, zone: tzinfo) -> datetime:
+    moment = datetime.strptime(text, pattern)
+    return moment if moment.tzinfo else moment.replace(tzinfo=zone)
+
+
+def check_pattern(pattern: str) -> None:
+    """Raise ValueError unless *pattern* can read a whole date that it has written."""
+    example = datetime(2026, 11, 27, tzinfo=UTC)
+    with suppress(ValueError, TypeError, re.error):
+        if from_pattern(example.strftime(pattern), pattern, UTC) == example:
+            return
+    raise ValueError(f'event_time: pattern {pattern!r} must read a whole date, as "%d.%m.%Y %H:%M:%S" does')
+
+
+def guess_pattern(text: str, zone: tzinfo, near: int) -> tuple[str, int] | None:
+    """Return the pattern that puts *text* closest to *near*, and that time. ISO 8601 has the pattern ""."""
+    patterns = _patterns_like(re.sub("[0-9]", "1", text))
+    times = ((each, parse_time(text, "iso", zone, near, each)) for each in patterns)
+    found = [(pattern, time) for pattern, time in times if time is not None]
+    return min(found, key=lambda each: abs(each[1] - near), default=None)
+
+
+@lru_cache(maxsize=256)
+def _patterns_like(form: str) -> list[str]:
+    """Trying all patterns is slow, so a fleet whose times have one form shares the result."""
+    usual = (f"{date} {clock}" for date in (*DATE_PATTERNS, *NAMED_DATE_PATTERNS) for clock in CLOCK_PATTERNS)
+    patterns = ("", "%a %b %d %H:%M:%S %Y", *usual)
+    return [each for each in patterns if parse_time(form, "iso", UTC, pattern=each) is not None]
 
 
 def has_zone(text: str) -> bool:

@@ -22,6 +22,7 @@ from spark.tables.base import (
     struct_type,
     type_ddl,
 )
+from spark.tables.guest import refresh_in_host
 
 NEEDS_COLUMN_MAPPING = re.compile(r"[ ,;{}()\n\t=]")
 
@@ -87,6 +88,7 @@ class NativeTable(Table):
         self.create()
         self._conformed(rows).writeTo(self.identifier).append()
         crash_point("after commit")
+        refresh_in_host(self.session, self.identifier)
 
     def overwrite(self, keys: Collection[str], rows: DataFrame | None) -> None:
         if rows is not None:
@@ -94,12 +96,15 @@ class NativeTable(Table):
             self._conformed(rows).writeTo(self.identifier).overwrite(F.expr(condition(keys)))
         elif self.exists():
             self.session.sql(f"DELETE FROM {self.identifier} WHERE {condition(keys)}")
+        if self._exists:
+            refresh_in_host(self.session, self.identifier)
 
     def add_fields(self, column: StructField) -> None:
         stored = self.schema()[column.name].dataType
         if added := list(_added_fields(quoted(column.name), stored, column.dataType)):
             self._allow(StructType([column]))
             self.session.sql(f"ALTER TABLE {self.identifier} ADD COLUMNS ({', '.join(added)})")
+            refresh_in_host(self.session, self.identifier)
 
     def _properties(self, schema: StructType) -> str:
         """Return the table properties that *schema* needs, in SQL."""
@@ -130,6 +135,7 @@ class DeltaTable(NativeTable):
                 self.session.catalog.refreshTable(self.identifier)
         else:
             writer.saveAsTable(self.identifier)
+        refresh_in_host(self.session, self.identifier)
 
     def compact(self, key: str, partition: Partition) -> None:
         self.session.sql(f"OPTIMIZE {self.identifier} WHERE {condition([key])}")
@@ -175,6 +181,7 @@ class IcebergTable(NativeTable):
     def replace(self, rows: DataFrame) -> None:
         first, *others = map(F.col, self.definition.partitions)
         rows.writeTo(self.identifier).using("iceberg").partitionedBy(first, *others).replace()
+        refresh_in_host(self.session, self.identifier)
 
     def compact(self, key: str, partition: Partition) -> None:
         selection = f"where => {literal(condition([key]))}, options => map('min-input-files', '2')"

@@ -24,6 +24,7 @@ from spark.storage import (
 )
 from spark.tables.base import Definition, Partition, literal, struct_type
 from spark.tables.files import Files, FileTable, columns_in, is_data_file, read_files, write_files
+from spark.tables.guest import refresh_in_host
 from spark.tables.ownership import visible_files
 from spark.tables.staging import Staging
 
@@ -209,6 +210,7 @@ class RegisteredParquetTable(ParquetTable):
         self.session.sql(f"CREATE TABLE {self.identifier} {self._layout_clause(schema)} LOCATION {location}")
         if self.definition.partitions:
             self.session.catalog.recoverPartitions(self.identifier)
+        refresh_in_host(self.session, self.identifier)
         return schema
 
     def _prepare(self, written: Iterable[str]) -> None:
@@ -220,6 +222,7 @@ class RegisteredParquetTable(ParquetTable):
         if dropped := [_partition_clause(key) for key in emptied if key]:
             self.session.sql(f"ALTER TABLE {self.identifier} DROP IF EXISTS {', '.join(dropped)}")
         self.session.catalog.refreshTable(self.identifier)
+        refresh_in_host(self.session, self.identifier)
 
 
 def _partition_clause(key: str) -> str:

@@ -62,6 +62,7 @@ def travel(lake):
     assert pipeline.delete(topics="plant/oven") == {"messages": 3, "events": 0}
     assert pipeline.delete(before="2026-11-27") == {"messages": 2, "events": 0}
     assert lake.results() == {4: {"kw": 4}, 7: {"p": 2.5}, 8: {"t": 4.5}}
+    assert sorted(row.number for row in pipeline.table("gold/latest").collect()) == [2.5, 4, 4.5]
     topics = {row["topic"] for row in pipeline.table("gold/topics").collect()}
     assert topics == {"meter", "plant/x", "plant/fridge", "spBv1.0/g/NDATA/e"}
     [audit] = pipeline.table("gold/audit").collect()

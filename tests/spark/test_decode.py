@@ -94,6 +94,7 @@ def test_a_wider_type_converts_the_stored_rows(spark, tmp_path):
     assert duckdb.sql(query).fetchall() == [(21, None), (21.5, "on")]
 
 
+@pytest.mark.full
 def test_a_large_batch_gets_the_fields_that_its_sample_lacks(lake, monkeypatch):
     monkeypatch.setattr("spark.silver.job.SAMPLED_RECORDS", 3)
     lake.publish(*(("t", {"n": n, f"only_{n}": True}) for n in range(40)))
@@ -152,6 +153,7 @@ def test_a_kill_at_any_point_loses_and_repeats_nothing(lake, tmp_path_factory, a
     assert step >= 6
 
 
+@pytest.mark.full
 def test_an_interrupted_batch_is_decoded_with_the_corrected_rules(lake):
     lake.publish(("t", "1"))
     assert is_killed(lambda: lake.decode(RULE), 4, "after one table")
@@ -224,6 +226,7 @@ def test_compat_lasts_until_it_is_turned_off(lake):
     assert any(lake.out.glob("silver/zigbee/schema=1/date=*/**/*.parquet"))
 
 
+@pytest.mark.full
 def test_a_function_that_hangs_or_crashes_costs_only_its_message(lake):
     (lake.folder / "mine.py").write_text(
         "import os, time\ndef read(topic, data):\n    while data == b'loop': time.sleep(1)\n"

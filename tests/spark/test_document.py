@@ -132,13 +132,20 @@ def test_the_notebook_takes_the_log_of_a_real_broker_into_sql(spark, tmp_path, m
 def test_the_queries_for_dashboards(spark, tmp_path):
     lake = Lake(spark, tmp_path, database="dashboards")
     hour = int(time.time()) // 3600 * 3600 - 3600
-    for second, temperature in enumerate((20, 23)):
-        lake.publish(("plant/oven", {"temperature": temperature}), at=(hour + second) * 1_000_000)
+    samples = [{"ts": hour + 1, "temperature": 23, "door": "open"}, {"ts": hour, "temperature": 20}]
+    meter = [{"ts": hour + n * 500, "energy": kwh} for n, kwh in enumerate((123, 128, 0, 5))]
     lake.publish(("plant/fridge", {"id": "upper", "temperature": 4}), at=hour * 1_000_000)
-    lake.pipeline().run(lake.log)
+    lake.publish(("plant/oven", samples), ("meter", meter), at=(hour + 1500) * 1_000_000)
+    lake.decode().update_sensors()
     queries = blocks(ROOT / "docs" / "analytics/spark-decoding.md", "sql")
-    latest, hourly, local = (spark.sql(query.replace("iot.", "dashboards.")) for query in queries)
-    assert dict(latest.select("series", "value").collect()) == {"plant/oven": 23, "plant/fridge id=upper": 4}
+    latest, silent, consumed, hourly, wide, local = (
+        spark.sql(query.replace("iot.", "dashboards.")) for query in queries
+    )
+    assert {row.text or row.number for row in latest.collect()} == {23, "open", 4, 5}
+    quiet = {(row.series, row.field) for row in silent.collect() if row.series != "meter"}
+    assert quiet == {("plant/oven", "temperature")}
+    assert [row[2:] for row in consumed.collect()] == [(123, 5, 10)]
+    assert wide.where("series = 'plant/oven'").select("temperature", "humidity").collect() == [(21.5, None)]
     assert dict(hourly.select("series", "value").collect()) == {
         "plant/oven": 21.5,
         "plant/fridge id=upper": 4,

@@ -82,6 +82,28 @@ def test_follow_ingests_reloads_rules_retries_compacts_and_reports(
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("more", [[], ["--sensors-only"]])
+def test_follow_does_not_wait_after_its_first_report_and_reports_at_the_end(
+    spark, tmp_path, monkeypatch, more
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(command, "REPORT_PAUSE_FACTOR", 10_000)
+    lake = Lake(spark, tmp_path)
+
+    def steps():
+        for topic in "bc":
+            lake.publish((topic, "1"))
+            yield False
+            assert len(lake.rows("gold/latest")) == 2
+
+    lake.publish(("a", "1"))
+    monkeypatch.setattr("spark.pipeline.Ending", lambda: Script(steps()))
+    assert command.main(["--log=log", "--out=out", "--format=json", "--follow", *more]) == 0
+    assert len(lake.rows("gold/latest")) == 3
+    assert (tmp_path / "report.json").exists() == (not more)
+
+
+@pytest.mark.full
 def test_sigterm_ends_follow(tmp_path):
     jvm.require_java()
     samples = [sys.executable, "-m", "spark.tools.samples", "--log", tmp_path / "log", "--messages", "10"]

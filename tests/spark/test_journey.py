@@ -41,6 +41,7 @@ def test_in_a_file_system_of_the_session(spark, tmp_path):
     travel(lake)
 
 
+@pytest.mark.full
 def test_a_catalog_that_forgot_its_tables_is_told_again(spark, tmp_path):
     """The default catalog of a notebook's session ends with the session."""
     database = f"iot_{uuid.uuid4().hex}"

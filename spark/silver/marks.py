@@ -1,0 +1,113 @@
+"""Mark the points whose quality or time needs care. `gold/readings.py` acts on the marks.
+
+A mark is a tag with a reserved name, so it needs no column and is never part of a series' name.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from datetime import UTC
+from typing import Any, NamedTuple
+
+from spark.silver.paths import Path, lookup, parse_path
+from spark.silver.points import Points, Tags
+from spark.silver.times import parse_time
+
+QUALITY_TAG = "_quality"  # good, bad or fault
+CLOCK_TAG = "_clock"  # the clock that the rule trusts
+UNREAD_TIME_TAG = "_unread_time"  # path=text of a time that could not be read
+MARK_TAGS = (QUALITY_TAG, CLOCK_TAG, UNREAD_TIME_TAG)
+CLOCKS = ("device", "arrival")
+GOOD: Tags = ((QUALITY_TAG, "good"),)
+BAD: Tags = ((QUALITY_TAG, "bad"),)
+FAULT: Tags = ((QUALITY_TAG, "fault"),)
+
+DATA_VALUE_FIELD = re.compile(r"(.*\.|)Value(?:[.\[].*)?", re.DOTALL)
+STATUS_FIELDS = [key + part for key in ("StatusCode", "Status") for part in ("", ".Code", ".Symbol")]
+FIRST_UNCERTAIN_CODE = 0x4000_0000  # the top two bits of an OPC UA StatusCode are its severity
+
+Faults = tuple[tuple[str | None, float | str], ...]  # a field, or None for all fields, and a value
+
+
+class Quality(NamedTuple):
+    path: Path
+    good: tuple[str, ...]
+
+    def marks(self, record: Any, document: Any) -> Tags:
+        """Return no mark if the quality is absent, because many devices state only a bad one."""
+        stated = lookup(record, self.path)
+        if stated is None:
+            stated = lookup(document, self.path)
+        if stated is None:
+            return ()
+        return GOOD if _normalized(stated) in self.good else BAD
+
+
+def _normalized(quality: object) -> str:
+    return str(quality).strip().lower().removesuffix(".0")
+
+
+def mark_settings(table: Mapping[str, Any], has_fields: bool) -> dict[str, Any]:
+    """Read the keys `quality`, `faults` and `clock` of a rule. Raise ValueError."""
+    found: dict[str, Any] = {}
+    if "clock" in table:
+        if table["clock"] not in CLOCKS:
+            raise ValueError(f'clock must be "device" or "arrival", not {table["clock"]!r}')
+        found["clock"] = table["clock"]
+    if "quality" in table:
+        if not has_fields:
+            raise ValueError('quality is for format = "json" and other formats with fields')
+        match table["quality"]:
+            case {"path": str(path), "good": good, **rest} if path and _is_value_list(good) and not rest:
+                found["quality"] = Quality(parse_path(path), tuple(map(_normalized, good)))
+            case _:
+                raise ValueError('quality is a table such as { path = "q", good = [192] }')
+    if "faults" in table:
+        by_field = table["faults"] if isinstance(table["faults"], dict) else {None: table["faults"]}
+        if not all(map(_is_value_list, by_field.values())):
+            raise ValueError('faults is a list of values, or a table such as { "probe.t" = [-127, 85] }')
+        found["faults"] = tuple((field, value) for field, values in by_field.items() for value in values)
+    return found
+
+
+def _is_value_list(raw: object) -> bool:
+    return isinstance(raw, list) and bool(raw) and all(isinstance(each, str | int | float) for each in raw)
+
+
+def mark_faults(points: Points, faults: Faults) -> None:
+    """Mark the points of the current message that have a fault value."""
+    points.regroup(
+        {
+            index: (None, FAULT)
+            for index in range(points.message_start, len(points.fields))
+            for field, value in faults
+            if field in (None, points.fields[index]) and value in (points.numbers[index], points.texts[index])
+        }
+    )
+
+
+def mark_data_values(points: Points, reads_status: bool, reads_time: bool) -> None:
+    """Give each OPC UA DataValue of the current message its own status and source time."""
+    changes = {}
+    for index, prefix, values in _data_values(points):
+        is_bad = reads_status and any(_is_bad_status(values.get(prefix + name)) for name in STATUS_FIELDS)
+        time = parse_time(values.get(f"{prefix}SourceTimestamp"), "iso", UTC) if reads_time else None
+        if is_bad or time is not None:
+            changes[index] = (time, BAD if is_bad else ())
+    points.regroup(changes)
+
+
+def _data_values(points: Points) -> Iterator[tuple[int, str, dict[str, float | str | None]]]:
+    """Yield the index of each point called Value, its parent's name, and the values of its record."""
+    for indexes in points.message_groups():
+        values = {points.fields[index]: points.numbers[index] or points.texts[index] for index in indexes}
+        for index in indexes:
+            if found := DATA_VALUE_FIELD.fullmatch(points.fields[index]):
+                yield index, found[1], values
+
+
+def _is_bad_status(status: float | str | None) -> bool:
+    if isinstance(status, str):
+        return status.startswith(("Bad", "Uncertain"))
+    return status is not None and status >= FIRST_UNCERTAIN_CODE

@@ -1,0 +1,212 @@
+"""The sensor tables against a reference in pandas, and the advice on times and qualities."""
+
+import random
+import shutil
+import tomllib
+from datetime import UTC, datetime
+from itertools import count
+from zoneinfo import ZoneInfo
+
+import pandas as pd
+import pytest
+
+from spark.frames import decode, read_log, readings, summarize
+from tests.spark import jvm
+from tests.spark.decoding import NOON, RULE, SECOND, sparkplug
+from tests.spark.lake import Lake, is_killed
+
+FULL = pytest.mark.full
+NOW = NOON // SECOND
+DAY = 86_400
+SUMMER_ENDS = int(datetime(2021, 10, 31, 1, tzinfo=UTC).timestamp())  # and the month, a day later
+METERS = RULE | {
+    "schema": "v STRING",
+    "event_time": {"path": "at", "zone": "Europe/Berlin", "pattern": "%d.%m.%Y %H:%M:%S"},
+    "quality": {"path": "q", "good": [192]},
+    "faults": [-127],
+}
+STATISTICS = ["count", "sum", "min", "max", "first_value", "last_value", "increase"]
+
+
+def random_stream(rng):
+    """Return messages of meters in the order of arrival. `stated` is the true time of the device's clock."""
+    messages = []
+    for series in "abc":
+        level = rng.randrange(100)
+        starts = [SUMMER_ENDS + shift for shift in (-2 * DAY, -4200, -600, 3000, DAY - 4200, 3 * DAY)]
+        for time in sorted(
+            start + rng.randrange(0, 1200, 100) for start in rng.sample(starts, 5) for _ in range(5)
+        ):
+            level = rng.randrange(3) if rng.random() < 0.1 else level + rng.randrange(4)
+            message = {
+                "series": series,
+                "stated": rng.choice([time] * 8 + [None, 60]),
+                "v": str(rng.choice([level] * 8 + [-127, "off line"])),
+                "q": rng.choice([192] * 7 + [0]),
+            }
+            # In the hour that will repeat, only a prompt arrival shows which time is meant.
+            delays = [1] if -3600 <= time - SUMMER_ENDS < 0 else [1, 1, 1, 3000, 6 * DAY]
+            for _ in range(rng.choice([1, 1, 2, 3])):
+                messages.append(message | {"arrival": time + rng.choice(delays), "client": rng.choice("xxy")})
+    return sorted(messages, key=lambda each: each["arrival"])
+
+
+def publish(lake, messages):
+    for each in messages:
+        local = each["stated"] and datetime.fromtimestamp(each["stated"], ZoneInfo("Europe/Berlin"))
+        payload = {"v": each["v"], "q": each["q"], "at": local and f"{local:%d.%m.%Y %H:%M:%S}"}
+        lake.publish((each["series"], payload), at=each["arrival"] * SECOND, client=each["client"])
+
+
+def reference(messages):
+    """Return the counts of the audit, the intervals and the latest values."""
+    rows = pd.DataFrame(messages)
+    rows["timed"] = (rows.arrival - rows.stated.astype(float)).between(-300, 366 * DAY)
+    rows["time"] = rows.stated.where(rows.timed, rows.arrival).astype(int)
+    rows["number"] = pd.to_numeric(rows.v, errors="coerce")
+    good = rows[(rows.q == 192) & (rows.number != -127)]
+    used = good[~(good.timed & good.duplicated(["series", "time", "v", "timed"]))]
+    used = used.sort_values("time", kind="stable")
+    numbers = used.dropna(subset="number")
+    step = numbers.groupby("series").number.diff().fillna(0)
+    groups = numbers.assign(step=step.where(step >= 0, numbers.number)).groupby(
+        ["series", numbers.time // 600 * 600]
+    )
+    intervals = groups.number.agg(["count", "sum", "min", "max", "first", "last"]).join(groups.step.sum())
+    return (
+        [len(used), len(good) - len(used), len(rows) - len(good), sum(~used.timed)],
+        sorted((*key, *values) for key, *values in intervals.itertuples()),
+        sorted(used.groupby("series")[["time", "v"]].last().itertuples(name=None)),
+    )
+
+
+def as_intervals(rows):
+    numeric = (row for row in rows if row["count"])
+    return sorted(
+        (row["series"], row["event_time"].timestamp(), *(row[name] for name in STATISTICS)) for row in numeric
+    )
+
+
+def check(lake, messages):
+    counts, intervals, latest = reference(messages)
+    quality = lake.rows("gold/quality")
+    assert [sum(row[name] for row in quality) for name in ("used", "repeated", "bad", "by_arrival")] == counts
+    assert as_intervals(lake.rows("gold/intervals")) == intervals
+    found = [(row["series"], row["time"].timestamp(), row["text"]) for row in lake.rows("gold/latest")]
+    assert sorted(found) == latest
+    assert sum(row["sum"] for row in lake.rows("gold/values")) == sum(each[3] for each in intervals)
+
+
+def check_batches(lake, seed, batches):
+    rng = random.Random(seed)
+    messages = random_stream(rng)
+    start = 0
+    for end in (*sorted(rng.sample(range(10, len(messages)), batches - 1)), len(messages)):
+        publish(lake, messages[start:end])
+        lake.decode(METERS).update_sensors()
+        check(lake, messages[:end])
+        start = end
+    return messages
+
+
+@pytest.mark.parametrize(
+    ("seed", "batches"), [(0, 2), *(pytest.param(seed, 2 * seed - 1, marks=FULL) for seed in (1, 2, 3))]
+)
+def test_tables_agree_with_pandas_after_each_batch(spark, tmp_path, seed, batches):
+    lake = Lake(spark, tmp_path)
+    check_batches(lake, seed, batches)
+    assert not (lake.out / "gold" / "rates").exists()
+
+
+@FULL
+def test_functions_deletions_and_rebuilt_tables_agree_with_pandas(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    with jvm.as_if_large(spark):
+        messages = check_batches(lake, 4, 2)
+    points = decode(read_log(spark, lake.log), tmp_path / "rules.toml").points
+    assert as_intervals(summarize(points).collect()) == reference(messages)[1]
+    lake.pipeline().delete(clients="y")
+    messages = [each for each in messages if each["client"] != "y"]
+    check(lake, messages)
+    lake.pipeline().delete(before="2021-10-31")
+    messages = [each for each in messages if each["arrival"] >= SUMMER_ENDS - 3600]
+    check(lake, messages)
+    shutil.rmtree(lake.out / "gold" / "sensor_days")
+    lake.pipeline().update_sensors()
+    check(lake, messages)
+    lake.pipeline().delete(topics="#")
+    assert [lake.rows(f"gold/{name}") for name in ("readings", "intervals", "latest")] == [[], [], []]
+
+
+@FULL
+def test_a_late_reading_corrects_a_later_month_despite_kills(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    messages = [
+        {"series": "a", "stated": NOW - age * DAY, "v": v, "q": 192, "arrival": NOW + n * 3600, "client": "x"}
+        for n, (age, v) in enumerate([(90, "10"), (0, "30"), (45, "14")])
+    ]
+    publish(lake, messages[:2])
+    lake.decode(METERS).update_sensors()
+    publish(lake, messages[2:])
+    pipeline = lake.decode(METERS)
+    step = next(step for step in count(0, 4) if not is_killed(pipeline.update_sensors, step))
+    assert step > 16
+    check(lake, messages)
+
+
+@FULL
+def test_the_run_names_doubtful_topics_and_its_rules_settle_them(spark, tmp_path, capsys):
+    payloads = {
+        "history": {"time": "2015-02-02T14:19:00+00:00", "t": 1},
+        "unset": {"time": "1970-01-01T00:00:09Z", "t": 1},
+        "tele/plug/SENSOR": {"Time": "2026-11-27T04:00:00", "t": 1},
+        "dots": {"timestamp": "27.11.2026 13:00:00", "t": 1, "h": "40 %"},
+        "slashes": {"timestamp": "11/27/2026 07:00:00 AM", "t": 1},
+        "month": {"time": "27 Nov 2026 12:00", "t": 1},
+        "local": {"time": "2026-11-27 17:30:00", "t": 1},
+        "influx": "oven,quality=192 t=21.5",
+        "field": {"t": -999, "quality": "BAD"},
+    }
+    lake = Lake(spark, tmp_path)
+    lake.publish(*payloads.items(), ("fine", {"ts": NOW - 5000, "t": 1}), at=NOON + SECOND)
+    report = lake.decode(adopts_rules=True).report()
+    assert sorted(topic for each in report["doubts"] for topic in each["topics"]) == sorted(payloads)
+    advice = "#" + capsys.readouterr().err.partition("# Check these topics")[2]
+    assert "steadily 9 h behind" in advice and tomllib.loads(advice)
+    (tmp_path / "rules.toml").write_text(f"builtin = true\n{advice}")
+    pipeline = lake.pipeline(rules=tmp_path / "rules.toml")
+    pipeline.redo()
+    assert pipeline.report()["doubts"] == []
+    times = {
+        row["series"]: row["time"].timestamp() for row in lake.rows("gold/latest") if row["field"] == "t"
+    }
+    assert times == dict.fromkeys(["tele/plug/SENSOR", "dots", "slashes", "month", "local"], NOW) | {
+        "history": datetime(2015, 2, 2, 14, 19, tzinfo=UTC).timestamp(),
+        "unset": NOW + 1,
+        "influx measurement=oven quality=192": NOW + 1,
+        "fine": NOW - 5000,
+    }
+
+
+def test_users_tags_are_not_mistaken_for_marks(spark, tmp_path):
+    tags = ("quality=192", "quality=0", "quality=GOOD", "command=true", "_quality=bad", "quality=BAD")
+    lake = Lake(spark, tmp_path)
+    lake.publish(*(("t", f"m,{tag} v=1") for tag in tags))
+    lake.publish(sparkplug("NBIRTH", "birth"), sparkplug("NDATA", "quality"))
+    lake.publish(("old", {"ts": 1_422_886_740, "v": 1}))
+    rows = readings(decode(read_log(spark, lake.log)).points, clock="device")
+    found = rows.where("offset != 6").orderBy("offset", "number").collect()
+    assert [row.used for row in found] == [True] * 5 + [False, False, True, False, True]
+    assert (found[-1].time.year, found[-1].time_source) == (2015, "device")
+
+
+@FULL
+def test_a_stream_counts_a_timed_repeat_once(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    lake.publish(*[("timed", {"ts": NOW, "mm": 5}), ("untimed", {"mm": 5})] * 2)
+    batch = read_log(spark, lake.log)
+    batch.write.parquet(str(tmp_path / "in"))
+    points = decode(spark.readStream.schema(batch.schema).parquet(str(tmp_path / "in"))).points
+    writer = summarize(readings(points, watermark="1 hour")).writeStream.format("memory").queryName("rain")
+    writer.outputMode("update").trigger(availableNow=True).start().awaitTermination()
+    assert dict(spark.sql("SELECT series, sum FROM rain").collect()) == {"timed": 5, "untimed": 10}
