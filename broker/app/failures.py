@@ -63,4 +63,5 @@ def _is_named(error: BaseException, names: re.Pattern[str]) -> bool:
 
 
 def describe_error(error: BaseException) -> str:
-    return printable(" ".join("".join(traceback.format_exception_only(error)).split()))
+    text = "".join(traceback.format_exception_only(error)).removeprefix("broker.errors.")
+    return printable(" ".join(text.split()))

@@ -160,6 +160,8 @@ class Runner:
             self._hanging.pop(running, None)
         for lane in lanes:
             self.schedule.release(lane)
+        if running.is_probe and not any(lane.is_stalled for lane in lanes):
+            self.schedule.repeat_probe()
         # The rest of a lane that a malformed message has cut off has waited already.
         self._start_calls(any(lane.deliveries and lane.deliveries[0] is each for lane, each in running.items))
 

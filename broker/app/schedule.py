@@ -218,6 +218,11 @@ class Schedule:
         self._is_suspended = False
         self._end_outage()
 
+    def repeat_probe(self) -> None:
+        """Probe again at once if a bad message has left it open whether a declared outage is over."""
+        if self._is_suspended:
+            self._probe()
+
     def _suspend(self, seconds: float | None) -> None:
         if seconds and (self._probes or not self._is_suspended or seconds > self._timers.remaining(PROBE)):
             self._timers.start(PROBE, seconds, self._probe)

@@ -98,6 +98,19 @@ def test_declared_outage_stops_every_call_for_its_delay(app, mqtt):
         assert (errors(mqtt), len(seen)) == ({}, count)
 
 
+def test_bad_messages_do_not_prolong_a_declared_outage(app, mqtt):
+    outcomes = [Unavailable(retry_after=300), *[Reject()] * 5]
+
+    @app.on("t")
+    async def send():
+        raise outcomes.pop(0)
+
+    for number in range(5):
+        mqtt.publish("t", number, qos=1)
+    mqtt.clock.advance(301, keep_connected=True)
+    assert len(errors(mqtt)) == 5
+
+
 def test_bad_message_in_a_batch_costs_only_itself(app, mqtt):
     stored = []
 

@@ -10,13 +10,20 @@ const result = byId("dead-result");
 let path;
 
 const text = value => html("div", { class: "mono clip", title: value }, value);
+
+function reason(letter) {
+  const cell = html("div", {}, letter.error || letter.reason.replaceAll("_", " "));
+  Object.assign(cell.style, { whiteSpace: "normal", overflowWrap: "anywhere", minWidth: "16ch", maxWidth: "40ch" });
+  return cell;
+}
+
 const letters = new PagedTable(byId("dead-list"), () => ({
   path,
   emptyText: "There are no dead letters.",
   columns: [
     ["Index", letter => count(letter.index), "number"],
     ["Consumer", letter => text(letter.consumer), "optional"],
-    ["Reason", letter => (letter.error ? text(letter.error) : letter.reason.replaceAll("_", " ")), "optional"],
+    ["Reason", reason, "optional"],
     ["Topic", letter => text(letter.topic), "optional"],
     ["Time", letter => new Date(letter.time).toLocaleString(), "optional"],
     ["Payload", letter => text(letter.payload)],
