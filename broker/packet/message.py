@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from json import loads
 from math import ceil
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from broker.packet import raw as raw_packets
 from broker.packet.enums import Version
@@ -96,12 +96,14 @@ Frames = dict[int, tuple[bytes, bytes]]  # (5.0 or not, qos, retain) in four bit
 NEVER_ROUTED: Final = -1e15  # `expires_at` of a QoS 2 placeholder, which is acknowledged but not routed
 
 
-class Arrival(NamedTuple):
+class Arrival:
     """The `mark` of a message that a handler gets."""
 
-    id: str
-    received_at: datetime
-    user_name: str | None
+    # Written out, because mypyc evaluates the annotations of fields, and datetime is slow to import.
+    def __init__(self, identity: str, received_at: datetime, user_name: str | None) -> None:
+        self.id = identity
+        self.received_at = received_at
+        self.user_name = user_name
 
 
 @dataclass(slots=True, init=False)
