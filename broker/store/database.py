@@ -12,6 +12,7 @@ from broker.runtime import system
 from broker.store.base import Row, Table, full_error
 from broker.store.schema import APPLICATION_ID, COLUMNS, FORMAT, column_names, tables_of
 
+FILE_MAGIC = b"SQLite format 3\0"
 BUSY_TIMEOUT_SECONDS = 5.0  # how long another program may hold SQLite's write lock
 CACHED_STATEMENTS = 256  # each table needs one for each row count; see statements.py
 

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from broker.errors import StoreError
 from broker.runtime import system
-from broker.store.database import is_out_of_space
+from broker.store.database import FILE_MAGIC, is_out_of_space
 from broker.store.files import size_of
 
 FIRST_RELEASE_BYTES = 128 << 10
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class Reserve:
-    """The file `<store>-reserve`. It contains only zeros. Only the holder of the store's lock uses it."""
+    """The file `<store>-reserve`. Its contents mean nothing. Only the holder of the store's lock uses it."""
 
     def __init__(self, store_path: str) -> None:
         self._path = store_path + "-reserve"
@@ -28,11 +28,11 @@ class Reserve:
         return size_of(self._path)
 
     def check_contents(self) -> None:
-        """Raise StoreError if another file has this name, such as a spare copy of the store."""
+        """Raise StoreError if a database has this name. Any other bytes may be what a power cut has left."""
         if not self.size:
             return
         with contextlib.suppress(OSError), open(self._path, "rb") as file:  # `resize` tolerates errors too
-            if any(file.read(system.BLOCK_BYTES)):
+            if file.read(len(FILE_MAGIC)) == FILE_MAGIC:
                 raise StoreError(
                     f"{self._path}: contains data, but the store needs this name for its headroom; "
                     "move the file away"

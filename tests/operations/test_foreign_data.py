@@ -308,7 +308,7 @@ ROWS = [
         row(f"store {words.split()[0]}: SQLite", f"store {words}", [database("db")], NO_STORE)
         for words in ("verify @db", "dump @db", "compact @db", "backup @db @new", "salvage @db @new")
     ),
-    row("store compact: reserve", "store compact @db", [STORE, file("db-reserve")], "contains data"),
+    row("store compact: reserve", "store compact @db", [STORE, database("db-reserve")], "contains data"),
     *(
         row(f"store {action}: {name}", f"store {action} @db @{target}", [STORE, data], first, later)
         for action in ("backup", "salvage")

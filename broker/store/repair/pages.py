@@ -11,9 +11,9 @@ import struct
 from typing import IO
 
 from broker.runtime import system
+from broker.store.database import FILE_MAGIC
 
 FILE_HEADER_BYTES = 100
-FILE_MAGIC = b"SQLite format 3\0"
 PAYLOAD_FRACTIONS = b"\x40\x20\x20"  # bytes 21 to 23 of every file header
 DEFAULT_PAGE_BYTES = 4096
 PAGE_NUMBER = struct.Struct(">I")
