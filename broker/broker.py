@@ -524,18 +524,32 @@ class Broker(Router):
         return await self._in_loop(lambda: self._management.list_users(self._operations.accounts(listener)))
 
     async def add_user(
-        self, user_name: str, password: str | bytes, rules: Sequence[str] = (), *, listener: str = ""
+        self,
+        user_name: str,
+        password: str | bytes,
+        rules: Sequence[str] = (),
+        *,
+        listener: str = "",
+        iterations: int | None = None,
     ) -> None:
         """Add a user to the password file, and add *rules* to any that it has. It can connect at once.
+
+        *iterations* is the cost of the hash. The default is slow; 1 suits a password with 128 random bits.
 
         Raise AlreadyExists, ConfigError for an invalid argument or file, and BrokerError if the broker has
         no such file or cannot write it. In a cluster, change every node, and raise if one does not answer.
         """
-        await self._change_users("add_user", listener, user_name=user_name, password=password, rules=rules)
+        await self._change_users(
+            "add_user", listener, user_name=user_name, password=password, rules=rules, iterations=iterations
+        )
 
-    async def set_password(self, user_name: str, password: str | bytes, *, listener: str = "") -> None:
+    async def set_password(
+        self, user_name: str, password: str | bytes, *, listener: str = "", iterations: int | None = None
+    ) -> None:
         """Change a user's password, and disconnect its clients. Raise NotFound, or as `add_user` does."""
-        await self._change_users("set_password", listener, user_name=user_name, password=password)
+        await self._change_users(
+            "set_password", listener, user_name=user_name, password=password, iterations=iterations
+        )
 
     async def delete_user(self, user_name: str, *, listener: str = "") -> None:
         """Remove a user's password and rules, and end its sessions. Raise as `set_password` does.

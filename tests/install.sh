@@ -30,6 +30,8 @@ missing_packages() {
     compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || echo libfaketime
     [ "$full" != --full ] || has mvn || echo maven
     [ "$full" != --full ] || has buildah || echo buildah
+    [ "$full" != --full ] || [ -e /usr/include/mbedtls/x509_crt.h ] || echo libmbedtls-dev
+    [ "$full" != --full ] || [ -e /usr/include/bearssl/bearssl.h ] || echo libbearssl-dev
     [ "$full" != --full ] || PATH=$PATH:/usr/sbin has debootstrap || echo debootstrap
     if needs_wine; then
         has wine || printf '%s\n' wine wine64

@@ -159,7 +159,7 @@ def link(name):
 
 def database(name, journal_mode="DELETE"):
     def prepare(scene):
-        (name).unlink(missing_ok=True)
+        Path(name).unlink(missing_ok=True)
         with closing(sqlite3.connect(name)) as db:
             db.execute(f"PRAGMA journal_mode = {journal_mode}")
             db.executescript("CREATE TABLE message (text); INSERT INTO message VALUES ('mine')")

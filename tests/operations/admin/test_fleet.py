@@ -127,6 +127,13 @@ def test_names_stay_text_and_chosen_passwords_stay_slow(ctl):
     assert "cy:$7$210000$" in Path("passwords").read_text()
 
 
+def test_program_chooses_the_cost_of_a_hash(site):
+    site.run(site.broker.add_user("cy", "x", iterations=1))
+    site.run(site.broker.set_password("ann", "x", iterations=7))
+    text = Path("passwords").read_text()
+    assert "cy:$7$1$" in text and "ann:$7$7$" in text
+
+
 def test_cheap_logins_pass_slow_ones_from_the_same_address(site, ctl, monkeypatch):
     site.request("POST", "user-imports", {"users": [f"slow:{hash_pbkdf2(b'x', 5000)}"]})
     generated = ctl("user", "add", "cy", "--random").split()[-1]
