@@ -48,7 +48,7 @@ from broker.runtime.threads import (
     call_in_loop,
     runs_in_other_thread,
 )
-from broker.runtime.timing import sleep
+from broker.runtime.timing import elapsed, sleep
 from broker.stats import Stats
 from broker.store.notes import ScopedNotes
 from broker.transport.base import Listener
@@ -83,7 +83,7 @@ class Broker(Router):
         hooks: One hook or several. They run before the hooks named in *config*.
         listen: One address or several. Overrides *config*.
         store: The SQLite file for sessions and messages. Overrides *config*.
-        clock: Returns monotonic seconds. Tests can replace it.
+        clock: Returns monotonic seconds. Tests can replace it. By default, a suspension counts too.
         wall: Returns Unix time. Tests can replace it.
 
     Attributes:
@@ -102,6 +102,8 @@ class Broker(Router):
     ) -> None:
         for name, function in (("clock", clock), ("wall", wall)):
             check_callable(name, function)
+        if clock is time.monotonic:
+            clock = elapsed
         super().__init__()
         self._login: Callable[..., object] | None = None
         self._queue_policies: dict[str, QueuePolicy] = {}

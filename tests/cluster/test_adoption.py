@@ -20,7 +20,7 @@ def test_sessions_with_many_subscriptions_leave_room_for_clients(cluster, monkey
         client.disconnect()
 
     def count_waiting():
-        return admin.metrics()['sys_value{topic="cluster/waiting_sessions"}']
+        return admin.metrics()["cluster_waiting_sessions"]
 
     def count_sessions():
         return len(admin.node.run(admin.node.broker.list_sessions()))

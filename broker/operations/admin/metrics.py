@@ -86,6 +86,7 @@ CLUSTER_METRICS = {
         "Access files that differ between nodes.",
     ),
     "cluster/missing_copies": ("cluster_missing_copies", "Copies that the worst-off NATS stream lacks."),
+    "cluster/waiting_sessions": ("cluster_waiting_sessions", "Offline sessions that no node has room for."),
     "cluster/store_full": ("cluster_store_full", "1 while NATS has no room for new stored data."),
     "cluster/fences": ("cluster_fences_total", "Times that this node lost NATS and closed its clients."),
     "cluster/qos0_dropped": ("cluster_qos0_dropped_total", "QoS 0 messages not sent to the other nodes."),
