@@ -22,8 +22,8 @@ def test_command_expires_and_job_runs_after_a_night(tmp_path):
         sender = scene.client("sender")
         sender.publish("command", "stale", 1, message_expiry_interval=HOUR)
         sender.publish("command", "fresh", 1, message_expiry_interval=10 * HOUR)
-        sender.publish("$queue/jobs", "later", 1, user_property=[("delay", str(10 * HOUR))])
-        sender.publish("$queue/jobs", "due", 1, user_property=[("delay", str(HOUR))])
+        sender.publish("$queue/jobs", "later", 1, user_property=[("queue-delay", str(10 * HOUR))])
+        sender.publish("$queue/jobs", "due", 1, user_property=[("queue-delay", str(HOUR))])
         (tmp_path / "slept").write_bytes(bytes(8 * HOUR))
         command = scene.client("device", keep=24 * HOUR, session_present=True).expect("PUBLISH")
         assert command.payload == b"fresh" and command.properties["message_expiry_interval"] <= 2 * HOUR
