@@ -100,7 +100,7 @@ def find_gaps(buckets: list[Bucket]) -> list[int]:
         remaining -= weight
         if remaining <= 0:
             limit = max(GAP_FACTOR * pace, (buckets[-1].last - buckets[0].first) // MAX_AXIS_BUCKETS)
-            return [index for index, pause in enumerate(pauses, 1) if pause > limit]
+            return [index for index, pause in enumerate(pauses, 1) if pause > max(limit, SECOND)]
     return []
 
 

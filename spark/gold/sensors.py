@@ -251,7 +251,8 @@ class Sensors:
             self.table("readings").read(self._hours_using(numbers)).where(_is_in(INTERVAL_NUMBER, numbers))
         )
         rows = intervals.by_interval(wanted)
-        if (stored := self.table("intervals").find(days)) is not None:
+        partly_kept = days & _days(self._used(self._hours) - numbers)
+        if (stored := self.table("intervals").find(partly_kept)) is not None:
             is_new = _is_in(f"unix_seconds(event_time) DIV {INTERVAL_SECONDS}", numbers)
             rows = rows.union(stored.where(f"NOT {is_new}").selectExpr(*rows.columns))
         is_other_day = f"NOT {_is_in('string(day)', days)}"

@@ -72,7 +72,7 @@ for (const canvas of document.querySelectorAll(".timeline")) {
   );
   const figures = new Map(); // by series
   const keyOf = (each) => JSON.stringify([each.rule, each.series, each.field]);
-  const number = (value) => String(Number(value.toPrecision(8)));
+  const number = (value) => String(Number(value.toPrecision(Math.abs(value) < 1e5 ? 8 : 15)));
   const byName = new Intl.Collator("en", { numeric: true }).compare;
   const sorted = [...series].sort((a, b) => byName(a.series, b.series) || byName(a.field, b.field));
   let drawn = 0;

@@ -63,11 +63,12 @@ def test_the_page_has_a_bounded_number_of_series_and_values(lake, monkeypatch):
         ([60, 9000, 9000, 60, 60], [2, 3]),
         ([0, 0, 0, 60, 0, 0, 0, 60], []),
         ([1] * 2000 + [10], []),
+        ([0.01, 0.01, 0.5, 0.01], []),
         ([], []),
     ],
 )
 def test_only_a_long_silence_is_a_gap(pauses, gaps):
-    buckets = [plots.Bucket(at, at, 1, 0, 0, 0) for at in accumulate([0, *pauses])]
+    buckets = [plots.Bucket(at * SECOND, at * SECOND, 1, 0, 0, 0) for at in accumulate([0, *pauses])]
     assert plots.find_gaps(buckets) == gaps
 
 

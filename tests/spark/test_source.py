@@ -214,3 +214,24 @@ def test_filter_pushdown_changes_no_count_and_passes_a_gap(spark: SparkSession, 
         assert [rows.count(), rows.where("hour = 22").count(), rows.count()] == [7, 3, 7]
         closed(tmp_path, 20, 1, at=AT + 3_600_000_000)
         assert load(spark, tmp_path, filterPushdown=True).where("hour = 22").count() == 3
+
+
+@pytest.mark.full
+def test_a_stream_continues_an_old_checkpoint_and_names_a_skipped_epoch(spark, tmp_path):
+    def run():
+        rows = spark.readStream.format("mqttlog").load(str(tmp_path / "log")).select("offset")
+        writer = rows.writeStream.option("checkpointLocation", str(tmp_path / "state"))
+        writer.trigger(availableNow=True).start(str(tmp_path / "out")).awaitTermination()
+        return spark.read.parquet(str(tmp_path / "out")).count()
+
+    register(spark)
+    closed(tmp_path / "log", 0, 2, epoch=20)
+    closed(tmp_path / "log", 0, 3, epoch=30)
+    assert run() == 5
+    file = tmp_path / "state" / "offsets" / "0"
+    file.write_text(file.read_text().rpartition("\n")[0] + '\n{"n1": {"e": 30, "o": 3}}')  # as 0.4.0 wrote it
+    file.with_name(".0.crc").unlink(missing_ok=True)
+    assert run() == 5
+    closed(tmp_path / "log", 0, 33, epoch=10)
+    with pytest.raises(Exception, match="offsets 0 to 32 of node n1 epoch 10 were never read"):
+        run()
