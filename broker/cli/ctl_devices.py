@@ -60,7 +60,7 @@ def add_actions(add_action: AddAction, table: Table) -> None:
     add = add_action(
         "forget", "delete the sessions and the history of devices that are offline", _forget
     ).add_argument
-    add("search", metavar="TEXT", nargs="?", default="", help="only those whose ID, user or address has this")
+    add("search", metavar="NAME", nargs="?", default="", help="a whole ID, user or address; * is any text")
     add(
         "--silent-for",
         metavar="TIME",
@@ -118,7 +118,8 @@ def _forget(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     body = {"search": args.search, "silent_for": args.silent_for, "confirm": args.yes}
     result = broker.call("POST", "/device-removals", body)
     if not result["devices"]:
-        return result, ["no offline device matches"]
+        hint = "; use * to match part of a name" if args.search and "*" not in args.search else ""
+        return result, ["no offline device matches" + hint]
     names = ", ".join(result["examples"]) + (", ..." if result["devices"] > len(result["examples"]) else "")
     counts = "devices: {devices}, sessions: {sessions}, queued messages: {queued}".format_map(result)
     return result, [f"{'deleted' if args.yes else 'with --yes, this would delete'} {names}", counts]

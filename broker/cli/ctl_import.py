@@ -56,7 +56,8 @@ def import_users(broker: RemoteBroker, args: argparse.Namespace) -> Output:
         cause = "has no password; give it one, or use --generate"
         sheet.refuse([(sheet.rows[name].line_number, f"{quote(name)} {cause}") for name in generated])
     elif generated:
-        NewFiles(args.generate.parent).check_free([args.generate.name], "name a new file for the passwords")
+        advice = f"name a new file for the passwords of the {_count(len(generated), 'user')} not yet added"
+        NewFiles(args.generate.parent).check_free([args.generate.name], advice)
     if args.check or not (result["added"] or result["rules_added"]):
         return result, _describe(result, sheet, args.check)
     hashes = _hash_chosen(chosen, args.iterations)
@@ -100,6 +101,13 @@ def _apply(broker: RemoteBroker, request: dict[str, Any], generated: dict[str, s
             files.write(path.name, encode_passwords(generated), SECRET_MODE)
     try:
         return broker.call("POST", "/user-imports", request)
+    except KeyboardInterrupt:
+        advice = f"keep {path}, and " if generated else ""
+        print(
+            f"pybroker: the broker may still finish the import; {advice}repeat the command to find out",
+            file=sys.stderr,
+        )
+        raise
     except BrokerError as error:
         if not generated:
             raise

@@ -247,7 +247,17 @@ def _ban(broker: RemoteBroker, args: argparse.Namespace) -> Output:
             lines.append(
                 f"sessions that remain: {len(kept)}, with {queued} queued; see `pybroker ctl forget`"
             )
+        elif not _is_known(broker, ban["kind"], ban["value"]):
+            lines.append(
+                f"warning: the broker knows no {NOUNS[ban['kind']]} {ban['value']!r}; "
+                "a ban needs the exact name"
+            )
     return ban, lines
+
+
+def _is_known(broker: RemoteBroker, kind: str, value: str) -> bool:
+    paths = ("/devices", "/users") if kind == "user_name" else ("/devices",)
+    return any(each[kind] == value for path in paths for each in broker.items(path, search=value))
 
 
 def _unban(broker: RemoteBroker, args: argparse.Namespace) -> Output:

@@ -28,6 +28,7 @@ NAME_HEADINGS = (
     "device",
     "name",
 )  # the first that a file has counts
+DENY_HEADING = re.compile(r"deny|denied|forbid|(blocked|excluded)topic|noaccess")
 TOTAL = re.compile(r"(grand |sub)?totals?|sum", re.IGNORECASE)
 DAMAGED_CELL = re.compile(r"\d([.,]\d+)?E\+\d+|#(N/A|REF!|VALUE!|NAME\?|DIV/0!)")
 # What a spreadsheet would take for a formula, a date or a truth value, or would change as a number.
@@ -102,6 +103,12 @@ class UserSheet:
                 raise ConfigError(f"{self.path} has two columns {quote(heading)}")
         used = ("", self._name_heading, "password", *ACCESS_WORDS)
         self.ignored_columns = [each.strip(BLANKS) for each in titles if _simplify(each) not in used]
+        for title in self.ignored_columns:
+            if DENY_HEADING.search(_simplify(title)):
+                raise ConfigError(
+                    f"nothing was imported, because the column {quote(title)} of {self.path} would deny "
+                    "nothing; name it 'deny', or remove it"
+                )
         return -negative_number, delimiter
 
     def _records(self, lines: list[str], start: int, delimiter: str) -> Iterator[tuple[int, list[str]]]:

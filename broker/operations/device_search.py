@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator, Callable
+from fnmatch import fnmatchcase
 from math import inf
 
 from broker.core.state import Core
-from broker.operations.device_info import device_ids, is_denied, last_visit, state_of
+from broker.operations.device_info import DeviceInfo, device_ids, is_denied, last_visit, state_of
 from broker.runtime.timing import sleep
 
 GROUPS = ("all", "attention", "online", "offline", "refused", "denied")
@@ -32,6 +34,21 @@ def active_at(core: Core, client_id: str) -> float:
     """Return the time of a device's last packet on the broker's clock, or -inf if that is unknown."""
     visit = last_visit(core, client_id)
     return visit.active_at if visit else -inf
+
+
+def silent_seconds(core: Core, client_id: str) -> float:
+    """Return the time since a device's last packet, or since the start if a crash has lost its history."""
+    if visit := last_visit(core, client_id):
+        return core.clock() - visit.active_at
+    return 0 if core.sessions.get(client_id) is None else core.clock() - core.stats.started_at
+
+
+def is_named(device: DeviceInfo, name: str) -> bool:
+    """Return True if *name* is the whole ClientID, user name or address. Only `*` is a wildcard."""
+    pattern = re.sub(r"[?\[]", r"[\g<0>]", name)
+    host = (device.address or "").rpartition(":")[0].strip("[]")
+    texts = (device.client_id, device.user_name, device.address, host)
+    return any(fnmatchcase(text, pattern) for text in texts if text)
 
 
 def _rank_by_state(core: Core, client_id: str) -> float:

@@ -25,7 +25,8 @@ async def add_effects(result: ReloadResult, core: Core, before: LoadedFiles, aft
         ]
     ):
         result.notes.append(
-            f"the sessions {list_briefly(left)} of removed users remain; `pybroker ctl forget` deletes them"
+            f"the sessions {list_briefly(left)} of removed users remain; "
+            "`pybroker ctl forget USER` deletes them"
         )
     for text in result.notes:
         log.info("%s", text)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Any
@@ -18,6 +18,7 @@ from typing import Any
 from broker.config import Config, every_setting
 from broker.config.schema import Default, with_absolute_paths
 from broker.core.absent_members import RemovedMembers
+from broker.core.listener_policy import ListenerPolicy
 from broker.core.reload import prepare_all
 from broker.core.revocation import forget_permissions, recheck_sessions
 from broker.core.service import SettingsChange
@@ -94,6 +95,7 @@ class Reloader:
         merged = merge_settings(running, wanted, changed)
         result.applied.extend(differing_settings(running, merged))
         result.needs_restart.extend(differing_settings(merged, wanted))
+        result.warnings.extend(_describe_lost_protection(running, merged))
         resolved = merge_settings(core.config, with_absolute_paths(merged), changed)
         await self._listeners.check_addresses(resolved)
         self._add_services(resolved)
@@ -139,6 +141,29 @@ class Reloader:
                 forget_permissions(core)
 
         return SettingsChange(apply, finish)
+
+
+def _describe_lost_protection(before: Config, after: Config) -> Iterator[str]:
+    """Warn about wider access, since the notes on removed users and rules suggest the opposite."""
+    earlier = dict(_protections(before))
+    anywhere = {text for texts in earlier.values() for text in texts}  # a listener may have moved
+    has_moved = not earlier.keys() <= set(after.addresses)
+    for address, kept in _protections(after):
+        lost = earlier.get(address, anywhere if has_moved else set()) - kept
+        yield from (f"{address} no longer {text}" for text in sorted(lost))
+
+
+def _protections(config: Config) -> Iterator[tuple[str, set[str]]]:
+    for (address, auth, tls, _), acl in zip(config.listener_settings, config.listener_acls, strict=True):
+        anonymous = ListenerPolicy(config, tls, auth).anonymous
+        checks = {
+            "has an acl.file, so every topic is open unless a login or a hook restricts it": bool(acl.file),
+            "has a login method in [auth]": auth.enabled,
+            "requires client certificates": tls.client_certificates == "required",
+            "refuses anonymous clients on this machine": anonymous == "never",
+            "refuses anonymous clients from other machines": anonymous != "everywhere",
+        }
+        yield address, {text for text, applies in checks.items() if applies}
 
 
 def _rule_layout(config: Config) -> object:

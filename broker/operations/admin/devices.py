@@ -9,6 +9,7 @@ from functools import partial
 from math import inf
 from typing import get_args
 
+from broker.core.device_records import MAX_INTERVAL_SECONDS
 from broker.core.state import Core
 from broker.operations.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, nullable, record
 from broker.operations.admin.paging import PAGING, Pager, contains, page_of
@@ -18,14 +19,17 @@ from broker.operations.device_search import (
     DEVICES_PER_STEP,
     GROUPS,
     ORDERS,
-    active_at,
     count_devices,
     each_device,
     groups_of,
+    is_named,
+    silent_seconds,
     sort_devices,
 )
 from broker.operations.disconnection import Disconnector
+from broker.runtime.diagnostics import describe_duration
 from broker.runtime.unix_time import unix_time
+from broker.transport.http11 import HttpError
 
 DEVICE = record(
     client_id=STRING,
@@ -106,16 +110,10 @@ class DeviceRoutes:
         core = self._core
         if group not in groups_of(core, client_id):
             return []
-        if silent_for and not self._is_silent(client_id, silent_for):
+        if silent_for and silent_seconds(core, client_id) < silent_for:
             return []
         device = describe_device(core, client_id)
         return [device] if device and contains(search, client_id, device.user_name, device.address) else []
-
-    def _is_silent(self, client_id: str, seconds: int) -> bool:
-        """Return False if the last activity is unknown, because the answer may delete a session."""
-        core = self._core
-        last = active_at(core, client_id)
-        return last != -inf and core.clock() - last >= seconds
 
     @route("GET", f"{API}/device-counts", record(**dict.fromkeys(GROUPS, INTEGER)))
     async def get_device_counts(self) -> Json:
@@ -130,13 +128,15 @@ class DeviceRoutes:
         "POST",
         f"{API}/device-removals",
         FORGOTTEN,
-        SEARCH,
+        Field("search", "A whole client ID, user name or address, in which `*` stands for any text.", ""),
         SILENT_FOR,
         Field("confirm", "Delete them. Otherwise they are only counted.", False),
         scope="all",
     )
     async def forget_devices(self, search: str, silent_for: int, confirm: bool) -> Json:
         """Delete the sessions and the history of matching devices that are not connected."""
+        if confirm and not (search or silent_for):
+            raise HttpError(400, "nothing was deleted; name the devices, or use '*' for all that are offline")
         core = self._core
         result: Json = {"devices": 0, "sessions": 0, "queued": 0, "examples": []}
 
@@ -154,10 +154,30 @@ class DeviceRoutes:
                 core.access.devices.forget(client_id)
                 core.stats.refusals.forget(client_id)
 
-        found = [each async for each in each_device(core) if self._select(search, "all", silent_for, each)]
+        found = [each async for each in each_device(core) if self._may_forget(each, search, silent_for)]
+        if found and silent_for:
+            self._check_time_to_return(silent_for)
         for start in range(0, len(found), DEVICES_PER_STEP):  # each step shares a commit
             await asyncio.gather(*map(forget, found[start : start + DEVICES_PER_STEP]))
         return result
+
+    def _may_forget(self, client_id: str, name: str, silent_for: int) -> bool:
+        """Return True if the device matches. An unknown last activity is no reason to delete a session."""
+        return any(
+            is_named(device, name or "*") and not (silent_for and device.active_at is None)
+            for device in self._select("", "all", silent_for, client_id)
+        )
+
+    def _check_time_to_return(self, silent_for: int) -> None:
+        """After a crash, a long stop or a restore, working devices look silent until they connect again."""
+        core = self._core
+        wait = core.stats.started_at + min(silent_for, MAX_INTERVAL_SECONDS) - core.clock()
+        if wait > 0:
+            raise HttpError(
+                409,
+                "the broker started recently, so working devices may still look silent; "
+                f"try again in {describe_duration(max(1, wait))}, or select them by name alone",
+            )
 
     @route("GET", API + "/devices/{client_id}", DEVICE, scope="owner")
     async def get_device(self, client_id: str) -> Json:

@@ -42,8 +42,9 @@ class NewFiles:
     def check_free(self, names: Iterable[str], advice: str) -> None:
         """Raise BrokerError if one of the files exists, or if a link or a file has the name of its folder."""
         if taken := list(dict.fromkeys(filter(None, map(self._find_obstacle, names)))):
+            folder = "this folder" if self._folder == Path() else self._folder
             raise BrokerError(
-                f"{self._folder} already has {', '.join(taken[:8])}, and nothing was changed; {advice}"
+                f"{folder} already has {', '.join(taken[:8])}, and nothing was changed; {advice}"
             )
 
     def _find_obstacle(self, name: str) -> str | None:

@@ -16,6 +16,7 @@ import trustme
 from broker import BackgroundBroker, Version
 from broker.auth.hashes import hash_pbkdf2
 from broker.cli.main import main
+from broker.operations.admin.remote import RemoteBroker
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Publish, Subscribe, SubscribeRequest
 from broker.runtime import text_files
@@ -203,9 +204,91 @@ def test_forget_deletes_only_matching_offline_devices(site, ctl):
     with device(site, "old-online", keep_alive=0):
         site.advance(600)
         device(site, "old-2", expiry=9999).close()
-        assert "would delete old-1\ndevices: 1, sessions: 1" in ctl("forget", "old", "--silent-for=5m")
-        assert "deleted old-1\n" in ctl("forget", "old", "--silent-for=5m", "--yes")
+        assert "would delete old-1\ndevices: 1, sessions: 1" in ctl("forget", "old*", "--silent-for=5m")
+        assert "deleted old-1\n" in ctl("forget", "old*", "--silent-for=5m", "--yes")
         assert site.column("devices", "client_id", order="id") == ["old-2", "old-online", "other"]
+
+
+def test_forget_takes_whole_names(site, ctl):
+    for name in ("m-2", "m-20", "M-2", "m-[2]"):
+        device(site, name, expiry=9999).close()
+    wait_for(lambda: not site.column("clients", "client_id"), "the disconnections")
+    for name, count in {"m-2": 1, "m-2*": 2, "ann": 4, "127.0.0.1": 4, "*": 4}.items():
+        assert f"devices: {count}," in ctl("forget", name)
+    for name in ("2", "an", "m-?"):
+        assert "no offline device" in ctl("forget", name, "--yes")
+    assert "nothing was deleted" in ctl("forget", "", "--yes", status=1)
+    assert "deleted m-[2]\n" in ctl("forget", "m-[2]", "--yes")
+
+
+def test_devices_get_time_to_return_before_they_are_forgotten(start, site, ctl):
+    device(site, "plug", expiry=99999).close()
+    site.advance(8000)
+    assert "would delete plug" in ctl("forget", "--silent-for=2h")
+    site.run(site.broker.stop())
+    site = start(*FILES)
+    assert "started recently" in ctl("forget", "--silent-for=2h", "--yes", status=1)
+    site.advance(3600)
+    assert "deleted plug" in ctl("forget", "--silent-for=2h", "--yes")
+
+
+def test_session_without_history_is_listed_as_silent_but_kept(start, site):
+    device(site, "plug", expiry=9999).close()
+    assert main(["backup", "--url", "unix:ctl", "copy.tgz"]) == main(["restore", "copy.tgz", "copy"]) == 0
+    copy = start("store.path=copy/broker.db")
+    assert copy.column("devices", "client_id", silent_for=300) == []
+    copy.advance(600)
+    copy.request("POST", "device-removals", {"silent_for": 300, "confirm": True})
+    assert copy.column("devices", "client_id", silent_for=300) == ["plug"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "warning"),
+    [
+        ("acl.file", "# acl.file", "every topic is open"),
+        ("auth.password_file", "# auth.password_file", "no longer has a login method"),
+        ("acl.file", 'auth.anonymous = "everywhere"\nacl.file', "anonymous clients from other machines"),
+    ],
+)
+def test_reload_warns_about_wider_access(site, old, new, warning):
+    path = Path("broker.toml")
+    strict = 'auth.password_file = "passwords"\nacl.file = "rules"\n'
+    path.write_text(strict)
+    with BackgroundBroker(path, listen="memory:") as broker:
+        path.write_text(strict.replace(old, new))
+        assert warning in str(broker.reload().warnings)
+        path.write_text(strict)
+        assert broker.reload().warnings == []
+
+
+def test_misnamed_deny_column_is_refused(ctl):
+    before = contents()
+    for heading in ("Deny topics", "Denied", "deny 2", "Forbidden"):
+        Path("in.csv").write_text(f"user,read,{heading}\ncy,#,secret\n")
+        assert f"'{heading}' of in.csv would deny nothing" in ctl(*IMPORT, status=2)
+    assert contents() == before
+
+
+def test_interrupted_import_says_to_keep_the_passwords(ctl, monkeypatch):
+    def call(*arguments, real=RemoteBroker.call, **query):
+        result = real(*arguments, **query)
+        if Path("out.csv").exists():
+            raise KeyboardInterrupt
+        return result
+
+    Path("in.csv").write_text("user\ncy\n")
+    with monkeypatch.context() as patch:
+        patch.setattr(RemoteBroker, "call", call)
+        assert "keep out.csv" in ctl(*IMPORT, status=130)
+    assert "1 user existed already" in ctl(*IMPORT)
+
+
+def test_ban_of_an_unknown_name_warns(site, ctl):
+    device(site, "plug").close()
+    for subject in ("--user=an", "--user=ann ", "--client=pl*"):
+        assert "needs the exact name" in ctl("ban", subject)
+    for subject in ("--user=bob", "--client=plug"):
+        assert "warning" not in ctl("ban", subject)
 
 
 def test_changes_name_their_effects(site, ctl):
