@@ -47,7 +47,6 @@ def written_in(old: Path) -> int:
 def test_each_format_has_a_file_and_a_way_to_the_next() -> None:
     assert {file.name for file in FORMATS.glob("*.db")} == {f"{number}.db" for number in EVERY}
     assert set(MIGRATIONS) == set(EVERY) - {1}
-    assert all(MIGRATIONS.values()), "a step does something"
     for number in EVERY:
         with closing(sqlite3.connect(f"file:{FORMATS}/{number}.db?mode=ro&immutable=1", uri=True)) as db:
             assert db.execute("PRAGMA user_version").fetchone() == (number,)

@@ -154,7 +154,7 @@ def test_a_good_store(fixed: Path) -> None:
     made = verdict.facts.pop(1)
     assert made.startswith("created 20") and made.endswith(" UTC")
     assert verdict.facts == [
-        "format 4",
+        "format 5",
         "last written 2023-11-14 22:15:00 UTC",
         "closed properly",
         "session: 3 rows",
