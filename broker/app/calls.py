@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from broker.app.conversion import InvalidValue
-from broker.app.failures import describe_error, find_fault
+from broker.app.failures import describe_error, find_fault, unwrap_group
 from broker.app.handler import Handler
 from broker.app.loops import MAX_HOPS, count_hops, current_call
 from broker.app.middleware import Call
@@ -100,7 +100,8 @@ class Calls:
             result = await self._call(entries)
         except (KeyboardInterrupt, GeneratorExit):
             raise
-        except BaseException as error:  # such as a CancelledError or SystemExit of the handler's own
+        except BaseException as raised:  # such as a CancelledError or SystemExit of the handler's own
+            error = unwrap_group(raised)
             if self._is_ending() and isinstance(error, asyncio.CancelledError):
                 raise
             self._reporter.pending.failures += 1
@@ -109,6 +110,7 @@ class Calls:
                 for lane in dict.fromkeys(entry.lane for entry in entries):
                     self._fail(lane, error)
                 return
+            self._report_failed_batch(len(entries), error)
         else:
             if is_probe:
                 self._schedule.resume()
@@ -180,6 +182,14 @@ class Calls:
         )
         lane.deliveries[0].reject(printable(f"invalid message: {error}"), is_malformed=True)
         self._schedule.remove_first(lane)
+
+    def _report_failed_batch(self, count: int, error: BaseException) -> None:
+        """Both halves may succeed, and nothing else would then show the error."""
+        if not isinstance(error, Reject):
+            name = self._handler.name
+            text = "handler %s failed on a batch of %d messages, which is tried in halves"
+            self._warnings.log(logging.WARNING, "batch", "", text, name, count, error=error)
+            self._host.on_failure(f"handler {name}", error)
 
     def _fail(self, lane: Lane, error: BaseException) -> bool:
         """Report the error of the lane's first message. Return True if that is tried again."""

@@ -9,9 +9,11 @@ import errno
 import re
 import socket
 import traceback
+from contextlib import suppress
 from enum import Enum
+from operator import attrgetter
 
-from broker.errors import QuotaExceeded, Unavailable
+from broker.errors import QuotaExceeded, Reject, Unavailable
 from broker.queues.handler_reports import printable
 
 DEPENDENCY_NAMES = re.compile(
@@ -19,6 +21,9 @@ DEPENDENCY_NAMES = re.compile(
     "|InsufficientResources|ReadOnlySQLTransaction|ReadOnlySqlTransaction"
 )
 DEPENDENCY_ERRNOS = (errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENOSPC, errno.EROFS)
+DEPENDENCY_STATUSES = (429, 502, 503)  # the message itself can be the cause of a 500 or a 504
+# In the errors of urllib and aiohttp, of many API clients, and of requests and httpx:
+STATUS_ATTRIBUTES = ("status", "status_code", "response.status_code")
 MESSAGE_NAMES = re.compile("IntegrityError|DataError|DoesNotExist|NoResultFound|ProgramLimitExceeded")
 MESSAGE_TYPES = (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, AssertionError)
 MAX_CAUSES = 10
@@ -28,6 +33,15 @@ class Fault(Enum):
     DEPENDENCY = "dependency"
     MESSAGE = "message"
     UNKNOWN = "unknown"
+
+
+def unwrap_group(error: BaseException) -> BaseException:
+    """Return the Unavailable or Reject from a task group that has raised nothing else, or else *error*."""
+    if isinstance(error, BaseExceptionGroup):
+        members = [unwrap_group(each) for each in error.exceptions]
+        if all(isinstance(each, Reject | Unavailable) for each in members):
+            return next((each for each in members if isinstance(each, Unavailable)), members[0])
+    return error
 
 
 def find_fault(error: BaseException) -> Fault:
@@ -52,10 +66,19 @@ def _is_from_dependency(error: BaseException) -> bool:
     if (
         isinstance(error, socket.gaierror | QuotaExceeded)
         or getattr(error, "errno", None) in DEPENDENCY_ERRNOS
+        or _has_dependency_status(error)
     ):
         return True
     # Django and SQLAlchemy wrap a driver's error in a wider one.
     return _is_named(error, DEPENDENCY_NAMES) and not _is_named(error.__cause__ or error, MESSAGE_NAMES)
+
+
+def _has_dependency_status(error: BaseException) -> bool:
+    for name in STATUS_ATTRIBUTES:
+        with suppress(Exception):  # a property can raise anything
+            if attrgetter(name)(error) in DEPENDENCY_STATUSES:
+                return True
+    return False
 
 
 def _is_named(error: BaseException, names: re.Pattern[str]) -> bool:

@@ -5,6 +5,8 @@ import sqlite3
 import threading
 import time
 from collections import defaultdict
+from types import SimpleNamespace
+from urllib.error import HTTPError
 
 import pytest
 
@@ -79,6 +81,55 @@ def test_message_that_fails_alone_becomes_a_dead_letter_with_its_error(app, mqtt
     text = errors(mqtt)["bad"]
     assert error.__name__ in text and "no such" in text and text.isprintable()
     assert seen == ["bad"] * calls + ["good"]
+
+
+class ResponseError(Exception):
+    def __init__(self, status):
+        self.response = SimpleNamespace(status_code=status)
+
+
+@pytest.mark.parametrize(
+    ("error", "calls", "is_dead"),
+    [
+        (HTTPError("url", 503, "", {}, None), 8, False),
+        (HTTPError("url", 404, "", {}, None), 8, True),
+        (ResponseError(429), 8, False),
+        (ResponseError(500), 8, True),
+        (ExceptionGroup("", [Reject()]), 1, True),
+        (ExceptionGroup("", [Reject(), ExceptionGroup("", [Unavailable(retry_after=300)])]), 1, False),
+        (ExceptionGroup("", [Reject(), ConnectionError()]), 8, False),
+    ],
+)
+def test_http_errors_and_task_groups_are_judged_by_their_contents(app, mqtt, error, calls, is_dead):
+    seen = []
+
+    @app.on("t")
+    async def send(text: str):
+        seen.append(text)
+        raise error
+
+    mqtt.publish("t", "reading", qos=1)
+    mqtt.clock.advance(92, keep_connected=True)
+    assert (bool(errors(mqtt)), len(seen)) == (is_dead, calls)
+
+
+def test_error_that_only_a_whole_batch_has_is_logged_and_fails_the_test(caplog):
+    app = Broker()
+    outcomes = [Unavailable(retry_after=300)]
+
+    @app.on("t", batch=10)
+    def save(numbers: list[int]):
+        if outcomes:
+            raise outcomes.pop()
+        if len(numbers) > 1:
+            raise ValueError("too many rows")
+
+    with pytest.raises(AssertionError, match="too many rows"), MqttBroker(app=app, timeout=30) as mqtt:
+        for number in range(5):
+            mqtt.publish("t", number, qos=1)
+        mqtt.clock.advance(301)
+        mqtt.wait_for_handlers()
+    assert "too many rows" in caplog.text
 
 
 def test_declared_outage_stops_every_call_for_its_delay(app, mqtt):
