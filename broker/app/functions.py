@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import inspect
-import os
 import sys
 import typing
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from contextvars import copy_context
 from functools import partial
+from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any
 
@@ -35,6 +35,18 @@ def read_signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
+def find_origin(module: Mapping[str, Any]) -> str:
+    """Return a module's path from the folder of its program, such as `billing/app/main.py`.
+
+    Many programs have a `main.py`. A folder with a digit is left out, because it may be that of one release.
+    """
+    package = module.get("__package__")
+    depth = 1 + len(package.split(".")) if package else 1
+    parts = PurePath(module.get("__file__") or "").parts
+    folder = [name for name in parts[-depth - 1 : -depth] if not any(map(str.isdigit, name))]
+    return "/".join([*folder, *parts[-depth:]])
+
+
 class UserFunction:
     """A plain function, which runs in a thread, or a coroutine function. The constructor raises TypeError.
 
@@ -51,7 +63,7 @@ class UserFunction:
         self.name: str = getattr(inner, "__name__", type(inner).__name__)
         code_owner = inner if inspect.isroutine(inner) else type(inner).__call__
         self._globals = getattr(inspect.unwrap(code_owner), "__globals__", {})
-        self.file_name = os.path.basename(self._globals.get("__file__") or "")
+        self.origin = find_origin(self._globals)
         self._is_async = inspect.iscoroutinefunction(code_owner)
         self._wraps_coroutine = inspect.iscoroutinefunction(inspect.unwrap(code_owner))
         if inspect.isgeneratorfunction(code_owner) or inspect.isasyncgenfunction(code_owner):

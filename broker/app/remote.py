@@ -176,7 +176,7 @@ class RemoteBroker(Router):
 
     def _describe(self, handler: Handler) -> WorkerReport:
         self._log_name(handler)  # raises ValueError if the service makes it too long
-        origin = "" if self._service or handler.options.name else handler.function.file_name
+        origin = "" if self._service or handler.options.name else handler.function.origin
         return handler.describe(self._application.filters_of(handler.name), origin)
 
     def _add(self, handler: Handler) -> None:

@@ -50,6 +50,16 @@ def handler_filter(log_name: str) -> str | None:
     return topic_filter
 
 
+def sibling_log_name(log_name: str, topic_filter: str) -> str | None:
+    """Return the log of the handler with the same name and *topic_filter*, or None if there can be none."""
+    prefix = EMBEDDED if log_name.startswith(EMBEDDED) else SHARED
+    try:
+        sibling = handler_log_name(prefix, _unescape(log_name.split("/")[2]), topic_filter)
+    except ValueError:
+        return None
+    return sibling if handler_filter(sibling) else None
+
+
 def filters_overlap(first: str, second: str) -> bool:
     """Return True if a topic can match both filters."""
     for one, other in zip_longest(first.split("/"), second.split("/")):

@@ -5,11 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator
+from itertools import islice
 from typing import Any
 
 from broker.core.service import Problem
 from broker.errors import Conflict, MqttError, NotFound, StoreUnavailable
-from broker.queues.handler_names import EMBEDDED, HANDLER_GROUP, filters_overlap, handler_filter
+from broker.queues.handler_names import (
+    EMBEDDED,
+    HANDLER_GROUP,
+    filters_overlap,
+    handler_filter,
+    sibling_log_name,
+)
 from broker.queues.handler_reports import WorkerReport
 from broker.queues.membership import Membership
 from broker.queues.names import GROUP, QUEUE, dead_log_name
@@ -23,6 +30,7 @@ STUCK_SECONDS = 60.0  # a queue with waiting messages and no progress for this l
 WARNING_SHARE = 0.5  # of a queue's size limit
 DEPLOY_SECONDS = 3600.0  # the longest that the old and new workers of a deploy run together
 REMIND_SECONDS = 3600.0
+MAX_SUCCESSORS = 100  # a client names them, and each moved message is compared with all
 
 
 class HandlerQueues:
@@ -34,7 +42,7 @@ class HandlerQueues:
         self._membership = membership
         self._on_rules = on_rules
         self._moving = asyncio.Lock()
-        self._unfed = ""  # one side of the move in progress
+        self._unfed: list[str] = []  # one side of the move in progress
         self._read_at: dict[str, float] = {}  # when each queue was last seen with a worker
         self._logs = logs
         self._is_cluster = is_cluster
@@ -66,7 +74,7 @@ class HandlerQueues:
         return [
             (each, name.removeprefix(QUEUE))
             for name, each in (shared | self._embedded).items()
-            if name != self._unfed
+            if name not in self._unfed
         ]
 
     def count_waiting(self, log_name: str) -> int:
@@ -96,7 +104,7 @@ class HandlerQueues:
             raise Conflict("the queues must belong to two handlers that have topics in common")
         if self._is_in_use(source):
             raise Conflict(f"the handler of {source.removeprefix(QUEUE)!r} still runs; stop it first")
-        return await self._move(source, target)
+        return await self._move(source, [target])
 
     async def adopt(self, target: str, report: WorkerReport, may_read: Callable[[str], bool]) -> None:
         """Give a starting handler the backlog that it had with another filter.
@@ -105,7 +113,7 @@ class HandlerQueues:
         """
         if self._logs.clients.get_cursor(GROUP + HANDLER_GROUP, target) is None:
             for source in filter(may_read, self._predecessors(target, report)):
-                await self._try_move(source, target)
+                await self._try_move(source, self._successors(source, target, report, may_read))
 
     def _is_in_use(self, log_name: str) -> bool:
         return log_name in self._embedded or self._membership.has_workers(log_name)
@@ -121,41 +129,59 @@ class HandlerQueues:
                     found.append(name)
         return [name for name in found if not self._is_in_use(name)]
 
+    def _successors(
+        self, source: str, target: str, report: WorkerReport, may_read: Callable[[str], bool]
+    ) -> list[str]:
+        """Return *target*, and the queues of any other new filters into which that of *source* was split."""
+        old_filter = handler_filter(source) or ""
+        siblings = (
+            sibling_log_name(target, each) for each in report.filters if filters_overlap(each, old_filter)
+        )
+        new = (name for name in siblings if name and self._is_new(name) and may_read(name))
+        return list(dict.fromkeys([target, *islice(new, MAX_SUCCESSORS)]))
+
+    def _is_new(self, log_name: str) -> bool:
+        log = self._logs.get(log_name)
+        return log is None or self._logs.time.now() - log.defined_at <= DEPLOY_SECONDS
+
     def _adopt_after_overlap(self, target: str, now: float) -> Iterator[Coroutine[Any, Any, None]]:
         """In a rolling deploy, the workers with the old filter leave after the new ones have started."""
-        log = self._logs.get(target)
-        if log is None or self._logs.time.now() - log.defined_at > DEPLOY_SECONDS:
+        if target not in self._logs or not self._is_new(target):
             return
         for member in self._membership.members_of(target)[:1]:
-            for source in self._predecessors(target, member.report) if member.report else ():
+            if (report := member.report) is None:
+                return
+            for source in self._predecessors(target, report):
                 is_left = now - self._read_at.setdefault(source, now) >= STUCK_SECONDS
                 if is_left and member.may_read(source) and not self._moving.locked():
-                    yield self._try_move(source, target)
+                    yield self._try_move(source, self._successors(source, target, report, member.may_read))
 
-    async def _try_move(self, source: str, target: str) -> None:
+    async def _try_move(self, source: str, targets: list[str]) -> None:
         try:
-            await self._move(source, target)
+            await self._move(source, targets)
         except MqttError as error:
-            logger.error("cannot move the backlog of %s to %s: %s", source, target, error)
+            logger.error("cannot move the backlog of %s to %s: %s", source, " and ".join(targets), error)
 
-    async def _move(self, source: str, target: str) -> int:
+    async def _move(self, source: str, targets: list[str]) -> int:
         from broker.queues.handler_moves import move_backlog
 
         async with self._moving:
             log = self._logs.get(source)
             if log is None:
                 return 0
-            if target not in self._logs and target not in self._embedded:
-                self._set_unfed(target)  # new messages stay behind the backlog
+            missing = [name for name in targets if name not in self._logs and name not in self._embedded]
+            self._set_unfed(missing)  # new messages stay behind the backlog
             try:
-                count = await move_backlog(self._logs, log, target, lambda: self._set_unfed(source))
+                count = await move_backlog(self._logs, log, targets, lambda: self._set_unfed([source]))
             finally:
-                self._set_unfed("")
-        logger.warning("moved %d waiting messages from %s to %s, which replaces it", count, source, target)
+                self._set_unfed([])
+        logger.warning(
+            "moved %d waiting messages from the former %s to %s", count, source, " and ".join(targets)
+        )
         return count
 
-    def _set_unfed(self, log_name: str) -> None:
-        self._unfed = log_name
+    def _set_unfed(self, log_names: list[str]) -> None:
+        self._unfed = log_names
         self._on_rules()
 
     # ---- periodic work

@@ -7,10 +7,24 @@ import sys
 import types
 import urllib.request
 from collections import defaultdict
+from contextlib import AsyncExitStack
 
 import pytest
 
-from broker import Broker, Capacity, Config, Conflict, Http, Queues, QuotaExceeded, Reject, RemoteBroker
+from broker import (
+    Broker,
+    Capacity,
+    Config,
+    Conflict,
+    Http,
+    NotAuthorized,
+    Permissions,
+    Queues,
+    QuotaExceeded,
+    Reject,
+    RemoteBroker,
+    Router,
+)
 from broker.queues import lane_window
 from tests.app.support import ANY_PORT, application, start_application, until
 from tests.support.peer import run_async
@@ -145,6 +159,77 @@ async def test_rolling_deploy_of_a_wider_filter_leaves_no_queue_and_repeats_no_b
             await broker.publish("e/1/r", 3, qos=1)
             await until(lambda: 3 in seen)
     assert seen == [2, 1, 3]
+
+
+@FORMS
+@run_async
+async def test_backlog_and_dead_letters_follow_a_filter_that_is_split(form, tmp_path):
+    seen = defaultdict(list)
+    async with application(form, store=tmp_path / "db") as (broker, app):
+
+        @app.on("d/+", name="save")
+        async def fail(number: int):
+            seen["old"].append(number)
+            raise ConnectionError if number else Reject
+
+        await start_application(app)
+        for number, kind in enumerate("bbaabc"):
+            await broker.publish(f"d/{kind}", number, qos=1)
+        await until(lambda: 1 in seen["old"])
+
+    broker = Broker(listen=ANY_PORT, store=tmp_path / "db")
+    router = Router()
+    for kind in "ab":
+        router.on(f"d/{kind}", name="save")(lambda data, kind=kind: seen[kind].append(int(data)))
+    async with AsyncExitStack() as stack:
+        app = broker
+        if form == "remote":
+            await stack.enter_async_context(broker)
+            app = RemoteBroker(broker.addresses[0])
+        app.include(router)
+        await stack.enter_async_context(app)
+        await until(lambda: (seen["a"], seen["b"]) == ([2, 3], [1, 4]))
+        prefix = "@app" if form == "embedded" else "@on"
+        await broker.queues.retry_dead_letters(f"{prefix}/save/d/b")
+        await until(lambda: seen["b"] == [1, 4, 0])
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "package", "queues"),
+    [
+        ("/srv/billing/main.py", "/srv/alerts/main.py", None, 2),
+        ("/srv/billing/app/main.py", "/srv/alerts/app/main.py", "app", 2),
+        ("/app/billing/handlers.py", "/app/alerts/handlers.py", "billing", 2),
+        ("/srv/billing/main.py", "/opt/billing/main.py", None, 1),
+        ("/releases/41/app/main.py", "/releases/42/app/main.py", "app", 1),
+    ],
+)
+@run_async
+async def test_only_the_same_program_inherits_a_queue(old, new, package, queues):
+    async with Broker(listen=ANY_PORT) as broker:
+        for file, topic in [(old, "d/+"), (new, "d/#")]:
+            module = {"__file__": file, "__package__": package}
+            remote = RemoteBroker(broker.addresses[0])
+            remote.on(topic)(types.FunctionType((lambda: None).__code__, module, "save"))
+            async with remote:
+                pass
+        assert len(await broker.queues.list()) == queues
+
+
+@run_async
+async def test_login_for_one_service_cannot_take_the_backlog_of_another():
+    broker = Broker(listen=ANY_PORT)
+    broker.login(lambda user_name: Permissions(subscribe=["d/#", f"$queue/@on/{user_name}.save/#"]))
+    seen = []
+    async with broker:
+        async with worker(broker, "d/+", seen, service="billing", user_name="billing"):
+            pass
+        await broker.publish("d/1", 1, qos=1)
+        for topic in ("d/+", "d/#"):
+            with pytest.raises(NotAuthorized):
+                await worker(broker, topic, [], service="billing", user_name="alerts").start()
+        async with worker(broker, "d/#", seen, service="billing", user_name="billing"):
+            await until(lambda: seen == [1])
 
 
 @run_async
