@@ -20,7 +20,7 @@ from tests.system.end_to_end.conftest import certificates  # noqa: F401
 from tests.system.end_to_end.paho import Paho
 from tests.system.end_to_end.running import LISTEN, Running
 
-QUICK = ["end_to_end.test_paho"]
+QUICK = ["system.end_to_end.test_paho"]
 FULL = [
     f"conformance.test_{name}"
     for name in (

@@ -63,7 +63,7 @@ def test_the_command_is_the_entry_point(project: dict[str, Any]) -> None:
     assert (module, name) == ("_pybroker", "main")
 
 
-@pytest.mark.parametrize("folder", ["end_to_end/js", "types"])
+@pytest.mark.parametrize("folder", ["system/end_to_end/js", "project/types"])
 def test_npm_lock_files_name_no_registry(folder: str) -> None:
     lock = (ROOT / "tests" / folder / "package-lock.json").read_text()
     assert '"resolved"' not in lock
