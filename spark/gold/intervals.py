@@ -5,26 +5,29 @@ from __future__ import annotations
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.gold.readings import SERIES, SERIES_HASH, arrival_order, with_sql
+from spark.gold.readings import MAY_BE_LATEST, SERIES, SERIES_HASH, arrival_order, with_sql
 from spark.gold.traffic import DEAD_AFTER, MIN_SILENCE_SECONDS
 from spark.gold.values import INTERVAL, STATISTICS
 
 OF_SERIES = f"PARTITION BY {', '.join(SERIES)}"
 PREVIOUS_VALUE = f"lag(last_value) IGNORE NULLS OVER ({OF_SERIES} ORDER BY last)"
 LONE_READING_SECONDS = 86_400  # until a sensor with one reading counts as silent
+RESET_FRACTION = 0.1  # a smaller fall is rounding, a correction, or a reading out of order
 
 
 def _increase(earlier: str, later: str) -> str:
-    """Return SQL for a meter's step. A value that falls has started again from zero."""
-    return f"CASE WHEN {later} < {earlier} THEN {later} ELSE {later} - coalesce({earlier}, {later}) END"
+    """Return SQL for a meter's step. A value that falls far has started again from zero."""
+    is_reset = f"{earlier} - {later} > {RESET_FRACTION} * abs({earlier})"
+    return f"if({is_reset}, {later}, {later} - coalesce({earlier}, {later}))"
 
 
 def by_interval(readings: DataFrame, interval: str = INTERVAL) -> DataFrame:
     """Summarize each interval by itself. `with_increase` then links it to the one before."""
-    rows = readings.where("used").withColumn("event_time", F.window("time", interval)["start"])
-    rows = with_sql(rows, _hash=f"xxhash64({SERIES_HASH}, event_time)")
+    rows = readings.where(MAY_BE_LATEST).withColumn("event_time", F.window("time", interval)["start"])
+    rows = with_sql(rows, _hash=f"xxhash64({SERIES_HASH}, event_time)", _sent="number")
+    rows = with_sql(rows, number="if(used, number, NULL)")
     keys = ("_hash", *SERIES, "event_time")
-    in_order = f"OVER (PARTITION BY {', '.join(keys)} ORDER BY time, {arrival_order(rows)}, number, text)"
+    in_order = f"OVER (PARTITION BY {', '.join(keys)} ORDER BY time, {arrival_order(rows)}, _sent, text)"
     rows = with_sql(rows, _rank=f"row_number() {in_order}", _earlier=f"lag(number) IGNORE NULLS {in_order}")
     measures = (
         *STATISTICS,
@@ -32,8 +35,8 @@ def by_interval(readings: DataFrame, interval: str = INTERVAL) -> DataFrame:
         "min_by(number, if(number IS NULL, NULL, _rank)) AS first_value",
         "max_by(number, if(number IS NULL, NULL, _rank)) AS last_value",
         f"sum({_increase('_earlier', 'number')}) AS inner_increase",
-        "count(*) AS readings",
-        "max_by(number, _rank) AS number",
+        "count_if(used) AS readings",
+        "max_by(_sent, _rank) AS number",
         "max_by(text, _rank) AS text",
     )
     return rows.groupBy(*keys).agg(*map(F.expr, measures)).drop("_hash")

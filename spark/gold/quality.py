@@ -10,7 +10,7 @@ from typing import Any
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.gold.readings import LAG_SECONDS, MAX_AGE_SECONDS
+from spark.gold.readings import LAG_SECONDS, MAX_AGE_SECONDS, MAY_BE_LATEST
 from spark.gold.values import HOUR, INTERVAL_NUMBER
 from spark.silver.doubts import Doubt
 from spark.silver.suggestions import Settings, toml_lines
@@ -44,7 +44,7 @@ def by_topic(readings: DataFrame) -> DataFrame:
     """Return the rows of gold/quality. The first aggregation has only numbers, which Spark need not sort."""
     keys = (*HOUR, "rule", "topic")
     kinds = ("used", "repeated", "quality", "time_source", "clock", "unread_time")
-    computed = (f"{UNJUDGED} AS unjudged", f"{INTERVAL_NUMBER} AS interval_number")
+    computed = (f"{UNJUDGED} AS unjudged", f"if({MAY_BE_LATEST}, {INTERVAL_NUMBER}, NULL) AS interval_number")
     parts = readings.groupBy(*keys, *kinds, *map(F.expr, computed)).agg(
         F.expr("count(*) AS points"),
         F.expr("count(number) AS numbers"),
@@ -65,7 +65,7 @@ def by_topic(readings: DataFrame) -> DataFrame:
         f"max(struct({is_replaced} AS replaced, arrival, stated, unread_time))"
         " FILTER (WHERE used AND time_source != 'arrival') AS sample",
         "max_by(unjudged, if(unjudged IS NULL, NULL, points)) AS unjudged",  # the usual code is likely good
-        "collect_set(if(used, interval_number, NULL)) AS intervals",
+        "collect_set(interval_number) AS intervals",
     )
     return parts.groupBy(*keys).agg(*map(F.expr, measures))
 

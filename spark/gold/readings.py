@@ -22,6 +22,10 @@ MAX_AGE_SECONDS = 366 * 86_400
 TRUSTED_SECONDS = (-2_208_988_800, 4_102_444_800)  # 1900 to 2100, even for a clock that the rule trusts
 LAG_SECONDS = "unix_seconds(received_at) - unix_seconds(event_time)"
 MAY_REPEAT = "used AND time_source = 'device'"
+# ON, OFF, ON within one tick of the device's clock ends in a repeat, which is still the latest value. Later
+# repeats are ignored, so that a state that is sent for months does not tie all those hours to one interval.
+PROMPT_SECONDS = 3600
+MAY_BE_LATEST = f"(used OR repeated AND {LAG_SECONDS} <= {PROMPT_SECONDS})"
 IS_SPARKPLUG = "topic RLIKE '^[^/]*/[^/]*/[ND](BIRTH|DEATH|DATA|CMD)/'"
 
 

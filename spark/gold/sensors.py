@@ -40,7 +40,7 @@ class Hour(TypedDict):
 
     digest: str  # of its points
     stated: list[int]  # the intervals of its device times, including repeats
-    used: list[int]  # the intervals of its used readings
+    used: list[int]  # the intervals of its used readings and prompt repeats
     counts: dict[str, int]
 
 

@@ -15,14 +15,15 @@ from spark.silver.formats import PADDING, JsonReader, Reading, decode_text, pars
 from spark.silver.isolation import isolated
 from spark.silver.layout import SERIES_TAG, Layout, describe
 from spark.silver.marks import BAD, MARK_TAGS
-from spark.silver.paths import lookup, without
+from spark.silver.paths import Path, lookup, without
 from spark.silver.points import MAX_NAME_CHARACTERS, Points, Tags
 from spark.silver.rules import Rule
 from spark.silver.times import MAX_TIME_CHARACTERS, has_zone, parse_time
 from spark.silver.values import BOOLEANS, NUMBER, to_text
 
 ROW_FORMATS = ("csv", "jsonl", "regex")
-DATE_LIKE = re.compile(r"\d[-./: ]\w+[-./:, ]+\d")  # unlike a duration or an uptime called `time`
+DATE_LIKE = re.compile(r"\d[-./: ]\w+[-./:, ]+\d|^20\d{12}$")  # unlike a duration called `time`
+TIMESTAMP_KEYS = ("ts", "timestamp", "Timestamp")  # never a duration, so 0 is a clock that was not set
 
 
 def binary_parser(rule: Rule) -> encodings.Parser | None:
@@ -223,10 +224,12 @@ class AutoReader(DocumentReader):
                 raise
             return self._parse_lines(text)
 
-    def _is_meant_as_time(self, value: Any) -> bool:
+    def _is_meant_as_time(self, path: Path, value: Any) -> bool:
         if self.rule.event_time or self.layout.time:
             return value is not None
-        return isinstance(value, str) and bool(DATE_LIKE.search(value[:MAX_TIME_CHARACTERS]))
+        if not isinstance(value, str | int | float):
+            return False
+        return path[-1] in TIMESTAMP_KEYS or bool(DATE_LIKE.search(str(value)[:MAX_TIME_CHARACTERS]))
 
     def _time(self, value: Any, received_at: int) -> int | None:
         """A time that was only guessed at is no error. Without a zone it needs --zone."""

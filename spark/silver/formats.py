@@ -147,11 +147,11 @@ class JsonReader(PayloadReader):
             stated = lookup(record, unread)
             if stated is None:
                 stated = lookup(document, unread)
-            if self._is_meant_as_time(stated):
+            if self._is_meant_as_time(unread, stated):
                 marks += ((UNREAD_TIME_TAG, f"{spell_path(unread)}={to_text(stated)[:MAX_TIME_CHARACTERS]}"),)
         return marks
 
-    def _is_meant_as_time(self, value: Any) -> bool:
+    def _is_meant_as_time(self, path: Path, value: Any) -> bool:
         return value is not None
 
     def _declared(self, document: Any) -> Any:

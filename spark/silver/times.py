@@ -150,6 +150,8 @@ def _patterns_like(form: str) -> list[str]:
     """Trying all patterns is slow, so a fleet whose times have one form shares the result."""
     usual = (f"{date} {clock}" for date in (*DATE_PATTERNS, *NAMED_DATE_PATTERNS) for clock in CLOCK_PATTERNS)
     patterns = ("", "%a %b %d %H:%M:%S %Y", *usual)
+    if form == "1" * len("20261127120000"):  # `strptime` would also accept fewer digits
+        return ["%Y%m%d%H%M%S"]
     return [each for each in patterns if parse_time(form, "iso", UTC, pattern=each) is not None]
 
 

@@ -69,14 +69,17 @@ def reference(messages):
     used = used.sort_values("time", kind="stable")
     numbers = used.dropna(subset="number")
     step = numbers.groupby("series").number.diff().fillna(0)
-    groups = numbers.assign(step=step.where(step >= 0, numbers.number)).groupby(
+    is_reset = -step > 0.1 * (numbers.number - step)
+    states = good[good.index.isin(used.index) | (good.arrival - good.time <= 3600)]
+    states = states.sort_values("time", kind="stable")
+    groups = numbers.assign(step=step.mask(is_reset, numbers.number)).groupby(
         ["series", numbers.time // 600 * 600]
     )
     intervals = groups.number.agg(["count", "sum", "min", "max", "first", "last"]).join(groups.step.sum())
     return (
         [len(used), len(good) - len(used), len(rows) - len(good), sum(~used.timed)],
         sorted((*key, *values) for key, *values in intervals.itertuples()),
-        sorted(used.groupby("series")[["time", "v"]].last().itertuples(name=None)),
+        sorted(states.groupby("series")[["time", "v"]].last().itertuples(name=None)),
     )
 
 
@@ -154,6 +157,31 @@ def test_a_late_reading_corrects_a_later_month_despite_kills(spark, tmp_path):
     check(lake, messages)
 
 
+def test_a_small_fall_of_a_meter_is_not_a_reset(spark, tmp_path):
+    meters = {"dip": (500, 503, 502, 504), "reset": (123, 128, 0, 5)}
+    lake = Lake(spark, tmp_path)
+    for name, levels in meters.items():
+        for gap in (1, 600):
+            lake.publish(
+                *((f"{name}/{gap}", {"ts": NOW - DAY + n * gap, "v": v}) for n, v in enumerate(levels))
+            )
+    totals = summarize(decode(read_log(spark, lake.log)).points).groupBy("series").sum("increase")
+    assert dict(totals.collect()) == {"dip/1": 4, "dip/600": 4, "reset/1": 10, "reset/600": 10}
+
+
+@FULL
+def test_a_state_that_returns_within_one_tick_is_the_latest(spark, tmp_path):
+    on, off = ({"ts": NOW - 1, "state": state} for state in ("ON", "OFF"))
+    lake = Lake(spark, tmp_path)
+    lake.publish(("door", on), ("door", off), ("resent", on), ("resent", off), at=NOON - SECOND)
+    lake.decode().update_sensors()
+    lake.publish(("door", on), ("resent", on), ("resent", off), at=NOON)
+    lake.decode().update_sensors()
+    latest = {row["series"]: (row["number"], row["text"]) for row in lake.rows("gold/latest")}
+    assert latest == {"door": (1, "ON"), "resent": (0, "OFF")}
+    assert [(row["count"], row["sum"]) for row in lake.rows("gold/intervals")] == [(2, 1)] * 2
+
+
 @FULL
 def test_the_run_names_doubtful_topics_and_its_rules_settle_them(spark, tmp_path, capsys):
     payloads = {
@@ -162,6 +190,8 @@ def test_the_run_names_doubtful_topics_and_its_rules_settle_them(spark, tmp_path
         "tele/plug/SENSOR": {"Time": "2026-11-27T04:00:00", "t": 1},
         "dots": {"timestamp": "27.11.2026 13:00:00", "t": 1, "h": "40 %"},
         "slashes": {"timestamp": "11/27/2026 07:00:00 AM", "t": 1},
+        "digits": {"time": 20261127120000, "t": 1},
+        "zero": {"ts": 0, "t": 1},
         "month": {"time": "27 Nov 2026 12:00", "t": 1},
         "local": {"time": "2026-11-27 17:30:00", "t": 1},
         "influx": "oven,quality=192 t=21.5",
@@ -180,9 +210,12 @@ def test_the_run_names_doubtful_topics_and_its_rules_settle_them(spark, tmp_path
     times = {
         row["series"]: row["time"].timestamp() for row in lake.rows("gold/latest") if row["field"] == "t"
     }
-    assert times == dict.fromkeys(["tele/plug/SENSOR", "dots", "slashes", "month", "local"], NOW) | {
+    assert times == dict.fromkeys(
+        ["tele/plug/SENSOR", "dots", "slashes", "digits", "month", "local"], NOW
+    ) | {
         "history": datetime(2015, 2, 2, 14, 19, tzinfo=UTC).timestamp(),
         "unset": NOW + 1,
+        "zero": NOW + 1,
         "influx measurement=oven quality=192": NOW + 1,
         "fine": NOW - 5000,
     }
