@@ -86,7 +86,7 @@ def _operation(route: Route, handler: Handler) -> Json:
             parameters.append({"name": name, "in": "query", "required": name in required, "schema": schema})
     elif schemas:
         body = {**record(**schemas), "required": required, "additionalProperties": False}
-        operation["requestBody"] = {"required": True, "content": _content(body)}
+        operation["requestBody"] = {"required": bool(required), "content": _content(body)}
     return operation
 
 
