@@ -66,7 +66,10 @@ def test_an_hour_without_the_database_ends_by_itself(app, mqtt, error, devices):
     ("error", "attempts", "calls"),
     [(KeyError, None, 8), (RuntimeError, None, 8), (ConnectionError, 3, 3), (Reject, None, 1)],
 )
-def test_message_that_fails_alone_becomes_a_dead_letter_with_its_error(app, mqtt, error, attempts, calls):
+def test_message_that_fails_alone_becomes_a_dead_letter_with_its_error(
+    app, mqtt, error, attempts, calls, caplog
+):
+    caplog.set_level("CRITICAL", "broker")  # pytest-xdist cannot pass on a log with a surrogate
     seen = []
 
     @app.on("t", **({"attempts": attempts} if attempts else {}))
