@@ -51,8 +51,8 @@ needs_nats() { ! PATH=$PATH:/usr/local/sbin:/usr/sbin has nats-server && [ ! -x 
 needs_newer_nats() { [ "$full" = --full ] && [ ! -x ../build/nats-trixie/usr/sbin/nats-server ]; }
 needs_newest_nats() { [ "$full" = --full ] && [ ! -x ../build/nats-sid/usr/sbin/nats-server ]; }
 needs_postgresql() { [ "$full" = --full ] && ! has initdb && [ ! -x ../build/postgresql/bin/initdb ]; }
-needs_psk_python() {
-    ! "$python" -c 'import ssl; ssl.HAS_PSK' 2>/dev/null && [ ! -x ../build/python3.13/bin/python ]
+needs_newer_python() {
+    ! "$python" -c 'import annotationlib, ssl; ssl.HAS_PSK' 2>/dev/null && [ ! -x ../build/python3.14/bin/python ]
 }
 needs_wine() { [ "$full" = --full ] && [ "$(uname -m)" = x86_64 ]; }
 
@@ -149,11 +149,11 @@ if needs_postgresql && has micromamba; then
     micromamba create -qy -p "${PWD%/*}/build/postgresql" --override-channels -c conda-forge postgresql=17 ||
         advice+=" Put PostgreSQL's initdb on the PATH (micromamba could not install it)."
 fi
-if needs_psk_python && has micromamba; then
-    micromamba create -qy -p "${PWD%/*}/build/python3.13" --override-channels -c conda-forge python=3.13 ||
-        advice+=" Put python3.13 on the PATH (micromamba could not install it)."
+if needs_newer_python && has micromamba; then
+    micromamba create -qy -p "${PWD%/*}/build/python3.14" --override-channels -c conda-forge python=3.14 ||
+        advice+=" Put python3.14 on the PATH (micromamba could not install it)."
 fi
-if { needs_consul || needs_minio || needs_postgresql || needs_psk_python || needs_wine; } && ! has micromamba; then
+if { needs_consul || needs_minio || needs_postgresql || needs_newer_python || needs_wine; } && ! has micromamba; then
     advice+=" Install micromamba from conda-forge (Debian does not package it)."
 fi
 if ! has promtool && [ ! -x ../build/prometheus/usr/bin/promtool ] && has dpkg-deb; then

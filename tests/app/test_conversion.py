@@ -2,11 +2,13 @@
 
 import json
 import re
+import subprocess
 import sys
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
+from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, NotRequired, TypedDict, TypeVar
 
 import pydantic
@@ -16,6 +18,7 @@ import typing_extensions
 from broker import Broker, Message
 from tests.app.support import until
 from tests.support.peer import run_async
+from tests.support.tools import require_tool
 
 
 class Mode(Enum):
@@ -232,8 +235,18 @@ async def test_table_of_sqlmodel_is_validated():
     assert [row.celsius for row in calls] == [21.0]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate annotations at once")
-def test_return_type_can_be_defined_later():
-    def handle(data: int) -> Later: ...  # noqa: F821
+LATE_RETURN_TYPE = """
+from broker import Broker
 
-    assert Broker(listen=[]).on("t")(handle) is handle
+def handle(data: int) -> Later: ...
+
+assert Broker(listen=[]).on("t")(handle) is handle
+"""
+
+
+def test_return_type_can_be_defined_later():
+    root = Path(__file__).parents[2]
+    python = sys.executable
+    if sys.version_info < (3, 14):  # earlier versions evaluate annotations at once
+        python = require_tool(str(root / "build/python3.14/bin/python"), "python3.14", install="Python 3.14")
+    subprocess.run([python, "-c", LATE_RETURN_TYPE], cwd=root, check=True)

@@ -25,7 +25,7 @@ HAS_PSK = getattr(ssl, "HAS_PSK", False)
 def serve(tmp_path):
     python = sys.executable
     if not HAS_PSK:
-        python = require_tool(str(ROOT / "build/python3.13/bin/python"), "python3.13", install="Python 3.13")
+        python = require_tool(str(ROOT / "build/python3.14/bin/python"), "python3.14", install="Python 3.14")
     program = tmp_path / "pybroker"
     program.write_text(f'#!/bin/sh\nexec "{python}" -m broker "$@"\n')
     program.chmod(0o700)
