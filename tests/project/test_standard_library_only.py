@@ -48,6 +48,8 @@ def is_for_absence(handler: ast.ExceptHandler) -> bool:
 @pytest.mark.parametrize("file", sorted(BROKER.rglob("*.py")), ids=lambda file: str(file.relative_to(BROKER)))
 def test_a_module_imports_the_standard_library_and_us(file: Path) -> None:
     tree = ast.parse(file.read_text())
-    others = packages(tree) - sys.stdlib_module_names - {"annotationlib", "broker"}  # new in Python 3.14
+    others = packages(tree) - sys.stdlib_module_names - {"broker"}
+    if file == BROKER / "app/functions.py":
+        others.discard("annotationlib")  # it imports this only on Python 3.14, which has it
     assert others <= OPTIONAL.get(str(file.relative_to(BROKER)), set())
     assert others <= guarded(tree), "an optional package must be imported under `except ImportError`"
