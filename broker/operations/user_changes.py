@@ -183,7 +183,7 @@ class UserChanges:
         log.info("removed the user %s", quote(user_name))
         if not is_cut_off:
             self._warn(f"{quote(user_name)} can still use another listener with {' or '.join(elsewhere)}")
-        elif self._core.journal.ready or not self._core.journal.has_store:
+        elif not self._is_store_closed():
             queued = sum(each.queued_count for each in self._core.sessions if each.user_name == user_name)
             await clients.disconnect_user(user_name, delete_sessions=True)
             if sessions:
@@ -207,7 +207,17 @@ class UserChanges:
             f"from logging in with {' or '.join(methods)}, use `pybroker ctl ban --user`"
         )
 
+    def _is_store_closed(self) -> bool:
+        return self._core.journal.has_store and not self._core.journal.ready
+
     async def _ban(self, user_name: str, methods: list[str]) -> None:
+        cluster = self._core.cluster
+        if self._is_store_closed() or (cluster is not None and cluster.state == "stopped"):
+            self._warn(
+                f"{quote(user_name)} can still log in with {' or '.join(methods)}, because the broker is "
+                "not running; ban it after the start"
+            )
+            return
         is_stored = self._core.journal.has_store or self._core.cluster is not None
         try:
             await self._bans.ban_removed_user(user_name)
