@@ -54,6 +54,7 @@ from broker.runtime.store_time import NOTE_KEY, StoreTime, decode_note
 from broker.runtime.threads import acquire_in_thread
 from broker.runtime.timing import sleep
 from broker.runtime.unix_time import unix_time
+from broker.session.attempts import AttemptClock
 from broker.session.context import SessionContext
 from broker.session.directory import SessionDirectory
 from broker.session.flow_control import FlowControl
@@ -266,6 +267,7 @@ def build_core(
         loop_iteration=LoopIteration(BusyPoller(capacity.stay_awake)),
         clients=clients,
         takeovers=TakeoverLimiter(limits.maximum_takeovers, limits.takeover_period),
+        attempt_clock=AttemptClock(store_time.now),
     )
     enforce(core, read_sources(core, config)[0])
     return core

@@ -30,6 +30,7 @@ class RetainedMessages:
         """Forget the cluster's messages. They are loaded again when the node joins."""
         for topic_name in self._topic_names():
             self._store.delete(topic_name)
+        self._store.begin_log()
         self._own.clear()
         self._logged.clear()
         self.changed_at = 0
@@ -46,16 +47,21 @@ class RetainedMessages:
         """Return the size of the log's values that this node's own messages are about to replace."""
         return sum(map(len, self._logged.values()))
 
+    def log_sequence(self, topic_name: str) -> int:
+        return self._store.log_sequence(topic_name)
+
     def apply(self, changes: Changes, sequence: int) -> None:
         """Store entries of the log, or of a snapshot if *sequence* is 0."""
         self.changed_at = sequence
+        self._store.advance_log(sequence)
         if own := self._own:
             self._logged.update([change for change in changes if change[0] in own])
             changes = [change for change in changes if change[0] not in own]
         self._store.put_entries(changes, self._clock())
 
-    def put_own(self, topic_name: str, entry: bytes) -> None:
+    def put_own(self, topic_name: str, entry: bytes, next_sequence: int) -> None:
         """Store an entry that this node is about to append. Pass it to `settle` when its batch is applied."""
+        self._store.advance_log(next_sequence)
         if topic_name not in self._own:
             self._logged[topic_name] = self._store.get_entry(topic_name)
         self._own[topic_name] = entry

@@ -9,6 +9,8 @@ from broker.cluster.entries import HEADER, HEADER_BYTES, KEEP, Codec
 from broker.packet.message import Message, Retained, as_message
 from broker.store.retained import MemoryRetainedStore
 
+BATCH_BITS = 24  # the higher bits of a message's sequence name its batch in the log, at no cost in memory
+
 
 class Undecoded:
     """An entry with a payload, and without properties, members or an expiry."""
@@ -28,6 +30,20 @@ class EntryStore(MemoryRetainedStore):
     def __init__(self, *arguments: Any, codec: Codec) -> None:
         super().__init__(*arguments)
         self._codec = codec
+        self._first_sequence = 0  # the store's own sequence at log sequence 0
+
+    def begin_log(self) -> None:
+        """Count the following messages as those of a snapshot, whose place in the log is unknown."""
+        self._first_sequence = self._sequence
+
+    def advance_log(self, log_sequence: int) -> None:
+        """Count the following messages as those of this batch, or of a later one."""
+        self._sequence = max(self._sequence, self._first_sequence + (log_sequence << BATCH_BITS))
+
+    def log_sequence(self, topic_name: str) -> int:
+        """Return the earliest batch that can hold the topic's message, or 0 if that is unknown."""
+        found = self._index.get(topic_name)
+        return 0 if found is None else max(0, found[0] - self._first_sequence) >> BATCH_BITS
 
     def size_of(self, message: Any) -> int:
         size: int = message.size  # of a Message or an Undecoded

@@ -126,7 +126,7 @@ class Sequencer:
             assert batch.hold is not None and batch.hold.acknowledgement is not None
             batch.hold.acknowledgement.add_done_callback(lambda _: self.retained.settle(batch.retained))
         batch.retained.append((topic_name, entry))
-        self.retained.put_own(topic_name, entry)
+        self.retained.put_own(topic_name, entry, (self.applied >> INDEX_BITS) + 1)
 
     async def flush(self) -> None:
         """Wait until the entries that were added before this call are stored."""

@@ -110,8 +110,9 @@ class Client:
 
     __slots__ = (
         "_client_id", "_user_name", "cached_info", "close_reason", "connected_at", "connection", "context",
-        "last_packet_at", "optional", "options", "output", "parked_in", "phase", "publish_received",
-        "quota_user_name", "read_state", "reader", "reads_without_lane", "session", "task", "version",
+        "has_paused_input", "last_packet_at", "optional", "options", "output", "parked_in", "phase",
+        "publish_received", "quota_user_name", "read_state", "reader", "reads_without_lane", "session",
+        "task", "version",
     )  # fmt: skip
 
     origin: Final = "client"  # for the publish pipeline
@@ -131,6 +132,7 @@ class Client:
         self.phase = Phase.NEW
         self.close_reason: MqttError | None = None  # the first reason wins
         self.read_state = ReadState.IDLE
+        self.has_paused_input = False  # the read loop holds bytes behind the packet that it waits for
         self.reader: PacketReader | None = None  # borrowed for CONNECT or for an incomplete packet
         self.reads_without_lane = 0  # this many reads use the fast lane only if they hold several packets
         self.task: asyncio.Task[Any] | None = None  # the task of the read loop, if it needs one
@@ -195,6 +197,16 @@ class Client:
     def is_closing(self) -> bool:
         """True once there is a `close_reason`. Unlike the attribute, mypyc does not narrow this."""
         return self.close_reason is not None
+
+    @property
+    def has_left(self) -> bool:
+        """True if the client has closed its connection, and sent nothing after the packet being handled."""
+        return not self.has_paused_input and self.connection.is_at_end()
+
+    @property
+    def has_unread(self) -> bool:
+        """True if the client has closed its connection, or has sent more, since the latest read."""
+        return self.connection.has_unread()
 
     @property
     def disconnected_normally(self) -> bool:

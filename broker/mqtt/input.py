@@ -145,6 +145,7 @@ async def read_loop(client: Client, pause: Pause | None = None) -> bool:
                 pause = None if client.is_closing else handle_input(client, pause.data)
                 continue
             client.last_packet_at = HANDLER_RUNNING
+            client.has_paused_input = pause.offset < len(pause.data)
             await pause.wait
             client.record_activity()
             pause = _handle_packets(

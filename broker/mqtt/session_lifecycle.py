@@ -33,6 +33,7 @@ from broker.mqtt.state import MqttState
 from broker.packet.packets import Connect
 from broker.runtime.diagnostics import log_event, quote
 from broker.runtime.timing import sleep
+from broker.session.attempts import Attempt
 from broker.session.context import NEVER
 from broker.session.session import Session
 from broker.session.will import will_deadline
@@ -266,6 +267,7 @@ async def publish_will(core: MqttState, session: Session) -> None:
     directory = core.sessions.directory
     if session.will is not None:
         await directory.confirm_owner(session)
+    message = None if session.will is None else await directory.revise_will(session, session.will.message)
     info = session.will_client_info
     will = session.set_will(None)
     session.will_due = NEVER
@@ -273,7 +275,8 @@ async def publish_will(core: MqttState, session: Session) -> None:
         return
     source = Sender("will", session.client_id, info if isinstance(info, ClientInfo) else None)
     append_id = directory.will_id(session)
-    await core.publishing.publish_will(source, will.message.with_(), append_id)
+    if message is not None:
+        await core.publishing.publish_will(source, message.with_(), append_id)
     save_will_permission(core, session)
     session.save()
 
@@ -325,11 +328,16 @@ async def _end_expired_session(core: MqttState, session: Session, now: float) ->
 # ---- takeover
 
 
-async def take_over_session(core: MqttState, client: Client, packet: Connect) -> asyncio.Task[None] | None:
+async def take_over_session(
+    core: MqttState, client: Client, packet: Connect, attempt: Attempt
+) -> asyncio.Task[None] | None:
     """Close and detach the connection that has this ClientID, if any [MQTT-3.1.4-3].
 
-    Return the task that runs that connection's `on_connected` hooks, if it has one.
+    Return the task that runs that connection's `on_connected` hooks, if it has one. Raise MqttError if
+    *attempt* comes too late.
     """
+    session = core.sessions.get(packet.client_id)
+    attempt.check(0.0 if session is None else session.attempt_at, has_session=session is not None)
     previous = core.clients.get(packet.client_id)
     if previous is None:
         return None

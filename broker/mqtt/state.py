@@ -10,6 +10,7 @@ from broker.core.state import Core
 from broker.mqtt.client import Client
 from broker.packet.packets import Properties
 from broker.runtime.locks import KeyedLocks
+from broker.session.attempts import AttemptClock
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
@@ -18,6 +19,7 @@ class MqttState(Core):
 
     clients: dict[str, Client]  # connected clients by ClientID
     takeovers: TakeoverLimiter
+    attempt_clock: AttemptClock
     limit_properties: Properties  # the part of CONNACK that is the same for all clients
     turns: KeyedLocks = field(default_factory=KeyedLocks)  # held while a session changes hands or ends
     leaving: set[asyncio.Task[None]] = field(default_factory=set)  # tasks that detach closed connections

@@ -9,6 +9,7 @@ from typing import Any
 
 from broker.packet.message import Message
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
+from broker.session.attempts import Attempt
 from broker.session.record import attach_recorder
 from broker.session.session import Session
 from broker.store.journal import Journal
@@ -47,13 +48,8 @@ class SessionDirectory:
     def check_available(self) -> None:
         """Raise MqttError if the node cannot accept clients at the moment."""
 
-    def claim(
-        self, client_id: str, user_name: str | None, has_unread: Callable[[], bool]
-    ) -> AbstractAsyncContextManager[None]:
-        """Bring the session, if there is one, to this node. Hold the ClientID's lock. Raise MqttError.
-
-        *has_unread* tells if the client has closed its connection, or sent more, since its CONNECT.
-        """
+    def claim(self, client_id: str, attempt: Attempt) -> AbstractAsyncContextManager[None]:
+        """Bring the session, if there is one, to this node. Hold the ClientID's lock. Raise MqttError."""
         return NO_CLAIM
 
     async def has_session(self, client_id: str) -> bool:
@@ -87,6 +83,10 @@ class SessionDirectory:
 
     async def confirm_owner(self, session: Session) -> None:
         """Save the session. If another node has claimed it, it is discarded here along with its will."""
+
+    async def revise_will(self, session: Session, will: Message) -> Message | None:
+        """Return the message to publish for a will, or None if a lost node has left it and it is outdated."""
+        return will
 
     def will_id(self, session: Session) -> str:
         """Return the ID that keeps two nodes from both publishing the session's will."""

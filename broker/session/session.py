@@ -40,9 +40,9 @@ class Session:
     """The state of one client ID. Implements the router's Subscriber protocol."""
 
     __slots__ = (
-        "_subscriptions", "backlog", "client", "client_id", "context", "expires_at", "expiry_interval",
-        "fixed_bytes", "inflight", "last_packet_id", "message_bytes", "optional", "recorder",
-        "state_recorder", "user_name", "version",
+        "_subscriptions", "attempt_at", "backlog", "client", "client_id", "context", "expires_at",
+        "expiry_interval", "fixed_bytes", "inflight", "last_packet_id", "message_bytes", "optional",
+        "recorder", "state_recorder", "user_name", "version",
     )  # fmt: skip
 
     def __init__(self, client_id: str, context: SessionContext) -> None:
@@ -61,6 +61,7 @@ class Session:
         self.expires_at = NEVER  # set only while offline
         self.user_name: str | None = None
         self.version = Version.MQTT_5  # of the latest connection
+        self.attempt_at = 0.0  # when that connection's CONNECT arrived; see attempts.py
         self.recorder: SessionRecorder | None = None  # stores the will and the deadlines
         self.state_recorder: SessionRecorder | None = None  # the same, if it also stores everything else
 

@@ -159,6 +159,9 @@ class Connection(Protocol):
     def has_unread(self) -> bool:
         """Return True if `read` may return at once, with data or at the end of the stream."""
 
+    def is_at_end(self) -> bool:
+        """Return True if the stream is known to have ended, and no input is left."""
+
     def write(self, data: Octets) -> None:
         """Send or buffer *data*, with one system call if nothing is pending. Never wait or raise.
 

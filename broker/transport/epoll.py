@@ -153,6 +153,9 @@ class EpollConnection:
         optional = self._optional
         return self._state & (EOF | CLOSING) > 0 or optional.chunks is not None or optional.sink is not None
 
+    def is_at_end(self) -> bool:
+        return self._optional.chunks is None and self.has_unread()
+
     def write(self, data: Octets) -> None:
         if self._state & DROPS_WRITES:
             return

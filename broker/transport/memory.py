@@ -147,6 +147,9 @@ class MemoryConnection:
     def has_unread(self) -> bool:
         return self._closing or bool(self._incoming.chunks) or self._incoming.ended
 
+    def is_at_end(self) -> bool:
+        return not self._incoming.chunks and self.has_unread()
+
     def write(self, data: Octets) -> None:
         if not self._closing:
             self._outgoing.put(data)

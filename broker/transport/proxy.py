@@ -183,6 +183,9 @@ class ProxiedConnection(LayeredConnection):
     def has_unread(self) -> bool:
         return bool(self._rest) or self._raw.has_unread()
 
+    def is_at_end(self) -> bool:
+        return not self._rest and self._raw.is_at_end()
+
     def divert(self, sink: Callable[[bytes], None]) -> None:
         if rest := self._take_rest():
             sink(rest)

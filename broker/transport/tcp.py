@@ -83,6 +83,9 @@ class TcpConnection(asyncio.BufferedProtocol):
     def has_unread(self) -> bool:
         return bool(self._chunks) or self._eof or self._closing or self._sink is not None
 
+    def is_at_end(self) -> bool:
+        return not self._chunks and self.has_unread()
+
     def write(self, data: Octets) -> None:
         transport = self._transport
         if transport is None or self._closing or transport.is_closing():

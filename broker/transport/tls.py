@@ -254,6 +254,11 @@ class TlsConnection(LayeredConnection):
         buffered = self._incoming.pending  # perhaps not yet a whole record
         return bool(self._unread or buffered) or self._ended or self._closing or self._raw.has_unread()
 
+    def is_at_end(self) -> bool:
+        if self._unread:
+            return False
+        return self._ended or self._closing or (not self._incoming.pending and self._raw.is_at_end())
+
     def take(self, chunk: bytes) -> bytes:
         """Pass the plaintext in *chunk* to the reader, and wake `read` if the reader leaves any."""
         if self._unread:

@@ -286,6 +286,10 @@ class WebSocketConnection(LayeredConnection):
         has_ended = self._closed or self._protocol.close_sent
         return bool(self._payload or self._rest) or has_ended or self._raw.has_unread()
 
+    def is_at_end(self) -> bool:
+        has_ended = self._closed or self._protocol.close_sent or self._raw.is_at_end()
+        return has_ended and not (self._payload or self._rest)
+
     def take(self, data: bytes) -> bytes:
         """Pass the payload in *data* to the reader, and wake `read` if the reader leaves any."""
         if self._payload or self._rest:

@@ -66,6 +66,9 @@ class Wire:
     def has_unread(self) -> bool:
         return bool(self.incoming.unread or self.closed or self.aborted)
 
+    def is_at_end(self) -> bool:
+        return self.closed or self.aborted
+
     def tell(self) -> None:
         """Somebody must read."""
         self.incoming.arrival.set()

@@ -5,6 +5,9 @@
 3. It tells the former owner, which forgets the session unless its own token is newer.
 
 Only step 2 decides. If the owner does not answer, the claimant continues from the owner's last checkpoint.
+Before steps 1 and 2 the claimant checks its client's `Attempt` against the record. Each step applies only
+to the connection that the record showed, so a request that is held up cannot close a later one.
+
 An owner can also offer an offline session to another node, which then begins at step 2.
 """
 
@@ -12,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Any
@@ -31,6 +34,7 @@ from broker.mqtt.session_lifecycle import check_session_owner, detach_session, e
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import resolve
 from broker.runtime.timing import sleep
+from broker.session.attempts import ABANDONED, SUPERSEDED, Attempt
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.store.order import Action
 
@@ -39,8 +43,7 @@ log = logging.getLogger("broker.cluster")
 CLOSE = "close_session"
 LOSE = "lose_session"
 OFFER = "offer_session"
-SUPERSEDED = "the client has connected again while it waited for its CONNACK"
-ABANDONED = "the client has not waited for its CONNACK, and more connect than this node can serve"
+OVERLOADED = f"{ABANDONED}, and more connect than this node can serve"
 ANSWER_SECONDS = 1.0
 OFFER_SECONDS = 5.0
 POLL_SECONDS = 0.5
@@ -68,21 +71,21 @@ class Claims:
         node.on_command(LOSE, self._on_lose)
         node.on_command(OFFER, self._on_offer)
 
-    async def claim(self, client_id: str, user_name: str | None, has_unread: Callable[[], bool]) -> None:
+    async def claim(self, client_id: str, attempt: Attempt) -> None:
         """Make this node the owner for a client that is connecting. Raise MqttError to refuse it."""
         await self._wait_for_claim(client_id)
         self._node.check_available()
-        task = self._start(client_id, self._claim(client_id, user_name, has_unread))
+        task = self._start(client_id, self._claim(client_id, attempt))
         await self._wait_for_claim(client_id)
         if task.cancelled():
             raise Fenced(SUPERSEDED) if self._core.turns.has_waiters(client_id) else Fenced()
         task.result()
-        self._check_still_waiting(has_unread)
+        self._check_still_waiting(attempt)
 
-    def _check_still_waiting(self, has_unread: Callable[[], bool]) -> None:
+    def _check_still_waiting(self, attempt: Attempt) -> None:
         """Under overload, spend no more time on a client that has probably closed its connection."""
-        if self._pace.is_overloaded and has_unread():
-            raise Fenced(ABANDONED)
+        if self._pace.is_overloaded and attempt.client.has_unread:
+            raise Fenced(OVERLOADED)
 
     async def adopt(self, client_ids: Sequence[str]) -> None:
         """Take those of the sessions whose owners are still dead."""
@@ -145,20 +148,21 @@ class Claims:
 
     # ---- the claimant
 
-    async def _claim(self, client_id: str, user_name: str | None, has_unread: Callable[[], bool]) -> None:
+    async def _claim(self, client_id: str, attempt: Attempt) -> None:
         node = self._node
+        user_name = attempt.client.user_name
         if client_id in self._writer.owned:
             await self._writer.wait_saved(self._writer.owned[client_id])  # the save may be a deletion
         answered: dict[str, bool] = {}  # by the owners that were asked to close
         recorder = None
         while recorder is None:
             async with self._pace.slot(client_id):
-                if client_id not in self._writer.connecting:  # the client has given up
-                    return
-                self._check_still_waiting(has_unread)
+                attempt.check(0.0, has_session=False)  # saves the read
+                self._check_still_waiting(attempt)
                 head, sequence = await self._read(client_id)
                 if head.owner == node.id and client_id in self._writer.owned:
                     return
+                attempt.check(head.attempt_at, has_session=bool(head.owner))
                 if head.owner and (head.expires_at is None or head.expires_at > self._core.store_time.now()):
                     is_connected = head.connected and self._may_be_live(head.owner)
                     check_session_owner(self._core, head.user_name, user_name, is_connected=is_connected)
@@ -168,6 +172,7 @@ class Claims:
                     self._check_room()
                 is_in_use = head.connected and answered.get(head.owner, False)  # by an even newer client
                 if not self._may_be_live(head.owner) or (head.owner in answered and not is_in_use):
+                    head.attempt_at = attempt.started_at
                     recorder = await self._take(head, sequence)
                     continue
             answered[head.owner] = await self._ask(head.owner, CLOSE, client_id, sequence)
@@ -326,7 +331,8 @@ class Claims:
             if recorder is None:
                 return b""
             client = core.clients.get(client_id)
-            if client is not None and client.session is not None:
+            is_outdated = recorder.has_connected_since(int(sequence))  # the claimant then reads again
+            if client is not None and client.session is not None and not is_outdated:
                 await core.journal.drain(POLL_SECONDS)  # a CONNACK may be waiting
                 log.info("session %s: a client of another node takes over", quote(client_id))
                 core.hooks.on_session(client_id, "taken_over", client.session.queued_count)

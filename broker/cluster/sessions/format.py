@@ -46,6 +46,11 @@ class Kind(IntEnum):
 
 Items = dict[int, dict[str, bytes]]  # by kind and key
 
+# Earlier releases refuse an unknown field or kind, but pass over this key. So `Head.attempt_at` is stored as
+# the first change of the tail.
+ATTEMPT_TIME = struct.Struct(">d")
+ATTEMPT_PREFIX = CHANGE.pack(Kind.SOURCE, 1, ATTEMPT_TIME.size) + b"t"
+
 
 @dataclass(slots=True)
 class Head:
@@ -69,17 +74,20 @@ class Head:
     paged_bytes: int = 0
     payloads: dict[str, str] = field(default_factory=dict)  # digests by delivery; see payloads.py
     spill: dict[str, Any] | None = None  # the end of a long backlog; see spill.py
+    attempt_at: float = 0.0  # when the CONNECT of its latest client arrived, or 0 if that is unknown
     tail: bytes = b""
 
     def encode(self) -> bytes:
-        fields = {name: getattr(self, name) for name in self.__dataclass_fields__ if name != "tail"}
+        fields = {name: getattr(self, name) for name in self.__dataclass_fields__}
+        del fields["attempt_at"], fields["tail"]
         if not self.payloads:
             del fields["payloads"]
         if not self.spill:
             del fields["spill"]
         version = FORMAT_VERSION if self.spill else PAYLOADS_VERSION if self.payloads else PLAIN_VERSION
         text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
-        return HEAD.pack(version, len(text)) + text + self.tail
+        attempt = ATTEMPT_PREFIX + ATTEMPT_TIME.pack(self.attempt_at) if self.attempt_at else b""
+        return HEAD.pack(version, len(text)) + text + attempt + self.tail
 
     @classmethod
     def decode(cls, data: bytes) -> Head:
@@ -89,7 +97,11 @@ class Head:
             if not PLAIN_VERSION <= version <= FORMAT_VERSION:
                 raise ValueError(f"the record has format {version}, but this node reads {FORMAT_VERSION}")
             end = HEAD.size + size
-            return cls(**json.loads(data[HEAD.size : end]), tail=data[end:])
+            fields = json.loads(data[HEAD.size : end])
+            if data.startswith(ATTEMPT_PREFIX, end):
+                (fields["attempt_at"],) = ATTEMPT_TIME.unpack_from(data, end + len(ATTEMPT_PREFIX))
+                end += len(ATTEMPT_PREFIX) + ATTEMPT_TIME.size
+            return cls(**fields, tail=data[end:])
         except (struct.error, TypeError) as error:
             raise ValueError(f"the record is damaged: {error}") from None
 

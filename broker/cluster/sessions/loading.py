@@ -175,6 +175,7 @@ class Loader:
         session.reserve_fixed_bytes(core.sessions.empty_session_bytes(head.client_id, head.user_name))
         session.user_name = head.user_name
         session.version = Version(head.version)
+        session.attempt_at = head.attempt_at
         session.expiry_interval = head.expiry_interval
         session.expires_at = NEVER if head.expires_at is None else head.expires_at - clock_offset
         if will := items[Kind.WILL].get(""):

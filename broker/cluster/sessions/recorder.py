@@ -69,9 +69,10 @@ class Recorder:
     """
 
     __slots__ = (
-        "_changes", "_deliveries", "_is_spill_changed", "_last_delivery", "_saver", "_source_bytes",
-        "encode_source", "head", "held_ids", "id", "is_persistent", "needs_flush", "needs_rewrite",
-        "prerequisites", "sequence", "session", "token", "unsaved_bytes", "unstored_payloads", "will",
+        "_attempt_sequence", "_changes", "_deliveries", "_is_spill_changed", "_last_delivery",
+        "_saved_attempt_at", "_saver", "_source_bytes", "encode_source", "head", "held_ids", "id",
+        "is_persistent", "lost_at", "needs_flush", "needs_rewrite", "prerequisites", "sequence", "session",
+        "token", "unsaved_bytes", "unstored_payloads", "will",
     )  # fmt: skip
 
     is_committed = True
@@ -86,6 +87,8 @@ class Recorder:
         self.session: Session | None = None
         self.is_persistent = False
         self.will: PendingWill | None = None  # outlasts `session.will` until it has been published
+        # If that will's client was connected to a node that is lost, the log position that the node reached.
+        self.lost_at = head.seen if head.connected else None
         self.held_ids: dict[int, str] = {}  # by packet ID
         self.encode_source: Callable[[], bytes] | None = None
         self.needs_rewrite = False  # the next save replaces all items
@@ -95,6 +98,8 @@ class Recorder:
         self.unsaved_bytes = 0  # about the room that the new deliveries need
         self._last_delivery = head.last_delivery
         self._source_bytes = 0
+        self._saved_attempt_at = head.attempt_at
+        self._attempt_sequence = token  # of the first write with that time
         self._is_spill_changed = False
         # The unsaved changes. None deletes an item.
         self._deliveries: dict[int, Delivery | None] = {}
@@ -136,6 +141,18 @@ class Recorder:
         """Save the session. If another node has claimed it, it is discarded here."""
         self._saver.save_now(self)
         await self._saver.wait_saved(self)
+
+    def note_saved(self, sequence: int) -> None:
+        """Record that `head` has been written with this stream sequence."""
+        self.sequence = sequence
+        if self.head.attempt_at != self._saved_attempt_at:
+            self._saved_attempt_at = self.head.attempt_at
+            self._attempt_sequence = sequence
+
+    def has_connected_since(self, sequence: int) -> bool:
+        """Return True if the record at *sequence* did not yet show the session's latest connection."""
+        is_unsaved = self.session is not None and self.session.attempt_at != self._saved_attempt_at
+        return is_unsaved or sequence < self._attempt_sequence
 
     # ---- room in NATS
 
@@ -184,6 +201,7 @@ class Recorder:
         will = session.will
         if will is not self.will:
             self.will = will
+            self.lost_at = None
             self.head.will_id = "" if will is None else secrets.token_hex(12)
             self._change(Kind.WILL, "", None if will is None else will.message)
             if permissions is not None:
@@ -325,6 +343,7 @@ class Recorder:
         head.user_name = session.user_name
         head.version = int(session.version)
         head.connected = session.connected
+        head.attempt_at = session.attempt_at
         head.expiry_interval = session.expiry_interval if self.is_persistent else 0
         head.expires_at = None if session.expires_at == NEVER else session.expires_at + clock_offset
         head.will_delay = 0 if self.will is None else self.will.delay

@@ -13,6 +13,7 @@ from broker.cluster.node import Node
 from broker.cluster.sessions.adoption import Adoption
 from broker.cluster.sessions.balancing import balance_sessions
 from broker.cluster.sessions.claims import Claims
+from broker.cluster.sessions.late_wills import LateWills
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.writer import RecordWriter
 from broker.core.service import Service
@@ -21,6 +22,7 @@ from broker.hook.validation import future_error
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.runtime.timing import sleep
+from broker.session.attempts import Attempt
 from broker.session.directory import SessionDirectory
 from broker.session.session import Session
 from broker.store.budget import SMALL_MESSAGE_BYTES
@@ -45,6 +47,7 @@ class ClusterSessions(Service, SessionDirectory):
         self.flush_source: Callable[[str], Awaitable[None]] = _do_nothing
         self._writer = RecordWriter(core, node, lambda client_id: self.flush_source(client_id))
         self._claims = Claims(node, self._writer, lambda session, data: self.restore_source(session, data))
+        self._late_wills = LateWills(node)
         self._tasks: list[asyncio.Task[Any]] = []
         self._node_died = asyncio.Event()
         self._late_announcement: asyncio.Future[Any] | None = None
@@ -112,13 +115,11 @@ class ClusterSessions(Service, SessionDirectory):
         self._node.check_available()
 
     @asynccontextmanager
-    async def claim(
-        self, client_id: str, user_name: str | None, has_unread: Callable[[], bool]
-    ) -> AsyncIterator[None]:
+    async def claim(self, client_id: str, attempt: Attempt) -> AsyncIterator[None]:
         writer = self._writer
         writer.connecting.add(client_id)
         try:
-            await self._claims.claim(client_id, user_name, has_unread)
+            await self._claims.claim(client_id, attempt)
             yield
         except Fenced as error:
             raise MqttError(str(error), ReasonCode.SERVER_UNAVAILABLE) from None
@@ -192,6 +193,12 @@ class ClusterSessions(Service, SessionDirectory):
         is_just_claimed = session.client_id in self._writer.connecting
         if isinstance(recorder, Recorder) and not is_just_claimed:
             await recorder.confirm()
+
+    async def revise_will(self, session: Session, will: Message) -> Message | None:
+        recorder = session.recorder
+        if isinstance(recorder, Recorder) and recorder.lost_at is not None:
+            return await self._late_wills.revise(session, will, recorder.lost_at)
+        return will
 
     def will_id(self, session: Session) -> str:
         recorder = session.recorder

@@ -232,7 +232,7 @@ class RecordWriter:
         client_id = recorder.head.client_id
         while True:
             try:
-                recorder.sequence = await records.put(RECORD_KIND, client_id, value, recorder.sequence)
+                recorder.note_saved(await records.put(RECORD_KIND, client_id, value, recorder.sequence))
                 return
             except WriteConflict:
                 record = await records.get(RECORD_KIND, client_id, known=recorder.sequence)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from broker.config import Limits
@@ -45,6 +45,7 @@ from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.packet.wire import is_portable_text
 from broker.runtime.diagnostics import log_event, quote
 from broker.session.alias import OutboundAliases
+from broker.session.attempts import Attempt
 from broker.session.session import Session
 from broker.session.will import PendingWill, will_from_connect
 from broker.store.order import Action
@@ -68,10 +69,11 @@ async def handle_connect(core: MqttState, client: Client, packet: Connect) -> No
     client.options = _connect_options(core, packet, packet.keep_alive)
     _check_connect(core, packet)
     _set_identity(core, client, packet)
+    attempt = Attempt(core.attempt_clock, client, packet)
     if "authentication_method" in packet.properties:
-        await begin_authentication(core, client, packet, accept_connect)
+        await begin_authentication(core, client, packet, partial(accept_connect, attempt=attempt))
     else:
-        await accept_connect(core, client, packet, {})
+        await accept_connect(core, client, packet, {}, attempt)
 
 
 def _check_version(core: MqttState, packet: Connect) -> None:
@@ -142,7 +144,7 @@ def _set_identity(core: MqttState, client: Client, packet: Connect) -> None:
 
 
 async def accept_connect(
-    core: MqttState, client: Client, packet: Connect, connack_properties: dict[str, Any]
+    core: MqttState, client: Client, packet: Connect, connack_properties: dict[str, Any], attempt: Attempt
 ) -> None:
     """Authenticate the client and attach its session.
 
@@ -165,16 +167,16 @@ async def accept_connect(
 
     directory = core.sessions.directory
     directory.check_available()
-    claim = directory.claim(packet.client_id, client.user_name, client.connection.has_unread)
-    async with core.turns.lock(packet.client_id), claim:
+    async with core.turns.lock(packet.client_id), directory.claim(packet.client_id, attempt):
         changes = core.journal.change_count
         _check_store(core, packet)
-        previous_hooks = await take_over_session(core, client, packet)
+        previous_hooks = await take_over_session(core, client, packet, attempt)
         resumable = await _resumable_session(core, client, packet)
         if resumable is not None and resumable.optional.source is not None:
             await directory.resume_source(resumable)
         core.access.check_quota(packet.client_id, client.user_name)  # others may have connected meanwhile
         session, present = _resume_or_create(core, client, packet, resumable)
+        session.attempt_at = attempt.started_at
         _attach_session(core, client, packet, session, present, will, connack_properties, changes)
 
     if core.hooks.observes_connects:
