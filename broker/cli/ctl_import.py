@@ -56,7 +56,12 @@ def import_users(broker: RemoteBroker, args: argparse.Namespace) -> Output:
         cause = "has no password; give it one, or use --generate"
         sheet.refuse([(sheet.rows[name].line_number, f"{quote(name)} {cause}") for name in generated])
     elif generated:
-        advice = f"name a new file for the passwords of the {_count(len(generated), 'user')} not yet added"
+        if not args.generate.parent.is_dir():  # such as a drive that is not mounted
+            raise ConfigError(f"there is no folder {args.generate.parent} for the passwords")
+        advice = (
+            f"name a new file for the passwords of the {_count(len(generated), 'user')} not yet added, "
+            "for which no earlier password is in force"
+        )
         NewFiles(args.generate.parent).check_free([args.generate.name], advice)
     if args.check or not (result["added"] or result["rules_added"]):
         return result, _describe(result, sheet, args.check)

@@ -29,6 +29,10 @@ NAME_HEADINGS = (
     "name",
 )  # the first that a file has counts
 DENY_HEADING = re.compile(r"deny|denied|forbid|(blocked|excluded)topic|noaccess")
+# These may also mean something harmless, such as a block of flats, so their cells decide.
+RESTRICTING_HEADING = re.compile(r"block|exclu|except|notallow|disallow|prohibit|restrict|banned|disabled")
+RESTRICTING_CELL = re.compile(r"(?!n/a$).*[^\d/\s]/.*|#|yes|true|x", re.IGNORECASE | re.DOTALL)
+FORMULA = re.compile(r"=(\$?[A-Z]{1,3}\$?\d+|[A-Z.]+\(.*\))")
 TOTAL = re.compile(r"(grand |sub)?totals?|sum", re.IGNORECASE)
 DAMAGED_CELL = re.compile(r"\d([.,]\d+)?E\+\d+|#(N/A|REF!|VALUE!|NAME\?|DIV/0!)")
 # What a spreadsheet would take for a formula, a date or a truth value, or would change as a number.
@@ -132,6 +136,12 @@ class UserSheet:
         if any(self._headings[len(cells) :]):
             raise ConfigError("it has fewer cells than there are headings")
         pairs = list(zip(self._headings, cells, strict=False))
+        for heading, cell in pairs:
+            if RESTRICTING_HEADING.search(heading) and RESTRICTING_CELL.fullmatch(cell.strip(BLANKS)):
+                raise ConfigError(
+                    f"{quote(cell)} in the column {quote(heading)} would restrict nothing; "
+                    "put topics in a column 'deny', or remove the row or the column"
+                )
         values = dict(pairs)
         name = _read_name(values[self._name_heading])
         if name in self.rows:
@@ -168,6 +178,8 @@ def _read_password(cell: str) -> str:
         raise ConfigError("the password starts or ends with a space")
     if DAMAGED_CELL.fullmatch(cell) or cell.casefold() in ("-", "n/a", "na", "null", "none"):
         raise ConfigError("the password is a placeholder or a rounded number; correct it, or empty the cell")
+    if FORMULA.fullmatch(cell):
+        raise ConfigError("the password is a formula; save the values instead")
     check_password(cell.encode())
     return cell
 
@@ -175,7 +187,11 @@ def _read_password(cell: str) -> str:
 def _read_rules(heading: str, cell: str) -> list[str]:
     if heading not in ACCESS_WORDS:
         return []
-    filters = (each.strip(BLANKS) for each in re.split(r"[\n;,]", cell))
+    filters = [each.strip(BLANKS) for each in re.split(r"[\n;,]", cell)]
+    for each in filters:
+        first_level, slash, rest = each.partition("/")
+        if slash and f" {first_level}/" in rest:  # a single topic may have spaces too
+            raise ConfigError(f"{quote(each)} looks like several topics; separate them with commas")
     return [normalize_rule(f"{heading} {each}") for each in filters if each]
 
 

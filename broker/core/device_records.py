@@ -25,7 +25,7 @@ log = logging.getLogger("broker")
 ROWS_PER_NOTE: Final = 250
 FIRST_INTERVAL_SECONDS: Final = 120
 MAX_INTERVAL_SECONDS: Final = 3600
-CRASH_REASON: Final = "the broker ended unexpectedly, up to an hour after this time"
+CRASH_REASON: Final = "the broker ended unexpectedly, or was restored, up to an hour after this time"
 
 
 class DeviceRecords(Service):

@@ -145,6 +145,15 @@ class Accounts:
         found = self._acls[0].rule_set.rules_of(subject) if self._acls else ()
         return [f"{rule.access} {rule.topic_filter}" for rule in found]
 
+    def warn_about_nested_names(self, user_names: Iterable[str]) -> Iterator[str]:
+        """Yield a warning if a pattern puts any of these users inside the topics of another."""
+        patterns = [each for each in self.rules_of(EVERYONE) if "%u" in each and not is_denial(each)]
+        if patterns and (nested := [name for name in user_names if "/" in name]):
+            yield (
+                f"the pattern {quote(patterns[0])} lets {list_briefly(nested)} reach the topics of the user "
+                "whose name comes before the slash; choose names without one"
+            )
+
     def hash_of(self, user_name: str) -> str | None:
         return self._readers[0].hashes.get(user_name) if self._readers else None
 

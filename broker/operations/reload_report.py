@@ -9,16 +9,22 @@ from collections.abc import Container, Iterator
 from broker.auth.acl.report import find_mistakes
 from broker.auth.acl.rules import EVERYONE, Rule, RuleSet, Subject
 from broker.core.state import Core
-from broker.operations.accounts import LoadedFiles, list_briefly
+from broker.operations.accounts import Accounts, LoadedFiles, list_briefly
 from broker.operations.reloading import ReloadResult
 from broker.runtime.text_files import in_steps
 
 log = logging.getLogger("broker.access")
 
 
-async def add_effects(result: ReloadResult, core: Core, before: LoadedFiles, after: LoadedFiles) -> None:
+async def add_effects(result: ReloadResult, core: Core, before: LoadedFiles) -> None:
+    accounts = Accounts(core)
+    after = accounts.loaded_files()
     removed = await asyncio.to_thread(_compare_users, result, before, after)
-    await asyncio.to_thread(_compare_rules, result, before, after)
+    wider = await asyncio.to_thread(_compare_rules, result, before, after)
+    wider += _describe_remaining_logins(core, accounts, removed)
+    for text in wider:
+        log.warning("%s", text)
+    result.warnings.extend(wider)
     if removed and (
         left := [
             each.client_id for each in core.sessions if each.user_name in removed and each.expiry_interval
@@ -34,12 +40,28 @@ async def add_effects(result: ReloadResult, core: Core, before: LoadedFiles, aft
         result.warnings.extend(text for service in core.services for text in service.leftovers())
 
 
+def _describe_remaining_logins(core: Core, accounts: Accounts, removed: set[str]) -> list[str]:
+    """Warn about users who have lost their passwords, but can log in in another way."""
+    names = [
+        name
+        for name in sorted(removed)
+        if not core.access.bans.of_user(name) and accounts.other_login_methods(name, anywhere=True)
+    ]
+    if not names:
+        return []
+    methods = " or ".join(accounts.other_login_methods(names[0], anywhere=True))
+    return [
+        f"the removed users {list_briefly(names)} can still log in with {methods}; "
+        "stop that with `pybroker ctl ban --user NAME`"
+    ]
+
+
 def describe_other_edits(before: LoadedFiles, after: LoadedFiles, own: Container[Subject]) -> list[str]:
     """Name the edits by hand that came into force with a live change to the *own* subjects."""
     result = ReloadResult()
     _compare_users(result, before, after, own)
-    _compare_rules(result, before, after, own)
-    return [f"also applied an edit of the file, which {text}" for text in result.notes]
+    wider = _compare_rules(result, before, after, own)
+    return [f"also applied an edit of the file, which {text}" for text in (*result.notes, *wider)]
 
 
 def _compare_users(
@@ -65,21 +87,26 @@ def _compare_users(
 
 def _compare_rules(
     result: ReloadResult, before: LoadedFiles, after: LoadedFiles, skipped: Container[Subject] = ()
-) -> None:
+) -> list[str]:
+    """Add the notes and mistakes. Return a text for each file that has lost `deny` rules."""
+    wider = []
     for path in before.rules | after.rules:
-        old = _line_numbers(before.rules.get(path), skipped)
-        new = _line_numbers(after.rules.get(path), skipped)
+        old = _rules_by_text(before.rules.get(path), skipped)
+        new = _rules_by_text(after.rules.get(path), skipped)
         added = [text for text in in_steps(new) if text not in old]
-        removed = [text for text in in_steps(old) if text not in new]
+        removed = [text for text in in_steps(old) if text not in new and old[text].access != "deny"]
+        if denials := [text for text in in_steps(old) if text not in new and old[text].access == "deny"]:
+            names = list_briefly(denials)
+            wider.append(f"removed the rules {names} ({path}), so other rules may now grant those topics")
         result.notes.extend(_describe(path, {"added the rules": added, "removed the rules": removed}))
-        if numbers := {new[text] for text in added}:
-            rules = [each for each in in_steps(after.rules[path].iterate()) if each.line_number in numbers]
-            result.warnings.extend(find_mistakes(path, rules, None))
+        if added:
+            result.warnings.extend(find_mistakes(path, [new[text] for text in added], None))
+    return wider
 
 
-def _line_numbers(rules: RuleSet | None, skipped: Container[Subject]) -> dict[str, int]:
+def _rules_by_text(rules: RuleSet | None, skipped: Container[Subject]) -> dict[str, Rule]:
     return {
-        _text_of(rule): rule.line_number
+        _text_of(rule): rule
         for rule in in_steps(() if rules is None else rules.iterate())
         if (EVERYONE if rule.is_pattern else rule.user_name) not in skipped
     }

@@ -180,7 +180,7 @@ class Operations(Service):
                 core.access.reload_error = str(error)
                 raise
             core.access.reload_error = ""
-            await add_effects(result, core, before, self.accounts("").loaded_files())
+            await add_effects(result, core, before)
             self._mount_warnings = await asyncio.to_thread(find_replaced_files, core)
             for text in self._mount_warnings:
                 log.warning("%s", text)

@@ -133,6 +133,8 @@ class UserChanges:
         if earlier:
             self._note(f"{quote(user_name)} keeps {_summarize(earlier)}, which the ACL file already had")
         self._warn_about_mistakes(user_name, rules)
+        for text in accounts.warn_about_nested_names([user_name]):
+            self._warn(text)
         await self._readmit(user_name)
 
     async def import_users(

@@ -86,7 +86,7 @@ class UserImport:
 
     def notes(self) -> Iterator[str]:
         if self._prepared:
-            yield f"{list_briefly(self._prepared)} also keep the rules that the ACL file already had"
+            yield f"the new users {list_briefly(self._prepared)} also keep their rules in the ACL file"
         if updated := [name for name in self.existing if name in self.rules]:
             yield f"the existing users {list_briefly(updated)} get more rules"
 
@@ -95,7 +95,8 @@ class UserImport:
             names = list_briefly(self._differing)
             yield f"the existing users {names} lack some of these rules; --update adds them"
         if banned := [name for name in self.hashes if bans.of_user(name)]:
-            yield f"{list_briefly(banned)} stay banned; lift that with `pybroker ctl unban --user`"
+            yield f"the users {list_briefly(banned)} stay banned; lift that with `pybroker ctl unban --user`"
+        yield from self.accounts.warn_about_nested_names(self.hashes)
         yield from list(dict.fromkeys(self._mistakes))[:MAX_LISTED]
 
 

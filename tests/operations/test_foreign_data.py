@@ -338,6 +338,12 @@ ROWS = [
         [file("conf", b"persistence true\n"), file("broker.toml"), MOSQUITTO],
         OK,
     ),
+    row(
+        "import-mosquitto: output",
+        "import-mosquitto @conf --output @broker.toml",
+        [file("conf", b"persistence true\n"), file("broker.toml")],
+        "already has broker.toml",
+    ),
     row("passwd: other users", PASSWD, [first_lines("users", b"# staff\nanna:$7$1$YQ==$YQ==\n")], OK),
     row("passwd: ACL", PASSWD, [file("users", b"user ann\ntopic deny #\n")], "not a password file"),
     row("passwd: accounts", PASSWD, [file("users", b"ann:x:1:1::/:/bin/sh\n")], "not a password file"),

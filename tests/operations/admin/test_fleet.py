@@ -16,6 +16,7 @@ import trustme
 from broker import BackgroundBroker, Version
 from broker.auth.hashes import hash_pbkdf2
 from broker.cli.main import main
+from broker.config.loading import load
 from broker.operations.admin.remote import RemoteBroker
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Publish, Subscribe, SubscribeRequest
@@ -267,6 +268,56 @@ def test_misnamed_deny_column_is_refused(ctl):
         Path("in.csv").write_text(f"user,read,{heading}\ncy,#,secret\n")
         assert f"'{heading}' of in.csv would deny nothing" in ctl(*IMPORT, status=2)
     assert contents() == before
+
+
+@pytest.mark.parametrize(
+    ("heading", "cell", "error"),
+    [
+        ("Blocked", "m/cy/a", "would restrict nothing"),
+        ("not allowed", "#", "would restrict nothing"),
+        ("Disabled", "yes", "would restrict nothing"),
+        ("Block", "B2", None),
+        ("Blocked since", "1/2/2026", None),
+        ("deny", "m/cy/a m/cy/b", "several topics"),
+        ("deny", "m/living room/a", None),
+        ("password", "=B2", "is a formula"),
+    ],
+)
+def test_cell_that_would_not_do_what_it_says(ctl, heading, cell, error):
+    Path("in.csv").write_text(f"user,{heading}\ncy,{cell}\n")
+    assert (error or "would add 1 user") in ctl(*IMPORT, "--check", status=2 if error else 0)
+
+
+def test_passwords_are_not_generated_into_a_missing_folder(ctl):
+    Path("in.csv").write_text("user\ncy\n")
+    before = contents()
+    assert "no folder usb" in ctl("import-users", "in.csv", "--generate", "usb/out.csv", status=2)
+    assert contents() == before and not Path("usb").exists()
+
+
+def test_name_inside_the_topics_of_another_user_warns(ctl):
+    assert "warning" not in ctl("user", "add", "ann/a", "--random")
+    ctl("rules", "--everyone", "--readwrite=m/%u/#")
+    assert "lets 'ann/b' reach the topics" in ctl("user", "add", "ann/b", "--random")
+    Path("in.csv").write_text("user\ncy\nann/c\n")
+    assert "lets 'ann/c' reach the topics" in ctl(*IMPORT)
+
+
+def test_reload_warns_about_a_removed_denial_among_many_rules(ctl):
+    Path("rules").write_text(
+        "user ann\n" + "".join(f"topic read {n}\n" for n in range(100)) + "topic deny a\n"
+    )
+    ctl("reload")
+    Path("rules").write_text("user ann\ntopic #\n")
+    assert "warning: removed the rules 'ann: deny a'" in ctl("reload")
+
+
+def test_reload_warns_about_a_removed_user_with_another_login(site):
+    with BackgroundBroker(
+        load(environ={}, sets=[*FILES[:2], f"auth.jwt.secret={'s' * 32}"]), listen="memory:"
+    ) as broker:
+        write_users("ann")
+        assert "'bob' can still log in with a token" in str(broker.reload().warnings)
 
 
 def test_interrupted_import_says_to_keep_the_passwords(ctl, monkeypatch):

@@ -45,9 +45,10 @@ function describeState(device) {
     offline: ["left_at", device.left_reason],
     refused: ["refused_at", device.refused_reason],
   }[device.state];
+  const time = ago(device, since) ?? "";
   return [
     badge(device.state, STATE_LEVELS[device.state]),
-    html("span", { class: "muted" }, ` ${ago(device, since) ?? ""}`),
+    html("span", { class: "muted" }, device.state === "online" && time ? ` for ${time.replace(/ ago$/, "")}` : ` ${time}`),
     reason && html("small", { class: "lines" }, reason),
     device.is_denied && html("small", { class: "lines problem" }, badge("denied", "problem"), " ", lastDenial(device)),
   ];
