@@ -7,14 +7,20 @@ from tests.conformance import wire
 from tests.conformance.server import LoopThread
 
 CONNACK_SECONDS = 30  # as in MQTT.js
+IMPATIENT_SECONDS = 1.5  # less than a node takes to notice that NATS is silent
 QUEUE = "$queue/readings"
 QUEUED_EVERY = 4  # messages
 
 
 class Device:
-    """Sends numbered QoS 1 messages to the device called *peer*, and some of them to a queue as well."""
+    """Sends numbered QoS 1 messages to the device called *peer*, and some of them to a queue as well.
 
-    def __init__(self, name, peer, login):
+    An impatient device soon gives up on a CONNACK, and begins each connection with an abandoned attempt.
+    It retains "online" whenever it connects.
+    """
+
+    def __init__(self, name, peer, login, is_impatient):
+        self.is_impatient = is_impatient
         self.name = name
         self.peer = peer
         self.login = login
@@ -34,9 +40,9 @@ class Device:
                 self._send(QUEUE, f"{self.name} {self.sent}".encode())
             self.sent += 1
 
-    def _send(self, topic_name, payload):
+    def _send(self, topic_name, payload, retain=False):
         self._packet_id = self._packet_id % 60_000 + 1
-        packet = wire.publish(topic_name, payload, qos=1, packet_id=self._packet_id, version=4)
+        packet = wire.publish(topic_name, payload, qos=1, retain=retain, packet_id=self._packet_id, version=4)
         self.unacknowledged[self._packet_id] = packet
         if self.is_connected:
             self._writer.write(packet)
@@ -50,6 +56,10 @@ class Device:
     async def run(self, find_port, retry_seconds):
         while True:
             with contextlib.suppress(OSError, EOFError):
+                if self.is_impatient:
+                    _, writer = await asyncio.open_connection("127.0.0.1", find_port())
+                    with contextlib.closing(writer):
+                        writer.write(self._connect_packet())
                 reader, self._writer = await asyncio.open_connection("127.0.0.1", find_port())
                 with contextlib.closing(self._writer):
                     await self._converse(reader)
@@ -57,11 +67,14 @@ class Device:
             self.is_connected = False
             await asyncio.sleep(retry_seconds)
 
+    def _connect_packet(self):
+        will = wire.Will(f"status/{self.name}", b"offline", qos=1, retain=True)
+        return wire.connect(self.name, version=4, clean_start=False, will=will, **self.login)
+
     async def _converse(self, reader):
         write = self._writer.write
-        will = wire.Will(f"status/{self.name}", b"offline", qos=1, retain=True)
-        write(wire.connect(self.name, version=4, clean_start=False, will=will, **self.login))
-        async with asyncio.timeout(CONNACK_SECONDS):
+        write(self._connect_packet())
+        async with asyncio.timeout(IMPATIENT_SECONDS if self.is_impatient else CONNACK_SECONDS):
             connack = await reader.readexactly(4)
         if connack[3]:
             return
@@ -72,6 +85,8 @@ class Device:
             self._has_session = True
         self.is_connected = True
         write(b"".join(self.unacknowledged.values()))
+        if self.is_impatient:
+            self._send(f"status/{self.name}", b"online", retain=True)
         buffer = b""
         while data := await reader.read(1 << 16):
             buffer += data
@@ -88,9 +103,11 @@ class Device:
 class Devices:
     """A ring of devices that connect to the loopback port of *node*, in a thread of their own."""
 
-    def __init__(self, node, count, retry_seconds=1.0):
+    def __init__(self, node, count, retry_seconds=1.0, impatient=0):
         names = [f"device{number}" for number in range(count)]
-        self.all = [Device(name, names[index - 1], node.login) for index, name in enumerate(names)]
+        self.all = [
+            Device(name, names[index - 1], node.login, index < impatient) for index, name in enumerate(names)
+        ]
         self.port = node.port()  # of later connections
         self.is_publishing = False
         self._thread = LoopThread()

@@ -4,6 +4,8 @@
 
 A seed chooses the kind of fault, its length, and the stream whose leader it hits. It does not repeat the
 timing. Each fault must lose no message, and must neither cut a healthy node's client nor publish its will.
+Attempts that devices have abandoned must not end a later connection, or leave a device marked as offline, and
+no queue worker may end.
 """
 
 import argparse
@@ -20,6 +22,7 @@ from tests.cluster import traffic
 from tests.cluster.devices import QUEUE, Devices
 from tests.cluster.harness import KEPT
 from tests.cluster.three_hosts import NATS_LOGIN, HostServer, isolate, run, start_hosts
+from tests.cluster.workers import Workers
 from tests.support.nats import VERSIONS, WAIT_SECONDS, wait_for
 
 STREAMS = ["MQ_SHARED", "MQ_SHARED", "MQ_LOG", "MQ_STATE", "MQ_STREAMS"]  # the first holds the leases
@@ -128,7 +131,15 @@ def drain(host, client_id):
     return packets
 
 
-def run_seed(seed, hosts, devices, load, jobs):
+def count_marked_offline(host, devices):
+    client = host.connect("reader")
+    client.subscribe("status/#")
+    offline = {packet.topic_name for packet in client.drain() if packet.payload == b"offline"}
+    client.disconnect()
+    return sum(each.is_impatient and f"status/{each.name}" in offline for each in devices.all)
+
+
+def run_seed(seed, hosts, devices, workers, load, jobs):
     """Return the numbers of things that must not happen. *jobs* collects the payloads from the queue."""
     choices = random.Random(seed)
     fault = FAULTS[seed % len(FAULTS)]
@@ -139,7 +150,7 @@ def run_seed(seed, hosts, devices, load, jobs):
     leader = wait_for(lambda: describe_group(hosts, stream).get("leader"), f"the leader of {stream}")
     host = next(each for each in hosts if each.name == leader)
     healthy = [each for each in devices.all if fault not in NODE_FAULTS or places[each.name] != leader]
-    cuts = sum(device.cuts for device in healthy)
+    cuts = {device: device.cuts for device in devices.all}
 
     devices.is_publishing = True
     time.sleep(choices.uniform(0.5, 1.5))
@@ -155,13 +166,16 @@ def run_seed(seed, hosts, devices, load, jobs):
         "the last acknowledgements",
     )
     with suppress(AssertionError):
-        wait_for(lambda: not devices.count_undelivered())
+        wait_for(lambda: not devices.count_undelivered() and devices.queued_payloads() <= workers.payloads)
     jobs.update(packet.payload for packet in drain(hosts[0], "worker"))
-    wills = {packet.topic_name for packet in drain(hosts[0], "wills")}
+    wills = {packet.topic_name for packet in drain(hosts[0], "wills") if packet.payload == b"offline"}
     counts = Counter(
         lost_messages=devices.count_undelivered() + len(devices.queued_payloads() - jobs),
-        cut_clients=sum(device.cuts for device in healthy) - cuts,
+        cut_clients=sum(max(0, each.cuts - cuts[each] - (each not in healthy)) for each in devices.all),
         false_wills=sum(f"status/{device.name}" in wills for device in healthy),
+        marked_offline=count_marked_offline(hosts[0], devices),
+        lost_jobs=len(devices.queued_payloads() - workers.payloads),
+        ended_workers=len(workers.errors()),
     )
     what = f"{fault.__name__} for {seconds:.0f} s on {leader}, the leader of {stream}"
     print(f"seed {seed}: {what}: {dict(counts)}; {len(wills)} wills in all", flush=True)
@@ -176,14 +190,15 @@ def main(folder, program, haproxy, first, count):
             client = balancer.connect(client_id, **KEPT)
             client.subscribe(topic_filter, qos=1)
             client.disconnect()
-        devices = Devices(balancer, DEVICES)
+        devices = Devices(balancer, DEVICES, impatient=DEVICES // 2)
+        workers = Workers(hosts, QUEUE.removeprefix("$queue/"), cleanup)
         load = traffic.Traffic(balancer, balancer)
         jobs = set()
         seeds = range(int(first), int(first) + int(count))
-        failed = [seed for seed in seeds if run_seed(seed, hosts, devices, load, jobs).total()]
+        failed = [seed for seed in seeds if run_seed(seed, hosts, devices, workers, load, jobs).total()]
         messages = sum(each.sent for each in (*devices.all, *load.publishers)) + len(jobs)
         print(f"{len(seeds)} faults amid {messages} messages; failed seeds: {failed}", flush=True)
-        assert not failed
+        assert not failed, workers.errors()
         assert not any("Traceback" in path.read_text() for path in Path(folder).glob("*/node*.log"))
 
 
