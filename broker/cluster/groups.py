@@ -348,9 +348,14 @@ class Groups:
             return MemberReadiness.OFFLINE if can_queue else MemberReadiness.REFUSES
         if not state.fits(message):
             return MemberReadiness.REFUSES
-        if (state.node_id, state.client_id) in self._congestion.reported:
+        if (state.node_id, state.client_id) in self._congestion.reported or self._is_closing(member):
             return MemberReadiness.CONGESTED
         return MemberReadiness.READY
+
+    def _is_closing(self, member: GroupMember) -> bool:
+        """Return True for an MQTT client that is still connected to this node, which is stopping."""
+        local = self._local.get(member.key) if self._core.router.is_stopping else None
+        return local is not None and isinstance(local.subscriber, Session) and local.subscriber.connected
 
     def choose(self, message: Message) -> tuple[Addressee, ...]:
         """Return one member of each group that matches a new message."""
@@ -398,7 +403,10 @@ class Groups:
     def pass_on(self, client_id: str, shared_filter: str, message: Message) -> bool:
         if not self._is_started:
             return True  # the session's next owner has the message
-        return self._append_for_other((shared_filter, client_id), message, MemberReadiness.CONGESTED)
+        key = (shared_filter, client_id)
+        can_wait = self._core.router.is_stopping and key in self._local  # in the queue of its own session
+        worst = MemberReadiness.OFFLINE if can_wait else MemberReadiness.CONGESTED
+        return self._append_for_other(key, message, worst)
 
     def _append_for_other(
         self, key: Key, message: Message, worst: MemberReadiness, append_id: str = ""

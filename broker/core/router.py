@@ -54,6 +54,9 @@ class Router:
         self.deferred: tuple[tuple[Subscription, ...], list[Subscription]] | None = None
         self.fan_outs: dict[str, FanOut] = {}  # the unfinished ones, by topic
         self.directory: GroupDirectory | None = None  # set in a cluster
+        self.is_stopping = False  # clients get no more jobs, and no shared messages of other members
+        # The shared deliveries of the sessions that end during a stop, until all connections are closed.
+        self._left_over: list[tuple[Any, Delivery]] | None = None
 
     def restrict(self, read_permissions: ReadPermissions) -> None:
         """Deliver only what *read_permissions* allow from now on."""
@@ -105,6 +108,23 @@ class Router:
         """Make all deferred deliveries now, because the broker is stopping."""
         for fan_out in tuple(self.fan_outs.values()):
             fan_out.finish()
+
+    def begin_stop(self) -> None:
+        """Hand out no more work to clients, since each of them would leave it to the next."""
+        if not self.is_stopping:
+            self.is_stopping = True
+            self._left_over = []
+
+    def pass_on_left_over(self) -> None:
+        """Give the messages of the ended sessions to the members that outlast this stop's connections."""
+        left_over = self._left_over or ()
+        self._left_over = None
+        for leaver, delivery in left_over:
+            self.redistribute_shared(leaver, [delivery])
+
+    def end_stop(self) -> None:
+        self.pass_on_left_over()
+        self.is_stopping = False
 
     def recipients(self, topic_name: str) -> Route[Any]:
         """Return the matching subscribers that may receive the topic."""
@@ -161,12 +181,15 @@ class Router:
         """Give the shared messages that *leaver* will not complete to other members [MQTT5 4.8.2].
 
         A delivery that no other member can take goes back to `leaver.requeue`, if it is still a member.
+        During a stop, those of a former member wait for `pass_on_left_over`.
         """
         for delivery in deliveries:
             message = delivery.message.original or delivery.message
             group = self.tree.group(delivery.shared_filter)
             if message.expires_at is not None and message.expires_at <= self._clock():
                 self._dropped(leaver.client_id, message, "expired")
+            elif self._left_over is not None and (group is None or leaver not in group):
+                self._left_over.append((leaver, delivery))
             elif self.pass_to_other_member(leaver, delivery):
                 continue
             elif group is not None and any(member is leaver for member, _ in group):
@@ -178,6 +201,8 @@ class Router:
         """Like `redistribute_shared`, for a message on disk, which can wait until a member has room."""
         message = delivery.message.original or delivery.message
         group = self.tree.group(delivery.shared_filter)
+        if self._left_over is not None and group is not None and leaver in group:
+            return Handover.KEPT
         others = [] if group is None else group.others(leaver)
         readiness = {
             member.turn(message, subscription)
@@ -198,7 +223,7 @@ class Router:
         if self.directory is not None:
             return self.directory.pass_on(leaver.client_id, delivery.shared_filter, message)
         group = self.tree.group(delivery.shared_filter)
-        if group is None:
+        if group is None or self._left_over is not None:
             return False
         if self.read_permissions is not None:
             group = group.subset(lambda member: self.may_receive(member, message.topic_name))

@@ -250,13 +250,17 @@ class Lifecycle:
 
     async def _stop_services(self, services: list[Service]) -> None:
         self.parts.server.accepting = False
+        core = self.parts.core
+        if core.journal.has_store or core.config.cluster.enabled:
+            core.router.begin_stop()  # otherwise work that waits is lost, so it goes on until MQTT stops
         async with contextlib.AsyncExitStack() as steps:
+            steps.callback(core.router.end_stop)
             for service in services:
                 steps.push_async_callback(service.stop)
         # The program may have called publish() or sweep() meanwhile.
-        self.parts.core.router.finish_fan_outs()
-        self.parts.core.slicer.drop_jobs()
-        late_tasks = tuple(self.parts.core.slicer.tasks)
+        core.router.finish_fan_outs()
+        core.slicer.drop_jobs()
+        late_tasks = tuple(core.slicer.tasks)
         for task in late_tasks:
             cancel_task(task)
         await asyncio.gather(*late_tasks, return_exceptions=True)

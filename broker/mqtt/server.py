@@ -113,6 +113,7 @@ class MqttServer(Service):
         loop = asyncio.get_running_loop()
         deadline = loop.time() + core.config.capacity.grace_time
         core.flush_pending()
+        core.router.begin_stop()
         begun = core.slicer.unfinished()
         try:
             with _ignoring_requests(self._context):
@@ -138,6 +139,7 @@ class MqttServer(Service):
             self.abort_all("the grace time is over")
             others |= core.hooks.caller.spare_task.retire()
         await asyncio.gather(*others, *self.tasks(), return_exceptions=True)
+        core.router.pass_on_left_over()
 
     def _unfinished_work(self, begun: set[asyncio.Future[None]]) -> set[asyncio.Future[None]]:
         """Return what a stop waits for. Of the sweeps, that is only those which had *begun* before it."""

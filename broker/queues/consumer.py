@@ -170,6 +170,8 @@ class BaseConsumer(ABC):
         """
         if member.held_alone is not None and member.held_alone.is_current:
             return 0
+        if self._core.router.is_stopping and not (self._is_stream or member.is_internal):
+            return 0  # it could not finish the job, which would then run again after the restart
         progress = member.progress
         window = member.window
         if progress is not None:
@@ -418,8 +420,11 @@ class BaseConsumer(ABC):
         self._backlog.put_back(assignment.record.offset)
 
     def withdraw(self, assignments: list[Assignment]) -> None:
-        """Offer a member's unanswered records to all members. The first is the one that it was working on."""
-        is_blamed = not self._is_stream
+        """Offer a member's unanswered records to all members. The first is the one that it was working on.
+
+        That counts as a failure of this job, unless the broker has cut it short by stopping.
+        """
+        is_blamed = not (self._is_stream or self._core.router.is_stopping)
         for assignment in assignments:
             if assignment not in self._context.delays and not self._is_stream:
                 attempts = self._attempts_of(assignment)

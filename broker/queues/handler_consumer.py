@@ -65,9 +65,12 @@ class HandlerConsumer(BaseConsumer):
         self._update_workers()
 
     def remove(self, member: Member) -> None:
-        if member.assigned:
+        running = self._running.pop(member, set())
+        if self._core.router.is_stopping:  # the calls have not crashed their worker
+            for offset in running & member.assigned.keys():
+                self.cursor.set_crashes(offset, max(0, self.cursor.lanes.crashes.get(offset, 0) - 1))
+        elif member.assigned:
             self.suspect_waiting()
-        self._running.pop(member, None)
         super().remove(member)
         self._update_workers()
 
