@@ -42,9 +42,14 @@ class Peer:
     fields: dict[str, Any]
     seen_at: float
     sequence: int = 0  # of its record
+    first_sequence: int = 0  # of the earliest version of that record which this node has seen
     has_heard_at: float = -inf  # when it last heard this node, which had failed to renew its lease
     state: str = "live"  # becomes "dead" or "stopped" for good
     is_reported: bool = False
+
+
+def _succession(peer: Peer) -> tuple[bool, int]:
+    return peer.state == "live", peer.first_sequence
 
 
 class Members:
@@ -120,6 +125,23 @@ class Members:
         """Return 0 for a node of release 0.2.0, which does not tell."""
         peer = self._peers.get(node_id)
         return 0 if peer is None else int(peer.fields.get("memory_budget", 0))
+
+    def replaced(self) -> set[str]:
+        """Return the IDs of the nodes whose name another has taken, which lists for operators leave out.
+
+        Two running nodes can have one name, so a silent one keeps its lease. It is listed again if it renews.
+        """
+        latest: dict[str, Peer] = {}
+        for peer in sorted(self._peers.values(), key=_succession):
+            if peer.fields.get("has_own_name"):
+                latest[peer.fields["name"]] = peer
+        found = set()
+        for node_id, peer in self._peers.items():
+            successor = latest.get(peer.fields["name"], peer)
+            is_silent = peer.state != "live" or peer.sequence < successor.first_sequence
+            if peer is not successor and is_silent and node_id != self._lease.node_id:
+                found.add(node_id)
+        return found
 
     def describe(self) -> list[dict[str, Any]]:
         return [
@@ -235,7 +257,7 @@ class Members:
                 self._report(node_id, peer)
             return
         fields = json.loads(record.value)
-        peer = self._peers.setdefault(node_id, Peer(fields, 0))
+        peer = self._peers.setdefault(node_id, Peer(fields, 0, first_sequence=record.sequence))
         peer.fields = fields
         peer.sequence = record.sequence
         peer.seen_at = elapsed()

@@ -146,10 +146,14 @@ class Node(ClusterNode):
     def describe_nodes(self) -> list[dict[str, Any]]:
         return self.members.describe()
 
+    def replaced_nodes(self) -> set[str]:
+        return self.members.replaced()
+
     def _describe(self) -> dict[str, Any]:
         budget = self.core.budget
         return {
             "name": self.name,
+            "has_own_name": self.core.config.has_own_node_name,
             "format": FORMAT,
             "clients": len(self.core.clients),
             "started_at": self._started_at,
@@ -165,7 +169,7 @@ class Node(ClusterNode):
         follower = self.log.follower
         values: dict[str, int | str] = {
             "state": self.state,
-            "nodes": len(self.members.live()),
+            "nodes": len(set(self.members.live()) - self.members.replaced()),
             "lag": max(0, follower.newest - follower.sequence),
             "checkpoint_age_ms": round(1e3 * (elapsed() - self.members.checkpointed_at)),
             "append_time_us": round(1e6 * self.log.append_seconds),

@@ -144,8 +144,17 @@ class Config(Section):
         host = re.sub(r"[^A-Za-z0-9_-]", "-", socket.gethostname())
         if len(host) > 58:  # generated names often differ only at the end
             host = f"{host[:49]}-{zlib.crc32(host.encode()):08x}"
+        port = self._first_fixed_port()
+        return f"{host}-{port}" if port else host
+
+    def _first_fixed_port(self) -> int:
         ports = (parse_address(each).port for each in self.addresses if not each.startswith("memory:"))
-        return next((f"{host}-{port}" for port in ports if port), host)
+        return next(filter(None, ports), 0)
+
+    @property
+    def has_own_node_name(self) -> bool:
+        """False if `node_name` is only the host name, which other nodes on the host can have too."""
+        return bool(self.cluster.name or self._first_fixed_port())
 
     def validate(self) -> None:
         if self.cluster.enabled and self.store.path not in ("", IN_MEMORY):

@@ -63,6 +63,10 @@ class ClusterNode(Service, ABC):
         """Return the known nodes in a form that can be encoded as JSON."""
 
     @abstractmethod
+    def replaced_nodes(self) -> set[str]:
+        """Return the IDs of the known nodes that have started again under another ID."""
+
+    @abstractmethod
     def on_command(self, name: str, handler: CommandHandler) -> None:
         """Answer the requests called *name*. Each runs in a task of its own."""
 

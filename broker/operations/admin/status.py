@@ -170,8 +170,11 @@ class StatusRoutes:
         if self._cluster is None:
             return []
         is_cut_off = self._cluster.problem() is not None
+        replaced = self._cluster.replaced_nodes()
         nodes = []
         for node in sorted(known_nodes(self._cluster), key=itemgetter("name", "id")):
+            if node["id"] in replaced:
+                continue
             description = {key: node.get(key) for key in NODE["properties"]}
             if is_cut_off:
                 description["state"] = "unknown"
