@@ -44,7 +44,7 @@ class FeedBacklog:
 
     mark: int
     oldest: int
-    """The first stored number, or `newest + 1` if the queue is empty."""
+    """The first number that the node can still get, or `newest + 1` if the queue is empty."""
     newest: int
     """Below *mark* only if the counter and all stored numbers are."""
     unread: Sequence[int]

@@ -90,7 +90,8 @@ class EmbeddedFeed:
                 raise BrokerStopped
             stored = await _stored_numbers(self._queues)
         number = self._delivery.index
-        return FeedBacklog(self._mark, min(stored.start, number), max(stored.stop - 1, number), [number])
+        # The queue has passed over any earlier numbers, which were deleted, have expired or are damaged.
+        return FeedBacklog(self._mark, number, max(stored.stop - 1, number), [number])
 
     async def read(self, number: int) -> bytes | None:
         assert self._delivery is not None
