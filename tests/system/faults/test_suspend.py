@@ -30,3 +30,5 @@ def test_command_expires_and_job_runs_after_a_night(tmp_path):
         assert (
             scene.client("worker", keep=24 * HOUR, session_present=True).expect("PUBLISH").payload == b"due"
         )
+        scene.client("late").publish("command", "stored", 1, reason=0)
+        assert "has not answered" not in scene.broker.log()
