@@ -9,6 +9,7 @@ equal positions and without waiting, so no record is skipped or repeated.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
@@ -33,6 +34,7 @@ from broker.web.json_text import dump
 
 RECORDS_PER_STEP = 256
 WRITE_BYTES = 64 * 1024
+SINCE_ANY_TIME = 1  # the lowest `since`; it is not a moment at which a client was connected
 OVERTAKEN = "unsent messages were dropped from the history (see the limits in [streams])"
 
 
@@ -58,6 +60,7 @@ class CableStreams(TopicSink):
     def __init__(self, core: Core, logs: Logs | None) -> None:
         self.core = core
         self.logs = logs
+        self.created_at = core.store_time.now()
         self.by_topic: dict[str, Stream] = {}
         if logs is None:
             core.sinks.add(self)
@@ -68,8 +71,12 @@ class CableStreams(TopicSink):
     @replaceable
     async def define(self, topic_name: str) -> None:
         """Start or go on recording a topic for a broadcast. In a cluster, raise MqttError."""
-        if self.logs is not None and self.core.journal.failure is None:
+        if self.logs is None:
+            return
+        if self.core.journal.failure is None:
             await self.logs.define(topic_name)
+        else:
+            self.logs.note_unrecorded(topic_name)
 
     @replaceable
     async def prepare(self, topic_name: str) -> None:
@@ -185,6 +192,14 @@ class Stream:
         self.reader = None if log is None else Reader(log, log.newest + 1, self.pump)
         self.sent_skipped = 0 if log is None else log.skipped  # offsets of the next gap that nobody misses
         self.pump()
+
+    def may_have_forgotten(self, unix_seconds: float) -> bool:
+        """Return True if a client asks for the time before the start of a broker that has no store."""
+        core = self._core
+        if core.journal.has_store or core.config.cluster.enabled or unix_seconds <= SINCE_ANY_TIME:
+            return False
+        started_at = core.store_time.to_unix(self._streams.created_at)
+        return unix_seconds < math.floor(started_at)  # clients send whole seconds
 
     def audience(self, identifier: str, name: str) -> Audience:
         audience = self.audiences.get((identifier, name))
@@ -335,9 +350,12 @@ class Feed:
             return None
         if name in request.positions:
             return _offsets_after(log, request.positions[name])
-        if request.since:
-            return range(await log.offset_at(request.since), log.newest + 1)
-        return range(0)
+        if not request.since:
+            return range(0)
+        first = await log.offset_at(request.since)
+        if log.has_lost_since(request.since) or self.stream.may_have_forgotten(request.since):
+            return None
+        return range(first, log.newest + 1)
 
     async def replay(self, offsets: range) -> None:
         """Send these records as fast as the client reads them, and pause again."""

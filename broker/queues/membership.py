@@ -126,7 +126,11 @@ class Membership(ABC):
             if start is None or start.time is None:
                 return start
             log = self._logs.get(log_name)
-            return OLDEST if log is None else Start(offset=await log.offset_at(start.time))
+            if log is None:
+                return OLDEST
+            offset = await log.offset_at(start.time)
+            # The first deleted offset since then is not known, so `dropped` names them all.
+            return Start(offset=1 if log.has_lost_since(start.time) else offset)
 
         return replace(options, start=await resolve(options.start), seek=await resolve(options.seek))
 

@@ -24,6 +24,7 @@ from broker.queues.sink import LogSink, ProgramAppend
 from broker.queues.standalone_membership import StandaloneMembership
 from broker.queues.status import StatusTopics
 from broker.queues.storage import Log, Logs
+from broker.queues.storage.deleted_streams import DeletedStreams
 from broker.queues.storage.storage import LogStorage
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.extension import replaceable
@@ -86,6 +87,7 @@ class QueueService(Service):
         core = self.core
         storage = LogStorage(core.journal, core.budget, core.store_time, core.shortage)
         logs = Logs(storage, core.config.queues.cursor_interval, core.config.queues.maximum_clients)
+        logs.deleted_streams = DeletedStreams(core.notes)
         core.shortage.history = logs.history
         return logs
 

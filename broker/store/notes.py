@@ -9,8 +9,10 @@ from broker.store.base import Row, Table
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
 
-# Like the history that they hold, these notes have a limit of their own and take no room from messages.
+# These notes have limits of their own, and take no room from messages.
 DEVICES_PREFIX = "$devices/"
+DELETED_STREAMS_PREFIX = "$deleted-streams/"
+UNCOUNTED_PREFIXES = (DEVICES_PREFIX, DELETED_STREAMS_PREFIX)
 
 
 @dataclass(slots=True)
@@ -88,7 +90,7 @@ class NoteStore:
                 self._journal.delete(Table.NOTE, note.row_id)
 
     def _cost(self, key: str, value: bytes) -> int:
-        return 0 if key.startswith(DEVICES_PREFIX) else len(key) + len(value) + self._overhead
+        return 0 if key.startswith(UNCOUNTED_PREFIXES) else len(key) + len(value) + self._overhead
 
 
 class ScopedNotes:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import time
 
 import pytest
 
@@ -373,3 +374,44 @@ async def test_channels_work_within_each_node(cluster):
         await (await app.open(device_id)).send("hello")
         device.expect("PUBLISH", topic_name="replies")
         assert json.loads(device.expect("PUBLISH").payload)["payload"] == "hello"
+
+
+@run_async
+async def test_client_with_only_a_time_is_told_of_a_gap_by_any_node(cluster):
+    settings = {"streams.maximum_messages": 2}
+
+    async def history(server, since):
+        client = await server.connect()
+        assert await client.subscribe(history={"since": since})
+        answer = await client.take(1)
+        while not str(answer[-1]).endswith("_history"):
+            answer += await client.take(1)
+        await client.close()
+        return answer
+
+    async def mark():
+        await asyncio.sleep(0.01)
+        now = time.time()
+        await asyncio.sleep(0.01)
+        return now
+
+    async def check(first, expected):
+        async with serving(cluster.node(settings, listen=LISTEN)) as (joined,):
+            for server in (first, joined):
+                assert {since: await history(server, since) for since in expected} == expected
+        joined.node.stop()
+
+    async with serving(cluster.node(settings, listen=LISTEN)) as (first,):
+        streams = first.node.broker.streams
+        before = await mark()
+        await first.send(1)
+        await check(first, {before: [1, "confirm_history"]})
+        between = await mark()
+        await first.send(2, 3)
+        expected = {before: ["reject_history"], between: [2, 3, "confirm_history"]}
+        await streams.trim("s", before=2)
+        await check(first, expected)
+        await streams.delete("s")
+        later = await mark()
+        await first.send(4)
+        await check(first, {between: ["reject_history"], later: [4, "confirm_history"]})

@@ -11,6 +11,7 @@ import struct
 import zlib
 from dataclasses import dataclass, field
 
+from broker.queues.names import QUEUE
 from broker.store.base import LogPoint
 from broker.store.chunks import CHECKSUM, CHUNK_HEADER, Record, decode_chunk
 
@@ -27,7 +28,7 @@ class Block:
     name: str
     epoch: str
     defined_at: float
-    start: LogPoint  # the oldest record of the log
+    start: LogPoint  # the oldest record of the log; for a stream, with the time of the newest lost message
     end: LogPoint  # the next offset and position, and the last timestamp
     is_deleted: bool = False
     previous: int = 0  # the stream sequence of the log's preceding block
@@ -42,7 +43,7 @@ class Block:
         for record in encoded:
             last_ms = max(last_ms, TIMESTAMP.unpack_from(record)[0])
             parts += (TIMESTAMP.pack(last_ms), record[TIMESTAMP.size :])
-            if offset == self.start.offset:
+            if offset == self.start.offset and self.name.startswith(QUEUE):
                 self.start = LogPoint(offset, position, last_ms)
             offset += 1
             position += len(record)

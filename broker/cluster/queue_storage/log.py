@@ -26,6 +26,7 @@ class SharedLog(Log):
         super().__init__(storage, row_id, block.name, policy)
         self.epoch = block.epoch
         self.defined_at = block.defined_at
+        self._restore_lost(block.start)
         self.sequence = 0  # of the last block
         self.writer = ""  # the node that wrote it
         self.has_diverged = False  # its blocks contradict each other, so it can only be deleted
@@ -41,7 +42,7 @@ class SharedLog(Log):
 
     def next_block(self) -> Block:
         """Return a block without records that continues this log."""
-        start = max(LogPoint(self.oldest, self._start_position, self._oldest_ms), self.stored_start)
+        start = max(LogPoint(self.oldest, self._start_position, self._start_ms), self.stored_start)
         return Block(self.name, self.epoch, self.defined_at, start, self._end())
 
     def apply(self, block: Block, records: list[Record], sequence: int) -> None:
@@ -52,7 +53,7 @@ class SharedLog(Log):
         self.policy.size += block.end.position - self._end_position
         self._staged_position = block.end.position
         if block.start.offset == self.oldest:
-            self._oldest_ms = block.start.timestamp_ms
+            self._oldest_ms = max(self._oldest_ms, block.start.timestamp_ms)
         first = records[0] if records else block.end
         if first.offset != self.newest + 1:  # readers fetch the blocks in between from NATS
             self._drop_from_tail(len(self._tail))

@@ -12,8 +12,10 @@ from broker.cluster.errors import WriteConflict
 from broker.cluster.node import Node
 from broker.cluster.queue_storage.access import store_errors, unavailable
 from broker.cluster.queue_storage.blocks import Block
+from broker.cluster.queue_storage.deleted_streams import add_deleted_stream, read_lost_ms
 from broker.cluster.queue_storage.log import ORIGIN, SharedLog
 from broker.cluster.queue_storage.storage import SharedStorage
+from broker.queues.names import QUEUE
 from broker.runtime.locks import KeyedLocks
 from broker.runtime.timing import sleep
 
@@ -65,15 +67,21 @@ class BlockWriter:
                 self._give_way.discard(name)
             with store_errors():
                 for attempt in count(1):
-                    previous = 0 if self._get_log(name) else await self._catch_up(subject)
+                    previous = lost_ms = 0
+                    if self._get_log(name) is None:
+                        previous = await self._catch_up(subject)
+                        if not name.startswith(QUEUE):
+                            lost_ms = await read_lost_ms(self._node.shared, name)
                     log = self._get_log(name)
-                    block = self._first_block(name) if log is None else log.next_block()
+                    block = self._first_block(name, lost_ms) if log is None else log.next_block()
                     block.previous = previous if log is None else log.sequence
                     block.writer = self._node.id
                     if not fill(block, log):
                         return
                     if log is not None and not block.is_deleted:
                         self._storage.check_intact(log)
+                    elif log is not None and log.policy.is_history:
+                        await add_deleted_stream(self._node.shared, name, log.last_ms)
                     if await self._try_append(subject, block, log):
                         if log is not None and not block.is_deleted:
                             self._storage.check_intact(log)
@@ -100,8 +108,9 @@ class BlockWriter:
         finally:
             self._unseen.pop(subject, None)
 
-    def _first_block(self, name: str) -> Block:
-        return Block(name, secrets.token_hex(8), self._storage.time.now(), ORIGIN, ORIGIN)
+    def _first_block(self, name: str, lost_ms: int) -> Block:
+        start = ORIGIN._replace(timestamp_ms=lost_ms)
+        return Block(name, secrets.token_hex(8), self._storage.time.now(), start, ORIGIN)
 
     async def _catch_up(self, subject: str) -> int:
         """Bring the mirror up to the subject's last block, and return its sequence or 0."""

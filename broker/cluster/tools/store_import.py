@@ -17,6 +17,7 @@ from broker.cluster.cable import sessions as cable_sessions
 from broker.cluster.capacity import Capacity
 from broker.cluster.entries import Codec
 from broker.cluster.errors import ClusterError, NoAnswer
+from broker.cluster.queue_storage import deleted_streams
 from broker.cluster.sessions.adoption import MAX_FILL
 from broker.cluster.tools.filling import Filling
 from broker.cluster.tools.import_logs import LogImport
@@ -27,8 +28,10 @@ from broker.cluster.tools.progress import Progress, format_size
 from broker.cluster.tools.store_reader import StoreReader, open_store
 from broker.config import Config
 from broker.core.ban_service import NOTE_PREFIX as BAN_NOTES
+from broker.queues.storage.deleted_streams import decode_entry
 from broker.runtime.diagnostics import quote
 from broker.store.base import Row, Table
+from broker.store.notes import DELETED_STREAMS_PREFIX
 
 CONCURRENT_WRITES = 16
 USABLE_SHARE = 7 / 8  # of the room in NATS; the nodes keep the rest in reserve
@@ -183,7 +186,7 @@ def _in_unix_time(note: bytes, field: str, lead_ms: int) -> bytes:
 
 
 async def _copy_notes(store: StoreReader, target: Target) -> None:
-    """Copy the cable sessions and the bans. A node keeps other notes only in its own memory."""
+    """Copy the cable sessions, bans and deleted streams. A node keeps other notes only in its memory."""
     others: Counter[str] = Counter()
 
     async def copy(row_id: int, row: Row) -> None:
@@ -201,6 +204,9 @@ async def _copy_notes(store: StoreReader, target: Target) -> None:
             value = _in_unix_time(row.blobs[0], "expires_at", store.lead_ms)
             await target.put(target.streams.shared, bans.KIND, name, value)
             target.counts["bans"] += 1
+        elif f"{owner}/" == DELETED_STREAMS_PREFIX:
+            value = b"%d" % max(0, decode_entry(row.blobs[0]) + store.lead_ms)
+            await target.put(target.streams.shared, deleted_streams.KIND, name, value)
         elif owner not in UNNEEDED_NOTES:
             others[owner] += 1
 

@@ -70,7 +70,10 @@ class Log:
         self.skipped = 0  # unrecorded messages that have not used up their offsets yet; see `skip`
         self.history_bytes = 0  # kept by `StreamHistory`
         self.live_bytes = 0  # up to this size the log counts as live traffic, not as stored data
-        self._oldest_ms = 0  # timestamp of the oldest record, if there is one
+        # The timestamp of the newest message that is gone, or a later one if that is not known exactly.
+        # For a stream, this covers the former logs of its topic.
+        self.lost_ms = 0
+        self._oldest_ms = 0  # no record has an earlier timestamp
         self._start_position = 0
         self._end_position = 0  # after the last committed record
         self._staged_position = 0  # after the last staged record
@@ -172,13 +175,21 @@ class Log:
 
     async def offset_at(self, unix_seconds: float) -> int:
         """Return the first offset stored at or after that millisecond, or `newest + 1` if there is none."""
-        moment = self.storage.time.from_unix(unix_seconds)
-        if moment >= (self.last_ms + 1) / 1000:
+        timestamp_ms = self._to_timestamp_ms(unix_seconds)
+        if timestamp_ms > self.last_ms:
             return self.newest + 1
-        # Round first, so that a timestamp divided by 1000 converts back to the same millisecond.
-        timestamp_ms = math.floor(round(max(moment, 0) * 1000, 2))
         point = await self._find(LogPoint(self.oldest, 0, timestamp_ms))
         return max(point.offset, self.oldest)
+
+    def has_lost_since(self, unix_seconds: float) -> bool:
+        """Return True if a message from that millisecond or later was deleted, or was not recorded."""
+        lost_ms = self.last_ms if self.skipped else self.lost_ms
+        return lost_ms > 0 and lost_ms >= self._to_timestamp_ms(unix_seconds)
+
+    def _to_timestamp_ms(self, unix_seconds: float) -> int:
+        milliseconds = min(max(self.storage.time.from_unix(unix_seconds), 0) * 1000, NO_OFFSET)
+        # Round first, so that a timestamp divided by 1000 converts back to the same millisecond.
+        return math.floor(round(milliseconds, 2))
 
     def _find_in_memory(self, point: LogPoint) -> LogPoint | None:
         """Like `_find`, but return None if only the store has the answer."""
@@ -381,6 +392,7 @@ class Log:
         A log has no holes, so all earlier records are deleted first. Do not append while `skipped` is set.
         """
         self.skipped += 1
+        self.last_ms = max(self.last_ms, self.storage.time.now_ms())
         if self.skipped > 1:
             return
         if not self._staged and self.fits_one_trim and self.storage.may_trim:
@@ -402,6 +414,7 @@ class Log:
         self._drop_before(self._end())
         self.newest += self.skipped
         self.oldest = self.newest + 1
+        self.lost_ms = self._oldest_ms = self.last_ms
         self.skipped = 0
         self.save()
         if self._watchers:
@@ -486,9 +499,18 @@ class Log:
             if not self._is_one_trim(point.offset, point.position):
                 with suppress(StoreUnavailable):  # a damaged record must not prevent its own deletion
                     step = min(point, await self._find_step())
-            drop(step)
+            drop(await self._with_time_before(step))
             if self.oldest < step.offset:
                 return
+
+    async def _with_time_before(self, point: LogPoint) -> LogPoint:
+        """Give *point* the timestamp of the record before it, if a stream needs the store to know that."""
+        last = point.offset - 1
+        if self.policy.is_history and last < self.newest and self.read_tail(last, 1) is None:
+            with suppress(StoreUnavailable):
+                for record in await self.read(last, 1):
+                    return point._replace(timestamp_ms=min(record.timestamp_ms, point.timestamp_ms))
+        return point
 
     async def _find_step(self) -> LogPoint:
         step = await self._find(LogPoint(self.oldest + TRIM_STEP_RECORDS, 0, 0))
@@ -518,7 +540,10 @@ class Log:
         point = await self._find(self._size_point())
         if point.offset > self.oldest and (protected := self._first_protected().offset) < point.offset:
             point = await self._find(LogPoint(protected, 0, 0))
-        await self._drop_in_steps(max(point, await self._find(self._age_point())), self._drop_seen_before)
+        by_age = await self._find(self._age_point())
+        if by_age.offset == self.oldest <= self.newest:
+            self._oldest_ms = max(self._oldest_ms, by_age.timestamp_ms)  # or it would go on looking overfull
+        await self._drop_in_steps(max(point, by_age), self._drop_seen_before)
 
     def _drop_seen_before(self, point: LogPoint) -> None:
         self._drop_and_report(min([point, *self._unseen]))
@@ -584,6 +609,8 @@ class Log:
     def _drop_before(self, point: LogPoint) -> None:
         if point.offset <= self.oldest:
             return
+        last = self.read_tail(point.offset - 1, 1)
+        self.lost_ms = max(self.lost_ms, last[0].timestamp_ms if last else point.timestamp_ms)
         self._drop_from_tail(len(self._tail) - (self.newest + 1 - point.offset))
         size = point.position - self._start_position
         steps = trim_steps(point.offset - self.oldest, size)
@@ -630,6 +657,16 @@ class Log:
         if self.storage.is_durable and not self.deleted:
             self.storage.journal.put(Table.LOG, self.row_id, Log._to_row, self)
 
+    @property
+    def _start_ms(self) -> int:
+        """The stored timestamp of the log's start. No lost message is newer, and no record is older."""
+        return self.lost_ms if self.policy.is_history else self._oldest_ms
+
+    def _restore_lost(self, start: LogPoint) -> None:
+        """Releases up to 0.4.0 stored the oldest record's time, even for a stream that had lost nothing."""
+        if start.offset > 1 or start.timestamp_ms < math.floor(self.defined_at * 1000):
+            self.lost_ms = start.timestamp_ms
+
     def _to_row(self) -> Row:
         return Row(
             (
@@ -641,7 +678,7 @@ class Log:
                 self.staged_newest,
                 self._end_position if self.is_unwritten else self._start_position,
                 self._staged_position,
-                self._oldest_ms,
+                self._start_ms,
                 self.last_ms,
                 int(self.fsync is Fsync.ALWAYS),
             )
@@ -662,6 +699,7 @@ class Log:
             synced,
         ) = row.values
         self._staged_position = self._end_position
+        self._restore_lost(LogPoint(self.oldest, self._start_position, self._oldest_ms))
         self.used_at = abs(used_at)
         self.is_on_demand = used_at < 0
         self.policy.size += self.size

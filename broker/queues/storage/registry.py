@@ -10,6 +10,7 @@ from broker.errors import Conflict, StoreUnavailable
 from broker.packet.message import Message
 from broker.queues.storage.appends import Append, Appender
 from broker.queues.storage.clients import QueueClients
+from broker.queues.storage.deleted_streams import DeletedStreams
 from broker.queues.storage.history import StreamHistory
 from broker.queues.storage.lease import Leases
 from broker.queues.storage.log import Log
@@ -49,6 +50,7 @@ class Logs:
         self._journal_states = JournalSessionStates(self._storage)
         self.session_states: SessionStates = self._journal_states  # a cluster keeps them with its sessions
         self.on_change: Callable[[str], object] = lambda name: None  # a log was defined or deleted
+        self.deleted_streams: DeletedStreams | None = None  # a cluster keeps them in NATS
         storage.journal.participant = self._appender
 
     def set_policy(self, prefix: str, policy: LogPolicy) -> None:
@@ -186,6 +188,8 @@ class Logs:
         if log is None:
             return False
         log.destroy()
+        if log.policy.is_history and self.deleted_streams is not None:
+            self.deleted_streams.add(name, log.last_ms)
         del self._by_policy[log.policy][name]
         log.policy.count -= 1
         log.policy.overhead_bytes -= LOG_OVERHEAD_BYTES + len(name)
@@ -207,6 +211,8 @@ class Logs:
             self.history.make_room()
         log = self._add(Log(self._storage, self._journal.new_id(), name, policy))
         log.is_provisional = True
+        if policy.is_history and self.deleted_streams is not None:
+            log.lost_ms = self.deleted_streams.lost_ms(name)
         log.save()
         self._journal.require_fsync(log.fsync)
         self._report_change(name)
@@ -280,7 +286,13 @@ class Logs:
         if self._storage.has_live_room(size) and not (log and log.skipped):
             return True
         self.history.skip(log, message)
+        self.note_unrecorded(name)
         return False
+
+    def note_unrecorded(self, name: str) -> None:
+        """If the topic has no stream, let its next one know that a message from now is missing."""
+        if name not in self._logs and self.deleted_streams is not None:
+            self.deleted_streams.add(name, self.time.now_ms())
 
     def append_run(self, log: Log, messages: list[Message]) -> int:
         """Append all *messages* or none, without copying them. They end at `log.staged_newest`.

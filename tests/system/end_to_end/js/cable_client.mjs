@@ -22,7 +22,8 @@ async function anycable() {
   const { ActionCableProtocol, createCable } = await import("@anycable/core");
   const cable = createCable(url, {
     websocketImplementation: WebSocket,
-    websocketOptions: { headers: { cookie: "user=ada" } },
+    // One event for each turn, as in a browser; see docs/messaging/cable.md.
+    websocketOptions: { headers: { cookie: "user=ada" }, allowSynchronousEvents: false },
     protocol: library === "plain" ? "actioncable-v1-json" : "actioncable-v1-ext-json",
     protocolOptions: { pongs: true, disableSessionRecovery: library === "forgetful" },
     reconnectStrategy: () => 30,
