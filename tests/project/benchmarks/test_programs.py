@@ -123,6 +123,13 @@ def test_small_machine_measures_each_part(command: str, row_count: int) -> None:
 
 
 @pytest.mark.full
+def test_churn_samples_the_memory() -> None:
+    _, _, *body = rows(run("churn", "--connections", "1200", "--samples", "2"))
+    assert [row[0] for row in body] == ["0", "600", "1,200"]
+    assert all(float(row[2]) > 0 for row in body)
+
+
+@pytest.mark.full
 def test_crowds_measures_each_event_for_both_trees() -> None:
     _, _, *body = rows(run("crowds", "--scale", "0.02", "--release", str(BENCHMARKS.parent)))
     assert [row[0] for row in body] == ["wills", "wills", "expiry", "expiry", "fan-out", "fan-out", "users"]
