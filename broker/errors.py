@@ -70,11 +70,13 @@ class Unavailable(BrokerError):
     """Raise this in a handler to declare an outage. Its messages wait, and use up no attempts.
 
     The handler is called with one message after *retry_after* seconds, or else after 1 to 30 seconds, and
-    with the others once such a call has succeeded.
+    with the others once such a call has succeeded. If the message itself may be the cause, pass
+    `stops_all=False`: only its topic then waits, and *retry_after* has no effect.
     """
 
-    def __init__(self, text: str = "", *, retry_after: float | None = None) -> None:
+    def __init__(self, text: str = "", *, retry_after: float | None = None, stops_all: bool = True) -> None:
         super().__init__(text)
+        self.stops_all = stops_all
         self.retry_after = None if retry_after is None else max(0.0, float(retry_after))
 
 

@@ -25,6 +25,7 @@ class Application:
         self.middleware: list[Middleware] = []
         self.parents: list[Application] = []  # those that include this one
         self.on_added: Callable[[Handler], None] | None = None  # set while the handlers run
+        self.on_removed: Callable[[Handler], None] = lambda handler: None
 
     def add(self, handler: Handler) -> None:
         handler = handler.within(self.middleware)
@@ -39,6 +40,11 @@ class Application:
         if self.on_added is not None:
             self.on_added(handler)
         self.handlers[key] = handler
+
+    def remove(self, key: str) -> None:
+        for parent in self.parents:
+            parent.remove(key)
+        self.on_removed(self.handlers.pop(key))
 
     def filters_of(self, name: str) -> list[str]:
         return [each.topic_filter for each in tuple(self.handlers.values()) if each.name == name]
@@ -115,3 +121,17 @@ class Router:
         for handler in router._application.handlers.values():
             self._application.add(handler)
         router._application.parents.append(self._application)
+
+    def exclude(self, router: Router) -> None:
+        """Remove the handlers that `include` has added. Raise ValueError if *router* is not included.
+
+        Running calls get the time that a stop gives them. Waiting messages stay in their queue, and a later
+        handler of the same name continues with them once those calls have ended.
+        """
+        if not isinstance(router, Router):
+            raise wrong_type("router", "another Router", router)
+        if self._application not in router._application.parents:
+            raise ValueError("that router is not included")
+        router._application.parents.remove(self._application)
+        for key in router._application.handlers:
+            self._application.remove(key)

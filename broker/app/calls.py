@@ -51,6 +51,10 @@ class Entry(NamedTuple):
     arguments: dict[str, Any]
 
 
+def _has_cause(error: BaseException) -> bool:
+    return error.__cause__ is not None or not (error.__context__ is None or error.__suppress_context__)
+
+
 class Calls:
     """*is_ending* tells the runner's cancellation from a CancelledError of the handler's own."""
 
@@ -199,6 +203,9 @@ class Calls:
         if isinstance(error, Reject):
             text = "handler %s rejected the message on %s, which is a dead letter: %s"
             self._warnings.log(logging.WARNING, "rejected", topic, text, name, topic, printable(str(error)))
+        elif isinstance(error, Unavailable) and not _has_cause(error):
+            text = "handler %s keeps the message on %s until the end of the outage: %s"
+            self._warnings.log(logging.ERROR, "outage", "", text, name, topic, printable(str(error)))
         elif lane.is_stalled:
             text = "handler %s failed on the message on %s, which waits for the end of the outage"
             self._warnings.log(logging.ERROR, "outage", "", text, name, topic, error=error)

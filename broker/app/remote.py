@@ -158,6 +158,7 @@ class RemoteBroker(Router):
         )
         runners = self._runners = Runners(host)
         self._application.on_added = self._add
+        self._application.on_removed = self._remove
         try:
             await runners.start(self._application.handlers.values(), START_PATIENCE_SECONDS)
         except BaseException:
@@ -187,6 +188,10 @@ class RemoteBroker(Router):
             wait_for_result(loop, submit(loop, runners.start([handler], START_PATIENCE_SECONDS)))
         else:
             runners.add(handler)
+
+    def _remove(self, handler: Handler) -> None:
+        if self._runners is not None and self._process_id == os.getpid():
+            call_in_loop(self._loop, self._runners.remove, handler, GRACE_SECONDS)
 
     async def stop(self) -> None:
         """Give running handlers five seconds to finish, and close the connections."""

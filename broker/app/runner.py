@@ -35,14 +35,16 @@ class Running:
 
 
 class Runner:
-    """Subscribes at once, and calls the handler between `resume` and `stop`.
+    """Subscribes once its *predecessors* have ended, and calls the handler between `resume` and `stop`.
 
     Attributes:
         subscribed: Gets the outcome of the first attempt to subscribe.
         last_call_at: When the latest call began, in real time.
     """
 
-    def __init__(self, handler: Handler, host: Host, suspects: asyncio.Lock) -> None:
+    def __init__(
+        self, handler: Handler, host: Host, suspects: asyncio.Lock, predecessors: list[asyncio.Task[None]]
+    ) -> None:
         self.handler = handler
         self._host = host
         self._loop = asyncio.get_running_loop()
@@ -58,7 +60,7 @@ class Runner:
         self._is_paused = True
         self.last_call_at = 0.0
         self.subscribed: asyncio.Future[None] = self._loop.create_future()
-        self._reader = self._loop.create_task(self._read())
+        self._reader = self._loop.create_task(self._read(predecessors))
         self._watcher = self._loop.create_task(self._watch())
 
     @property
@@ -74,9 +76,12 @@ class Runner:
         self._is_paused = False
         self._start_calls()
 
+    def pause(self) -> None:
+        self._is_paused = True
+
     async def stop(self, deadline: float) -> None:
         """Let the calls in progress finish until the loop's time is *deadline*, and give back the rest."""
-        self._is_paused = True
+        self.pause()
         try:
             await cancel_and_wait([self._reader, self._watcher])
             if self._running:
@@ -99,7 +104,9 @@ class Runner:
 
     # ---- reading
 
-    async def _read(self) -> None:
+    async def _read(self, predecessors: list[asyncio.Task[None]]) -> None:
+        if predecessors:
+            await asyncio.wait(predecessors)
         while True:
             try:
                 session = self._reporter.session = self._host.subscribe(self.handler)

@@ -16,6 +16,7 @@ class Runners:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._runners: list[Runner] = []
+        self._leaving: dict[asyncio.Task[None], str] = {}  # the stops of removed handlers, with their names
         self._suspects = asyncio.Lock()
 
     def __iter__(self) -> Iterator[Runner]:
@@ -37,12 +38,29 @@ class Runners:
         runner.resume()
         return runner
 
+    def remove(self, handler: Handler, seconds: float) -> None:
+        """Begin to stop a handler, and give its calls this long to finish."""
+        loop = asyncio.get_running_loop()
+        for runner in self:
+            if runner.handler is handler:
+                self._runners.remove(runner)
+                runner.pause()
+                stopping = loop.create_task(runner.stop(loop.time() + seconds))
+                self._leaving[stopping] = handler.name
+                stopping.add_done_callback(self._leaving.pop)
+
+    async def settle(self, patience: float) -> None:
+        """Wait until the removed handlers have stopped, and the added ones have subscribed."""
+        if changes := [*self._leaving, *(runner.subscribed for runner in self._runners)]:
+            await asyncio.wait(changes, timeout=patience)
+
     def _create(self, handler: Handler) -> Runner:
-        runner = Runner(handler, self._host, self._suspects)
+        predecessors = [stopping for stopping, name in self._leaving.items() if name == handler.name]
+        runner = Runner(handler, self._host, self._suspects, predecessors)
         self._runners.append(runner)
         return runner
 
     async def stop(self, seconds: float) -> None:
         """Give the calls in progress this long to finish."""
         deadline = asyncio.get_running_loop().time() + seconds
-        await asyncio.gather(*(runner.stop(deadline) for runner in self._runners))
+        await asyncio.gather(*(runner.stop(deadline) for runner in self._runners), *self._leaving)

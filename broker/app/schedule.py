@@ -179,7 +179,7 @@ class Schedule:
         lane.is_stalled = self.is_outage(error, fault)
         if lane.is_stalled:
             self._outage_error = describe_error(error)
-            if isinstance(error, Unavailable):
+            if isinstance(error, Unavailable) and error.stops_all:
                 self._suspend(error.retry_after)
             return True
         lane.attempts += 1

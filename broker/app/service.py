@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from broker.app.application import Application
-from broker.core.service import Service
+from broker.core.service import Service, SettingsChange
 from broker.queues.handler_names import EMBEDDED, SHARED, handler_log_name
+from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
-from broker.runtime.threads import runs_in_other_thread, submit, wait_for_result
+from broker.runtime.threads import call_in_loop, runs_in_other_thread, submit, wait_for_result
 from broker.runtime.timing import monotonic, sleep
 
 if TYPE_CHECKING:
@@ -19,12 +20,14 @@ if TYPE_CHECKING:
     from broker.app.runner import Runner
     from broker.app.runners import Runners
     from broker.app.sessions import Session
+    from broker.config import Config
     from broker.queues.handler_reports import WorkerReport
 
 log = logging.getLogger("broker.handlers")
 
 REPORT_SECONDS = 1.0
 DRAIN_POLL_SECONDS = 0.01
+SUBSCRIBE_SECONDS = 5.0  # a reload waits this long for a new handler to take over its backlog
 
 
 class HandlerService(Service):
@@ -46,12 +49,15 @@ class HandlerService(Service):
         self._application = application
         self._publish = publish
         self._runners: Runners | None = None
+        self._removed: set[str] = set()  # the logs of the handlers that were excluded during this run
 
     def log_name(self, handler: Handler) -> str:
         prefix = SHARED if self._core.config.cluster.enabled else EMBEDDED  # every node must feed the queue
         return handler_log_name(prefix, handler.name, handler.topic_filter)
 
     async def load(self) -> None:
+        log_names = map(self.log_name, self._application.handlers.values())
+        self._queues.handler_queues.keep_embedded(log_names)  # some may have left since the previous run
         for handler in self._application.handlers.values():
             if not self._core.config.cluster.enabled:  # before any new message can get ahead of the backlog
                 adopt = self._queues.handler_queues.adopt
@@ -67,6 +73,7 @@ class HandlerService(Service):
 
     async def start(self) -> None:
         self._application.on_added = self._add
+        self._application.on_removed = lambda handler: call_in_loop(self._queues.loop, self._remove, handler)
         if self._application.handlers:
             await self._ensure_runners().start(self._application.handlers.values())
 
@@ -102,7 +109,35 @@ class HandlerService(Service):
 
     def _run(self, handler: Handler) -> Runner:
         self._queues.feed_handler(self.log_name(handler))
+        self._removed.discard(self.log_name(handler))
         return self._ensure_runners().add(handler)
+
+    def _remove(self, handler: Handler) -> None:
+        if self._runners is not None:
+            self._runners.remove(handler, self._core.config.capacity.grace_time)
+            self._removed.add(self.log_name(handler))
+            self._queues.handler_queues.keep_embedded(self.log_name(each.handler) for each in self._runners)
+
+    def prepare_settings(self, config: Config) -> SettingsChange:
+        async def finish() -> None:
+            if self._runners is not None:
+                await self._runners.settle(config.capacity.grace_time + SUBSCRIBE_SECONDS)
+
+        return SettingsChange(lambda: None, finish)
+
+    def leftovers(self) -> Iterator[str]:
+        for log_name in sorted(self._removed):
+            queue = log_name.removeprefix(QUEUE)
+            if log_name.startswith(SHARED) and log_name in self._queues.logs:
+                yield (
+                    f"the queue {queue} has no handler on this node, and goes on filling; once no node has "
+                    "one, move its messages with `pybroker ctl move`, or delete the queue"
+                )
+            elif count := self._queues.handler_queues.count_waiting(log_name):
+                yield (
+                    f"{count} messages stay in the queue {queue}, which has no handler now; restore that, "
+                    "move them with `pybroker ctl move`, or delete the queue"
+                )
 
     def _subscribe(self, handler: Handler) -> Session:
         from broker.app.local_session import LocalSession

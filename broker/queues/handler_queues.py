@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
@@ -55,6 +55,13 @@ class HandlerQueues:
 
     def add_embedded(self, log_name: str) -> None:
         self._embedded[log_name] = handler_filter(log_name) or ""
+
+    def keep_embedded(self, log_names: Iterable[str]) -> None:
+        """Forget the program's other handlers."""
+        if removed := self._embedded.keys() - log_names:
+            for log_name in removed:
+                del self._embedded[log_name]
+            self._on_rules()
 
     def log_changed(self, log_name: str) -> bool:
         """Note that a log was defined or deleted. Return True if it belongs to a handler."""

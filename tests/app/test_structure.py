@@ -9,7 +9,8 @@ from typing import Annotated
 import pytest
 from fastapi import Depends
 
-from broker import Broker, BrokerError, Message, Router
+from broker import Broker, BrokerError, Message, RemoteBroker, Router, Unavailable
+from broker.testing import MqttBroker
 from tests.app.support import ANY_PORT, application, device, start_application, until
 from tests.support.peer import run_async
 
@@ -118,3 +119,30 @@ def single(data: int): ...
 def test_mistake_is_refused_at_the_definition(function, options, text):
     with pytest.raises((TypeError, ValueError), match=text):
         Router().on("{device}/{rest:path}", **options)(function)
+
+
+@pytest.mark.parametrize("form", ["embedded", "remote"])
+def test_excluded_router_leaves_its_backlog_to_its_successor(form):
+    app = Broker() if form == "embedded" else RemoteBroker("tcp://127.0.0.1:1")
+    old, new = Router(), Router()
+    seen = []
+
+    @old.on("d/{device}", name="save")
+    def fail(number: int):
+        raise Unavailable
+
+    @new.on("d/{device}", name="save")
+    def save(number: int):
+        seen.append(number)
+
+    app.include(old)
+    with MqttBroker(app=app, timeout=30) as mqtt:
+        mqtt.publish("d/1", 1, qos=1)
+        mqtt.wait_for_handlers()
+        app.exclude(old)
+        with pytest.raises(ValueError, match="not included"):
+            app.exclude(old)
+        app.include(new)
+        mqtt.publish("d/1", 2, qos=1)
+        mqtt.wait_for_handlers()
+    assert seen == [1, 2]
