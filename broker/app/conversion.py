@@ -13,19 +13,16 @@ import types
 import typing
 from collections import abc
 from collections.abc import Callable, Mapping
-from contextlib import suppress
-from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import partial
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
-from uuid import UUID
+
+from broker.embedding.scalars import SCALAR_ERRORS, SCALARS
 
 Converter = Callable[[Any], Any]
 
 MAX_SHOWN_CHARACTERS = 60
-MILLISECONDS_FROM = 10**11  # a larger Unix time is in milliseconds
-BOOLEANS = dict.fromkeys(("true", "on", "yes", "1"), True) | dict.fromkeys(("false", "off", "no", "0"), False)
 QUALIFIERS = ("Required", "NotRequired", "ReadOnly")  # of typing or typing_extensions
 SUPPORTED = "bytes, str, a number, bool, dict, list, a dataclass or a pydantic model"
 
@@ -166,54 +163,10 @@ def _is_scalar(annotation: Any) -> bool:
 # ---- single values, from JSON or from text
 
 
-def _to_str(value: Any) -> str:
-    if not isinstance(value, str):
-        raise TypeError
-    return value
-
-
-def _to_int(value: Any) -> int:
-    with suppress(ValueError):
-        if isinstance(value, str):
-            return int(value)
-    number = value if type(value) is int else _to_float(value)
-    if number != int(number):
-        raise ValueError
-    return int(number)
-
-
-def _to_float(value: Any) -> float:
-    if isinstance(value, bool):
-        raise TypeError
-    return float(value)
-
-
-def _to_datetime(value: Any) -> datetime:
-    if isinstance(value, str) and len(value) == len("YYYYMMDD"):
-        return datetime.fromisoformat(value)
-    try:
-        seconds = _to_float(value)
-    except ValueError:
-        return datetime.fromisoformat(value)
-    return datetime.fromtimestamp(seconds / 1000 if seconds > MILLISECONDS_FROM else seconds, UTC)
-
-
-SCALARS: dict[Any, tuple[Converter, str]] = {
-    str: (_to_str, "text"),
-    int: (_to_int, "a whole number"),
-    float: (_to_float, "a number"),
-    bool: (lambda value: BOOLEANS[str(value).lower()], "true or false"),
-    Decimal: (lambda value: Decimal(str(value)), "a number"),
-    UUID: (lambda value: UUID(_to_str(value)), "a UUID"),
-    date: (date.fromisoformat, "a date such as 2030-01-31"),
-    datetime: (_to_datetime, "an ISO 8601 time or Unix time"),
-}
-
-
 def _convert_scalar(convert: Converter, expected: str, value: Any) -> Any:
     try:
         return convert(value)
-    except (ValueError, TypeError, LookupError, ArithmeticError, OSError):
+    except SCALAR_ERRORS:
         raise _unexpected(expected, value) from None
 
 

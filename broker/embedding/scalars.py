@@ -1,0 +1,59 @@
+"""Convert a single value, from JSON or from text, to the type that a handler or a table needs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+MILLISECONDS_FROM = 10**11  # a larger Unix time is in milliseconds
+BOOLEANS = dict.fromkeys(("true", "on", "yes", "1"), True) | dict.fromkeys(("false", "off", "no", "0"), False)
+SCALAR_ERRORS = (ValueError, TypeError, LookupError, ArithmeticError, OSError)
+
+
+def _to_str(value: Any) -> str:
+    if not isinstance(value, str):
+        raise TypeError
+    return value
+
+
+def _to_int(value: Any) -> int:
+    with suppress(ValueError):
+        if isinstance(value, str):
+            return int(value)
+    number = value if type(value) is int else _to_float(value)
+    if number != int(number):
+        raise ValueError
+    return int(number)
+
+
+def _to_float(value: Any) -> float:
+    if isinstance(value, bool):
+        raise TypeError
+    return float(value)
+
+
+def _to_datetime(value: Any) -> datetime:
+    if isinstance(value, str) and len(value) == len("YYYYMMDD"):
+        return datetime.fromisoformat(value)
+    try:
+        seconds = _to_float(value)
+    except ValueError:
+        return datetime.fromisoformat(value)
+    return datetime.fromtimestamp(seconds / 1000 if seconds > MILLISECONDS_FROM else seconds, UTC)
+
+
+# The converter of each type, which raises one of SCALAR_ERRORS, and what it expects.
+SCALARS: dict[Any, tuple[Callable[[Any], Any], str]] = {
+    str: (_to_str, "text"),
+    int: (_to_int, "a whole number"),
+    float: (_to_float, "a number"),
+    bool: (lambda value: BOOLEANS[str(value).lower()], "true or false"),
+    Decimal: (lambda value: Decimal(str(value)), "a number"),
+    UUID: (lambda value: UUID(_to_str(value)), "a UUID"),
+    date: (date.fromisoformat, "a date such as 2030-01-31"),
+    datetime: (_to_datetime, "an ISO 8601 time or Unix time"),
+}
