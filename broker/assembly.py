@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from broker.app.application import Router as HandlerRouter
 from broker.broadcast.service import BroadcastService
 from broker.config import VERSION, Config
 from broker.config.limits import maximum_qos2_3x, maximum_stored_bytes
@@ -132,6 +133,18 @@ def build_services(core: MqttState) -> list[Service]:
         services.append(ChannelService(core))
     services += [SysTopics(core, mqtt_server.backlogs), CertificateWatch(core), Housekeeping(core)]
     return [*services, Listeners(core, mqtt_server)]
+
+
+def add_forward_service(core: Core, config: Config, host: HandlerRouter) -> None:
+    """Make room for the forwards in *config*. They stop after the handlers, which are the last service."""
+    if not config.forwards:
+        return
+    from broker.forwards.service import ForwardService
+
+    services = core.services
+    if not any(isinstance(each, ForwardService) for each in services):
+        is_started = next(each for each in services if isinstance(each, Listeners)).is_started
+        services.insert(-1, ForwardService(core, host, is_started))
 
 
 def add_bridge_service(core: Core, config: Config) -> None:

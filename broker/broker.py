@@ -17,7 +17,7 @@ from broker.app.blocking import block_on
 from broker.app.loops import mark_hop
 from broker.app.requests import DEFAULT_TIMEOUT_SECONDS, Requests
 from broker.app.service import HandlerService
-from broker.assembly import add_bridge_service, build_core, build_services, open_store
+from broker.assembly import add_bridge_service, add_forward_service, build_core, build_services, open_store
 from broker.broadcast.service import BroadcastService
 from broker.config import Config
 from broker.core.ban_service import BanService
@@ -76,7 +76,7 @@ class Broker(Router):
 
     Use `Broker().run()` in a script, and `async with Broker()` or `await Broker().serve()` in a coroutine.
     The broker runs in the event loop that started it, and calls from other threads are forwarded there.
-    Several brokers can share a loop. It has `on`, `middleware` and `include` from `Router`.
+    Several brokers can share a loop. It has `on`, `middleware`, `include` and `exclude` from `Router`.
 
     Args:
         config: A Config or the path of a TOML file. Environment variables are not read.
@@ -127,7 +127,7 @@ class Broker(Router):
         self._core = build_core(recipe.resolved_config, hooks, recipe.clock, recipe.wall)
         self._recipe = recipe
         self.config = config
-        self._operations = Operations(self._core, partial(add_bridge_service, self._core))
+        self._operations = Operations(self._core, self._add_services)
         self._core.services.append(self._operations)
         self._admin = None
         if config.http.listen or config.http.socket or config.cluster.enabled:
@@ -139,9 +139,14 @@ class Broker(Router):
         queues = self._service(QueueService)
         queues.policies.update(self._queue_policies | queues.policies)
         self._queue_policies = queues.policies
+        if config.routers:
+            from broker.app.named_routers import NamedRouters
+
+            self._core.services.append(NamedRouters(config.routers, self))
         self._core.services.append(
             HandlerService(queues, self._application, self.publish, self._is_own_request)
         )
+        add_forward_service(self._core, recipe.resolved_config, self)
         self._mqtt_server = self._service(MqttServer)
         self._listeners = self._service(Listeners)
         self._locals = LocalSubscriptions(self._core, self._lifecycle.current_loop)
@@ -153,6 +158,10 @@ class Broker(Router):
             close_subscriptions=self._locals.close_all,
         )
         self._rebind_features(queues)
+
+    def _add_services(self, config: Config) -> None:
+        add_bridge_service(self._core, config)
+        add_forward_service(self._core, config, self)
 
     async def _open_store(self) -> None:
         self._mqtt_server.interrupted_sessions = await open_store(self._core)
@@ -481,9 +490,9 @@ class Broker(Router):
         """Read the settings file again, and the passwords, access rules, keys and certificates that it names.
 
         A broker that was given a Config keeps it, unless you pass another *config*. Changed logins, rules,
-        listeners and bridges apply at once, and the result names the settings that need a restart. Clients
-        whose credentials are no longer valid are disconnected. If anything is broken, raise ConfigError and
-        change nothing.
+        listeners, bridges and forwards apply at once, and the result names the settings that need a restart.
+        Clients whose credentials are no longer valid are disconnected. If anything is broken, raise
+        ConfigError and change nothing.
         """
         if not isinstance(config, Config | None):
             raise wrong_type("config", "a Config", config)

@@ -65,6 +65,7 @@ def log_warnings(broker: Broker, config_file: str | None) -> None:
     listeners = broker.config.listener_settings
     warnings = [text for each in listeners for text in _listener_warnings(broker, each)]
     warnings += [text for each in broker.config.bridges for text in _bridge_warnings(broker, each)]
+    warnings += _readable_secrets(*(forward.secret_file for forward in broker.config.forwards))
     warnings += _user_warnings(broker)
     warnings += placeholder_warnings(broker.config.http)
     path = os.path.expanduser(config_file or os.environ.get(CONFIG_VARIABLE, ""))
@@ -162,6 +163,8 @@ def _has_secret(text: str, config: Config) -> bool:
     for each in config.listener_settings:
         secrets += [each.auth.jwt.secret, each.auth.http.authorization]
     secrets += [bridge.password for bridge in config.bridges]
+    for forward in config.forwards:
+        secrets += forward.written_secrets
     if "@" in config.cable.redis_url:
         secrets.append(config.cable.redis_url)
     return any(secret and str(secret) in text for secret in secrets)

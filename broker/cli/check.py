@@ -3,6 +3,7 @@
 Prints who may connect to each listener, what they may do, the store and every
 changed setting, and warns about unsafe ones. It loads hooks, passwords and
 certificates and checks addresses and paths, so run it as the broker's user.
+It looks at the tables of forwards, but writes nothing and calls no webhook.
 It is safe to run beside a running broker.
 
 examples:
@@ -16,6 +17,7 @@ import argparse
 import asyncio
 import os
 
+from broker import Broker
 from broker.cli import privileges
 from broker.cli.audit import describe_bridges, describe_permissions, log_warnings
 from broker.cli.banner import describe_front_ends, describe_http, describe_listener, describe_store
@@ -24,10 +26,13 @@ from broker.cli.preflight import check_environment, describe_import
 from broker.cli.serve import create_broker, loop_factory
 from broker.config import PATH, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
-from broker.errors import ConfigError
+from broker.errors import ConfigError, Unavailable
 from broker.mqtt.listener_tls import warn_about_unused_tls
 from broker.operations.certificate_watch import CertificateWatch, read_certificates
 from broker.operations.installation.locations import default_store_path
+from broker.runtime.diagnostics import quote
+
+DESCRIBED_TABLES = ("listeners", "bridges", "forwards")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -54,6 +59,9 @@ def run(args: argparse.Namespace) -> int:
         print(line)
     for line in describe_bridges(config):
         print(line)
+    problems = [each.text for each in certificates.problems()[:1]]
+    if config.forwards:
+        problems += _check_forwards(broker)
     if config.http.listen:
         print(describe_http(config.http.listen, config))
     print(describe_store(config))
@@ -61,15 +69,30 @@ def run(args: argparse.Namespace) -> int:
         print(planned_import)
     for key, value in changed_settings(config).items():
         setting = every_setting()[key]
-        if key in ("listeners", "bridges") or (key == "store.path" and value == default_store_path()):
+        if key in DESCRIBED_TABLES or (key == "store.path" and value == default_store_path()):
             continue
         if setting.resolver is PATH and isinstance(value, str) and value not in ("", IN_MEMORY):
             value = os.path.abspath(value)
         print(f"set: {key} = {setting.format(value)}")
-    problems = [each.text for each in certificates.problems()[:1]]
     subject = "the configuration"
     if unused := describe_unused_settings(args, "pybroker check"):
         subject = "the configuration without a file"
         problems.append(unused)
     print(f"{subject} is valid" + (f", but {', and '.join(problems)}" if problems else ""))
     return 0
+
+
+def _check_forwards(broker: Broker) -> list[str]:
+    """Describe each forward, and return what keeps any from working now. A broker would start anyway."""
+    from broker.forwards.service import ForwardService
+
+    problems = []
+    for destination in broker._service(ForwardService).destinations.values():
+        name = destination.forward.name
+        print(f"forward {name} sends {quote(destination.forward.topic)} to {destination}")
+        try:
+            for note in destination.inspect():
+                print(f"  {note}")
+        except Unavailable as error:
+            problems.append(f"the forward {name} would keep its messages: {error}")
+    return problems

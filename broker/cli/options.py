@@ -122,7 +122,7 @@ def load_config(args: argparse.Namespace) -> Config:
     log_format.configure(config.log.level, config.log.format)
     for record in warnings:
         logger.handle(record)
-    if config.hooks:
+    if config.code_references:
         _extend_import_path(config, locations.absolute_settings(locations.named_settings(args.config)))
     return config
 

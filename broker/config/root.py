@@ -24,6 +24,7 @@ from broker.config.cable import Cable as Cable
 from broker.config.channels import Channels as Channels
 from broker.config.cluster import Cluster as Cluster
 from broker.config.dedup import Dedup as Dedup
+from broker.config.forward import Forward as Forward
 from broker.config.http import Http as Http
 from broker.config.limits import Capacity as Capacity
 from broker.config.limits import Limits as Limits
@@ -54,6 +55,7 @@ from broker.config.store import Store as Store
 from broker.transport.address import parse_address
 
 _DEFAULT_LISTEN = ("tcp://127.0.0.1:1883",)
+_REFERENCE = r"(\w[\w.-]*|.+\.py):\w[\w.]*"
 
 
 def _resolve_hook(reference: str, folder: str) -> str:
@@ -65,7 +67,12 @@ def _resolve_hook(reference: str, folder: str) -> str:
 
 HookReferences = Annotated[
     tuple[str, ...],
-    Like(r"(\w[\w.-]*|.+\.py):\w[\w.]*", 'names like "module:Class" or "file.py:Class"'),
+    Like(_REFERENCE, 'names like "module:Class" or "file.py:Class"'),
+    Resolver(_resolve_hook),
+]
+RouterReferences = Annotated[
+    tuple[str, ...],
+    Like(_REFERENCE, 'names like "module:router" or "file.py:router"'),
     Resolver(_resolve_hook),
 ]
 
@@ -81,6 +88,8 @@ class Config(Section):
     See [transports.md](../operations/transports.md)."""
     hooks: HookReferences = ()
     """Hooks to load, in the order in which they are called. See [hooks.md](../python/hooks.md)."""
+    routers: RouterReferences = ()
+    """Routers whose handlers the broker runs. See [forwards.md](../operations/forwards.md#your-own-code)."""
     uvloop: bool = False
     """Run the daemon on uvloop, which must be installed."""
     user: str = ""
@@ -105,6 +114,7 @@ class Config(Section):
     streams: Streams = field(default_factory=Streams)
     broadcast: Broadcast = field(default_factory=Broadcast)
     bridges: tuple[Bridge, ...] = ()
+    forwards: tuple[Forward, ...] = ()
     dedup: Dedup = field(default_factory=Dedup)
     message_log: MessageLog = field(default_factory=MessageLog)
     log: Log = field(default_factory=Log)
@@ -135,6 +145,11 @@ class Config(Section):
     def addresses(self) -> tuple[str, ...]:
         """Every address to listen on."""
         return tuple(each.address for each in self.listener_settings)
+
+    @property
+    def code_references(self) -> tuple[str, ...]:
+        """The hooks and routers to import."""
+        return (*self.hooks, *self.routers)
 
     @property
     def node_name(self) -> str:
@@ -179,11 +194,21 @@ class Config(Section):
                 raise BadSetting("tls.crl", tls.crl, "empty, or tls.client_ca must be set")
         if self.http.encrypted and not self.tls.certificate:
             raise BadSetting("http.listen", self.http.listen, "unencrypted, or tls.certificate must be set")
-        names = [bridge.name for bridge in self.bridges]
-        if len(set(names)) < len(names):
-            raise BadSetting("bridges", names, "tables with unique names")
+        for key in ("bridges", "forwards"):
+            names = [table.name for table in getattr(self, key)]
+            if len(set(names)) < len(names):
+                raise BadSetting(key, names, "tables with unique names")
+        if self.forwards or self.routers:
+            self._validate_queues()
         if not (self.protocol.mqtt_3_1 or self.protocol.mqtt_3_1_1 or self.protocol.mqtt_5):
             raise BadSetting("protocol.mqtt_5", False, "true when the other MQTT versions are disabled")
+
+    def _validate_queues(self) -> None:
+        if not self.queues.enabled:
+            raise BadSetting("queues.enabled", False, "true when there are forwards or routers")
+        if any(prefix.partition("/")[0] == "$queue" for prefix in self.protocol.dollar_topics):
+            allowed = "without $queue/ when there are forwards or routers"
+            raise BadSetting("protocol.dollar_topics", self.protocol.dollar_topics, allowed)
 
 
 @cache

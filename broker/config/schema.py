@@ -2,8 +2,8 @@
 
 A section is a frozen dataclass derived from `Section`. Each field is a setting:
 
-- Its type is bool, int, float, str, a Literal of strings, a tuple of strings, another section, or a
-  tuple of sections (a list of tables in TOML, whose fields may lack defaults).
+- Its type is bool, int, float, str, a Literal of strings, a tuple of strings, a mapping of strings, another
+  section, or a tuple of sections (a list of tables in TOML, whose fields may lack defaults).
 - In a list of tables, a section with the default None overrides the top-level section of the same name.
 - `Annotated` adds a rule (`Between`, `Like`), a unit (`BYTES`, `SECONDS`) or a `Resolver`.
 - The docstring below the field is its description in the reference.
@@ -15,7 +15,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import MISSING, Field, fields, replace
 from functools import cache
 from math import inf
@@ -54,6 +54,13 @@ class Default(int):
     """A default that has exceptions, written as "auto". The same number, given explicitly, has none."""
 
     __slots__ = ()
+
+
+class Pairs(dict[str, str]):
+    """The value of a setting that is a mapping. It is never changed, so its section can be hashed."""
+
+    def __hash__(self) -> int:  # type: ignore[override]
+        return hash(frozenset(self.items()))
 
 
 class Between(NamedTuple):
@@ -178,6 +185,8 @@ class Setting(NamedTuple):
             return self.default
         if type(value) is list and self.type is tuple:
             value = tuple(value)
+        if isinstance(value, Mapping) and self.type is Pairs:
+            value = Pairs(value)
         if isinstance(value, tuple) and self.resolver:
             value = tuple(self._resolve(item, folder) for item in value)
         else:
@@ -215,6 +224,8 @@ class Setting(NamedTuple):
             return "a list of tables"
         if issubclass(self.type, Section):
             return f"a broker.config.{self.type.__name__} section"
+        if self.type is Pairs:
+            return 'a table of strings, such as { name = "value" }'
         noun = "a path" if self.resolver is PATH and self.type is str else NOUNS[self.type]
         if self.rule is None:
             return noun
@@ -245,6 +256,8 @@ class Setting(NamedTuple):
             return False
         if self.table:
             return isinstance(value, tuple) and all(isinstance(item, self.table) for item in value)
+        if isinstance(value, Pairs) and not all(isinstance(each, str) for each in (*value, *value.values())):
+            return False
         expected = (int, float) if self.type is float else self.type
         return isinstance(value, expected) and (self.rule is None or self.rule.allows(value))
 
@@ -365,13 +378,15 @@ def _define(prefix: str, field: Field[Any], hint: Any) -> Setting:
     rule = by_type.get(Between) or by_type.get(Like)
     is_list = get_origin(hint) is tuple
     item = get_args(hint)[0] if is_list else hint
+    if hint == Mapping[str, str]:
+        item = Pairs
     choices = get_args(item) if get_origin(item) is Literal else ()
     if choices:
         item = str
         words = ("any of " if is_list else "one of ") + ", ".join(map(to_toml, choices))
         rule = Like("|".join(map(re.escape, choices)), words)
     is_section = isinstance(item, type) and issubclass(item, Section)
-    if not is_section and item not in ((str,) if is_list else (bool, int, float, str)):
+    if not is_section and item not in ((str,) if is_list else (bool, int, float, str, Pairs)):
         raise TypeError(f"{prefix}{field.name}: unsupported setting type {hint}")
     if is_list and item is str and rule is None:
         rule = Like("(?s:.*)", "strings")
@@ -400,6 +415,8 @@ def to_toml(value: Any) -> str:
         return "{" + ", ".join(pairs) + "}"
     if isinstance(value, tuple):
         return "[" + ", ".join(map(to_toml, value)) + "]"
+    if isinstance(value, Pairs):
+        return "{" + ", ".join(f"{to_toml(key)} = {to_toml(each)}" for key, each in value.items()) + "}"
     if isinstance(value, Default):
         value = AUTO
     return json.dumps(value, ensure_ascii=False, default=str, skipkeys=True)

@@ -1,4 +1,4 @@
-"""Import and create the hooks named by the `hooks` setting."""
+"""Import the hooks and routers that the settings name."""
 
 from __future__ import annotations
 
@@ -23,16 +23,20 @@ def load_hooks(references: Iterable[str]) -> list[HookBase]:
     return [_load_hook(reference) for reference in references]
 
 
-def _load_hook(reference: str) -> HookBase:
+def load_object(reference: str, noun: str, kind: type, *arguments: object) -> object:
+    """Import an object, and call it with *arguments* unless it is a *kind*. Raise ConfigError."""
     location, _, name = reference.rpartition(":")
     try:
         module = _import_file(location) if location.endswith(".py") else importlib.import_module(location)
-        hook = attrgetter(name)(module)
-        if callable(hook) and not isinstance(hook, HookBase):
-            hook = hook()
+        found = attrgetter(name)(module)
+        return found(*arguments) if callable(found) and not isinstance(found, kind) else found
     except Exception as error:
         cause = f"{type(error).__name__}: {error}{_user_code_position(error)}"
-        raise ConfigError(f"cannot load hook {reference}: {cause}") from error
+        raise ConfigError(f"cannot load {noun} {reference}: {cause}") from error
+
+
+def _load_hook(reference: str) -> HookBase:
+    hook = load_object(reference, "hook", HookBase)
     if not isinstance(hook, HookBase):
         raise ConfigError(
             f"cannot load hook {reference}: {type(hook).__name__} is not a subclass of HookBase"

@@ -36,7 +36,7 @@ async def add_effects(result: ReloadResult, core: Core, before: LoadedFiles) -> 
         )
     for text in result.notes:
         log.info("%s", text)
-    if "bridges" in result.applied:
+    if "bridges" in result.applied or "forwards" in result.applied:
         result.warnings.extend(text for service in core.services for text in service.leftovers())
 
 

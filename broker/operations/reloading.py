@@ -31,8 +31,8 @@ log = logging.getLogger("broker")
 
 # The settings that a reload applies. An embedded broker leaves `log.level` to its program.
 LIVE_SETTINGS = (
-    "listen", "listeners", "auth", "acl", "tls", "proxy", "protocol.anonymous", "bridges", "http.token",
-    "http.read_token", "http.trust_loopback", "log.level",
+    "listen", "listeners", "auth", "acl", "tls", "proxy", "protocol.anonymous", "bridges", "forwards",
+    "http.token", "http.read_token", "http.trust_loopback", "log.level",
 )  # fmt: skip
 
 

@@ -18,6 +18,8 @@ OPTIONAL = {
     "cable/tokens.py": {"jwt"},
     "cli/serve.py": {"uvloop"},
     "cluster/connection.py": {"nats"},
+    "forwards/databases.py": {"psycopg", "sqlalchemy"},
+    "forwards/webhook.py": {"aiohttp"},
     "operations/installation/authority.py": {"cryptography"},
     "broadcast/consul/client.py": {"aiohttp"},
 }

@@ -38,6 +38,13 @@ class PostgreSql:
     def start(self):
         self._run("pg_ctl", "start", "-l", "log.txt", "-o", f"-F -h 127.0.0.1 -p {self.port} -k ''")
 
+    def require_passwords(self):
+        """Only the user `test` may then log in without one."""
+        rules = "host all test 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
+        Path(self._folder, "data/pg_hba.conf").write_text(rules)
+        self.stop()
+        self.start()
+
     def stop(self):
         if Path(self._folder, "data/postmaster.pid").exists():
             self._run("pg_ctl", "stop", "-m", "fast")
@@ -46,7 +53,8 @@ class PostgreSql:
         import psycopg
 
         with psycopg.connect(self.url) as connection:
-            return connection.execute(sql).fetchall()
+            cursor = connection.execute(sql)
+            return cursor.fetchall() if cursor.description else []
 
 
 @contextlib.contextmanager

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from broker.config import Config
 from broker.config.file import decode_text
+from broker.config.forward import SQLITE, sqlite_path
 from broker.config.loading import from_text
 from broker.config.paths import IN_MEMORY
 from broker.config.schema import PATH, Section, settings_of
@@ -94,7 +95,9 @@ class Layout:
                 changes[name] = tuple(self.relocate(each, f"{key}.") for each in value)
             elif key == "store.import_from":
                 changes[name] = ""
-            elif key == "hooks":
+            elif key == "forwards.to" and sqlite_path(value):
+                changes[name] = SQLITE + self.name_of(sqlite_path(value))
+            elif key in ("hooks", "routers"):
                 changes[name] = tuple(map(self._relocate_hook, value))
             elif key == "listen":
                 changes[name] = tuple(map(self._relocate_address, value))
@@ -151,19 +154,29 @@ def _describe_omissions(config: Config) -> list[str]:
         notes.append(f"the message log in {config.message_log.path} is not included")
     if config.store.path == IN_MEMORY and not config.cluster.enabled:
         notes.append("sessions, messages and bans are not included, because the broker keeps them in memory")
+    for forward in config.forwards:
+        if path := sqlite_path(forward.to):
+            notes.append(f"the database {path} of the forward {forward.name} is not included")
+        if variable := forward.secret_variable:
+            notes.append(f"the variable {variable} of the forward {forward.name} is not included")
     return notes
+
+
+def describe_code(config: Config) -> str:
+    return " and ".join(key for key in ("hooks", "routers") if getattr(config, key))
 
 
 def _add_hook_modules(installation: Installation, layout: Layout, home: Path | None) -> list[str]:
     """Put each module where the restored broker imports it from, and return notes about the rest."""
-    hooks = installation.config.hooks
+    hooks = installation.config.code_references
     modules = find_hook_modules(hooks, import_folders(*installation))
     hook_folders = {Path(hook.rpartition(":")[0]).parent for hook in hooks if ".py:" in hook}
     for file, folder in modules.files.items():
         keeps_place = folder in hook_folders and home in folder.parents
         layout.add_input(str(file), home if keeps_place else folder)
-    notes = [f"hooks import {name}, which is not included" for name in sorted(modules.elsewhere)]
-    return [*notes, "files that hooks open outside their packages are not included"] if hooks else []
+    code = describe_code(installation.config)
+    notes = [f"{code} import {name}, which is not included" for name in sorted(modules.elsewhere)]
+    return [*notes, f"files that {code} open outside their packages are not included"] if hooks else []
 
 
 def _add_settings(archive: tarfile.TarFile, relocated: Config, settings_file: str | None) -> list[str]:

@@ -25,7 +25,7 @@ class LastRun(NamedTuple):
     settings_file: str | None
     working_folder: str
     access_files: list[str]
-    hooks: list[str]
+    hooks: list[str]  # and routers
 
 
 def describe_run(config: Config, settings_file: str | None, working_folder: str) -> LastRun:
@@ -37,7 +37,7 @@ def describe_run(config: Config, settings_file: str | None, working_folder: str)
         settings_file=settings_file,
         working_folder=working_folder,
         access_files=sorted({os.path.abspath(file) for file in files if file}),
-        hooks=[os.path.abspath(hook) if ".py:" in hook else hook for hook in config.hooks],
+        hooks=[os.path.abspath(hook) if ".py:" in hook else hook for hook in config.code_references],
     )
 
 

@@ -90,7 +90,7 @@ def with_socket(config: Config) -> Config:
 
 
 def import_folders(config: Config, settings_file: str | None, working_folder: str) -> list[str]:
-    """Return the folders from which hooks import: their own, that of the settings and the working one."""
-    files = [reference.rpartition(":")[0] for reference in config.hooks if ".py:" in reference]
+    """Return the folders that hooks and routers import from: their own, the settings' and the current."""
+    files = [reference.rpartition(":")[0] for reference in config.code_references if ".py:" in reference]
     folders = [os.path.dirname(file) for file in (*files, settings_file) if file]
     return list(dict.fromkeys(map(os.path.abspath, (*folders, working_folder))))

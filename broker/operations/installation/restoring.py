@@ -14,9 +14,10 @@ from pathlib import Path, PurePosixPath
 
 from broker.config import Config
 from broker.config.file import MAX_FILE_BYTES, decode_text
+from broker.config.forward import sqlite_path
 from broker.config.loading import from_text
 from broker.errors import BrokerError, ConfigError
-from broker.operations.installation.archive import Summary
+from broker.operations.installation.archive import Summary, describe_code
 from broker.operations.installation.files import SECRET_MODE, SETTINGS, NewFiles, store_files
 from broker.operations.installation.hook_modules import find_hook_modules
 from broker.operations.installation.locations import import_folders, store_file
@@ -67,6 +68,7 @@ def _outputs(config: Config) -> list[str]:
     """Return the paths in the folder that the broker will write to."""
     paths = [config.log.file, config.message_log.path, config.http.socket]
     paths += (url.removeprefix("unix:") for url in config.addresses if url.startswith("unix:"))
+    paths += (sqlite_path(forward.to) for forward in config.forwards)
     if store := store_file(config):
         paths += store_files(store)
     return [path for path in paths if path and _is_inside(path)]
@@ -95,7 +97,8 @@ def _describe_gaps(config: Config, folder: Path) -> Iterator[str]:
     store = store_file(config)
     if store and not (folder / store).exists():
         yield f"the backup lacks the store (sessions, messages and bans); copy it to {folder / store}"
-    hooks = tuple(str(folder / hook) if ".py:" in hook else hook for hook in config.hooks)
+    hooks = tuple(str(folder / hook) if ".py:" in hook else hook for hook in config.code_references)
     for name in find_hook_modules(hooks, import_folders(Config(hooks=hooks), None, str(folder))).elsewhere:
         if importlib.util.find_spec(name) is None:
-            yield f"hooks import {name}, which is not in the backup; install it, or copy it to {folder}"
+            advice = f"install it, or copy it to {folder}"
+            yield f"{describe_code(config)} import {name}, which is not in the backup; {advice}"

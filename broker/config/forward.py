@@ -1,0 +1,120 @@
+"""The [[forwards]] tables."""
+
+import os
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Annotated, ClassVar, Literal
+
+from broker.config.schema import (
+    HIDDEN,
+    BadSetting,
+    Between,
+    FilePath,
+    Like,
+    Pairs,
+    Resolver,
+    Section,
+    Timeout,
+)
+
+SECRET = "{secret}"
+SQLITE = "sqlite:///"
+DESTINATIONS = "a postgresql://, sqlite:///, https:// or http:// URL"
+HEADER_NAME = r"[\w!#$%&'*+.^`|~-]+"
+OWN_HEADERS = ("content-length", "idempotency-key", "transfer-encoding")
+
+
+def sqlite_path(url: str) -> str:
+    """Return the file that *url* names, or "" if it is not one of SQLite."""
+    return url.removeprefix(SQLITE) if url.startswith(SQLITE) else ""
+
+
+def resolve_destination(url: str, folder: str) -> str:
+    """Make the path of a SQLite file relative to *folder*. Raise ValueError."""
+    url = url.strip()
+    if url == SECRET or re.fullmatch(r"(?i)(https?|postgres|postgresql(\+psycopg)?)://[^\0-\x20]+", url):
+        return url
+    if not url.startswith("sqlite:"):
+        raise ValueError(f"{DESTINATIONS} without spaces")
+    path = sqlite_path(url)
+    if "\0" in path or not re.fullmatch(r"(?!:memory:)[^?]+", os.path.basename(path)):
+        raise ValueError("sqlite:///relative/file.db or sqlite:////absolute/file.db, without options")
+    return SQLITE + os.path.join(folder, os.path.expanduser(path))
+
+
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class Forward(Section):
+    """Messages to send to a database or a webhook. See [forwards.md](../operations/forwards.md)."""
+
+    NAME: ClassVar[str] = "forwards"
+
+    name: Annotated[
+        str, Like("[A-Za-z0-9_.-]{1,64}", "1 to 64 letters, digits, dots, underscores or hyphens")
+    ]
+    """Identifies the forward and its stored backlog."""
+    topic: str
+    """A Topic Filter, in which `{name}` matches one level and `{name:path}` all that remain."""
+    to: Annotated[str, Resolver(resolve_destination)] = field(repr=False)
+    """A `postgresql://` or `sqlite:///` URL (with the `sql` extra), or an `https://` or `http://` URL (with
+    the `webhook` extra)."""
+    table: str = ""
+    """The database's table, or `schema.table`. It is created if it is missing."""
+    columns: Mapping[str, str] = field(default_factory=Pairs)
+    """The source of each column, such as `{level}` or `$.field`. Empty stores the time, topic, sender and
+    payload."""
+    headers: Mapping[str, str] = field(default_factory=Pairs, repr=False)
+    """HTTP headers for the webhook."""
+    secret_file: FilePath = ""
+    """File whose text replaces `{secret}` in `to` and `headers`."""
+    secret_variable: str = ""
+    """Environment variable to use instead of that file."""
+    ca: FilePath = ""
+    """PEM file or folder with the authorities to trust for the webhook. Empty uses those of the system."""
+    concurrency: Annotated[int, Between(1, 1000)] = 8
+    """Requests to the webhook that run at once. Each topic stays in order."""
+    timeout: Timeout = 30
+    """Longest wait for a connection, a lock or an answer."""
+    overflow: Literal["reject", "drop_oldest"] = "reject"
+    """Whether a full backlog refuses publishers, or drops its oldest messages."""
+
+    @property
+    def written_secrets(self) -> list[str]:
+        """The values that seem to hold a secret themselves."""
+        values = [value for name, value in self.headers.items() if re.search("(?i)auth|key|token", name)]
+        if re.search(r"(?i)^\w[\w+]*://[^/]*:[^/]*@|[?&]\w*(password|key|token)=", self.to):
+            values.append(self.to)
+        return [value for value in values if SECRET not in value]
+
+    def validate(self) -> None:
+        if self.secret_file and self.secret_variable:
+            raise BadSetting("forwards.secret_variable", self.secret_variable, "empty beside secret_file")
+        uses_secret = any(SECRET in text for text in (self.to, *self.headers.values()))
+        if uses_secret and not (self.secret_file or self.secret_variable):
+            raise BadSetting("forwards.secret_file", "", f"set, or else secret_variable, to use {SECRET}")
+        for key in ("secret_file", "secret_variable"):
+            if getattr(self, key) and not uses_secret:
+                raise BadSetting(f"forwards.{key}", HIDDEN, f"empty unless `to` or a header has {SECRET}")
+        for name in self.headers:
+            if not re.fullmatch(HEADER_NAME, name, re.ASCII) or name.lower() in OWN_HEADERS:
+                allowed = f"valid header names, other than {', '.join(OWN_HEADERS)}"
+                raise BadSetting("forwards.headers", HIDDEN, allowed)
+        if self.to != SECRET:
+            self.validate_for(self.to)
+
+    def validate_for(self, url: str) -> None:
+        """Raise BadSetting for a setting that does not suit this kind of destination."""
+        if is_webhook(url):
+            unused, kind = ("table", "columns"), "a webhook"
+        else:
+            unused, kind = ("headers", "ca"), "a database"
+            if not re.fullmatch(r"([^.\0]+\.)?[^.\0]+", self.table):
+                raise BadSetting("forwards.table", self.table, 'a name such as "states" or "plant.states"')
+        for key in unused:
+            if value := getattr(self, key):
+                shown = HIDDEN if key == "headers" else value
+                raise BadSetting(f"forwards.{key}", shown, f"empty for {kind}")
+
+
+def is_webhook(url: str) -> bool:
+    return url.lower().startswith("http")

@@ -1,0 +1,95 @@
+"""What all destinations share: their secret, and the options of their handler."""
+
+from __future__ import annotations
+
+import os
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any
+from urllib.parse import SplitResult, quote, urlsplit
+
+from broker.app.application import Router
+from broker.config.file import read_text
+from broker.config.forward import SECRET, Forward, resolve_destination
+from broker.errors import ConfigError
+
+
+class Destination(ABC):
+    """One forward at work. The constructor opens no connection, and raises ConfigError or ValueError.
+
+    No error or text of a destination contains a secret, or has a cause that could.
+
+    Attributes:
+        router: Has the forward's handler.
+        is_used: True once that handler has had a message, and so reports an outage by itself.
+        is_closed: Set by `close`. Until it is cleared, no connection outlasts its call.
+    """
+
+    def __init__(self, forward: Forward, secret: str) -> None:
+        self.forward = forward
+        self.secret = secret
+        self.router = Router()
+        self.is_used = False
+        self.is_closed = False
+
+    def add_handler(self, function: Callable[..., object], **options: Any) -> None:
+        forward = self.forward
+        name = f"forward.{forward.name}"
+        self.router.on(forward.topic, name=name, overflow=forward.overflow, **options)(function)
+
+    def inspect(self) -> list[str]:
+        """Return what an operator should know. This blocks, changes nothing, and raises Unavailable."""
+        return []
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Close the connections, each as soon as its running call has ended."""
+
+    @abstractmethod
+    def __str__(self) -> str:
+        """Name the destination, without the parts of its URL that can hold a secret."""
+
+
+def read_secret(forward: Forward) -> str:
+    """Return the text that replaces `{secret}`, or "" if the forward has none. Raise ConfigError."""
+    if forward.secret_file:
+        source = forward.secret_file
+        secret = read_text(source).strip()
+    elif forward.secret_variable:
+        source = "the variable that secret_variable names"  # a mistaken setting may be the secret itself
+        if re.fullmatch(r"[A-Z][A-Z0-9]*(_[A-Z0-9]+)+|[A-Z]+", forward.secret_variable):
+            source = f"the variable {forward.secret_variable}"
+        secret = os.environ.get(forward.secret_variable, "").strip()
+    else:
+        return ""
+    if not secret:
+        raise ConfigError(f"{source} is empty or missing")
+    if not secret.isprintable():
+        raise ConfigError(f"{source} must hold one line of text")
+    return secret
+
+
+def complete_url(forward: Forward, secret: str) -> str:
+    """Return `to` with the secret in it. Raise ConfigError."""
+    if forward.to != SECRET:
+        login, rest = re.split(r"(?<![:/])(?=[/?]|\Z)", forward.to, maxsplit=1)
+        return login.replace(SECRET, quote(secret, safe="")) + rest.replace(SECRET, quote(secret, safe="/:"))
+    try:
+        url = resolve_destination(secret, "")
+    except ValueError as error:
+        raise ConfigError(f"the secret must be {error}") from None
+    forward.validate_for(url)
+    return url
+
+
+def split_url(url: str) -> SplitResult:
+    """Raise ConfigError if the URL is invalid, or if its password could be mistaken for its host."""
+    try:
+        parts = urlsplit(url)
+        _ = parts.port
+        if "@" not in url or "@" in parts.netloc or url.lower().startswith("http"):
+            return parts
+    except ValueError:
+        pass
+    raise ConfigError(f"`to` is not a valid URL; check its port, and write a password as {SECRET}")

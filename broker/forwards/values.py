@@ -1,0 +1,113 @@
+"""Convert a value for the type of its column, without rounding or cutting it.
+
+The results are JSON values, or bytes. Types that are not listed here are left to the database.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from datetime import UTC, datetime
+from enum import Enum
+from typing import Any
+
+from broker.embedding.scalars import SCALARS
+
+MAX_INTEGER = 2**63 - 1
+
+
+class Kind(Enum):
+    """The values complete "must be ..."."""
+
+    TEXT = "text"
+    INTEGER = "a whole number"
+    NUMBER = "a finite number"
+    BOOLEAN = "true or false"
+    TIME = "an ISO 8601 time or Unix time"
+    JSON = "JSON"
+    BYTES = "bytes"
+    OTHER = "a finite value"
+
+
+def to_text(value: Any) -> str:
+    if isinstance(value, bytes):
+        value = value.decode()
+    elif isinstance(value, datetime):
+        value = value.isoformat(timespec="milliseconds")
+    elif not isinstance(value, str):
+        value = json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
+    if "\0" in value:
+        raise ValueError
+    if not value.isascii():
+        value.encode()  # JSON can spell a lone surrogate
+    return str(value)
+
+
+def is_text(payload: bytes) -> bool:
+    try:
+        to_text(payload)
+    except ValueError:
+        return False
+    return True
+
+
+def _scalar(kind: type, value: Any) -> Any:
+    return SCALARS[kind][0](value.decode().strip() if isinstance(value, bytes) else value)
+
+
+def _to_integer(value: Any) -> int:
+    number: int = _scalar(int, value.timestamp() // 1 if isinstance(value, datetime) else value)
+    if abs(number) > MAX_INTEGER:
+        raise ValueError
+    return number
+
+
+def _to_number(value: Any) -> int | float:
+    if type(value) is int:
+        return value
+    number: float = value.timestamp() if isinstance(value, datetime) else _scalar(float, value)
+    if not math.isfinite(number):
+        raise ValueError
+    is_digits = isinstance(value, str | bytes) and value.strip().isdigit()  # a float would round a long one
+    return int(value) if is_digits else number
+
+
+def _to_time(value: Any) -> str:
+    """Return UTC, which a column without a time zone then gets too."""
+    moment: datetime = value if isinstance(value, datetime) else _scalar(datetime, value)
+    return (moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)).isoformat(" ")
+
+
+def _to_json(value: Any) -> Any:
+    if isinstance(value, bytes):
+        value = json.loads(value)
+    text = to_text(value)  # refuses NaN
+    return text if isinstance(value, datetime) else value
+
+
+def _to_other(value: Any) -> Any:
+    if isinstance(value, bytes) and not is_text(value):
+        return value
+    return to_text(value) if isinstance(value, bytes) else _to_json(value)
+
+
+CONVERTERS: dict[Kind, Callable[[Any], Any]] = {
+    Kind.TEXT: to_text,
+    Kind.INTEGER: _to_integer,
+    Kind.NUMBER: _to_number,
+    Kind.BOOLEAN: lambda value: _scalar(bool, value),
+    Kind.TIME: _to_time,
+    Kind.JSON: _to_json,
+    Kind.BYTES: lambda value: value if isinstance(value, bytes) else to_text(value).encode(),
+    Kind.OTHER: _to_other,
+}
+
+
+def choose_kind(values: list[Any]) -> Kind:
+    """Return the kind of a new column for these JSON values, none of which is null."""
+    types = set(map(type, values))
+    if not types:
+        return Kind.OTHER
+    choices = (({int, float}, Kind.NUMBER), ({bool}, Kind.BOOLEAN), ({dict, list}, Kind.JSON))
+    return next((kind for allowed, kind in choices if types <= allowed), Kind.TEXT)

@@ -1,0 +1,267 @@
+"""Forwards into SQLite and a real PostgreSQL: new tables, the user's own, bad values and outages."""
+
+import asyncio
+import json
+import sqlite3
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from broker import Unavailable
+from broker.errors import QuotaExceeded
+from tests.forwards.support import COLUMNS, QUEUE, Plant, forward
+
+
+def temperatures(database):
+    return [float(value) for (value,) in database.query("SELECT celsius FROM states ORDER BY celsius")]
+
+
+def test_default_columns_keep_every_payload(database):
+    texts = ["21", "", "'); DROP TABLE states; -- %s :x é", "x" * 2_000_000]
+    binaries = [b"\xff\xfe", b"a\0b"]
+    with Plant(forward(database.url)) as plant:
+        plant.send(*map(str.encode, texts), *binaries, machine="it's")
+    rows = database.query("SELECT payload, binary_payload, topic, received_at FROM states")
+    assert {row[:2] for row in rows} == {(text, None) for text in texts} | {(None, data) for data in binaries}
+    assert {row[2] for row in rows} == {"plant/it's/state"}
+    assert abs(datetime.fromisoformat(str(rows[0][3])) - datetime.now(UTC)) < timedelta(hours=1)
+
+
+def test_new_table_has_types_that_take_later_values(database):
+    columns = {name: f"$.{name}" for name in ("number", "flag", "word", "nested", "late")}
+    with Plant(forward(database.url, columns=columns)) as plant:
+        plant.send({"number": 21, "flag": True, "word": "007", "nested": {"a": [1]}})
+        plant.send({"number": 21.5, "flag": "off", "word": 7, "nested": "text", "late": "x"})
+        plant.send({"number": 2**62 + 1})
+        assert plant.errors() == []
+    rows = database.query("SELECT number, flag, word, CAST(nested AS text), late FROM states ORDER BY number")
+    assert rows == [
+        (21, True, "007", '{"a": [1]}', None),
+        (21.5, False, "7", '"text"', "x"),
+        (2**62 + 1, None, None, None, None),
+    ]
+
+
+def test_sources(database):
+    columns = {
+        "rest": "{rest}",
+        "a": "$.list[1].a",
+        "odd % :name": "$['x.y']",
+        "whole": "$",
+        "at": "received_at",
+    }
+    document = {"list": [0, {"a": 5}], "x.y": "z"}
+    with Plant(forward(database.url, topic="plant/{rest:path}", columns=columns)) as plant:
+        plant.send(document)
+    [(*row, whole)] = database.query('SELECT rest, a, "odd % :name", CAST(whole AS text) FROM states')
+    assert row == ["press/state", 5, "z"] and json.loads(whole) == document
+
+
+BAD_PAYLOADS = {
+    b"not JSON": "not JSON",
+    b"\xff\0": "not JSON",
+    b"": "not JSON",
+    b"[" * 100_000: "not JSON",
+    b'{"sensor": 5}': "has no $.sensor.temperature",
+    b'{"sensor": {"temperature": NaN}}': "a finite number",
+    b'{"sensor": {"temperature": 1e999}}': "a finite number",
+    b'{"sensor": {"temperature": "warm"}}': "got 'warm'",
+    b'{"sensor": {"temperature": [1]}}': "a list",
+    b'{"sensor": {"temperature": 500}}': "refused the row",
+    b'{"sensor": {"temperature": null}}': "refused the row",
+    b'{"sensor": {"temperature": 1}, "count": 21.5}': "a whole number",
+    b'{"sensor": {"temperature": 1}, "count": 99999999999999999999}': "a whole number",
+    b'{"sensor": {"temperature": 1}, "note": "a\\u0000"}': "must be text",
+    b'{"sensor": {"temperature": 1}, "note": "\\ud800"}': "must be text",
+}
+
+
+def test_bad_value_costs_only_its_message(database):
+    database.query(
+        "CREATE TABLE states (machine text, celsius real NOT NULL CHECK (celsius < 100), n int, note text)"
+    )
+    with Plant(forward(database.url, columns=COLUMNS | {"n": "$.count", "note": "$.note"})) as plant:
+        plant.send(*(each for pair in enumerate(BAD_PAYLOADS) for each in pair))
+        errors = plant.errors()
+    assert temperatures(database) == list(range(len(BAD_PAYLOADS)))
+    for error, expected in zip(errors, BAD_PAYLOADS.values(), strict=True):
+        assert expected in error
+
+
+def test_existing_table_keeps_its_types_and_names(database, caplog):
+    number = "integer" if database.is_sqlite else "serial"
+    database.query(
+        f'CREATE TABLE "Line" (id {number} NOT NULL PRIMARY KEY, "Machine" integer, "order" varchar(9), '
+        "seen timestamp, kind text NOT NULL DEFAULT 'plain', message_id integer)"
+    )
+    columns = {"machine": "{machine}", "order": "$.order", "seen": "$.at"}
+    with Plant(forward(database.url, table="line", columns=columns)) as plant:
+        plant.send({"order": 12, "at": "2030-01-01T02:00:00+02:00"}, {"at": 1893456000000}, machine="7")
+    rows = database.query('SELECT id, "Machine", "order", kind, message_id, seen FROM "Line" ORDER BY id')
+    assert [row[:5] for row in rows] == [(1, 7, "12", "plain", None), (2, 7, None, "plain", None)]
+    assert {str(row[5])[:19] for row in rows} == {"2030-01-01 00:00:00"}
+    assert caplog.text.count("cannot exclude repeats") == caplog.text.count("has no $.order") == 1
+
+
+@pytest.mark.parametrize(
+    ("definition", "problem", "repair"),
+    [
+        ("machine text", "has no column 'celsius'", "ADD celsius real"),
+        ("machine text, celsius real, site text NOT NULL", "needs a value for 'site'", "DROP COLUMN site"),
+    ],
+)
+def test_mismatch_is_named_and_loses_nothing(database, definition, problem, repair):
+    database.query(f"CREATE TABLE states ({definition})")
+    with Plant(forward(database.url, columns=COLUMNS)) as plant:
+        plant.expect_problem(problem)  # before any message
+        plant.send(1, 2)
+        plant.expect_problem(problem)
+        database.query(f"ALTER TABLE states {repair}")
+        plant.wait()
+        assert plant.errors() == []
+        plant.wait_until(lambda: not plant.problems())
+    assert temperatures(database) == [1, 2]
+
+
+def test_table_is_dropped_or_altered_while_running(database):
+    with Plant(forward(database.url, columns=COLUMNS)) as plant:
+        plant.send(1)
+        database.query("DROP TABLE states")
+        plant.send(2)
+        assert temperatures(database) == [2]
+        database.query("DROP TABLE states")
+        database.query("CREATE TABLE states (machine text, celsius text)")
+        plant.send("3")
+        database.query("DROP TABLE states")
+        database.query("CREATE TABLE states (machine text, celsius real, site text NOT NULL)")
+        plant.send(4)
+        plant.expect_problem("needs a value for 'site'")
+        assert plant.errors() == []
+
+
+@pytest.mark.parametrize(
+    ("key", "count"),
+    [
+        ("CREATE UNIQUE INDEX once ON states (message_id)", 1),
+        ("CREATE UNIQUE INDEX once ON states (received_at, message_id)", 1),
+        ("CREATE UNIQUE INDEX once ON states (message_id) WHERE celsius > 50", 2),
+        (None, 1),
+    ],
+)
+def test_redelivery_is_harmless_with_a_key(database, key, count):
+    if key:
+        database.query(
+            "CREATE TABLE states (message_id text, received_at timestamp, machine text, celsius real)"
+        )
+        database.query(key)
+    history = forward(database.url, columns=COLUMNS)
+    with Plant(history) as plant:
+        seen = []
+
+        @plant.broker.middleware
+        def lose_the_first_answer(call):
+            yield
+            seen.append(call)
+            if len(seen) == 1:
+                raise Unavailable
+
+        plant.send(21)
+        plant.wait()
+        assert len(seen) == 2 and plant.errors() == []
+    assert temperatures(database) == [21] * count
+
+
+def test_other_unique_key_makes_a_dead_letter_that_can_be_retried(database):
+    database.query("CREATE TABLE states (message_id text UNIQUE, machine text UNIQUE, celsius real)")
+    with Plant(forward(database.url, columns=COLUMNS)) as plant:
+        plant.send(1, 2)
+        assert ["unique" in each.lower() for each in plant.errors()] == [True]
+        database.query("DELETE FROM states")
+        asyncio.run(plant.broker.queues.retry_dead_letters(QUEUE))
+        plant.wait_for_handlers()
+    assert temperatures(database) == [2]
+
+
+def test_two_forwards_share_a_table(database):
+    inside = forward(database.url, name="inside", columns={"celsius": "$.inside"})
+    outside = forward(database.url, name="outside", columns={"celsius": "$.outside"})
+    with Plant(inside, outside) as plant:
+        plant.send({"inside": 21, "outside": 5})
+        plant.wait()  # both may have tried to create it
+    assert temperatures(database) == [5, 21]
+
+
+def test_sqlite_file_is_locked_deleted_or_loosely_typed(sqlite):
+    sqlite.query("CREATE TABLE states (machine STRING, celsius)")
+    with Plant(forward(sqlite.url, columns=COLUMNS, timeout=0.01)) as plant:
+        with closing(sqlite3.connect(sqlite.path, 60)) as other:
+            other.execute("BEGIN EXCLUSIVE")
+            plant.send(1)
+            plant.expect_problem("database is locked")
+        plant.wait()
+        assert sqlite.query("SELECT * FROM states") == [("press", 1)]
+        sqlite.path.unlink()
+        plant.send(2)
+    assert temperatures(sqlite) == [2]
+
+
+def test_full_backlog_refuses_publishers_after_a_warning(tmp_path):
+    with Plant(forward(f"sqlite:///{tmp_path}/new/history.db"), queues={"maximum_messages": 10}) as plant:
+        plant.send(*range(6))
+        plant.wait(6)
+        plant.expect_problem("more than half full")
+        plant.expect_problem("does not exist")
+        with pytest.raises(QuotaExceeded):
+            plant.send(*range(5))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("table", ["line", 'Plant 1."My%States"'])
+def test_postgresql_names_and_types(postgresql, table):
+    name = "line" if table == "line" else '"Plant 1"."My%States"'
+    postgresql.query(
+        "CREATE SCHEMA IF NOT EXISTS \"Plant 1\"; CREATE TYPE mode AS ENUM ('on', 'off');"
+        f"CREATE TABLE {name} (id bigint GENERATED ALWAYS AS IDENTITY, message_id uuid UNIQUE, mode mode,"
+        "ip inet, tags text[], code varchar(3), small smallint, day date, raw bytea)"
+    )
+    good = {"mode": "on", "ip": "127.0.0.1", "tags": ["a"], "code": "abc", "small": 1, "day": "2030-01-31"}
+    bad = {"mode": "up", "ip": "x", "tags": 1, "code": "abcd", "small": 70_000, "day": "soon"}
+    columns = {each: f"$.{each}" for each in good} | {"raw": "payload"}
+    with Plant(forward(postgresql.url, table=table, columns=columns)) as plant:
+        plant.send(*(good | {key: value} for key, value in bad.items()), good)
+        assert len(plant.errors()) == len(bad)
+    query = f"SELECT mode::text, host(ip), tags, code, small, day::text, raw FROM {name}"
+    assert postgresql.query(query) == [(*good.values(), json.dumps(good).encode())]
+
+
+@pytest.mark.full
+def test_postgresql_is_down_then_refuses_the_password_then_the_insert(postgresql, tmp_path, caplog):
+    password = "right p@ss/w%rd"
+    postgresql.query(
+        f"CREATE ROLE writer LOGIN PASSWORD '{password}'; GRANT USAGE ON SCHEMA public TO writer;"
+        "CREATE TABLE states (message_id text PRIMARY KEY, machine text, celsius real)"
+    )
+    secret = tmp_path / "password"
+    secret.write_text("wrong-p@ss\n")
+    url = postgresql.url.replace("test@", "writer:{secret}@")
+    history = forward(url, columns=COLUMNS, secret_file=str(secret))
+    postgresql.stop()
+    with Plant(history) as plant:
+        plant.expect_problem("Connection refused")
+        plant.send(1)
+        postgresql.start()
+        plant.wait()
+        plant.expect_problem("password authentication failed")
+        problems = plant.problems()
+        secret.write_text(password)
+        plant.reload(history)
+        plant.expect_problem("permission denied")
+        postgresql.query("GRANT INSERT, SELECT (message_id) ON states TO writer")
+        plant.wait()
+        postgresql.stop()
+        postgresql.start()
+        plant.send(2)
+        assert plant.errors() == []
+    assert temperatures(postgresql) == [1, 2]
+    assert "p@ss" not in caplog.text + problems and "p%40ss" not in caplog.text + problems

@@ -1,0 +1,113 @@
+"""What a webhook gets, and what each of its answers means."""
+
+import ssl
+import threading
+
+import pytest
+import trustme
+
+from tests.forwards.support import MockWebhook, Plant, forward
+from tests.support.ports import free_port
+
+
+def test_request(webhook, monkeypatch):
+    monkeypatch.setenv("HOOK_TOKEN", "a/b c")
+    headers = {"authorization": "Bearer {secret}", "X-Machine": "{machine}"}
+    url = f"{webhook.url}/in/{{secret}}"
+    with Plant(forward(url, headers=headers, secret_variable="HOOK_TOKEN")) as plant:
+        plant.send(b'{"on": true}', b"21.5", b"warm\0", b"NaN", b"", b"\xff")
+    assert webhook.payloads == [{"on": True}, 21.5, "warm\0", "NaN", "", None]
+    path, headers, body = webhook.requests[-1]
+    assert path == "/in/a/b%20c"
+    assert (headers["Authorization"], headers["X-Machine"]) == ("Bearer a/b c", "{machine}")
+    assert (headers["Content-Type"], headers["Idempotency-Key"]) == ("application/json", body["id"])
+    assert (body["topic"], body["payload_base64"]) == ("plant/press/state", "/w==")
+
+
+@pytest.mark.parametrize("status", [301, 307, 401, 403, 404, 408, 429, 500, 503, 400, 409, 413, 422])
+def test_status_is_an_outage_or_a_dead_letter(webhook, status, caplog):
+    is_refusal = status in (400, 409, 413, 422)
+    webhook.answer = lambda request: (status, {"Location": f"{webhook.url}/elsewhere"})
+    with Plant(forward(webhook.url.replace("//", "//me:hush1@") + "/hush2?key=hush3")) as plant:
+        plant.send(b"1")
+        plant.wait()
+        if not is_refusal:
+            plant.expect_problem(f"answered {status}")
+        shown = plant.problems()
+        webhook.answer = lambda request: 202
+        plant.wait()
+        plant.send(b"2")
+        errors = plant.errors()
+    assert [str(status) in each for each in errors] == [True] * is_refusal
+    assert webhook.payloads[-2:] == [1, 2] and (len(webhook.requests) == 2) == is_refusal
+    assert len({each.headers["Idempotency-Key"] for each in webhook.requests}) == 2
+    assert {each.path for each in webhook.requests} == {"/hush2?key=hush3"}
+    assert webhook.requests[0].headers["Authorization"] == "Basic bWU6aHVzaDE="
+    assert "hush" not in f"{shown} {errors} {caplog.text}" and "Traceback" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("value", "seconds"),
+    [
+        ("600", 600),
+        ("Tue, 01 Jan 2030 00:10:00 GMT", 600),
+        ("9" * 400, 3600),
+        ("Fri, 31 Dec 9999 23:59:59 GMT", 3600),
+        *((value, 0) for value in ("Mon, 01 Jan 2001 00:00:00 GMT", "-5", "nan", "soon")),
+    ],
+    ids=lambda value: str(value)[:16],
+)
+def test_retry_after(webhook, value, seconds):
+    webhook.answer = lambda request: (503, {"Retry-After": value, "Date": "Tue, 01 Jan 2030 00:00:00 GMT"})
+    with Plant(forward(webhook.url)) as plant:
+        plant.send(b"1")
+        webhook.answer = lambda request: 200
+        if seconds:
+            plant.send(b"2", machine="lathe")
+            plant.wait(seconds - 100)
+            assert webhook.payloads == [1]
+        plant.wait(101)
+    assert webhook.payloads.count(1) == 2
+
+
+@pytest.mark.parametrize("fault", ["hangs", "fails"])
+def test_message_that_upsets_the_server_holds_up_only_its_topic(webhook, fault):
+    is_repaired = threading.Event()
+
+    def answer(request):
+        if request.body["payload"] != 1 or is_repaired.is_set():
+            return 200
+        return 500 if fault == "fails" or is_repaired.wait(60) else 200
+
+    webhook.answer = answer
+    with Plant(forward(webhook.url, timeout=0.5 if fault == "hangs" else 30)) as plant:
+        plant.send(b"1", b"2")
+        plant.send(b"3", machine="lathe")
+        assert 3 in webhook.payloads and 2 not in webhook.payloads
+        plant.wait(2)
+        plant.expect_problem("has not answered within 0.5 s" if fault == "hangs" else "500")
+        is_repaired.set()
+        plant.wait()
+        assert 2 in webhook.payloads and plant.errors() == []
+
+
+def test_answer_whose_body_never_ends_counts(webhook):
+    webhook.answer = lambda request: (200, {"Content-Length": 10**12})
+    with Plant(forward(webhook.url)) as plant:
+        plant.send(b"1")
+        plant.wait()
+    assert webhook.payloads == [1]
+
+
+def test_unreachable_or_untrusted_server_is_an_outage(tmp_path):
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("127.0.0.1").configure_cert(context)
+    with MockWebhook(context) as webhook, Plant(forward(f"http://127.0.0.1:{free_port()}")) as plant:
+        plant.send(b"1")
+        plant.expect_problem("Connection refused")
+        plant.reload(forward(webhook.url))
+        plant.expect_problem("certificate verify failed")
+        plant.reload(forward(webhook.url, ca=str(tmp_path / "ca.pem")))
+        assert webhook.payloads == [1]
