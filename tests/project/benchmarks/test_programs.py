@@ -160,6 +160,15 @@ def test_cluster_load_compares_nodes_with_a_plain_broker(load: str) -> None:
 
 
 @pytest.mark.full
+def test_forwards_measures_the_cpu_time_and_the_losses() -> None:
+    require_tool("mosquitto")
+    command = [sys.executable, "-m", "benchmarks.forwards", "--turns", "2", "--rate", "400"]
+    _, _, ours, theirs = rows(subprocess.check_output(command, text=True, timeout=200, cwd=BENCHMARKS.parent))
+    assert float(ours[1].replace(",", "")) > 0 and float(theirs[1].replace(",", "")) > 0
+    assert ours[3:] == ["0", "0"]
+
+
+@pytest.mark.full
 def test_handlers_measures_each_part() -> None:
     require_tool("mosquitto")
     command = [sys.executable, "-m", "benchmarks.handlers", "--turns", "1", "--rates", "100"]
