@@ -24,6 +24,7 @@ nav:
       - getting-started.md
       - tutorials/home-assistant.md
       - tutorials/factory.md
+      - tutorials/history.md
       - tutorials/fastapi.md
       - tutorials/django.md
       - tutorials/sensor-data.md
@@ -47,6 +48,7 @@ nav:
           - operations/monitoring.md
           - operations/deployment.md
           - operations/bridge.md
+          - operations/forwards.md
           - operations/cluster.md
       - Beyond MQTT:
           - messaging/queues.md

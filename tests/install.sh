@@ -22,6 +22,7 @@ missing_packages() {
     has cc || printf '%s\n' gcc libc6-dev
     has openssl || echo openssl
     has curl || echo curl
+    has sqlite3 || echo sqlite3
     has git || echo git
     [ -e /usr/include/openssl/ssl.h ] || echo libssl-dev
     has ip || echo iproute2

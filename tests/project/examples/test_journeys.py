@@ -106,6 +106,8 @@ class Reader:
 def test_journey(name, tmp_path):
     require_tool("mosquitto_pub", install="mosquitto-clients")
     require_tool("curl")
+    if name == "history":
+        require_tool("sqlite3")
     with ExitStack() as cleanup:
         reader = Reader(tmp_path, cleanup)
         if name == "sensor-data":
