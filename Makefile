@@ -28,7 +28,7 @@ MQTT := conformance $(filter mqtt mqtt/%,$(ALL))
 CORE := $(MQTT) config core hook packet session store topic transport
 # What each variant can affect.
 LANE_USERS := $(MQTT) auth/acl core embedding hook message_log queues session store system/durability system/hostility
-LIBRARY_USERS := auth broadcast cable cluster operations outgoing spark testing transport
+LIBRARY_USERS := auth broadcast cable cluster forwards operations outgoing spark testing transport
 NOT_COMPILED := config project project/% spark system/platforms
 NO_FAST_LANE := PYBROKER_CAPACITY_FAST_LANE=false
 PIP := -m pip --quiet --disable-pip-version-check

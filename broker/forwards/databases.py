@@ -16,9 +16,8 @@ from typing import Any, ClassVar, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from broker.config.forward import Forward, sqlite_path
-from broker.config.schema import HIDDEN
 from broker.errors import ConfigError, Reject, Unavailable
-from broker.forwards.destination import split_url
+from broker.forwards.destination import hide, split_url
 from broker.forwards.values import MAX_INTEGER, Kind, to_text
 from broker.runtime.extras import needs_extra
 
@@ -89,7 +88,7 @@ class Database(ABC):
         schema, _, self._table_name = (each.strip('"') for each in forward.table.rpartition("."))
         self._schema = schema or None
         self._engine = engine
-        self._secrets = sorted(filter(None, secrets), key=len, reverse=True)
+        self._secrets = secrets
 
     @contextmanager
     def transaction(self) -> Iterator[sa.Connection]:
@@ -99,9 +98,7 @@ class Database(ABC):
                 yield connection
         except (sa.exc.SQLAlchemyError, OSError, UnicodeError) as error:
             cause = getattr(error, "orig", None) or error  # the wrapper would add the whole statement
-            text = str(cause).partition("\n")[0]
-            for secret in self._secrets:
-                text = text.replace(secret, HIDDEN)
+            text = hide(str(cause).partition("\n")[0], *self._secrets)
             if self._is_about_row(cause):
                 raise Reject(f"the database refused the row: {text}") from None
             raise Unavailable(f"{self}: {text}") from None
@@ -247,7 +244,7 @@ class PostgreSql(Database):
                     f"PostgreSQL would cut the name {name} to {MAX_POSTGRESQL_NAME_BYTES} bytes"
                 )
         parts = split_url(url)
-        self._name = f"postgresql://{parts.netloc.rpartition('@')[2]}{parts.path}"
+        self._name = "postgresql://" + hide(parts.netloc.rpartition("@")[2] + parts.path, secret)
         self._timeout_ms = math.ceil(1000 * forward.timeout)
         self._row_type = ""
         login = {"host": parts.hostname, "user": parts.username, "password": parts.password}

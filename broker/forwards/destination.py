@@ -12,6 +12,7 @@ from urllib.parse import SplitResult, quote, urlsplit
 from broker.app.application import Router
 from broker.config.file import read_text
 from broker.config.forward import SECRET, Forward, resolve_destination
+from broker.config.schema import HIDDEN
 from broker.errors import ConfigError
 
 
@@ -81,6 +82,14 @@ def complete_url(forward: Forward, secret: str) -> str:
         raise ConfigError(f"the secret must be {error}") from None
     forward.validate_for(url)
     return url
+
+
+def hide(text: str, *secrets: str) -> str:
+    """Return *text* without the secrets, also where a URL has escaped them."""
+    forms = {form for each in secrets if each for form in (each, quote(each, ""), quote(each, "/:"))}
+    for form in sorted(forms, key=len, reverse=True):
+        text = text.replace(form, HIDDEN)
+    return text
 
 
 def split_url(url: str) -> SplitResult:

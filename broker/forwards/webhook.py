@@ -16,7 +16,7 @@ from urllib.parse import unquote_to_bytes
 from broker.config import VERSION
 from broker.config.forward import SECRET, Forward
 from broker.errors import ConfigError, Reject, Unavailable
-from broker.forwards.destination import Destination, split_url
+from broker.forwards.destination import Destination, hide, split_url
 from broker.outgoing.tls import tls_context
 from broker.packet.message import Message
 from broker.runtime.extras import needs_extra
@@ -44,7 +44,7 @@ class Webhook(Destination):
         if not parts.hostname:
             raise ConfigError("`to` names no host")
         host = parts.netloc.rpartition("@")[2]
-        self._origin = f"{parts.scheme}://{host}"
+        self._origin = f"{parts.scheme}://{hide(host, secret)}"
         self._url = parts._replace(netloc=host).geturl()
         self._headers = {"Content-Type": "application/json", "User-Agent": f"pybroker/{VERSION}"}
         if parts.username is not None:
@@ -79,7 +79,8 @@ class Webhook(Destination):
             text = f"{self} has not answered within {self.forward.timeout:g} s"
             raise Unavailable(text, stops_all=False) from None
         except aiohttp.ClientConnectorError as error:
-            raise Unavailable(f"cannot reach {self}: {_describe(error.os_error)}") from None
+            text = f"cannot reach {self}: {hide(_describe(error.os_error), self.secret)}"
+            raise Unavailable(text) from None
         except (aiohttp.ClientError, OSError, ValueError) as error:  # its text can contain the URL
             text = f"{self} gave no valid answer ({type(error).__name__})"
             raise Unavailable(text, stops_all=False) from None

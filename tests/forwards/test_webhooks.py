@@ -99,6 +99,14 @@ def test_answer_whose_body_never_ends_counts(webhook):
     assert webhook.payloads == [1]
 
 
+def test_secret_in_the_host_is_hidden(webhook, monkeypatch):
+    monkeypatch.setenv("HOOK_HOST", "127.0.0.1")
+    webhook.answer = lambda request: 401
+    with Plant(forward(webhook.url.replace("127.0.0.1", "{secret}"), secret_variable="HOOK_HOST")) as plant:
+        plant.send(b"1")
+        plant.expect_problem(f"http://<hidden>:{webhook.server_port} answered 401")
+
+
 def test_unreachable_or_untrusted_server_is_an_outage(tmp_path):
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
