@@ -79,7 +79,7 @@ class Webhook(Destination):
             text = f"{self} has not answered within {self.forward.timeout:g} s"
             raise Unavailable(text, stops_all=False) from None
         except aiohttp.ClientConnectorError as error:
-            text = f"cannot reach {self}: {hide(_describe(error.os_error), self.secret)}"
+            text = f"cannot reach {self}: {hide(_describe(error.__cause__ or error), self.secret)}"
             raise Unavailable(text) from None
         except (aiohttp.ClientError, OSError, ValueError) as error:  # its text can contain the URL
             text = f"{self} gave no valid answer ({type(error).__name__})"
@@ -160,7 +160,7 @@ def _parse_date(text: str) -> datetime | None:
     return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
 
 
-def _describe(error: OSError) -> str:
-    if isinstance(error, ssl.SSLError) or (error.errno or 0) <= 0:  # or a failed lookup of the name
-        return str(error)
-    return os.strerror(error.errno or 0)
+def _describe(error: BaseException) -> str:
+    """Name a failure to connect. Those of TLS and of the name's lookup have numbers of their own."""
+    number = getattr(error, "errno", None) or 0
+    return str(error) if isinstance(error, ssl.SSLError) or number <= 0 else os.strerror(number)

@@ -2,13 +2,15 @@
 
 import json
 import random
+import socket
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
+from itertools import islice
 
-import paho.mqtt.client as paho
 import pytest
 
+from tests.conformance import wire
 from tests.forwards.support import MockWebhook
 from tests.support.postgresql import run_postgresql
 from tests.system.faults.daemon import Restartable
@@ -17,6 +19,7 @@ MESSAGES = 100_000
 KILLS = 10
 MACHINES = 50
 WINDOW = 500
+DUP = 0x08
 SETTINGS = """
 [[forwards]]
 name = "history"
@@ -40,31 +43,53 @@ def wait_for(condition, seconds=900):
 
 
 class Publisher:
-    """Publishes at QoS 2, so that a message that it repeats after a kill is still one message."""
+    """Publishes at QoS 2, so that a message that it repeats after a kill is still one message.
+
+    paho would not do: after a failed attempt to reconnect, it publishes released messages again.
+    """
 
     def __init__(self, port):
         self.acknowledged = 0
-        self._places = threading.Semaphore(WINDOW)
-        self.client = paho.Client(paho.CallbackAPIVersion.VERSION2, "plant", clean_session=False)
-        self.client.max_inflight_messages_set(WINDOW)
-        self.client.reconnect_delay_set(0.1, 0.1)
-        self.client.on_publish = self._count
-        self.client.connect("127.0.0.1", port)
-        self.client.loop_start()
-        threading.Thread(target=self._publish, daemon=True).start()
+        self._port = port
+        self._numbers = iter(range(MESSAGES))
+        self._unfinished = {}  # the packet to repeat, by Packet Identifier
+        self._is_closed = False
+        threading.Thread(target=self._run, daemon=True).start()
 
-    def _count(self, *_):
-        self.acknowledged += 1
-        self._places.release()
+    def _run(self):
+        while self.acknowledged < MESSAGES and not self._is_closed:
+            with (
+                suppress(OSError),
+                socket.create_connection(("127.0.0.1", self._port)) as connection,
+                connection.makefile("rb") as answers,
+            ):
+                self._publish(connection, answers)
+            time.sleep(0.1)
 
-    def _publish(self):
-        for number in range(MESSAGES):
-            self._places.acquire()
-            self.client.publish(f"plant/{number % MACHINES}/state", json.dumps({"number": number}), 2)
+    def _publish(self, connection, answers):
+        connection.sendall(wire.connect("plant", version=4, clean_start=False, keep_alive=0))
+        answers.read(4)
+        connection.sendall(b"".join(self._unfinished.values()))
+        while self.acknowledged < MESSAGES:
+            for number in islice(self._numbers, WINDOW - len(self._unfinished)):
+                packet_id = number % 65535 + 1
+                payload = json.dumps({"number": number}).encode()
+                topic = f"plant/{number % MACHINES}/state"
+                packet = wire.publish(topic, payload, qos=2, packet_id=packet_id, version=4)
+                self._unfinished[packet_id] = bytes([packet[0] | DUP]) + packet[1:]
+                connection.sendall(packet)
+            if len(answer := answers.read(4)) < 4:
+                return
+            packet_id = int.from_bytes(answer[2:])
+            if answer[0] >> 4 == wire.PUBREC:
+                self._unfinished[packet_id] = wire.pubrel(packet_id, version=4)
+                connection.sendall(self._unfinished[packet_id])
+            else:
+                del self._unfinished[packet_id]
+                self.acknowledged += 1
 
     def close(self):
-        self.client.disconnect()
-        self.client.loop_stop()
+        self._is_closed = True
 
 
 @pytest.mark.full
