@@ -22,6 +22,21 @@ def cancel_task(task: asyncio.Task[Any]) -> None:
     task.cancel()
 
 
+class Deadline:
+    """Cancels a task after each period, because a failing TaskGroup can swallow a cancellation."""
+
+    __slots__ = ("has_expired", "timer")
+
+    def __init__(self, task: asyncio.Task[Any], seconds: float) -> None:
+        self.has_expired = False
+        self.timer = task.get_loop().call_later(seconds, self._expire, task, seconds)
+
+    def _expire(self, task: asyncio.Task[Any], seconds: float) -> None:
+        self.has_expired = True
+        self.timer = task.get_loop().call_later(seconds, self._expire, task, seconds)
+        task.cancel()
+
+
 async def wait_for_hook(hook: Awaitable[Any], timeout_seconds: float) -> Any:
     """Return the result of *hook*.
 
@@ -32,26 +47,27 @@ async def wait_for_hook(hook: Awaitable[Any], timeout_seconds: float) -> Any:
     assert task is not None
     cancelling_before = task.cancelling()
     count_before = _cancel_counts.get(task, 0)
-    timeout = asyncio.timeout(timeout_seconds)
+    deadline = Deadline(task, timeout_seconds)
 
     def raise_if_interrupted() -> None:
         if _cancel_counts.get(task, 0) > count_before:
             raise asyncio.CancelledError
         while task.cancelling() > cancelling_before:
             task.uncancel()
-        if timeout.expired():
+        if deadline.has_expired:
             raise TimeoutError(f"the hook took longer than {timeout_seconds:g} s (capacity.hook_timeout)")
 
     try:
-        async with timeout:
-            result = await hook
+        result = await hook
     except asyncio.CancelledError as error:
-        if task.cancelling() > cancelling_before and not timeout.expired():
+        if task.cancelling() > cancelling_before and not deadline.has_expired:
             raise
         raise_if_interrupted()
         raise RuntimeError("the hook raised CancelledError, but its task was not cancelled") from error
     except Exception:
         raise_if_interrupted()
         raise
+    finally:
+        deadline.timer.cancel()
     raise_if_interrupted()
     return result

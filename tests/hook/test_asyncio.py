@@ -43,6 +43,11 @@ async def swallows_cancellation(*args):
         await hangs()
 
 
+async def hangs_again(*args):
+    await swallows_cancellation()
+    await hangs()
+
+
 async def hangs_after_group(*args):
     await handled_group()
     await hangs()
@@ -59,7 +64,7 @@ async def test_task_group_failure_is_an_ordinary_exception(event, caplog):
 
 
 @pytest.mark.parametrize("event", EVENTS)
-@pytest.mark.parametrize("handler", [hangs, swallows_cancellation, hangs_after_group])
+@pytest.mark.parametrize("handler", [hangs, swallows_cancellation, hangs_again, hangs_after_group])
 @run_async
 async def test_hook_that_runs_out_of_time_has_failed(event, handler, caplog):
     async with memory_broker(QUICK, hooks=[hook(**{event: handler})]) as broker:
