@@ -6,20 +6,17 @@ import logging
 import os
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from broker import Capacity
+from tests.support import tools  # noqa: F401  (puts the unpacked servers on the PATH)
 from tests.support.effort import FULL_EXAMPLES, QUICK_EXAMPLES
 
 if os.environ.get("PYBROKER_CAPACITY_FAST_LANE") == "false":  # daemons read it themselves
     Capacity.__init__.__kwdefaults__["fast_lane"] = False
-
-# tests/install.sh unpacks servers there. The programs that tests start need them too.
-os.environ["PATH"] += os.pathsep + str(Path(__file__).parents[1] / "build/servers/bin")
 
 # Hypothesis must not judge a test by its speed: the machine may be busy.
 UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)

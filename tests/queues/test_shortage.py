@@ -145,6 +145,7 @@ async def test_uncommitted_appends_count_against_the_disk(tmp_path, fast_lane):
     async with started(tmp_path, True, settings(config(fast_lane=fast_lane))) as broker:
         client = await connect(broker)
         await client.append("$queue/q")
+        await committed(broker)
         set_disk(broker, 0, 8000)
         client.send(*(Publish("$queue/q", bytes(950), 1, packet_id=n) for n in range(1, 11)))
         assert [(await client.recv()).reason_code for _ in range(10)] == [0] * 7 + [0x97] * 3

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import os
 import shutil
+from pathlib import Path
 
 import pytest
+
+# tests/install.sh unpacks servers there. The programs that tests start need them too.
+os.environ["PATH"] += os.pathsep + str(Path(__file__).parents[2] / "build/servers/bin")
 
 
 def require(available: object, install: str) -> None:
