@@ -92,9 +92,9 @@ class RemoteLoan(Loan):
 
     async def start_handlers(self, url: str, on_failure: Callable[[str, BaseException], None]) -> None:
         await self._app._stop()  # an earlier call may have connected to the real broker
-        self._app._make_queues = partial(
-            cast(Callable[..., RemoteQueues], self._app._make_queues), address=url, tls=None
-        )
+        make_queues = cast(Callable[..., RemoteQueues], self._app._make_queues)
+        # Its pings follow the real time, so with a Keep Alive the test's clock would disconnect it.
+        self._app._make_queues = partial(make_queues, address=url, tls=None, keep_alive=0)
         self._app._on_failure = on_failure
         await self._app._start()
 
