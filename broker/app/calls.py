@@ -15,10 +15,11 @@ from broker.app.handler import Handler
 from broker.app.loops import MAX_HOPS, count_hops, current_call
 from broker.app.middleware import Call
 from broker.app.reporter import Reporter
-from broker.app.schedule import Item, Lane, Schedule
+from broker.app.schedule import Item, Schedule
 from broker.app.sessions import Delivery, Session
 from broker.app.threads import HandlerThreads
 from broker.app.timers import Timers
+from broker.app.turns import Lane
 from broker.embedding.payloads import encode_result
 from broker.errors import Reject, Unavailable
 from broker.packet.message import Message
@@ -99,7 +100,7 @@ class Calls:
         if entries:
             await self._attempt(entries, is_probe)
 
-    async def _attempt(self, entries: list[Entry], is_probe: bool = False) -> None:
+    async def _attempt(self, entries: list[Entry], is_probe: bool) -> None:
         try:
             result = await self._call(entries)
         except (KeyboardInterrupt, GeneratorExit):
@@ -110,11 +111,13 @@ class Calls:
                 raise
             self._reporter.pending.failures += 1
             is_outage = not isinstance(error, Reject) and self._schedule.is_outage(error, find_fault(error))
+            lanes = list(dict.fromkeys(entry.lane for entry in entries))
+            self._schedule.regroup(lanes, len(entries), is_outage)
             if is_outage or len(entries) == 1:
-                for lane in dict.fromkeys(entry.lane for entry in entries):
+                for lane in lanes:
                     self._fail(lane, error)
-                return
-            self._report_failed_batch(len(entries), error)
+            else:
+                self._report_failed_batch(len(entries), error)
         else:
             if is_probe:
                 self._schedule.resume()
@@ -123,15 +126,6 @@ class Calls:
             for entry in entries:
                 entry.delivery.ack()
                 self._schedule.record_success(entry.lane)
-            return
-        await self._attempt_halves(entries)
-
-    async def _attempt_halves(self, entries: list[Entry]) -> None:
-        middle = len(entries) // 2
-        for half in (entries[:middle], entries[middle:]):
-            unblocked = [entry for entry in half if entry.lane.error_type is None]
-            if unblocked and not self._schedule.is_suspended:
-                await self._attempt(unblocked)
 
     async def _call(self, entries: list[Entry]) -> Any:
         handler = self._handler

@@ -34,6 +34,8 @@ class Reporter:
         self._careful_until = 0.0
 
     def must_announce(self, deliveries: Sequence[Delivery]) -> bool:
+        if any(each.was_announced for each in deliveries):
+            return True
         incident = max(each.incident for each in deliveries)
         if not incident or deliveries[0].crashes:
             return deliveries[0].crashes > 0
@@ -60,6 +62,7 @@ class Reporter:
         for delivery in deliveries:
             delivery.crashes = 0
             delivery.incident = ""
+            delivery.was_announced = len(deliveries) > 1  # a part of a failed batch can still crash
 
     async def send(self, is_durable: bool = False, patience: float = PATIENCE_SECONDS) -> None:
         """Send the report, if it says anything. Handlers go on while the broker or its disk is away."""

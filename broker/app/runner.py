@@ -34,6 +34,11 @@ class Running:
     is_probe: bool
 
 
+def _has_leftovers(running: Running) -> bool:
+    """Return True if messages of a call that has ended are still in their lanes."""
+    return any(lane.deliveries and lane.deliveries[0] is each for lane, each in running.items)
+
+
 class Runner:
     """Subscribes once its *predecessors* have ended, and calls the handler between `resume` and `stop`.
 
@@ -133,12 +138,16 @@ class Runner:
 
     # ---- calling
 
+    def _count_places(self) -> int:
+        limit = self.handler.options.concurrency
+        if isinstance(limit, Default):  # a limit that was asked for may protect something
+            return limit + min(len(self._hanging), MAX_HANGING_CALLS)
+        return limit
+
     def _start_calls(self, has_collected: bool = False) -> None:
         schedule = self.schedule
-        limit = self.handler.options.concurrency
+        limit = self._count_places()
         size = self.handler.options.batch or 1
-        if isinstance(limit, Default):  # a limit that was asked for may protect something
-            limit += min(len(self._hanging), MAX_HANGING_CALLS)
         while schedule.has_ready and len(self._running) < limit and not self._is_paused:
             if size > 1 and not has_collected and not schedule.can_fill(size):
                 if COLLECT not in self.timers:
@@ -158,7 +167,7 @@ class Runner:
             if self._reporter.must_announce(deliveries):
                 async with self._reporter.announce(deliveries):
                     await self._calls.handle(running.items, running.is_probe)
-                if any(lane.error_type for lane in lanes):  # the message stays, but it has crashed nothing
+                if _has_leftovers(running):  # they have crashed nothing
                     await self._reporter.send()
             else:
                 await self._calls.handle(running.items, running.is_probe)
@@ -169,8 +178,7 @@ class Runner:
             self.schedule.release(lane)
         if running.is_probe and not any(lane.is_stalled for lane in lanes):
             self.schedule.repeat_probe()
-        # The rest of a lane that a malformed message has cut off has waited already.
-        self._start_calls(any(lane.deliveries and lane.deliveries[0] is each for lane, each in running.items))
+        self._start_calls(has_collected=_has_leftovers(running))
 
     # ---- watching
 
@@ -200,8 +208,22 @@ class Runner:
         await self._reporter.send()
 
     def _describe(self, hanging: Running) -> str:
+        options = self.handler.options
+        topics = {delivery.message.topic_name for _, delivery in hanging.items}
+        first = quote(hanging.items[0][1].message.topic_name)
+        subject = f"the message on {first}"
+        if len(hanging.items) > 1:
+            subject = f"a batch of {len(hanging.items)} messages, the first on {first},"
+        if len(self._hanging) >= self._count_places():
+            effect = f"all topics wait, because no other call can start (concurrency={options.concurrency})"
+        else:
+            effect = "that topic waits" if len(topics) == 1 else f"its {len(topics)} topics wait"
+            if options.order is not None:
+                effect += ", with those that share the order"
+        advice = "set a limit with @broker.on(..., timeout=...)"
+        if options.timeout is not None:
+            advice = f"its timeout is {options.timeout:g} s"
         return (
-            f"handler {self.handler.name} has been busy with the message on "
-            f"{quote(hanging.items[0][1].message.topic_name)} for over {HANGING_SECONDS:g} s, and that topic "
-            "waits; set a limit with @broker.on(..., timeout=...)"
+            f"handler {self.handler.name} has been busy with {subject} for over {HANGING_SECONDS:g} s, "
+            f"and {effect}; {advice}"
         )

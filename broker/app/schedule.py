@@ -9,20 +9,25 @@ Messages wait in lanes, and lanes take turns. Each lane is in one state:
 
 Stalled lanes share one timer, which lets one of them *probe*. If that succeeds, all are ready again. The
 success of another lane does not show that the outage is over, because it may not have used the dependency.
+It only earns an extra probe.
+
+A failed batch is not repeated at once. Its lanes are put into smaller groups, and wait for their `Turns`.
 """
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
+from math import inf
+from operator import attrgetter
 
 from broker.app.failures import Fault, describe_error, find_fault
 from broker.app.handler import Options
 from broker.app.sessions import Delivery
 from broker.app.timers import Timers
+from broker.app.turns import STALLED, Half, Lane, Turns
 from broker.config.schema import Default
 from broker.errors import Reject, Unavailable
 from broker.queues.handler_reports import WINDOW_PLACES
@@ -31,20 +36,10 @@ from broker.runtime.backoff import Backoff
 
 RETRY_DELAYS = Backoff(first=1.0, maximum=30.0)
 BROKEN_SECONDS = 90.0  # slower messages cannot pile up, so they get all attempts
+RECENT_SECONDS = 60.0  # lanes that begin to fail this close together probably have the same cause
+OVERDUE_SECONDS = 30.0  # the least time between two extra probes of one lane
 PROBE = "probe"
-
-
-@dataclass(eq=False, slots=True)
-class Lane:
-    name: str
-    deliveries: deque[Delivery] = field(default_factory=deque)
-    # These describe the first message:
-    error_type: type[BaseException] | None = None
-    attempts: int = 0
-    probes: int = 0
-    is_stalled: bool = False
-    successes_before: int = 0  # the handler's count when it first failed
-
+EXTRA_PROBE = "extra probe"
 
 Item = tuple[Lane, Delivery]
 
@@ -58,7 +53,7 @@ class Schedule:
         self._on_ready = on_ready
         self.size = 0  # of all lanes
         self._lanes: dict[str, Lane] = {}
-        self._ready: deque[Lane] = deque()
+        self._ready = Turns()
         self._stalled: dict[Lane, None] = {}
         self._failing: Counter[type[BaseException]] = Counter()  # lanes, by their error
         self._working: set[str] = set()  # the lanes that have succeeded since another began to fail
@@ -67,6 +62,7 @@ class Schedule:
         # then gets no retry, or a broken device would fill the queue.
         self._broken: dict[str, tuple[type[BaseException], float]] = {}
         self._probes = 0
+        self._extra_probe: Lane | None = None  # until its call has ended
         self._is_suspended = False  # by Unavailable, so that only probes start
         self._may_probe = False
         self._outage_error = ""
@@ -82,11 +78,10 @@ class Schedule:
 
     def can_fill(self, count: int) -> bool:
         """Return True if waiting would not make the next call larger."""
-        if self._is_suspended or self._ready[0].error_type is not None:
+        if self._is_suspended or self._ready.next_group() is not None:
             return True
-        return (
-            self.size >= count and sum(len(lane.deliveries) for lane in islice(self._ready, count)) >= count
-        )
+        lanes = islice(self._ready.lanes(None), count)
+        return self.size >= count and sum(len(lane.deliveries) for lane in lanes) >= count
 
     def deliveries(self) -> list[Delivery]:
         return [delivery for lane in self._lanes.values() for delivery in lane.deliveries]
@@ -96,29 +91,37 @@ class Schedule:
         lane = self._lanes.get(name)
         if lane is None:
             lane = self._lanes[name] = Lane(name)
-            self._ready.append(lane)
+            if name in self._broken:
+                lane.isolate(1)
+            self._ready.add(lane)
         lane.deliveries.append(delivery)
         self.size += 1
 
     def take(self, limit: int) -> list[Item]:
         """Return the messages of the next call, if any. Pass each of their lanes to `release` afterwards.
 
-        A message that has failed, or may have crashed a worker, gets a call of its own.
+        A probe, or a message that may have crashed a worker, gets a call of its own.
         """
         items: list[Item] = []
-        while self.has_ready and len(items) < limit:
-            lane = self._ready.popleft()
+        if not self.has_ready:
+            return items
+        group = self._ready.start_turn()
+        while len(items) < limit and (lane := next(iter(self._ready.lanes(group)), None)):
             while lane.deliveries and lane.deliveries[0].discard_if_outdated():
                 self.remove_first(lane)
             if not lane.deliveries:
+                self._ready.remove(lane, group)
                 self.release(lane)
-            elif lane.error_type is not None or lane.deliveries[0].crashes or self._is_suspended:
+            elif lane.is_stalled or lane.deliveries[0].crashes or self._is_suspended:
                 if items:
-                    self._ready.appendleft(lane)
+                    break
+                self._ready.remove(lane, group)
                 self._may_probe = False
-                return items or [(lane, lane.deliveries[0])]
+                return [(lane, lane.deliveries[0])]
             else:
-                for index, delivery in enumerate(islice(lane.deliveries, limit - len(items))):
+                self._ready.remove(lane, group)
+                count = min(limit - len(items), lane.limit or limit)
+                for index, delivery in enumerate(islice(lane.deliveries, count)):
                     if index and (delivery.crashes or delivery.is_outdated):
                         break
                     items.append((lane, delivery))
@@ -126,18 +129,21 @@ class Schedule:
 
     def release(self, lane: Lane) -> None:
         """Give a running lane its next state."""
+        if lane is self._extra_probe:
+            self._extra_probe = None
         if not lane.deliveries:
             del self._lanes[lane.name]
-        elif lane.error_type is None:
-            self._ready.append(lane)
         elif lane.is_stalled:
             self._stalled[lane] = None
-        else:
+        elif lane.is_resting:
             self._timers.start(lane, RETRY_DELAYS.full_delay(lane.attempts), partial(self._wake, lane))
+        else:
+            self._ready.add(lane)
         self._plan_probe()
 
     def _wake(self, lane: Lane) -> None:
-        self._ready.append(lane)
+        lane.is_resting = False
+        self._ready.add(lane)
         self._on_ready()
 
     # ---- outcomes
@@ -148,8 +154,9 @@ class Schedule:
         if lane.error_type is not None:
             self._failing -= Counter([lane.error_type])
             lane.error_type = None
-            lane.attempts = lane.probes = 0
-            lane.is_stalled = False
+            lane.attempts = 0
+            lane.tried_alone_at = -inf
+            lane.is_stalled = lane.is_resting = False
             if not (self._failing or self._is_suspended):
                 self._end_outage()
 
@@ -157,11 +164,35 @@ class Schedule:
         """Remove the lane's first message, which has been handled."""
         if lane.is_stalled and not self._is_suspended:
             self._end_outage()
+        if self._stalled and EXTRA_PROBE not in self._timers:
+            self._timers.start(EXTRA_PROBE, RETRY_DELAYS.full_delay(1), self._probe_overdue)
+        if lane.limit is None or lane.error_type is not None:
+            lane.group = lane.limit = None
+        else:  # it has had a bad message, so it stays apart until it is empty, and its calls double in size
+            lane.limit += 1
         self._successes += 1
         self._broken.pop(lane.name, None)
         self.remove_first(lane)
         if self._failing and len(self._working) < WINDOW_PLACES:
             self._working.add(lane.name)
+
+    def regroup(self, lanes: list[Lane], count: int, is_outage: bool) -> None:
+        """Narrow down the cause of a failed call with *count* messages. Call this before `record_failure`.
+
+        An outage casts no suspicion, except on lanes that fail again after it has ended for another.
+        """
+        first = lanes[0]
+        if len(lanes) == 1:
+            first.tried_alone_at = self._timers.clock()
+        if is_outage and (first.error_type is None or first.is_stalled):
+            for lane in lanes:
+                lane.group = lane.group or STALLED
+        elif len(lanes) == 1:
+            first.isolate(first.limit if is_outage else max(1, count // 2))
+        else:
+            halves = [Half(is_nested=isinstance(first.group, Half)) for _ in range(2)]
+            for index, lane in enumerate(lanes):
+                lane.group = halves[2 * index // len(lanes)]
 
     def record_failure(self, lane: Lane, error: BaseException) -> bool:
         """Return True if the lane's first message is to be tried again. Otherwise the caller removes it."""
@@ -170,6 +201,7 @@ class Schedule:
         fault = find_fault(error)
         if lane.error_type is None:
             lane.successes_before = self._successes
+            lane.failing_since = self._timers.clock()
             if fault is not Fault.MESSAGE:
                 self._working.clear()
         else:
@@ -183,6 +215,8 @@ class Schedule:
                 self._suspend(error.retry_after)
             return True
         lane.attempts += 1
+        lane.is_resting = True
+        lane.isolate(1)
         if not isinstance(self._options.attempts, Default):
             return lane.attempts < self._options.attempts
         is_broken = fault is Fault.MESSAGE and self._update_broken(lane, type(error))
@@ -237,18 +271,41 @@ class Schedule:
         self._probes += 1
         self._may_probe = True
         if self._stalled and not (self._is_suspended and self._ready):
-            lane = min(self._stalled, key=lambda each: each.probes)
-            lane.probes += 1
-            del self._stalled[lane]
-            self._ready.append(lane)
+            # Lanes that have long been failing by themselves must not use up the probes of a later outage.
+            boundary = max(lane.failing_since for lane in self._stalled) - RECENT_SECONDS
+            recent = [lane for lane in self._stalled if lane.failing_since > boundary]
+            earlier = [lane for lane in self._stalled if lane.failing_since <= boundary]
+            for lanes in [recent + earlier] if self._is_suspended or not earlier else [recent, earlier]:
+                self._start_probe(min(lanes, key=attrgetter("tried_alone_at")))
         if self._lanes:
             self._plan_probe()  # this one may hang
         self._on_ready()
 
+    def _probe_overdue(self) -> None:
+        """Probe a lane that has waited for as long as it had been failing, so its extra probes get rarer."""
+        if self._is_suspended or self._extra_probe is not None:
+            return
+        now = self._timers.clock()
+        overdue = [
+            lane
+            for lane in self._stalled
+            if now - lane.tried_alone_at >= max(OVERDUE_SECONDS, lane.tried_alone_at - lane.failing_since)
+        ]
+        if overdue:
+            self._extra_probe = max(overdue, key=attrgetter("failing_since"))
+            self._start_probe(self._extra_probe)
+            self._on_ready()
+
+    def _start_probe(self, lane: Lane) -> None:
+        lane.tried_alone_at = self._timers.clock()
+        del self._stalled[lane]
+        self._ready.add(lane)
+
     def _end_outage(self) -> None:
         for lane in self._stalled:
             lane.is_stalled = False  # so that its success does not wake the lanes that stall again
-        self._ready += self._stalled
+            self._ready.add(lane)
         self._stalled.clear()
         self._probes = 0
         self._timers.cancel(PROBE)
+        self._timers.cancel(EXTRA_PROBE)

@@ -20,6 +20,7 @@ class Delivery(ABC):
         self.offset = int(fields.get("offset", 0))
         self.incident = fields.get("suspect", "")  # names the end of a worker that it may have caused
         self.crashes = int(fields.get("crashes", 0))
+        self.was_announced = False  # as a suspect, in a batch
         identity = fields.get("message-id")
         if identity is None:
             identity = f"{fields['epoch']}-{self.offset}" if self.offset else os.urandom(12).hex()

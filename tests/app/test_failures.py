@@ -54,9 +54,9 @@ def test_an_hour_without_the_database_ends_by_itself(app, mqtt, error, devices):
     for number in range(4):
         for device in (*range(devices), "ignored"):
             mqtt.publish(f"d/{device}", number, qos=1)
-        mqtt.clock.advance(900, keep_connected=True)
+        mqtt.clock.advance(900)
     is_down = False
-    mqtt.clock.advance(31, keep_connected=True)
+    mqtt.clock.advance(31)
     assert errors(mqtt) == {}
     assert list(stored.values()) == [[0, 1, 2, 3]] * devices
     assert 100 < len(probes) < devices + 140
@@ -80,7 +80,7 @@ def test_message_that_fails_alone_becomes_a_dead_letter_with_its_error(
 
     mqtt.publish("t", "bad", qos=1)
     mqtt.publish("t", "good", qos=1)
-    mqtt.clock.advance(92, keep_connected=True)
+    mqtt.clock.advance(92)
     text = errors(mqtt)["bad"]
     assert error.__name__ in text and "no such" in text and text.isprintable()
     assert seen == ["bad"] * calls + ["good"]
@@ -112,7 +112,7 @@ def test_http_errors_and_task_groups_are_judged_by_their_contents(app, mqtt, err
         raise error
 
     mqtt.publish("t", "reading", qos=1)
-    mqtt.clock.advance(92, keep_connected=True)
+    mqtt.clock.advance(92)
     assert (bool(errors(mqtt)), len(seen)) == (is_dead, calls)
 
 
@@ -148,7 +148,7 @@ def test_declared_outage_stops_every_call_for_its_delay(app, mqtt):
     mqtt.wait_for_handlers()
     mqtt.publish("b", qos=1)
     for seconds, count in [(299, 1), (2, 2), (298, 2), (2, 4)]:
-        mqtt.clock.advance(seconds, keep_connected=True)
+        mqtt.clock.advance(seconds)
         assert (errors(mqtt), len(seen)) == ({}, count)
 
 
@@ -161,7 +161,7 @@ def test_bad_messages_do_not_prolong_a_declared_outage(app, mqtt):
 
     for number in range(5):
         mqtt.publish("t", number, qos=1)
-    mqtt.clock.advance(301, keep_connected=True)
+    mqtt.clock.advance(301)
     assert len(errors(mqtt)) == 5
 
 
@@ -175,12 +175,12 @@ def test_bad_message_in_a_batch_costs_only_itself(app, mqtt):
         stored.append(numbers)
 
     async def publish():
-        await asyncio.gather(*(mqtt.broker.publish("t", "x" if each == 12 else each) for each in range(80)))
+        await asyncio.gather(*(mqtt.broker.publish("t", "x" if each == 12 else each) for each in range(120)))
 
     asyncio.run(publish())
-    mqtt.clock.advance(100, keep_connected=True)
+    mqtt.clock.advance(100)
     assert list(errors(mqtt)) == ["7", "x", "30"]
-    assert [each for batch in stored for each in batch] == sorted(set(range(80)) - {7, 12, 30})
+    assert [each for batch in stored for each in batch] == sorted(set(range(120)) - {7, 12, 30})
     assert max(map(len, stored)) == 20
 
 
@@ -222,7 +222,7 @@ def test_hanging_calls_are_reported_and_make_way(app, mqtt, caplog):
     mqtt.wait_until(lambda: len(seen) == 8)
     with pytest.raises(AssertionError, match="still busy after 0 s: save"):
         mqtt.wait_for_handlers(within=0)
-    mqtt.clock.advance(61, keep_connected=True)
+    mqtt.clock.advance(61)
     mqtt.wait_until(lambda: len(seen) == 9)
     released.set()
     assert "handler save has been busy with the message on '0'" in caplog.text
