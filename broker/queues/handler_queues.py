@@ -238,10 +238,15 @@ class HandlerQueues:
         if settled != known or not waiting:
             self._progress[log.name] = (settled, now)
         elif now - since >= STUCK_SECONDS:
+            advice = (
+                "No worker is attached, so start one. If the handler was renamed, use `pybroker ctl move`; "
+                "if it was removed, delete the queue"
+            )
+            if self._is_in_use(log.name):
+                advice = "A worker is attached, so look for an outage or a hanging call in its log"
             return (
                 f"{waiting} messages wait in the queue {queue}, and its handler has finished none for "
-                f"{now - since:.0f} s; publishers are refused when it is full. Check its workers. If the "
-                "handler was renamed, use `pybroker ctl move`; if it was removed, delete the queue"
+                f"{now - since:.0f} s; publishers are refused when it is full. {advice}"
             )
         size = log.size * waiting // max(1, log.newest + 1 - log.oldest)
         if limit := log.retention.exceeded_limit(int(waiting / WARNING_SHARE), int(size / WARNING_SHARE)):

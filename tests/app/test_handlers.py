@@ -260,6 +260,7 @@ async def test_queue_of_absent_workers_is_kept_reported_trimmed_and_can_be_delet
         now += 61
         await broker.sweep()
         assert "1 messages wait in the queue @on/count/*/n, and its handler has finished none" in caplog.text
+        assert "No worker is attached" in caplog.text and "delete the queue" in caplog.text
         async with worker():
             await until(lambda: seen == [b"1"])
         now += 61
