@@ -7,7 +7,7 @@ import time
 import aiomqtt
 import pytest
 
-from broker import Auth, Broker, BrokerError, Config, HookBase, LoginHook, Permissions
+from broker import Auth, Broker, BrokerError, Config, HookBase, LoginHook, Permissions, Unavailable
 from broker.auth.hashes import hash_pbkdf2
 from tests.app.support import ANY_PORT, device, receive, until
 from tests.support.peer import run_async
@@ -39,6 +39,22 @@ async def test_only_an_explicit_result_admits(result):
     async with broker:
         with pytest.raises(aiomqtt.MqttCodeError):
             await device(broker, username="ann", password="x").__aenter__()
+
+
+@pytest.mark.parametrize("protocol", [V311, aiomqtt.ProtocolVersion.V5])
+@pytest.mark.parametrize("error", [ConnectionRefusedError, Unavailable])
+@run_async
+async def test_error_of_a_dependency_refuses_as_unavailable(error, protocol, caplog):
+    broker = Broker(listen=ANY_PORT)
+
+    @broker.login
+    def login():
+        raise error("the database is down")
+
+    async with broker:
+        with pytest.raises(aiomqtt.MqttCodeError, match="Server unavailable"):
+            await device(broker, protocol).__aenter__()
+    assert "the database is down" in caplog.text
 
 
 @run_async
