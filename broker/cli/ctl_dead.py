@@ -31,7 +31,13 @@ def add_actions(add_action: AddAction, table: Table) -> None:
 def _move(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     path = f"/handler-moves/{quote(args.queue, safe='', errors='surrogateescape')}"
     result = broker.call("POST", path, {"to": args.to})
-    return result, [f"moved {result['moved']} waiting messages to {args.to}, and deleted {args.queue}"]
+    lines = [f"moved {result['moved']} waiting messages to {args.to}, and deleted {args.queue}"]
+    if result.get("after_others"):
+        lines.append(
+            f"they come after the messages that {args.to} had already received, which can be newer; "
+            "compare message.received_at before you overwrite a device's state"
+        )
+    return result, lines
 
 
 def _dead(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:

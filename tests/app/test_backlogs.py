@@ -279,10 +279,16 @@ async def test_operator_sees_the_work_of_a_handler_and_moves_its_backlog():
         [listed] = json.loads(await asyncio.to_thread(get, "/api/v1/handlers"))["items"]
         assert (listed["calls"], listed["lag"], listed["dead_letters"], listed["active"]) == (2, 1, 1, False)
         async with worker(broker, "t", seen):
+            await broker.publish("t", 3)
+            await until(lambda: 3 in seen)
             command = f"-m broker ctl --url {broker.http_address} move @on/old/t @on/save/t"
             process = await asyncio.create_subprocess_exec(
-                sys.executable, *command.split(), env=os.environ | {"PYBROKER_HTTP_TOKEN": token}
+                sys.executable,
+                *command.split(),
+                env=os.environ | {"PYBROKER_HTTP_TOKEN": token},
+                stdout=asyncio.subprocess.PIPE,
             )
-            assert await process.wait() == 0
-            await until(lambda: seen == [1, 2])
+            output, _ = await process.communicate()
+            assert process.returncode == 0 and b"they come after" in output
+            await until(lambda: seen == [1, 3, 2])
         assert "no reading" in await asyncio.to_thread(get, "/api/v1/dead-letters/@on%2Fsave%2Ft")

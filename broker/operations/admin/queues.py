@@ -121,13 +121,18 @@ class QueueRoutes(LogRoutes):
     @route(
         "POST",
         API + "/handler-moves/{name}",
-        record(moved=INTEGER),
+        record(moved=INTEGER, after_others=BOOLEAN),
         Field("to", "The queue of the handler that takes over."),
         scope="shared",
     )
     async def move_backlog(self, name: str, to: str) -> Json:
-        """Give the waiting messages and dead letters of a former handler to another, and delete its queue."""
-        return {"moved": await self._queues.move_backlog(name, to)}
+        """Give the waiting messages and dead letters of a former handler to another, and delete its queue.
+
+        `after_others` is true if they come after messages that the other handler has already received.
+        """
+        target = await self._queues.describe(to)
+        moved = await self._queues.move_backlog(name, to)
+        return {"moved": moved, "after_others": bool(moved and target and target.newest)}
 
     def _with_lags(self, queues: list[Json]) -> list[Json]:
         lags: dict[str, list[int]] = {QUEUE + queue["name"]: [] for queue in queues}
