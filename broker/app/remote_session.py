@@ -32,11 +32,11 @@ log = logging.getLogger("broker.handlers")
 
 SESSION_SECONDS = 7 * 24 * 3600
 WEAKER_PROMISES = (
-    "handler %s uses a persistent session and a shared subscription, because the broker has no queues of "
-    "pybroker. These promises are weaker: that broker's limits decide how many messages wait; order holds "
+    "handler %s uses the persistent session %s and a shared subscription, because the broker has no queues "
+    "of pybroker. These promises are weaker: that broker's limits decide how many messages wait; order holds "
     "only with one worker; one device's backlog can hold up others; a dead letter is only logged; a message "
-    "that crashes the worker comes back; a backlog does not follow a changed filter; and a message has no "
-    "sender, and gets a new id at each delivery"
+    "that crashes the worker comes back; after a change of name or filter, this session keeps its backlog "
+    "and collects more until you remove it; and a message has no sender, and gets a new id at each delivery"
 )
 
 
@@ -158,7 +158,7 @@ class RemoteSession:
         client_id = self._cleanup.enter_context(claim_client_id(group))
         self._subscriber = PlainSubscriber(self._server, client_id)
         await self._subscriber.add([f"{GROUP}{group}/{self._topic_filter}"], [])
-        log.warning(WEAKER_PROMISES, self._name)
+        log.warning(WEAKER_PROMISES, self._name, client_id)
 
     async def receive(self) -> list[Delivery]:
         subscriber = self._subscriber

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 
@@ -271,3 +272,25 @@ async def test_mosquitto_keeps_unfinished_messages_and_shares_them(mosquitto, ca
     assert [number for _, number in seen[:3]] == [2, 1, 3]
     assert {label for label, _ in seen[3:]} == {"first", "second"}
     assert "These promises are weaker" in caplog.text and "b'malformed'" in caplog.text
+
+
+@run_async
+async def test_old_session_on_mosquitto_is_named_and_can_be_removed(mosquitto, caplog):
+    seen = []
+
+    def worker():
+        remote = RemoteBroker(mosquitto)
+        remote.on("d/+", name="save")(lambda data: seen.append(data))
+        return remote
+
+    async with worker():
+        [client_id] = re.findall(r"persistent session (\S+)", caplog.text)
+    async with RemoteBroker(mosquitto) as devices:
+        await devices.publish("d/a", "old", qos=1)
+        command = [require_tool("mosquitto_sub", install="mosquitto-clients"), "-i", client_id]
+        address = ["-h", "127.0.0.1", "-p", mosquitto.rpartition(":")[2]]
+        await asyncio.to_thread(subprocess.run, [*command, *address, "-t", "x", "-E"], check=True, timeout=30)
+        async with worker():
+            await devices.publish("d/a", "new", qos=1)
+            await until(lambda: seen)
+    assert seen == [b"new"]
