@@ -23,6 +23,7 @@ class SettingsChange(NamedTuple):
 
     apply: Callable[[], None]  # must not raise
     finish: Callable[[], Awaitable[None]] | None = None  # runs once all changes have been applied
+    applied: tuple[str, ...] = ()  # settings to report even if only a file that they name has changed
 
 
 class Service:

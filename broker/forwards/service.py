@@ -67,7 +67,8 @@ class ForwardService(Service):
             if self._is_started:
                 removed.extend(self._include(list(destinations.values())))
 
-        return SettingsChange(apply, lambda: _close(removed))
+        applied = () if destinations == self.destinations else ("forwards",)
+        return SettingsChange(apply, lambda: _close(removed), applied)
 
     def _include(self, wanted: list[Destination]) -> list[Destination]:
         """Return the destinations that were removed. No message falls between one and its successor."""

@@ -105,6 +105,7 @@ class Reloader:
         core.replace_config(resolved)
         for change in changes:
             change.apply()
+            result.applied.extend(key for key in change.applied if key not in result.applied)
         forget_permissions(core)
         on_applied(merged)
 
