@@ -70,6 +70,7 @@ class Router:
         timeout: float | None = None,
         batch: int | None = None,
         overflow: Literal["reject", "drop_oldest"] = "reject",
+        keep_expired: bool = False,
     ) -> Callable[[F], F]:
         """Return a decorator that makes a function the handler of the messages on *topic*.
 
@@ -87,6 +88,7 @@ class Router:
             timeout: The seconds after which a call fails. A coroutine is cancelled, but a thread runs on.
             batch: Handle up to this many messages, at most 1,000, in one call. Each parameter gets a list.
             overflow: Whether a full queue refuses publishers, or drops its oldest messages.
+            keep_expired: Also handle the messages whose Message Expiry Interval has passed.
 
         Raises:
             ValueError: If an argument is invalid, or the topic has another handler of this name.
@@ -95,7 +97,8 @@ class Router:
         from broker.app.handler import Handler, Options, TopicPattern
 
         pattern = TopicPattern(topic)
-        options = Options(name, concurrency, attempts, pattern.order(order_by), timeout, batch, overflow)
+        order = pattern.order(order_by)
+        options = Options(name, concurrency, attempts, order, timeout, batch, overflow, keep_expired)
 
         def register(function: F) -> F:
             self._application.add(Handler(pattern, function, options))

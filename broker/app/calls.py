@@ -75,6 +75,7 @@ class Calls:
         self._timers = timers
         self._is_ending = is_ending
         self._warnings = LogLimiter(log)
+        self._worked_at = 0.0  # when the latest call that succeeded began
         self.threads = HandlerThreads(f"handler-{handler.name}")
 
     async def handle(self, items: list[Item], is_probe: bool) -> None:
@@ -101,6 +102,7 @@ class Calls:
             await self._attempt(entries, is_probe)
 
     async def _attempt(self, entries: list[Entry], is_probe: bool) -> None:
+        started_at = monotonic()
         try:
             result = await self._call(entries)
         except (KeyboardInterrupt, GeneratorExit):
@@ -119,6 +121,7 @@ class Calls:
             else:
                 self._report_failed_batch(len(entries), error)
         else:
+            self._worked_at = max(self._worked_at, started_at)
             if is_probe:
                 self._schedule.resume()
             if result is not None and not self._handler.options.batch:
@@ -194,6 +197,8 @@ class Calls:
         name = self._handler.name
         topic = quote(lane.deliveries[0].message.topic_name)
         may_retry = self._schedule.record_failure(lane, error)
+        if lane.is_stalled and self._give_up_for_room(lane, error):
+            return False
         if isinstance(error, Reject):
             text = "handler %s rejected the message on %s, which is a dead letter: %s"
             self._warnings.log(logging.WARNING, "rejected", topic, text, name, topic, printable(str(error)))
@@ -216,6 +221,19 @@ class Calls:
             lane.deliveries[0].reject(describe_error(error), is_malformed=False)
             self._schedule.remove_first(lane)
         return may_retry
+
+    def _give_up_for_room(self, lane: Lane, error: BaseException) -> bool:
+        """Reject a message that endangers all queues, if others succeeded between its failures."""
+        delivery = lane.deliveries[0]
+        if not (delivery.failed_at < self._worked_at and delivery.endangers_queues):
+            delivery.failed_at = monotonic()
+            return False
+        reason = "it kept failing while many later messages succeeded, and the queues are half full"
+        delivery.reject(printable(f"{reason}: {describe_error(error)}"), is_malformed=False)
+        self._schedule.remove_first(lane)
+        if lane.deliveries:  # or a topic that always fails would advance by only one message for each probe
+            lane.deliveries[0].failed_at = delivery.failed_at
+        return True
 
     async def _answer(self, request: Message, result: Any) -> None:
         """Publish the result. A failure is only reported, because the handler has done its work."""

@@ -82,6 +82,7 @@ class Options:
     timeout: float | None
     batch: int | None
     overflow: str
+    keep_expired: bool = False
 
     def __post_init__(self) -> None:
         for option in ("concurrency", "attempts", "batch"):
@@ -127,7 +128,8 @@ class Handler:
         """Return the options that concern the broker."""
         options = self.options
         order = None if options.order is None else list(options.order)
-        return WorkerReport(order, options.batch or 0, options.overflow == "drop_oldest", origin, filters)
+        drops_oldest = options.overflow == "drop_oldest"
+        return WorkerReport(order, options.batch or 0, drops_oldest, origin, filters, options.keep_expired)
 
     def _annotation(self, name: str, default: Any) -> Any:
         """Return the type that a parameter needs for each message."""

@@ -9,6 +9,7 @@ from broker.queues.consumer import Assignment
 from broker.queues.handler_consumer import HandlerConsumer
 from broker.queues.handler_names import HANDLER_GROUP
 from broker.queues.handler_reports import WINDOW_PLACES, WorkerReport
+from broker.queues.held_room import endangers_queues
 from broker.queues.local import MESSAGES_PER_TURN, LocalFeed
 from broker.queues.messages import delivery_fields
 from broker.queues.names import ReadOptions, Target
@@ -29,6 +30,10 @@ class LocalDelivery(Delivery):
         return not self._assignment.is_current or (
             expires_at is not None and expires_at <= self._core.clock()
         )
+
+    @property
+    def endangers_queues(self) -> bool:
+        return endangers_queues(self._consumer.cursor, self.offset)
 
     def discard_if_outdated(self) -> bool:
         if self.is_outdated and self._assignment.is_current:

@@ -6,6 +6,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
+from math import inf
 from typing import Protocol
 
 from broker.packet.message import Arrival, Message
@@ -29,6 +30,12 @@ class Delivery(ABC):
             datetime.fromtimestamp(int(fields["timestamp"]) / 1000, UTC) if fields else datetime.now(UTC)
         )
         message.mark = Arrival(identity, received_at, fields.get("sender-user"))
+        self.failed_at = inf  # when it last failed, in real time
+
+    @property
+    def endangers_queues(self) -> bool:
+        """True if the broker needs the room of the finished messages that this one keeps stored."""
+        return False
 
     @property
     @abstractmethod

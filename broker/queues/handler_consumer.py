@@ -16,11 +16,13 @@ from collections import OrderedDict, defaultdict
 from broker.packet.message import Message
 from broker.queues.consumer import MAX_SKIPS_PER_TAKE, Assignment, BaseConsumer, ConsumerContext, Member
 from broker.queues.handler_reports import LANE_PLACES, HandlerCounts, WorkerReport
+from broker.queues.held_room import count_held_bytes, holds_much
 from broker.queues.lane_window import Lane, LaneWindow
 from broker.queues.messages import handler_message, with_stamp
 from broker.queues.names import QUEUE, dead_log_name
 from broker.queues.policy import QueuePolicy
 from broker.queues.storage import Cursor, Lease, Record
+from broker.queues.storage.copies import without_expiry
 from broker.queues.storage.handler_cursor import HandlerCursor
 from broker.runtime.diagnostics import quote
 
@@ -110,6 +112,19 @@ class HandlerConsumer(BaseConsumer):
                 f"of the messages in {self.log.name}; separate them with RemoteBroker(service=...)",
             )  # fmt: skip
 
+    def describe_held_room(self) -> str:
+        """Return a problem if the oldest unfinished message keeps many finished ones stored, or else ""."""
+        offset = self.cursor.ack_floor + 1
+        if offset not in self._backlog.records or not holds_much(self.cursor, offset):
+            return ""
+        topic = quote(self._backlog.records[offset][1].message.topic_name)
+        mebibytes = count_held_bytes(self.cursor, offset) / 2**20
+        return (
+            f"the unfinished message on {topic} keeps {mebibytes:.1f} MiB "
+            f"of finished ones in the queue {self.log.name.removeprefix(QUEUE)}, which count against "
+            "queues.maximum_total_bytes; let its handler finish or reject it"
+        )
+
     # ---- delivering
 
     def _offer(self, lane: Lane) -> None:
@@ -148,6 +163,8 @@ class HandlerConsumer(BaseConsumer):
             pairs.append(("suspect", self._incident))
         if crashes := self.cursor.lanes.crashes.get(record.offset):
             pairs.append(("crashes", str(crashes)))
+        if record.message.expires_at is not None and member.report and member.report.keeps_expired:
+            record = record._replace(message=without_expiry(record.message))
         return handler_message(self.log, record, member.qos, pairs)
 
     def _must_go_alone(self, member: Member, record: Record) -> bool:

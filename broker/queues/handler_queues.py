@@ -10,6 +10,7 @@ from typing import Any
 
 from broker.core.service import Problem
 from broker.errors import Conflict, MqttError, NotFound, StoreUnavailable
+from broker.queues.handler_consumer import HandlerConsumer
 from broker.queues.handler_names import (
     EMBEDDED,
     HANDLER_GROUP,
@@ -213,7 +214,14 @@ class HandlerQueues:
                 continue
             if not self._is_cluster:  # there, finished messages go when NATS needs the room
                 self._trim(log)
-            self._report(log_name, self._find_problem(log, waiting, is_abandoned, now), now)
+            texts = (self._describe_held_room(log_name), self._find_problem(log, waiting, is_abandoned, now))
+            self._report(log_name, "; ".join(filter(None, texts)), now)
+
+    def _describe_held_room(self, log_name: str) -> str:
+        for member in self._membership.members_of(log_name):
+            if isinstance(member.consumer, HandlerConsumer):
+                return member.consumer.describe_held_room()
+        return ""
 
     def _trim(self, log: Log) -> None:
         if (unread := self._logs.clients.first_unread(log)) is not None:

@@ -29,6 +29,7 @@ class WorkerReport:
     drops_oldest: bool = False
     origin: str = ""  # the file of a function that was not given a name
     filters: list[str] = field(default_factory=list)  # of the program's handlers with this name
+    keeps_expired: bool = False
     running: list[int] = field(default_factory=list)  # the offsets to blame if the worker ends now
     problem: str = ""
     # Since the previous report:

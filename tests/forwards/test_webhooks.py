@@ -119,3 +119,42 @@ def test_unreachable_or_untrusted_server_is_an_outage(tmp_path):
         plant.expect_problem("certificate verify failed")
         plant.reload(forward(webhook.url, ca=str(tmp_path / "ca.pem")))
         assert webhook.payloads == [1]
+
+
+def test_reload_reports_a_changed_secret(webhook, tmp_path):
+    secret = tmp_path / "token"
+    secret.write_text("old")
+    alarms = forward(f"{webhook.url}/{{secret}}", secret_file=str(secret))
+    with Plant(alarms) as plant:
+        assert plant.reload(alarms).applied == []
+        secret.write_text("new")
+        assert plant.reload(alarms).applied == ["forwards"]
+
+
+def test_failing_topic_is_named_and_cannot_fill_all_queues(webhook):
+    webhook.answer = lambda request: 500 if "bad" in request.body["topic"] else 200
+    large = b"x" * 50_000
+    with Plant(forward(webhook.url), queues={"maximum_total_bytes": 1_000_000}) as plant:
+        plant.send(1, 2, machine="bad")
+        plant.send(large, large)
+        plant.wait()
+        plant.expect_problem("the unfinished message on 'plant/bad/state' keeps")
+        assert plant.errors() == []
+        for _ in range(3):
+            plant.send(*[large] * 10)
+            plant.wait()
+        assert ["kept failing" in each and "500" in each for each in plant.errors()] == [True, True]
+
+
+def test_outage_makes_no_dead_letter_however_full_the_queues_are(webhook):
+    webhook.answer = lambda request: 500 if "bad" in request.body["topic"] else 200
+    large = b"x" * 50_000
+    with Plant(forward(webhook.url), queues={"maximum_total_bytes": 1_000_000}) as plant:
+        plant.send(1, 2, machine="bad")
+        plant.send(large, large)
+        plant.wait()
+        webhook.answer = lambda request: 500
+        plant.send(*[large] * 12)
+        for _ in range(4):
+            plant.wait()
+        assert plant.errors() == []
