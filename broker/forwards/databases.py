@@ -10,14 +10,16 @@ import sqlite3
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import datetime
+from datetime import date, datetime
 from decimal import Decimal
+from functools import partial
 from typing import Any, ClassVar, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from broker.config.forward import Forward, sqlite_path
 from broker.errors import ConfigError, Reject, Unavailable
 from broker.forwards.destination import hide, split_url
+from broker.forwards.sqlite_file import shared_file
 from broker.forwards.values import MAX_INTEGER, Kind, to_text
 from broker.runtime.extras import needs_extra
 
@@ -34,12 +36,38 @@ KINDS: dict[type, Kind] = {
     Decimal: Kind.NUMBER,
     bool: Kind.BOOLEAN,
     datetime: Kind.TIME,
+    date: Kind.DATE,
     bytes: Kind.BYTES,
 }
 MAX_POSTGRESQL_NAME_BYTES = 63
-# Data exception, constraint, a view's check option, size limit, and RAISE in a trigger.
-MESSAGE_STATES = ("22", "23", "44", "54", "P0001")
+# Data exception, constraint, a view's check option, size limit, and RAISE or ASSERT in a trigger.
+MESSAGE_STATES = ("22", "23", "44", "54", "P0")
 SQLITE_NUMBER = re.compile("NUM|DEC|REAL|FLOA|DOUB")  # SQLAlchemy also takes STRING or ANY for a number
+
+# What the user lacks for an insert. Row-level security without a policy would refuse every row.
+MISSING_PRIVILEGES = """
+WITH t AS (SELECT CAST(concat_ws('.', quote_ident(:schema), quote_ident(:name)) AS regclass)::oid AS id),
+needs AS (
+    SELECT 'INSERT' AS action, 'a' AS command, unnest(CAST(:columns AS text[])) AS name
+    UNION ALL SELECT 'SELECT', 'r', unnest(CAST(:key AS text[]))
+)
+SELECT action || ' on the column ' || name FROM t, needs WHERE NOT has_column_privilege(id, name, action)
+UNION
+SELECT 'USAGE on the sequence ' || s.oid::regclass::text FROM t
+JOIN pg_attrdef d ON d.adrelid = id
+JOIN pg_attribute a ON a.attrelid = id AND a.attnum = d.adnum AND a.attname <> ALL(CAST(:columns AS text[]))
+JOIN pg_depend ON classid = 'pg_attrdef'::regclass AND objid = d.oid AND refclassid = 'pg_class'::regclass
+JOIN pg_class s ON s.oid = refobjid
+WHERE CASE WHEN s.relkind = 'S' THEN NOT has_sequence_privilege(s.oid, 'USAGE, UPDATE') END
+UNION
+SELECT 'a row-level security policy for ' || action FROM t, needs
+WHERE row_security_active(id) AND NOT EXISTS (
+    SELECT FROM pg_policy, unnest(polroles) AS grantee
+    WHERE polrelid = id AND polpermissive AND polcmd::text IN ('*', command)
+    AND CASE WHEN grantee = 0 THEN true ELSE pg_has_role(grantee, 'USAGE') END
+)
+ORDER BY 1
+"""
 
 
 class Column(NamedTuple):
@@ -83,6 +111,7 @@ class Database(ABC):
         Kind.BYTES: sa.LargeBinary(),
         Kind.OTHER: sa.Text().with_variant(Untyped(), "sqlite"),
     }
+    TEXT_FIELD: ClassVar[Kind] = Kind.TEXT  # the new column for a field whose first values are text
 
     def __init__(self, forward: Forward, engine: sa.Engine, secrets: Sequence[str]) -> None:
         schema, _, self._table_name = (each.strip('"') for each in forward.table.rpartition("."))
@@ -126,10 +155,17 @@ class Database(ABC):
         ]
         return Shape(name, columns, [primary_key, *unique_keys])
 
-    def create(self, connection: sa.Connection, kinds: Mapping[str, Kind], key: str) -> None:
+    def create(self, connection: sa.Connection, kinds: Mapping[str, Kind], key: str) -> str:
+        """Return the names and types of the columns, for the log."""
         columns = (sa.Column(name, self.TYPES[kind], primary_key=name == key) for name, kind in kinds.items())
         table = sa.Table(self._table_name, sa.MetaData(), *columns, schema=self._schema)
         connection.execute(sa.schema.CreateTable(table, if_not_exists=True))
+        types = {each.name: each.type.compile(connection.dialect) for each in table.columns}
+        return ", ".join(f"{name} {declared or '(any type)'}" for name, declared in types.items())
+
+    def find_missing_privileges(self, shape: Shape, columns: Sequence[str], key: Sequence[str]) -> list[str]:
+        """Return what the user lacks to insert these columns. This has a transaction of its own."""
+        return []
 
     @abstractmethod
     def insert(
@@ -163,43 +199,26 @@ def _find_kind(column_type: sa.types.TypeEngine[Any]) -> Kind:
 
 
 class Sqlite(Database):
+    TEXT_FIELD = Kind.OTHER  # TEXT would turn the numbers that follow "unavailable" into text
+
     def __init__(self, forward: Forward, url: str) -> None:
         self._path = os.path.abspath(sqlite_path(url))
-        self._timeout = forward.timeout
-        self._inode = 0
-        engine = sa.create_engine("sqlite://", creator=self._connect, poolclass=sa.QueuePool)
-        super().__init__(forward, engine, ())
+        self._file = shared_file(self._path)
+        connect = partial(self._file.connect, forward.timeout)
+        super().__init__(forward, sa.create_engine("sqlite://", creator=connect, poolclass=sa.NullPool), ())
 
     def __str__(self) -> str:
         return self._path
 
     def is_missing(self) -> bool:
-        folder = os.path.dirname(self._path)
-        if not os.path.isdir(folder):
-            raise Unavailable(f"the folder {folder} does not exist")
-        is_missing = not os.path.exists(self._path)
-        if not os.access(folder, os.W_OK) or not (is_missing or os.access(self._path, os.W_OK)):
-            raise Unavailable(f"this user cannot write to {self._path} and its folder")
-        return is_missing
+        return self._file.is_missing()
 
-    def _connect(self) -> sqlite3.Connection:
-        is_new = self.is_missing()
-        connection = sqlite3.connect(self._path, self._timeout, check_same_thread=False)
-        if is_new:
-            connection.execute("PRAGMA journal_mode = WAL")  # so that a query does not hold up the inserts
-        self._inode = os.stat(self._path).st_ino
-        return connection
+    def close(self) -> None:
+        self._file.close()
 
     @contextmanager
     def transaction(self) -> Iterator[sa.Connection]:
-        """An open connection would go on writing to a file that has been deleted or replaced."""
-        try:
-            is_same = os.stat(self._path).st_ino == self._inode
-        except OSError:
-            is_same = False
-        if not is_same:
-            self.close()
-        with super().transaction() as connection:
+        with self._file.use(), super().transaction() as connection:
             yield connection
 
     def read_shape(self, connection: sa.Connection) -> Shape | None:
@@ -225,6 +244,7 @@ class Sqlite(Database):
                     row[name] = to_text(value)
                 elif type(value) is int and abs(value) > MAX_INTEGER:
                     raise Reject(f"the number for the column {name} is too large for SQLite")
+        self._file.note_insert()
         connection.execute(statement.on_conflict_do_nothing(key) if key else statement, rows)
 
     def _is_about_row(self, error: BaseException) -> bool:
@@ -273,17 +293,38 @@ class PostgreSql(Database):
 
     def read_shape(self, connection: sa.Connection) -> Shape | None:
         shape = super().read_shape(connection)
-        if shape is not None:
+        if shape is None:
+            self._check_schema(connection)
+        else:
             # The name of a table, such as `line`, can also be that of a built-in type.
             query = sa.text(
-                "SELECT reltype::regtype::text, has_any_column_privilege(oid, 'INSERT') FROM pg_class "
+                "SELECT reltype::regtype::text FROM pg_class "
                 "WHERE oid = concat_ws('.', quote_ident(:schema), quote_ident(:name))::regclass"
             )
             names = {"schema": self._schema, "name": shape.name}
-            self._row_type, may_insert = connection.execute(query, names).one()
-            if not may_insert:
-                raise Unavailable(f"{self}: permission denied to insert into the table {shape.name}")
+            self._row_type = connection.execute(query, names).scalar_one()
         return shape
+
+    def _check_schema(self, connection: sa.Connection) -> None:
+        """Raise Unavailable if the user could not create the table."""
+        schema = self._schema or connection.scalar(sa.select(sa.func.current_schema()))
+        if schema is None:
+            path = connection.scalar(sa.select(sa.func.current_setting("search_path")))
+            raise Unavailable(
+                f"{self}: permission denied to look for the table {self._table_name}; "
+                f"the user needs USAGE on a schema of its search path ({path})"
+            )
+        for privilege in ("USAGE", "CREATE"):
+            if not connection.scalar(sa.select(sa.func.has_schema_privilege(schema, privilege))):
+                raise Unavailable(
+                    f"{self}: permission denied to create the missing table {self._table_name}; "
+                    f"the user needs {privilege} on the schema {schema}"
+                )
+
+    def find_missing_privileges(self, shape: Shape, columns: Sequence[str], key: Sequence[str]) -> list[str]:
+        names = {"schema": self._schema, "name": shape.name, "columns": list(columns), "key": list(key)}
+        with self.transaction() as connection:
+            return list(connection.scalars(sa.text(MISSING_PRIVILEGES), names))
 
     def insert(
         self, connection: sa.Connection, shape: Shape, key: Sequence[str], rows: list[dict[str, Any]]
@@ -299,4 +340,7 @@ class PostgreSql(Database):
         connection.execute(statement.on_conflict_do_nothing(index_elements=key) if key else statement)
 
     def _is_about_row(self, error: BaseException) -> bool:
-        return (getattr(error, "sqlstate", None) or "").startswith(MESSAGE_STATES)
+        """A policy's refusal has the state of a missing privilege, and its text may be translated."""
+        source = getattr(getattr(error, "diag", None), "source_function", None)
+        state = getattr(error, "sqlstate", None) or ""
+        return state.startswith(MESSAGE_STATES) or source == "ExecWithCheckOptions"

@@ -25,7 +25,7 @@ BATCH_MESSAGES = 1000
 SHAPE_SECONDS = 60.0  # the table is looked at again after this long, even if nothing has failed
 REFUSAL_SECONDS = 1.0  # and this often while rows are refused, in case it has been altered
 # The kinds of column that get these sources without a setting:
-UNNAMED_SOURCES = {KEY: (Kind.TEXT, Kind.OTHER), TIME: (Kind.TIME, Kind.TEXT, Kind.OTHER)}
+UNNAMED_SOURCES = {KEY: (Kind.TEXT, Kind.OTHER), TIME: (Kind.TIME, Kind.DATE, Kind.TEXT, Kind.OTHER)}
 
 Values = dict[str, Any]  # those of one message, by source
 
@@ -51,7 +51,7 @@ class Table(Destination):
         self._refused_at = -inf
         self._warned: set[str] = set()
         self._lock = threading.Lock()  # an inspection can run beside a call
-        self.add_handler(self._save, batch=BATCH_MESSAGES, concurrency=1)
+        self.add_handler(self._save, batch=BATCH_MESSAGES, concurrency=1, keep_expired=True)
 
     def __str__(self) -> str:
         return f"the table {self.forward.table} in {self._database}"
@@ -74,13 +74,13 @@ class Table(Destination):
                 if not self._database.is_missing():
                     with self._database.transaction() as connection:
                         shape = self._database.read_shape(connection)
+                if shape is None:
+                    return ["the first message will create the table"]
+                return [] if self._make_plan(shape).key else [self._describe_repeats()]
             except Reject as error:
                 raise Unavailable(str(error)) from None
             finally:
                 self._database.close()
-        if shape is None:
-            return ["the first message will create the table"]
-        return [] if self._make_plan(shape).key else [self._describe_repeats()]
 
     # ---- inserting
 
@@ -151,13 +151,13 @@ class Table(Destination):
                 if shape := database.read_shape(connection):
                     return shape
                 kinds, key = self._design(batch)
-                database.create(connection, kinds, key)
+                types = database.create(connection, kinds, key)
                 shape = database.read_shape(connection)
         except Reject as error:  # another node may be creating it too, which is no fault of a message
             raise Unavailable(f"cannot create {self}: {error}") from None
         if shape is None:
             raise Unavailable(f"{self} is neither a table nor a view")
-        log.info("forward %s has created %s", self.forward.name, self)
+        log.info("forward %s has created %s, with the columns %s", self.forward.name, self, types)
         return shape
 
     def _design(self, batch: list[Values]) -> tuple[dict[str, Kind], str]:
@@ -175,6 +175,8 @@ class Table(Destination):
             if is_field(source):
                 seen = (values[source] for values in batch)
                 kinds[name] = choose_kind([each for each in seen if each not in (None, Absent.FIELD)])
+                if kinds[name] is Kind.TEXT:
+                    kinds[name] = self._database.TEXT_FIELD
         if PAYLOAD in columns.values():
             kinds.setdefault(BINARY_PAYLOAD, Kind.BYTES)
         return kinds, next(name for name, source in columns.items() if source == KEY)
@@ -208,7 +210,11 @@ class Table(Destination):
         keys = (
             key for key in shape.unique_keys if sources.keys() >= set(key) and KEY in map(sources.get, key)
         )
-        return Plan(shape, sources, next(keys, []), binary_column)
+        key = next(keys, [])
+        filled = [*sources, binary_column] if binary_column else list(sources)
+        if missing := self._database.find_missing_privileges(shape, filled, key):
+            raise Unavailable(f"permission denied for {self}; the user needs {', '.join(missing)}")
+        return Plan(shape, sources, key, binary_column)
 
     def _describe_repeats(self) -> str:
         return (

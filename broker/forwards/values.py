@@ -15,6 +15,7 @@ from typing import Any
 from broker.embedding.scalars import SCALARS
 
 MAX_INTEGER = 2**63 - 1
+UNIX_YEARS = range(1980, 2100)  # any other number is rather an uptime, or digits such as 20240101120000
 
 
 class Kind(Enum):
@@ -24,7 +25,8 @@ class Kind(Enum):
     INTEGER = "a whole number"
     NUMBER = "a finite number"
     BOOLEAN = "true or false"
-    TIME = "an ISO 8601 time or Unix time"
+    TIME = f"an ISO 8601 time, or a Unix time from {UNIX_YEARS[0]} to {UNIX_YEARS[-1]}"
+    DATE = f"an ISO 8601 date or time, or a Unix time from {UNIX_YEARS[0]} to {UNIX_YEARS[-1]}"
     JSON = "JSON"
     BYTES = "bytes"
     OTHER = "a finite value"
@@ -73,9 +75,19 @@ def _to_number(value: Any) -> int | float:
     return int(value) if is_digits else number
 
 
+def _is_number(value: Any) -> bool:
+    try:
+        float(value)
+    except (ValueError, TypeError):
+        return False
+    return True
+
+
 def _to_time(value: Any) -> str:
     """Return UTC, which a column without a time zone then gets too."""
     moment: datetime = value if isinstance(value, datetime) else _scalar(datetime, value)
+    if moment.year not in UNIX_YEARS and moment.tzinfo and _is_number(value):
+        raise ValueError
     return (moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)).isoformat(" ")
 
 
@@ -98,6 +110,7 @@ CONVERTERS: dict[Kind, Callable[[Any], Any]] = {
     Kind.NUMBER: _to_number,
     Kind.BOOLEAN: lambda value: _scalar(bool, value),
     Kind.TIME: _to_time,
+    Kind.DATE: lambda value: _to_time(value).partition(" ")[0],
     Kind.JSON: _to_json,
     Kind.BYTES: lambda value: value if isinstance(value, bytes) else to_text(value).encode(),
     Kind.OTHER: _to_other,

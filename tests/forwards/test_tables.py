@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -10,7 +11,7 @@ import pytest
 
 from broker import Unavailable
 from broker.errors import QuotaExceeded
-from tests.forwards.support import COLUMNS, QUEUE, Plant, forward
+from tests.forwards.support import COLUMNS, QUEUE, Plant, SqliteFile, forward
 
 
 def temperatures(database):
@@ -38,7 +39,7 @@ def test_new_table_has_types_that_take_later_values(database):
     rows = database.query("SELECT number, flag, word, CAST(nested AS text), late FROM states ORDER BY number")
     assert rows == [
         (21, True, "007", '{"a": [1]}', None),
-        (21.5, False, "7", '"text"', "x"),
+        (21.5, False, 7 if database.is_sqlite else "7", '"text"', "x"),
         (2**62 + 1, None, None, None, None),
     ]
 
@@ -265,3 +266,120 @@ def test_postgresql_is_down_then_refuses_the_password_then_the_insert(postgresql
         assert plant.errors() == []
     assert temperatures(postgresql) == [1, 2]
     assert "p@ss" not in caplog.text + problems and "p%40ss" not in caplog.text + problems
+
+
+def test_expired_messages_are_stored_after_an_outage(sqlite):
+    sqlite.query("CREATE TABLE states (machine text)")
+    with Plant(forward(sqlite.url, columns={"celsius": "$"})) as plant:
+        for payload in ("1", "2"):
+            plant.publish("plant/press/state", payload, qos=1, properties={"message_expiry_interval": 2})
+        plant.wait_for_handlers()
+        plant.wait()
+        sqlite.query("ALTER TABLE states ADD celsius real")
+        plant.wait()
+    assert temperatures(sqlite) == [1, 2]
+
+
+def test_log_shows_the_types_and_sqlite_keeps_numbers_after_text(database, caplog):
+    caplog.set_level("INFO")
+    with Plant(forward(database.url, columns={"v": "$.v", "n": "$.n"})) as plant:
+        plant.send({"v": "unavailable", "n": 1})
+        plant.send({"v": 9}, {"v": 10.5})
+    declared, later = ("(any type)", {9, 10.5}) if database.is_sqlite else ("TEXT", {"9", "10.5"})
+    assert f"v {declared}, n NUMERIC" in caplog.text
+    assert {value for (value,) in database.query("SELECT v FROM states")} == {"unavailable", *later}
+
+
+@pytest.mark.parametrize("timing", ["", "DEFERRABLE INITIALLY DEFERRED"])
+def test_broken_foreign_key_makes_a_dead_letter(database, timing):
+    database.query("CREATE TABLE allowed (celsius real PRIMARY KEY)")
+    database.query("INSERT INTO allowed VALUES (1), (3)")
+    database.query(f"CREATE TABLE states (machine text, celsius real REFERENCES allowed {timing})")
+    with Plant(forward(database.url, columns=COLUMNS)) as plant:
+        plant.send(1, 2, 3)
+        assert ["foreign key" in each.lower() for each in plant.errors()] == [True]
+    assert temperatures(database) == [1, 3]
+
+
+@pytest.mark.parametrize("column_type", ["date", "timestamp"])
+def test_times_are_converted_or_refused(database, column_type):
+    database.query(f"CREATE TABLE states (at {column_type})")
+    good = ["1969-07-20", "2030-01-31", "20300131", "2030-02-01T01:00+02:00", 1896048000, 1896048000000]
+    bad = [20240101120000, "20240101120000", 202401011200, 20240101, 0, -1, "soon", True]
+    with Plant(forward(database.url, columns={"at": "$.at"})) as plant:
+        plant.send(*({"at": each} for each in good + bad))
+        assert len(plant.errors()) == len(bad)
+    stored = [str(value) for (value,) in database.query("SELECT at FROM states ORDER BY at")]
+    days = stored if column_type == "date" else [each[:10] for each in stored]
+    assert days == ["1969-07-20"] + ["2030-01-31"] * 5
+
+
+@pytest.mark.parametrize("later", [(), (3,)])
+def test_moved_sqlite_file_has_the_rows_so_far(sqlite, tmp_path, caplog, later):
+    archive = SqliteFile(tmp_path / "archive.db")
+    other = forward(sqlite.url, name="other", table="others")
+    with Plant(forward(sqlite.url, columns=COLUMNS), other) as plant:
+        plant.send(1, 2)
+        sqlite.path.rename(archive.path)
+        plant.send(*later)
+    assert temperatures(archive) == [1, 2] and archive.query("SELECT count(*) FROM others") == [(2,)]
+    if later:
+        assert temperatures(sqlite) == [3] and sqlite.query("SELECT count(*) FROM others") == [(1,)]
+        assert [each.levelname for each in caplog.records if "been moved" in each.message] == ["WARNING"]
+
+
+def test_copy_of_an_idle_sqlite_file_is_whole(sqlite, tmp_path):
+    copy = SqliteFile(tmp_path / "copy.db")
+    with Plant(forward(sqlite.url, columns=COLUMNS)) as plant:
+        plant.send(1, 2)
+        write_ahead_log = tmp_path / "history.db-wal"
+        plant.wait_until(lambda: not (write_ahead_log.exists() and write_ahead_log.stat().st_size))
+        shutil.copy(sqlite.path, copy.path)
+    assert temperatures(copy) == [1, 2]
+
+
+@pytest.fixture
+def clerk_url(postgresql):
+    postgresql.query("DROP ROLE IF EXISTS clerk; CREATE ROLE clerk LOGIN PASSWORD 'pw-of-clerk'")
+    return postgresql.url.replace("test@", "clerk:pw-of-clerk@")
+
+
+@pytest.mark.full
+def test_postgresql_policy_or_assertion_costs_only_its_message(postgresql, clerk_url):
+    postgresql.query(
+        "CREATE TABLE states (message_id text UNIQUE, machine text, celsius real);"
+        "GRANT USAGE ON SCHEMA public TO clerk; GRANT ALL ON states TO clerk;"
+        "ALTER TABLE states ENABLE ROW LEVEL SECURITY;"
+        "CREATE POLICY cool ON states USING (true) WITH CHECK (celsius <> 2);"
+        "CREATE FUNCTION guard() RETURNS trigger LANGUAGE plpgsql AS "
+        "$$BEGIN ASSERT new.celsius <> 3; RETURN new; END$$;"
+        "CREATE TRIGGER guard BEFORE INSERT ON states FOR EACH ROW EXECUTE FUNCTION guard()"
+    )
+    with Plant(forward(clerk_url, columns=COLUMNS)) as plant:
+        plant.send(1, 2, 3, 4)
+        for statement in ("DROP POLICY cool ON states", "REVOKE ALL ON states FROM clerk"):
+            plant.wait()
+            postgresql.query(statement)
+            plant.send(5)
+        plant.expect_problem("permission denied")
+        assert len(plant.errors()) == 2
+    assert temperatures(postgresql) == [1, 4]
+
+
+@pytest.mark.full
+def test_postgresql_missing_privileges_are_named_before_any_message(postgresql, clerk_url):
+    table = "CREATE TABLE states (id serial, message_id text UNIQUE, machine text, celsius real)"
+    steps = {
+        "USAGE on a schema": "GRANT USAGE ON SCHEMA public TO clerk",
+        "CREATE on the schema public": table,
+        "INSERT on the column celsius": "GRANT INSERT ON states TO clerk",
+        "needs SELECT on the column message_id": "GRANT SELECT (message_id) ON states TO clerk",
+        "needs USAGE on the sequence states_id_seq": "GRANT USAGE ON states_id_seq TO clerk",
+    }
+    for problem, repair in steps.items():
+        with Plant(forward(clerk_url, columns=COLUMNS)) as plant:
+            plant.expect_problem(problem)
+        postgresql.query(repair)
+    with Plant(forward(clerk_url, columns=COLUMNS)) as plant:
+        plant.send(1)
+    assert temperatures(postgresql) == [1]
