@@ -102,7 +102,6 @@ class Calls:
             await self._attempt(entries, is_probe)
 
     async def _attempt(self, entries: list[Entry], is_probe: bool) -> None:
-        started_at = monotonic()
         try:
             result = await self._call(entries)
         except (KeyboardInterrupt, GeneratorExit):
@@ -121,7 +120,6 @@ class Calls:
             else:
                 self._report_failed_batch(len(entries), error)
         else:
-            self._worked_at = max(self._worked_at, started_at)
             if is_probe:
                 self._schedule.resume()
             if result is not None and not self._handler.options.batch:
@@ -145,7 +143,9 @@ class Calls:
                 self._check_hanging_threads(label)
             call = handler.function.call(arguments, partial(self.threads.run, label), around)
             seconds = handler.options.timeout
-            return await (call if seconds is None else self._limit(call, seconds))
+            result = await (call if seconds is None else self._limit(call, seconds))
+            self._worked_at = max(self._worked_at, started_at)
+            return result
         finally:
             if current_call.get() is not None:  # otherwise the garbage collector is closing this coroutine
                 current_call.reset(token)
