@@ -111,7 +111,6 @@ class Pipeline:
         self._compared: set[str] = set()
         self._said: dict[str, object] = {}
         self._is_opened = False
-        self._is_marked = False
         load_rules(self._rule_file, zone)
 
     def run(self, log: str | Location, **options: Any) -> dict[str, Any]:
@@ -291,7 +290,7 @@ class Pipeline:
     def step(self, writes: bool = True) -> Iterator[None]:
         """Give the jobs' session the settings that they need, and upgrade the tables of an earlier release.
 
-        Raise Foreign if other data is in the way. If the step *writes*, mark the pipeline's places.
+        A step that *writes* first checks all places, raises Foreign if other data has one, and marks them.
         """
         settings = dict(SETTINGS)
         for key, default in CLUSTER_DEFAULTS.items():
@@ -299,13 +298,13 @@ class Pipeline:
                 settings[key] = parallelism(self.session)
         with temporary_settings(guest_session(self.session), settings):
             self.lake.forget_tables()
-            if not self._is_opened:
+            if writes or not self._is_opened:
                 check_places(self.lake)
+            if not self._is_opened:
                 upgrade(self.lake)
                 self._is_opened = True
-            if writes and not self._is_marked:
+            if writes:
                 mark_places(self.lake)
-                self._is_marked = True
             try:
                 yield
             except (Py4JError, PySparkException, ConnectionError) as error:
@@ -337,6 +336,8 @@ class Pipeline:
                 if self._decoder is not None:
                     self._say("rules", f"reloaded {self._rule_file}")
                 self._decoder = decoder
+            else:
+                self._decoder.check_names()
             self._said.pop("rules", None)
         except Refused as error:
             if self._decoder is None or not self.keeps_valid_rules:

@@ -71,9 +71,13 @@ class Decoder:
         self._declared = declared_kinds(lake.session, rules)
         self._inferred = {rule.name for rule in rules if rule.is_inferred}
         self._has_sampled = False
-        silver = Silver(lake)
-        for rule in rules:
-            silver.rule_table(rule.name)  # refuse a name that is taken now, not at the rule's first message
+        self.check_names()
+
+    def check_names(self) -> None:
+        """Raise Foreign if the name of a rule's table is taken, rather than at the rule's first message."""
+        silver = Silver(self._lake)
+        for rule in self.rules:
+            silver.rule_table(rule.name)
 
     @contextmanager
     def _opened(self) -> Iterator[None]:

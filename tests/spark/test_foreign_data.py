@@ -147,6 +147,24 @@ def test_other_data_survives(spark, tmp_path, monkeypatch, capsys, command, plac
     assert not any(Path().iterdir())
 
 
+def test_a_pipeline_in_use_checks_again_before_each_change(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    pipeline = lake.pipeline()
+    pipeline.decode()
+    lake.publish(("t", "1"))
+    decoding = [pipeline.decode, pipeline.redo, lambda: pipeline.run(lake.log)]
+    others = [lambda: pipeline.ingest(lake.log), pipeline.update_sensors, pipeline.report, pipeline.compact]
+    others += [lambda: pipeline.delete(topics="t"), lambda: pipeline.delete(before="2030-01-01")]
+    for place, operations in (("gold/latest", decoding + others), ("silver/auto", decoding)):
+        table()(lake.out / place)
+        before = contents(tmp_path)
+        for operation in operations:
+            with pytest.raises(Foreign, match=place):
+                operation()
+            assert contents(tmp_path) == before
+        shutil.rmtree(lake.out / place)
+
+
 EVENT = "SELECT 'signup' event, '2026-01-01' date, 7 user_id"
 LOOKALIKE = "SELECT 'c' client_id, 1L messages, 2L bytes, date'2026-01-01' date, 1 hour"
 
