@@ -12,6 +12,9 @@ from spark.gold.values import INTERVAL, STATISTICS
 OF_SERIES = f"PARTITION BY {', '.join(SERIES)}"
 PREVIOUS_VALUE = f"lag(last_value) IGNORE NULLS OVER ({OF_SERIES} ORDER BY last)"
 LONE_READING_SECONDS = 86_400  # until a sensor with one reading counts as silent
+PAUSES_PER_DAY = 12  # the newest are kept
+RECENT_DAYS = 14  # on which a series has readings; their pauses give its usual gap
+USUAL_SHARE = 0.75  # of the pauses are no longer than the usual gap
 RESET_FRACTION = 0.1  # a smaller fall is rounding, a correction, or a reading out of order
 
 
@@ -19,6 +22,11 @@ def _increase(earlier: str, later: str) -> str:
     """Return SQL for a meter's step. A value that falls far has started again from zero."""
     is_reset = f"{earlier} - {later} > {RESET_FRACTION} * abs({earlier})"
     return f"if({is_reset}, {later}, {later} - coalesce({earlier}, {later}))"
+
+
+def _pause(partition: str) -> str:
+    """Return SQL for the seconds without a reading between an interval, or a day, and the one before."""
+    return f"double(first) - lag(double(last)) OVER ({partition} ORDER BY last)"
 
 
 def by_interval(readings: DataFrame, interval: str = INTERVAL) -> DataFrame:
@@ -60,9 +68,11 @@ def by_day(intervals: DataFrame) -> DataFrame:
         "max_by(last_value, if(last_value IS NULL, NULL, last)) AS last_value",
         "max_by(number, last) AS number",
         "max_by(text, last) AS text",
+        f"slice(sort_array(collect_list(struct(last, pause)), false).pause, 1, {PAUSES_PER_DAY}) AS pauses",
     )
-    days = intervals.groupBy(*SERIES, F.col("date").alias("day")).agg(*map(F.expr, measures))
-    return with_sql(days, date="trunc(day, 'month')")
+    rows = with_sql(intervals, pause=_pause(f"{OF_SERIES}, date"))
+    days = rows.groupBy(*SERIES, F.col("date").alias("day")).agg(*map(F.expr, measures))
+    return with_sql(days, date="trunc(day, 'month')", pauses="array_compact(pauses)")
 
 
 def unlinked_days(days: DataFrame) -> DataFrame:
@@ -72,17 +82,26 @@ def unlinked_days(days: DataFrame) -> DataFrame:
 
 
 def latest(days: DataFrame) -> DataFrame:
-    """The usual gap is the median of the days' mean gaps, so that an outage hardly changes it."""
-    earlier = f"lag(double(last)) OVER ({OF_SERIES} ORDER BY last)"
-    on_first_day = "try_divide(double(last) - double(first), readings - 1)"
-    rows = with_sql(days, gap=f"coalesce((double(last) - {earlier}) / readings, {on_first_day})")
+    """The usual gap is a quantile of the recent pauses between intervals, which neither an outage nor a burst
+    changes. A single pause may be an outage, so then the gaps within the intervals count instead.
+    """
+    within_day = "coalesce(pauses, array())" if "pauses" in days.columns else "array()"
+    age = f"count(*) OVER ({OF_SERIES} ORDER BY last ROWS BETWEEN CURRENT ROW AND {RECENT_DAYS} FOLLOWING)"
+    rows = with_sql(days, pause=_pause(OF_SERIES), age=age)
+    recent = f"if(age <= {RECENT_DAYS}, concat({within_day}, array(pause)), NULL)"
     measures = (
         "max(last) AS time",
         "max_by(number, last) AS number",
         "max_by(text, last) AS text",
         "sum(readings) AS readings",
-        "percentile_approx(gap, 0.5) AS usual_gap",
+        "double(max(last)) - double(min(first)) AS span",
+        f"sort_array(array_compact(flatten(collect_list({recent})))) AS pauses",
     )
+    usual_gap = f"""CASE size(pauses)
+        WHEN 0 THEN try_divide(nullif(span, 0), readings - 1)
+        WHEN 1 THEN coalesce(try_divide(nullif(span - pauses[0], 0), readings - 2), pauses[0])
+        ELSE element_at(pauses, int(size(pauses) * {USUAL_SHARE})) END"""
+    sensors = with_sql(rows.groupBy(*SERIES).agg(*map(F.expr, measures)), usual_gap=usual_gap)
     limit = f"greatest(coalesce({DEAD_AFTER} * usual_gap, {LONE_READING_SECONDS}), {MIN_SILENCE_SECONDS})"
-    sensors = rows.groupBy(*SERIES).agg(*map(F.expr, measures))
-    return with_sql(sensors, silent_after=f"timestamp_seconds(unix_seconds(time) + ceil({limit}))")
+    silent_after = f"timestamp_seconds(unix_seconds(time) + ceil({limit}))"
+    return with_sql(sensors, silent_after=silent_after).drop("span", "pauses")

@@ -75,7 +75,7 @@ _SENSORS_DAILY = {
     + _typed("double", "mean first_value last_value increase previous_value inner_increase")
     + f", readings bigint, {_VALUE}",
     "sensor_days": f"{_SERIES}, day date, readings bigint, first timestamp, last timestamp, "
-    f"previous_value double, last_value double, {_VALUE}",
+    f"previous_value double, last_value double, {_VALUE}, pauses array<double>",
 }
 _LATEST = f"{_SERIES}, time timestamp, {_VALUE}, readings bigint, usual_gap double, silent_after timestamp"
 

@@ -14,7 +14,12 @@ from spark.storage import MARK_FILE, Location, list_files
 from spark.tables.base import MARK_PROPERTY, Table, struct_type
 
 # Columns that an unmarked table may lack, by the start of its name. List here each column that a table gains.
-LATER_COLUMNS = {"silver/": {"extra"}, "gold/audit": {"deleted"}, "gold/blocks/": {"deleted"}}
+LATER_COLUMNS = {
+    "silver/": {"extra"},
+    "gold/audit": {"deleted"},
+    "gold/blocks/": {"deleted"},
+    "gold/sensor_days": {"pauses"},
+}
 # Up to 0.3.0, a killed job could leave the first files of a Delta table without a log.
 UNCOMMITTED_FILE = re.compile(r"data/[0-9a-f]{8}-\d+-[0-9a-f-]{36}/")
 
