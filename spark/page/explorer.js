@@ -124,7 +124,7 @@ for (const canvas of document.querySelectorAll(".timeline")) {
       marker: { size: x.length > 150 ? 3 : x.length > 10 ? 4 : 7 },
       hovertemplate: "%{x|%Y-%m-%d %H:%M:%S}<br><b>%{y:.10~g}</b><extra></extra>",
     };
-    plot(canvas, [...band, mean], { height: 190, xaxis: { range: period(each) } });
+    plot(canvas, [...band, mean], { height: 190, margin: { l: 40, r: 12, t: 8, b: 36 }, xaxis: { range: period(each) } });
   }
 
   function add(each) {

@@ -85,6 +85,9 @@ def test_a_reader_searches_chooses_zooms_and_reloads(lake, browser, width, schem
     page.goto((lake.folder / "report.html").as_uri())
     expect(page.locator("#found")).to_have_text("304 series, 200 listed")
     expect(page.locator("#plots .js-plotly-plot")).to_have_count(6)
+    if width == 1280:
+        for plot in page.locator("#plots .js-plotly-plot").all():
+            expect(plot).to_be_in_viewport(ratio=0.99)
     expect(page.locator(".doubt")).to_contain_text([f"<b>{MARKUP}"])
     page.click("#clear")
     for words in ("onerror", "rtl 77"):
