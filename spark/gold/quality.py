@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, timedelta
@@ -10,7 +11,7 @@ from typing import Any
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.gold.readings import LAG_SECONDS, MAX_AGE_SECONDS, MAY_BE_LATEST
+from spark.gold.readings import LAG_SECONDS, MAX_AGE_SECONDS, MAY_BE_LATEST, with_sql
 from spark.gold.values import HOUR, INTERVAL_NUMBER
 from spark.silver.doubts import Doubt
 from spark.silver.suggestions import Settings, toml_lines
@@ -33,11 +34,27 @@ LAST_UNSET_YEAR = 2000  # a clock that was never set starts in 1970, 1980 or 200
 MAX_TOPICS = 5000
 IS_DOUBTFUL = "implausible + unreadable > 0 OR shift IS NOT NULL OR unjudged IS NOT NULL"
 IS_NOTABLE = f"repeated + bad > 0 OR {IS_DOUBTFUL}"
-# A quality that no rule explains, as field=value. The field is empty for the tag `quality`.
+# A quality that no rule explains, as field=value. The field is empty for the tag `quality`. Other numbers
+# than these are left alone, because they may measure a signal or a flow.
 UNJUDGED = """CASE
     WHEN startswith(quality, 'code ') THEN '=' || substring(quality, 6, 40)
-    WHEN used AND text RLIKE '(?i)^(bad|uncertain)' AND lower(field) IN ('q', 'quality') AND rule = 'auto'
-        THEN field || '=' || left(text, 40) END"""
+    WHEN rule != 'auto' OR NOT used OR lower(field) NOT IN ('q', 'quality', 'status') THEN NULL
+    WHEN number IS NULL THEN field || '=' || left(text, 40)
+    WHEN number IN (0, 1, 192) AND lower(field) != 'status' THEN field || '=' || int(number) END"""
+BAD_WORD = "(?i)=(bad|uncertain)"
+RAISES_DOUBT = f"unjudged RLIKE '^=|=(0|1|192)$|{BAD_WORD}'"
+# The likely good one is 192, as in OPC DA, or else the usual one.
+CANDIDATE = f"struct(NOT unjudged RLIKE '{BAD_WORD}', endswith(unjudged, '=192'), points, unjudged)"
+LIKELY_GOOD = """array_max(
+    filter(candidates, each -> startswith(each.unjudged, substring_index(doubted, '=', 1) || '='))
+).unjudged"""
+DISCARDS_TIMES = "The rule discards all stated times, good ones too, and uses arrival."
+KEEPS_TIMES = (
+    "Most times are good and are kept. The other readings may be out of order, which inflates a meter's"
+    " increase. No rule repairs that: correct the device's clock."
+)
+
+Finding = tuple[str, str, str, Settings]
 
 
 def by_topic(readings: DataFrame) -> DataFrame:
@@ -64,10 +81,12 @@ def by_topic(readings: DataFrame) -> DataFrame:
         f"if({is_steady} AND abs({shift}) BETWEEN 3600 AND {MAX_ZONE_SECONDS}, {shift}, NULL) AS shift",
         f"max(struct({is_replaced} AS replaced, arrival, stated, unread_time))"
         " FILTER (WHERE used AND time_source != 'arrival') AS sample",
-        "max_by(unjudged, if(unjudged IS NULL, NULL, points)) AS unjudged",  # the usual code is likely good
+        f"min(unjudged) FILTER (WHERE {RAISES_DOUBT}) AS doubted",
+        f"collect_set({CANDIDATE}) FILTER (WHERE unjudged IS NOT NULL) AS candidates",
         "collect_set(interval_number) AS intervals",
     )
-    return parts.groupBy(*keys).agg(*map(F.expr, measures))
+    topics = parts.groupBy(*keys).agg(*map(F.expr, measures))
+    return with_sql(topics, unjudged=LIKELY_GOOD).drop("doubted", "candidates")
 
 
 def notable_topics(quality: DataFrame) -> list[dict[str, Any]]:
@@ -94,19 +113,19 @@ def add_doubts(
         settings = tomllib.loads(suggested.get(topic, "")) or dict(rules.get(row["rule"], {}))
         for kind, message, sample, changes in _findings(row, settings):
             doubts.append(Doubt(topic, kind, message, sample, ""))
-            if settings:
+            if settings and changes:
                 settings |= changes
                 suggested[topic] = "\n".join(toml_lines(settings))
     return [doubt._replace(settings=suggested.get(doubt.topic, "")) for doubt in doubts]
 
 
-def _findings(row: Mapping[str, Any], settings: Settings) -> Iterator[tuple[str, str, str, Settings]]:
+def _findings(row: Mapping[str, Any], settings: Settings) -> Iterator[Finding]:
     """Yield the kind of each doubt, its message, an example, and the keys that would settle it."""
     sample = row["sample"]
     if row["unreadable"] and sample["unread_time"]:
         path, _, text = sample["unread_time"].partition("=")
         message = "The time is unreadable or has no zone, so the readings are placed by arrival."
-        yield "time", message, text, _for_unread_time(path, text, sample["arrival"], settings)
+        yield _time_finding(row, message, text, _for_unread_time(path, text, sample["arrival"], settings))
     elif row["shift"] or row["implausible"]:
         stated, arrival = (EPOCH + timedelta(seconds=sample[name] or 0) for name in ("stated", "arrival"))
         example = f"{stated:%Y-%m-%d %H:%M:%S} UTC, which arrived at {arrival:%Y-%m-%d %H:%M:%S} UTC"
@@ -122,13 +141,31 @@ def _findings(row: Mapping[str, Any], settings: Settings) -> Iterator[tuple[str,
             message = "Times that are over a year old or in the future were replaced by the time of arrival."
             if stated.year > LAST_UNSET_YEAR and stated < arrival:
                 changes = {"clock": "device"}
-        yield "time", message, example, changes
+        yield _time_finding(row, message, example, changes)
     if row["unjudged"]:
         field, _, value = row["unjudged"].partition("=")
         message = "No rule says which qualities are good, so all readings are used. Check the list in good."
         if path := field or _path_of_quality_tag(settings):
-            quality = {"path": path, "good": ["good" if field else value]}
+            quality = {"path": path, "good": _good_values(value) if field else [value]}
             yield "quality", message, f"{path} = {value}", {"quality": quality}
+
+
+def _time_finding(row: Mapping[str, Any], message: str, example: str, changes: Settings) -> Finding:
+    """Suggest the clock of arrival only if most times are wrong, and say what it costs."""
+    if changes.get("clock") != "arrival":
+        return "time", message, example, changes
+    if not row["shift"] and row["used"] - row["by_arrival"] > row["implausible"] + row["unreadable"]:
+        return "time", f"{message} {KEEPS_TIMES}", example, {}
+    return "time", f"{message} {DISCARDS_TIMES}", example, changes
+
+
+def _good_values(usual: str) -> list[str | int]:
+    """A point does not show whether 0 and 1 were false and true. If they were, true is good."""
+    if usual in ("0", "1"):
+        return [int(usual), True]
+    if usual == "192":
+        return [192]
+    return ["good", "ok"] if re.match(BAD_WORD, f"={usual}") else [usual]
 
 
 def _path_of_quality_tag(settings: Settings) -> str | None:

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from spark.silver.documents import AutoReader, DocumentReader
 from spark.silver.formats import PADDING
 from spark.silver.layout import SERIES_TAG
-from spark.silver.marks import MARK_TAGS
+from spark.silver.marks import BAD, MARK_TAGS
 from spark.silver.points import NUMERIC_TEXT, QUANTITY, Points
 from spark.silver.rules import Rule, rule_of
 from spark.silver.shapes import IDENTITY_KEY, TIME_KEYS, words
@@ -52,6 +52,11 @@ DECIMAL_OR_COLUMNS = (
 TWO_INTEGERS = re.compile(r"[-+]?\d+,\d+")
 TIME_IN_LIST = re.compile(rf"([^\[]+)(?:\[\d+\])+\.({'|'.join(TIME_KEYS)})")
 MIN_PATTERN_MESSAGES = 10  # fewer messages show a pattern by chance
+MIN_RUN_MESSAGES = 5  # to call a clock stuck, or a series a meter
+UNSET_CLOCK_MICROSECONDS = 10**15  # earlier times, up to 2001, are replaced by arrival anyway
+ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d")
+# Messages that differ only in these parts have the same cause.
+EXAMPLES = re.compile(r'"[^"]*"|\([^)]*\)|\d+ (?:values|messages)|[,.] ?')
 
 # These patterns are sought in a key as `words` spells it.
 COUNTER_KEY = re.compile(
@@ -90,6 +95,7 @@ class Record(NamedTuple):
     time: int | None
     numbers: dict[str, float]
     texts: dict[str, str]
+    is_bad: bool
 
 
 class Trial:
@@ -115,7 +121,7 @@ class Trial:
         ends = [group[0] for group in points.groups[1:]] + [len(points.fields)]
         for (start, message, event_time, tags), end in zip(points.groups, ends, strict=False):
             own_tags = {name: value for name, value in tags if name not in MARK_TAGS}
-            record = Record(message, own_tags, event_time, {}, {})
+            record = Record(message, own_tags, event_time, {}, {}, BAD[0] in tags)
             for index in range(start, end):
                 if (number := points.numbers[index]) is not None:
                     record.numbers[points.fields[index]] = number
@@ -167,6 +173,9 @@ def find_doubts(topic: str, payloads: Sequence[str]) -> list[Doubt]:
             ("split", _check_samples),
             ("split", _check_split),
             ("mixed", _check_mixed),
+            ("time", _check_unused_time),
+            ("time", _check_stuck_clock),
+            ("quality", _check_dips),
         ):
             message, trial = check(trial)
             if message == NO_NUMBER and not re.search(r"\d", texts[-1]):
@@ -450,11 +459,65 @@ def _interleaved(trial: Trial) -> Iterator[str]:
                     yield f"{_quoted(field)} jumps between levels in turn ({levels}), like several sensors."
 
 
+def _check_unused_time(trial: Trial) -> tuple[str, Trial]:
+    """Look for a time that changes with the messages, under a key that `auto` does not know."""
+    columns = _columns([record.texts for record in trial.records])
+    if any(record.time is not None for record in trial.records) or columns.keys() & TIME_KEYS:
+        return "", trial
+    for name, texts in columns.items():
+        is_changing = 2 * len(set(texts)) > max(len(trial.payloads), 2)
+        if is_changing and "[" not in name and all(map(ISO_TIME.match, texts)):
+            better = trial.with_settings(trial.settings | {"event_time": {"path": name}})
+            if any(record.time is not None for record in better.records):
+                return f"{_quoted(name)} looks like a time, but the readings are placed by arrival.", better
+    return "", trial
+
+
+def _check_stuck_clock(trial: Trial) -> tuple[str, Trial]:
+    """Look for a sensor whose values change and return while its time stands still."""
+    for records in trial.sensors.values():
+        times = {record.time or 0 for record in records}
+        is_stuck = len(times) == 1 and min(times) > UNSET_CLOCK_MICROSECONDS
+        if not is_stuck or len({record.message for record in records}) < MIN_RUN_MESSAGES:
+            continue
+        for values in _readings(records).values():
+            if sum(a != b for a, b in pairwise(values)) >= len(set(values)):
+                message = (
+                    "The time stands still while the values change, so equal values are left out as repeats."
+                    " The rule discards all stated times, and uses arrival."
+                )
+                return message, trial.with_settings(trial.settings | {"clock": "arrival"})
+    return "", trial
+
+
+def _check_dips(trial: Trial) -> tuple[str, Trial]:
+    """Look for numbers that only rise, except for single readings far below both neighbours."""
+    faults: dict[str, list[float]] = {}
+    for records in trial.sensors.values():
+        in_order = sorted((each for each in records if not each.is_bad), key=lambda each: each.time or 0)
+        for field, values in _columns([record.numbers for record in in_order]).items():
+            triples = zip(values, values[1:], values[2:], strict=False)
+            dips = [value for before, value, after in triples if 2 * value < before <= after and before > 0]
+            if not dips or len(values) < MIN_RUN_MESSAGES * len(dips):
+                continue
+            others = [value for value in values if value not in dips]
+            if others == sorted(others) and len(set(others)) >= MIN_RUN_MESSAGES - 1:
+                faults[field] = sorted({*faults.get(field, ()), *dips})
+    if not faults:
+        return "", trial
+    message = (
+        f"{_quoted(next(iter(faults)))} rises like a meter, but falls for single readings. Each counts as a"
+        " reset, which inflates the increase. The rule leaves out these values."
+    )
+    return message, trial.with_settings(trial.settings | {"faults": faults})
+
+
 def advice(doubts: Sequence[Doubt]) -> list[dict[str, Any]]:
-    """Merge doubts of equal kind and settings, and give each group a rule. Larger groups come first."""
-    groups: dict[tuple[str, str], list[Doubt]] = {}
+    """Merge doubts of equal cause and settings, and give each group a rule. Larger groups come first."""
+    groups: dict[tuple[str, str, str], list[Doubt]] = {}
     for doubt in sorted(_one_for_each_rule(doubts)):
-        groups.setdefault((doubt.kind, doubt.settings), []).append(doubt)
+        cause = EXAMPLES.sub("", doubt.message)
+        groups.setdefault((doubt.kind, cause, doubt.settings), []).append(doubt)
     ranked = sorted(groups.values(), key=lambda group: (not group[0].settings, -len(group)))
     return [
         _advice_for(group)

@@ -3,6 +3,7 @@
 import json
 import random
 import tomllib
+from datetime import UTC, datetime
 import uuid
 
 import pytest
@@ -88,6 +89,11 @@ MISREAD = {
         "split",
         lambda n: {"node_id": n, "t": n / 10},
         [("t", "node_id", 0, None), ("t", "t", 0, None)],
+    ),
+    "unknown time key": (
+        "time",
+        lambda n: {"measured_at": datetime.fromtimestamp(T + n, UTC).isoformat(), "t": 1},
+        [("t", "measured_at", "2026-11-27T11:59:00+00:00", T), ("t", "t", 1, T)],
     ),
     "collectd": ("text", lambda n: f"{T + n}.5:{1714962432 + n}\0", [("t", "v1", 1714962432, T + 0.5)]),
     "csv": (

@@ -109,3 +109,20 @@ def test_a_doubt_gives_one_series_for_each_quantity(payloads, expected):
     assert {
         (name, field, time) for name, field, value, time in points if isinstance(value, float)
     } == expected
+
+
+@pytest.mark.parametrize(
+    ("step", "values", "words", "keys"),
+    [
+        (60, [50000, 50001, 0, 50003, 50004], "inflates the increase", {"faults": {"v": [0]}}),
+        (60, [123, 128, 0, 5, 9, 12], "", {}),  # a real reset
+        (60, [90, 100, 0, 120, 80, 110], "", {}),  # not a meter
+        (0, [20, 21, 20, 21, 20, 25, 20], "stands still", {"clock": "arrival"}),
+        (0, [20] * 7, "", {}),  # real repeats
+    ],
+)
+def test_a_dip_of_a_meter_or_a_stuck_clock_raises_a_doubt(step, values, words, keys):
+    doubts = find_doubts("t", [json.dumps({"ts": NOW + n * step, "v": v}) for n, v in enumerate(values)])
+    suggested = AUTO | {"fallback": "text"} | keys
+    assert [tomllib.loads(doubt.settings) for doubt in doubts] == ([suggested] if keys else [])
+    assert all(words in doubt.message for doubt in doubts)

@@ -11,6 +11,8 @@ import pandas as pd
 import pytest
 
 from spark.frames import decode, read_log, readings, summarize
+from spark.gold.quality import add_doubts
+from spark.silver.doubts import advice
 from tests.spark import jvm
 from tests.spark.decoding import NOON, RULE, SECOND, sparkplug
 from tests.spark.lake import Lake, is_killed
@@ -170,6 +172,86 @@ def test_a_small_fall_of_a_meter_is_not_a_reset(spark, tmp_path):
 
 
 @FULL
+def test_neither_an_outage_nor_a_burst_changes_the_usual_gap(spark, tmp_path):
+    def minutes(age, count=20):
+        return [age - 60 * n for n in range(count)]
+
+    cases = {  # the ages of the readings, and the usual gap
+        "back": ([100 * DAY, *minutes(4 * 3600)], 60),
+        "just back": ([100 * DAY, *minutes(3600, 5)], 60),
+        "outage": ([*minutes(9 * 3600), *minutes(6000)], 60),
+        "outages": ([*minutes(3 * DAY), *minutes(9 * 3600), *minutes(6000)], 60),
+        "hourly pairs": ([hour * 3600 - n for hour in range(1, 7) for n in (0, 1)], 3599),
+        "daily pairs": ([day * DAY - n for day in range(1, 4) for n in (0, 1)], DAY - 1),
+        "faster now": ([*range(40 * DAY, 20 * DAY, -DAY), *range(20 * DAY, 16 * DAY, -3600)], 3600),
+        "new": (minutes(600, 3), 60),
+        "two": ([7200, 3600], 3600),
+        "one": ([3600], None),
+    }
+    lake = Lake(spark, tmp_path)
+    lake.publish(*((name, {"ts": NOW - age, "v": 1}) for name, (ages, _) in cases.items() for age in ages))
+    lake.publish(("broken", {"values": [{"id": "v", "v": 0, "q": False, "t": NOW}]}))
+    pipeline = lake.decode()
+    pipeline.update_sensors()
+    latest = {row["series"]: row for row in lake.rows("gold/latest")}
+    assert {name: row["usual_gap"] for name, row in latest.items()} == {
+        name: gap for name, (_, gap) in cases.items()
+    }
+    assert (latest["back"]["silent_after"] - latest["back"]["time"]).total_seconds() == 600
+    only_bad = "SELECT series FROM {rows} GROUP BY 1 HAVING bool_and(quality IN ('bad', 'fault'))"
+    assert spark.sql(only_bad, rows=pipeline.table("gold/readings")).collect() == [("broken",)]
+
+
+@FULL
+def test_the_rule_for_a_quality_in_flat_json_leaves_out_the_bad_readings(spark, tmp_path):
+    qualities = {  # the key, a good and a bad value, and how many of five readings are bad
+        "da": ("quality", 192, 0, 3),
+        "ua": ("Quality", 0, 0x8000_0000, 1),
+        "flag": ("q", True, False, 1),
+        "mostly false": ("q", True, False, 3),
+        "word": ("status", "GOOD", "BAD", 3),
+        "state": ("status", "running", "Bad_Timeout", 1),
+    }
+    others = {"signal": ("quality", 87, 86, 2), "pump": ("status", "running", "idle", 2)}
+    lake = Lake(spark, tmp_path)
+    for topic, (key, good, bad, count) in (qualities | others).items():
+        payloads = [{"t": 999, key: bad}] * count + [{"t": 30, key: good}] * (5 - count)
+        lake.publish(*((topic, {"ts": NOW - n - 1} | each) for n, each in enumerate(payloads)))
+    doubts = lake.decode(adopts_rules=True).update_sensors()["doubts"]
+    assert sorted(topic for each in doubts for topic in each["topics"]) == sorted(qualities)
+    (tmp_path / "rules.toml").write_text("\n".join(["builtin = true", *(each["rule"] for each in doubts)]))
+    assert lake.decode(rules=tmp_path / "rules.toml", adopts_rules=True).update_sensors()["doubts"] == []
+    means = {row["series"]: row["mean"] for row in lake.rows("gold/intervals") if row["field"] == "t"}
+    assert [means[topic] for topic in qualities] == [30] * len(qualities)
+
+
+def test_time_doubts_keep_their_causes_apart_and_spare_good_times():
+    def topic(name, unread_time=None, **counts):
+        sample = {"arrival": NOW, "stated": 5, "unread_time": unread_time}
+        nothing = {"implausible": 0, "unreadable": 0, "shift": None, "unjudged": None}
+        row = {"rule": "auto", "topic": name, "sample": sample, "used": 5, "by_arrival": sum(counts.values())}
+        return nothing | row | counts
+
+    topics = [
+        topic("dotnet", "ts=/Date(5)/", unreadable=5),
+        topic("unset", implausible=4),
+        topic("meter", implausible=1),
+        topic("garbled", "ts=?", unreadable=1),
+    ]
+    found = advice(add_doubts([], topics, {"auto": {"format": "auto"}}))
+    words = ("unreadable", "discards", "increase")
+    assert {
+        tuple(each["topics"]): ([word for word in words if word in each["message"]], bool(each["rule"]))
+        for each in found
+    } == {
+        ("dotnet",): (["unreadable", "discards"], True),
+        ("unset",): (["discards"], True),
+        ("meter",): (["increase"], False),
+        ("garbled",): (["unreadable", "increase"], False),
+    }
+
+
+@FULL
 def test_a_state_that_returns_within_one_tick_is_the_latest(spark, tmp_path):
     on, off = ({"ts": NOW - 1, "state": state} for state in ("ON", "OFF"))
     lake = Lake(spark, tmp_path)
@@ -201,9 +283,9 @@ def test_the_run_names_doubtful_topics_and_its_rules_settle_them(spark, tmp_path
     lake.publish(*payloads.items(), ("fine", {"ts": NOW - 5000, "t": 1}), at=NOON + SECOND)
     report = lake.decode(adopts_rules=True).report()
     assert sorted(topic for each in report["doubts"] for topic in each["topics"]) == sorted(payloads)
-    advice = "#" + capsys.readouterr().err.partition("# Check these topics")[2]
-    assert "steadily 9 h behind" in advice and tomllib.loads(advice)
-    (tmp_path / "rules.toml").write_text(f"builtin = true\n{advice}")
+    printed = "#" + capsys.readouterr().err.partition("# Check these topics")[2]
+    assert "steadily 9 h behind" in printed and tomllib.loads(printed)
+    (tmp_path / "rules.toml").write_text(f"builtin = true\n{printed}")
     pipeline = lake.pipeline(rules=tmp_path / "rules.toml")
     pipeline.redo()
     assert pipeline.report()["doubts"] == []
