@@ -93,7 +93,7 @@ def facts(report: dict[str, Any]) -> str:
     found = [
         ("Messages", n.count(totals["messages"]), f"{n.rate(totals['messages'] / seconds)} mean", ""),
         ("Payload", n.size(totals["bytes"]), f"half are under {n.size(report['sizes']['p50'])}", ""),
-        ("Topics", n.count(totals["topics"]), f"{len(report['dead'])} listed as silent", ""),
+        ("Topics", n.count(totals["topics"]), f"{len(report['dead'])} stopped arriving", ""),
         ("Publishers", n.count(totals["publishers"]), f"{qos0} at QoS 0", ""),
     ]
     if "delivered" in late:
@@ -398,9 +398,13 @@ def clients(report: dict[str, Any]) -> str:
 
 
 def dead(report: dict[str, Any]) -> str:
-    title, note = "Silent topics", "Not heard from for much longer than usual."
+    title = "Silent topics"
+    note = (
+        "Topics whose messages stopped arriving while others went on. This ignores device times and the time "
+        "since the last message. For sensors that are silent now, query silent_after in gold/latest."
+    )
     if not report["dead"]:
-        return card(title, note, empty("All topics spoke as usual."))
+        return card(title, note, empty("No topic stopped arriving before the others."))
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
         ("topic", lambda row: n.name(row["topic"], LONG)),
         ("last heard", lambda row: n.moment(row["last"])),
