@@ -208,14 +208,16 @@ class RegisteredParquetTable(ParquetTable):
             self.session.sql(f"DROP TABLE {self.identifier}")  # Spark cannot alter the type of a column
         location = literal(hadoop_path(self.path))
         self.session.sql(f"CREATE TABLE {self.identifier} {self._layout_clause(schema)} LOCATION {location}")
-        if self.definition.partitions:
-            self.session.catalog.recoverPartitions(self.identifier)
+        self._add_partitions(self.partitions())  # Spark's own recovery would warn about the mark
         refresh_in_host(self.session, self.identifier)
         return schema
 
     def _prepare(self, written: Iterable[str]) -> None:
         self.create()
-        if added := [_partition_clause(key) for key in written if key]:
+        self._add_partitions(written)
+
+    def _add_partitions(self, keys: Iterable[str]) -> None:
+        if added := [_partition_clause(key) for key in keys if key]:
             self.session.sql(f"ALTER TABLE {self.identifier} ADD IF NOT EXISTS {' '.join(added)}")
 
     def _finish(self, emptied: Iterable[str]) -> None:
