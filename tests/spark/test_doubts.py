@@ -3,8 +3,8 @@
 import json
 import random
 import tomllib
-from datetime import UTC, datetime
 import uuid
+from datetime import UTC, datetime
 
 import pytest
 from hypothesis import given, settings

@@ -214,8 +214,8 @@ def test_the_rule_for_a_quality_in_flat_json_leaves_out_the_bad_readings(spark, 
     }
     others = {"signal": ("quality", 87, 86, 2), "pump": ("status", "running", "idle", 2)}
     lake = Lake(spark, tmp_path)
-    for topic, (key, good, bad, count) in (qualities | others).items():
-        payloads = [{"t": 999, key: bad}] * count + [{"t": 30, key: good}] * (5 - count)
+    for topic, (key, good, bad, bad_count) in (qualities | others).items():
+        payloads = [{"t": 999, key: bad}] * bad_count + [{"t": 30, key: good}] * (5 - bad_count)
         lake.publish(*((topic, {"ts": NOW - n - 1} | each) for n, each in enumerate(payloads)))
     doubts = lake.decode(adopts_rules=True).update_sensors()["doubts"]
     assert sorted(topic for each in doubts for topic in each["topics"]) == sorted(qualities)
