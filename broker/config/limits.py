@@ -164,7 +164,7 @@ class Capacity(Section):
     stay_awake: Annotated[float, Between(0, 0.001), SECONDS] = 40e-6
     """How long to poll before sleeping while replies arrive that quickly. This trades CPU for latency and
     needs the `epoll` engine and a second core. 0 turns it off."""
-    wakeup_interval: Annotated[float, Between(0, 0.01), SECONDS] = 250e-6
+    wakeup_interval: Annotated[float, Between(0, 0.01), SECONDS] = 0.001
     """Minimum time between wake-ups while many clients send in quick succession. This saves CPU and adds up
     to this much latency. It applies to the daemon with the `epoll` engine and no uvloop. 0 turns it off."""
     grace_time: Interval = 5.0

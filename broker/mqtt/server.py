@@ -71,6 +71,7 @@ class MqttServer(Service):
         self._schedule = SweepSchedule()
         self._context.watch_client = self._schedule.watch
         core.sessions.context.watch_client = self._schedule.watch
+        core.sessions.context.expect_reply = core.loop_iteration.expect_reply
         self._addresses = core.access.addresses
         self._refusal_log = LogLimiter(log, core.clock)
         self.backlogs = BacklogSurvey(core.sessions)

@@ -141,6 +141,10 @@ def ignore(subject: object) -> None:
     """Do nothing. This is the default of callbacks that are set later."""
 
 
+def do_nothing() -> None:
+    """Like `ignore`, for a callback without arguments."""
+
+
 @dataclass(slots=True, kw_only=True, eq=False, repr=False)
 class SessionContext:
     """The objects and limits shared by all sessions of one broker."""
@@ -154,6 +158,8 @@ class SessionContext:
     schedule_queue_expiry: Callable[[Any], None] = ignore
     # Called with the client of a session that may no longer be at rest; see `SweepSchedule.watch`.
     watch_client: Callable[[Any], None] = ignore
+    # Called when a session has filled its window, and further messages wait for the acknowledgements.
+    expect_reply: Callable[[], None] = do_nothing
     overhead: int = 0  # bytes budgeted for the Python objects around each message or subscription
     maximum_queued_messages: int = 1000
     maximum_queued_bytes: int = 1 << 26  # for one session's queued, in-flight and held messages

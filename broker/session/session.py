@@ -407,6 +407,7 @@ class Session:
             self.optional.source.resume()
 
     def _send_backlog(self, backlog: Backlog) -> None:
+        had_room = self.can_send
         while backlog.entries and not self.inflight.resend and self.can_send:
             if self.client is not None and self.client.publish_queued_run(backlog):
                 continue
@@ -419,6 +420,8 @@ class Session:
             else:
                 self._send(delivery, None)
                 delivery.message.forget_frames()
+        if had_room and backlog.entries:
+            self.context.expect_reply()
 
     def _waits_for_memory(self, entry: Delivery | QueuedRun) -> bool:
         """Return True if the socket must not get its copy of a large message yet. The sweep tries again."""

@@ -14,13 +14,18 @@ class LoopIteration:
     Each connection then gets one write. `call_soon` would achieve that too, but at the cost of another poll.
     """
 
-    __slots__ = ("_callbacks", "busy_poller", "is_reading", "poller")
+    __slots__ = ("_callbacks", "busy_poller", "expects_reply", "is_reading", "poller")
 
     def __init__(self, busy_poller: BusyPoller | None = None) -> None:
         self.busy_poller = busy_poller or BusyPoller(0)
         self.poller: object = None  # owned by `poller.acquire_poller`
         self._callbacks: list[Callable[[], None]] = []
         self.is_reading = False  # the engine sets this before a round of reads, and then calls `end`
+        self.expects_reply = False  # the engine clears this before a round of reads
+
+    def expect_reply(self) -> None:
+        """Do not delay the next wake-up, because further messages wait for a client's answer."""
+        self.expects_reply = True
 
     def end(self) -> None:
         """Run the deferred callbacks, which must not raise."""

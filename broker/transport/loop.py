@@ -72,6 +72,9 @@ class DirectSelector(selectors.DefaultSelector):
         """Do not wait for input until `wakeup_interval` has passed. Callbacks and timers are not delayed."""
         self._sleep_until = monotonic() + self.wakeup_interval - TIMER_SLACK_SECONDS
 
+    def end_delay(self) -> None:
+        self._sleep_until = 0.0
+
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         loop = self._loop
         if self._direct is None or loop is None:

@@ -123,9 +123,13 @@ class EpollPoller:
             if len(self._wakers) >= SAMPLED_WAKEUPS:
                 self._classify_load()
         if self._serves_crowd:
-            if self._moderator is not None:
-                self._moderator.delay_next_wakeup()
+            moderator = self._moderator
+            if moderator is not None:
+                moderator.delay_next_wakeup()
+                self._iteration.expects_reply = False
             self._serve(ready, 0 if self._serves_fleet else BATCH_CONNECTIONS)
+            if moderator is not None and self._iteration.expects_reply:
+                moderator.end_delay()  # a subscriber would otherwise get one window in each interval
             return
         poller = self._iteration.busy_poller
         poller.record_wakeup()

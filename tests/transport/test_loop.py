@@ -140,16 +140,19 @@ def test_listeners_are_served_while_others_start_and_stop(loop):
 
 
 @pytest.mark.parametrize(
-    ("senders", "gap", "interval", "is_moderated"),
+    ("senders", "gap", "interval", "expects_reply", "is_moderated"),
     [
-        (150, 100e-6, 250e-6, True),
-        (100, 100e-6, 250e-6, False),
-        (2, 100e-6, 250e-6, False),
-        (150, 1e-3, 250e-6, False),
-        (150, 100e-6, 0, False),
+        (150, 100e-6, 250e-6, False, True),
+        (150, 100e-6, 250e-6, True, False),
+        (100, 100e-6, 250e-6, False, False),
+        (2, 100e-6, 250e-6, False, False),
+        (150, 1e-3, 250e-6, False, False),
+        (150, 100e-6, 0, False, False),
     ],
 )
-def test_only_a_busy_fleet_is_moderated(loop, sleeps, monkeypatch, senders, gap, interval, is_moderated):
+def test_only_a_busy_fleet_is_moderated(
+    loop, sleeps, monkeypatch, senders, gap, interval, expects_reply, is_moderated
+):
     received = []
     for module in (poller, daemon_loop):
         monkeypatch.setattr(module, "monotonic", lambda: gap * len(received))
@@ -157,10 +160,17 @@ def test_only_a_busy_fleet_is_moderated(loop, sleeps, monkeypatch, senders, gap,
 
     async def send_in_turns():
         arrivals = asyncio.Queue()
-        async with serving(engine="epoll") as server:
+        iteration = LoopIteration()
+
+        def receive(_, data):
+            arrivals.put_nowait(data)
+            if expects_reply:
+                iteration.expect_reply()
+
+        async with serving(engine="epoll", loop_iteration=iteration) as server:
             pairs = [await server.pair() for _ in range(senders)]
             for connection, _ in pairs:
-                connection.attach(Eager(connection, lambda _, data: arrivals.put_nowait(data)))
+                connection.attach(Eager(connection, receive))
             for number in range(200):
                 pairs[number % senders][1].send(bytes([number]))
                 received.extend(await arrivals.get())
