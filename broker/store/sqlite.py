@@ -44,7 +44,8 @@ MIN_SQLITE_VERSION = (3, 32)  # the first that allows enough parameters in one s
 TABLE_CHECK_VERSION = (3, 33)  # the first that can check a single table
 MAX_FULL_CHECK_BYTES = 64 << 20  # files up to this size are checked completely at every start
 LARGE_TABLES = (Table.CHUNK, Table.BACKLOG, Table.MESSAGE, Table.RUN)
-CHECKPOINT_PAGES = 1000  # estimated WAL growth between checkpoints
+# Replaced retained messages write the same pages again and again, which a checkpoint copies only once.
+CHECKPOINT_PAGES = 2000  # estimated different pages between checkpoints
 MEASURE_SECONDS = 0.5  # other programs fill and free the volume too
 IDLE_SECONDS = 0.005  # a writer that has had no job for this long may shrink the file without a pause
 SHRINK_PAUSE_FACTOR = 20  # a busy writer pauses for this many times as long as the last step took
@@ -83,6 +84,8 @@ class SqliteStore:
         self._identity = (0, 0)
         self._folder_changed = 0
         self._wal_pages = 0  # estimated growth since the last checkpoint
+        self._rewritten_pages = 0  # the part of it that repeats pages of messages
+        self._message_pages: set[int] = set()
         self._failures = 0  # batches in a row that could not be written
         self._needs_wal_rewrite = False  # a sync may have failed
 
@@ -145,7 +148,7 @@ class SqliteStore:
     def _connect(self) -> None:
         self._db = db = connect(self.path, "rw")
         self._fsync = None
-        self._wal_pages = 0
+        self._reset_page_counts()
         if not is_empty(db):
             check_format(db, self.path)  # before any change, since it may be another program's file
         self._identity = file_identity(self.path)
@@ -344,8 +347,7 @@ class SqliteStore:
         self._set_fsync(batch.fsync)
         statements = list(batch_statements(batch, probe=self._failures > 0))
         size = sum(each.size for each in statements)
-        row_pages = sum(len({number // ROWS_PER_PAGE for number in rows}) for rows in batch.rows.values())
-        self._wal_pages += 4 + row_pages + size // PAGE_BYTES
+        self._count_pages(batch, size)
         self._headroom.expect(db, size + batch.name_bytes() + len(batch) * PAGE_BYTES // ROWS_PER_PAGE)
         try:
             self._execute_atomically(db, statements)
@@ -354,6 +356,21 @@ class SqliteStore:
                 raise full_error(self.path) from None
             raise
         self._headroom.count_stored(size)
+
+    def _count_pages(self, batch: Batch, size: int) -> None:
+        """Estimate the pages that *batch*, with *size* bytes of BLOBs, adds to the WAL."""
+        self._wal_pages += 4 + size // PAGE_BYTES
+        for table, rows in batch.rows.items():
+            pages = {number // ROWS_PER_PAGE for number in rows}
+            self._wal_pages += len(pages)
+            if table is Table.MESSAGE:
+                self._rewritten_pages += len(pages & self._message_pages)
+                self._message_pages |= pages
+
+    def _reset_page_counts(self) -> None:
+        self._wal_pages = 0
+        self._rewritten_pages = 0
+        self._message_pages = set()
 
     def _execute_atomically(self, db: sqlite3.Connection, statements: list[Statement]) -> None:
         if len(statements) == 1:
@@ -380,11 +397,12 @@ class SqliteStore:
 
     def _checkpoint_if_due(self) -> None:
         """Copy a grown WAL into the database, so that SQLite can reuse it."""
-        if self._wal_pages >= min(CHECKPOINT_PAGES, self._headroom.wal_limit_bytes // 2 // PAGE_BYTES):
+        is_long = self._wal_pages >= self._headroom.wal_limit_bytes // 2 // PAGE_BYTES
+        if is_long or self._wal_pages - self._rewritten_pages >= CHECKPOINT_PAGES:
             self._checkpoint()
 
     def _checkpoint(self) -> None:
-        self._wal_pages = 0
+        self._reset_page_counts()
         try:
             self._headroom.checkpoint(self._connection)
         except sqlite3.Error as error:  # the commits are still in the WAL, but may not be synced
