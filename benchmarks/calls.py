@@ -22,7 +22,7 @@ from pathlib import Path
 
 import peers
 from deployed import SETUPS, Build, Contender, Setup, choose_setups, make_parser, prepare
-from tables import COMPILED, markdown, short
+from tables import markdown, short
 
 RESULT_TIMEOUT_SECONDS = 30
 
@@ -57,7 +57,7 @@ def main() -> None:
     parser.add_argument("--functions", type=int, default=0, metavar="N", help="list the N most called")
     options = parser.parse_args()
     setups = choose_setups(parser, options.setups, SETUPS)
-    builds = {name: each for name, each in prepare(options).items() if each is not None and name != COMPILED}
+    builds = {name: each for name, each in prepare(options).items() if each is not None and each.tree}
     rows = []
     for setup in setups.values():
         row = [setup.title]

@@ -27,6 +27,7 @@ import peers
 from generator import BACKLOG, SHARED, VARIED, build
 from mqttload import compare
 from peers import free_ports
+from small_machine import read_number
 from tables import COMPILED, RELEASE, SOURCE, between, markdown, short
 
 DOCUMENT = peers.HERE.parent / "docs" / "reference/performance.md"
@@ -36,6 +37,7 @@ CONNECTS_PER_TURN = 500
 PASSWORD = "benchmark"
 ACL = "user subscriber-0\ntopic read load/#\n\npattern readwrite load/%c/#\n"
 MOSQUITTO = "mosquitto"
+COMPILED_RELEASE = "compiled release"
 TWIN = "identical code"
 VARIANT = "variant"
 # The load generator's arguments for each feature of a set-up.
@@ -48,6 +50,7 @@ LOAD_ARGUMENTS = {
     "properties": "--properties expiry,content_type,user",
     "group": "--share --subs 5",
     "churn": "--churn 100",
+    "3.1.1": "--mqtt 4",
 }
 
 
@@ -188,10 +191,16 @@ class Contender:
     """A running broker and its load."""
 
     def __init__(
-        self, stack: contextlib.ExitStack, setup: Setup, installed: Build | None, options: argparse.Namespace
+        self,
+        stack: contextlib.ExitStack,
+        setup: Setup,
+        installed: Build | peers.Daemon | None,
+        options: argparse.Namespace,
     ) -> None:
         """*installed* is None for mosquitto."""
-        if installed is None:
+        if isinstance(installed, peers.Daemon):
+            command, settings, env = installed.command, installed.settings, installed.env
+        elif installed is None:
             command = shlex.quote(peers.find_program(options.mosquitto)) + " -c {conf}"
             settings, env = mosquitto_settings(setup, options.devices), {}
         else:
@@ -215,10 +224,16 @@ class Contender:
             self._fleet = stack.enter_context(fleet)
         self._cpu_seconds = 0.0
         self.count = 0  # of the messages or devices in all turns
+        self.puback_p99_us = 0.0  # in the latest turn
 
     @property
     def pid(self) -> int:
         return int(self._broker.pids()[0])
+
+    @property
+    def written_bytes(self) -> int:
+        """What the kernel has counted so far, without the file system's own journal."""
+        return read_number(self.pid, "io", "write_bytes")
 
     def take_turn(self, rate: float = 0) -> tuple[float, float]:
         """Return the CPU time for each message or device, and the p99 latency, both in µs.
@@ -240,6 +255,7 @@ class Contender:
             result = json.loads(self._fleet.stdout.readline() or sys.exit("the load generator failed"))
             count = result["delivered"] - self.count
         self.count += count
+        self.puback_p99_us = result.get("ack_p99_us", 0.0)
         if result["lost"] or result["duplicated"]:
             sys.exit(f"messages were lost or reordered: {result}")
         before, self._cpu_seconds = self._cpu_seconds, compare.cpu_seconds(pids)
@@ -250,22 +266,36 @@ class Contender:
 class Round:
     cpu_us: dict[str, float]
     p99_us: dict[str, float]
+    puback_p99_us: dict[str, float]
+    written_bytes: dict[str, float]
 
 
-def measure(setup: Setup, builds: dict[str, Build | None], options: argparse.Namespace) -> Round:
-    """Start the brokers, warm them up, and return their mean CPU time and their median p99."""
+def measure(
+    setup: Setup, builds: Mapping[str, Build | peers.Daemon | None], options: argparse.Namespace
+) -> Round:
+    """Start the brokers, warm them up, and return their mean costs for a message and their median p99."""
     with contextlib.ExitStack() as stack:
         brokers = {}
         for name, installed in builds.items():
             brokers[name] = Contender(stack, setup, installed, options)
             brokers[name].take_turn()  # logins can time out if all fleets connect at once
+        for _ in range(options.warm_turns - 1):
+            for broker in brokers.values():
+                broker.take_turn()
+        before = {name: (broker.written_bytes, broker.count) for name, broker in brokers.items()}
         turns = [
-            {name: broker.take_turn() for name, broker in brokers.items()}
-            for _ in range(options.warm_turns - 1 + options.turns)
-        ][-options.turns :]
+            {name: (*broker.take_turn(), broker.puback_p99_us) for name, broker in brokers.items()}
+            for _ in range(options.turns)
+        ]
+        written = {
+            name: (broker.written_bytes - before[name][0]) / (broker.count - before[name][1])
+            for name, broker in brokers.items()
+        }
     return Round(
         {name: statistics.fmean(turn[name][0] for turn in turns) for name in builds},
         {name: statistics.median(turn[name][1] for turn in turns) for name in builds},
+        {name: statistics.median(turn[name][2] for turn in turns) for name in builds},
+        written,
     )
 
 
@@ -289,11 +319,15 @@ def describe(setup: Setup, rounds: list[Round]) -> Iterator[tuple[str, str]]:
     yield "Set-up", setup.title
     for name in names:
         yield f"{name}, µs", short(median_cpu(rounds, name))
-    pairs = [(MOSQUITTO, SOURCE), (MOSQUITTO, COMPILED), (SOURCE, RELEASE), (SOURCE, TWIN), (VARIANT, SOURCE)]
+    pairs = [(MOSQUITTO, SOURCE), (MOSQUITTO, COMPILED), (SOURCE, RELEASE), (COMPILED, COMPILED_RELEASE)]
+    pairs += [(SOURCE, TWIN), (VARIANT, SOURCE)]
     for above, below in pairs:
         if above in names and below in names:
             yield f"{above} / {below}", ratio(rounds, above, below)
     yield "p99, µs", " / ".join(short(median_p99(rounds, name)) for name in names if setup.is_fleet)
+    for heading, field in (("PUBACK p99, µs", "puback_p99_us"), ("bytes written", "written_bytes")):
+        medians = (statistics.median(getattr(each, field)[name] for each in rounds) for name in names)
+        yield heading, " / ".join(map(short, medians)) if setup.is_fleet else ""
 
 
 def write_document(results: dict[Setup, list[Round]], machine: str) -> None:
@@ -344,6 +378,7 @@ def make_parser(description: str | None, setups: Iterable[str], devices: int) ->
     add("setups", nargs="*", metavar="SETUP", help=f"any of {', '.join(setups)} (default: the usual ones)")
     add("--compiled", metavar="PYTHON", help="add the compiled build that this interpreter has installed")
     add("--release", type=Path, metavar="FOLDER", help="add the source tree of an earlier release")
+    add("--compiled-release", metavar="PYTHON", help="add the compiled build of an earlier release")
     add("--mosquitto", default="mosquitto", metavar="BINARY")
     add("--devices", type=int, default=devices)
     add("--rate", type=int, default=3000, help="messages a second")
@@ -369,6 +404,9 @@ def prepare(options: argparse.Namespace) -> dict[str, Build | None]:
     if options.release:
         peers.check_source_tree(options.release)
         builds[RELEASE] = Build(sys.executable, str(options.release.resolve()))
+    if options.compiled_release:
+        peers.check_compiled(options.compiled_release)
+        builds[COMPILED_RELEASE] = Build(peers.find_program(options.compiled_release), "")
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     build()
