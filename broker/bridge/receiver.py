@@ -36,7 +36,7 @@ from broker.packet.packets import NO_PROPERTIES, Pubcomp, Publish
 from broker.packet.properties import copied
 from broker.runtime.diagnostics import quote
 from broker.runtime.timing import sleep
-from broker.store.journal import FutureWaiter
+from broker.store.waiters import FutureWaiter
 from broker.topic.name import check_topic_name
 
 MAX_RETRY_DELAY_SECONDS: Final = 1.0

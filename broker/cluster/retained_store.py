@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, ClassVar, Final
 
 from broker.cluster.entries import HEADER, HEADER_BYTES, KEEP, Codec
 from broker.packet.message import Message, Retained, as_message
-from broker.store.retained import MemoryRetainedStore
+from broker.store.retained import MemoryRetainedStore, Stored
 
-BATCH_BITS = 24  # the higher bits of a message's sequence name its batch in the log, at no cost in memory
+BATCH_BITS: Final = (
+    24  # the higher bits of a message's sequence name its batch in the log
+)
 
 
 class Undecoded:
@@ -25,7 +27,7 @@ class Undecoded:
 class EntryStore(MemoryRetainedStore):
     """Also takes and returns entries of the log. An empty entry stands for the absence of a message."""
 
-    encodes_plain = False
+    encodes_plain: ClassVar[bool] = False
 
     def __init__(self, *arguments: Any, codec: Codec) -> None:
         super().__init__(*arguments)
@@ -45,7 +47,7 @@ class EntryStore(MemoryRetainedStore):
         found = self._index.get(topic_name)
         return 0 if found is None else max(0, found[0] - self._first_sequence) >> BATCH_BITS
 
-    def size_of(self, message: Any) -> int:
+    def size_of(self, message: Stored) -> int:
         size: int = message.size  # of a Message or an Undecoded
         return size
 
@@ -64,8 +66,7 @@ class EntryStore(MemoryRetainedStore):
                 self._put_decoded(self._codec.decode(entry)[0], now)
                 continue
             self._sequence += 1
-            undecoded: Any = Undecoded(entry, size)
-            replaced = index.set(topic_name, (self._sequence, undecoded))
+            replaced = index.set(topic_name, (self._sequence, Undecoded(entry, size)))
             if replaced is None:
                 added += 1
                 growth += size
@@ -81,7 +82,8 @@ class EntryStore(MemoryRetainedStore):
             self.delete(message.topic_name)
 
     def get_entry(self, topic_name: str) -> bytes:
-        retained: Retained | Undecoded | None = super().find_stored(topic_name)
+        found = self._index.get(topic_name)
+        retained = None if found is None else found[1]
         if isinstance(retained, Undecoded):
             return retained.entry
         return b"" if retained is None else self._codec.encode(as_message(retained), KEEP)

@@ -34,7 +34,8 @@ from broker.packet.message import NEVER_ROUTED, Message
 from broker.session.manager import SessionManager
 from broker.session.room import check_room, needs_check
 from broker.session.session import Session
-from broker.store.journal import FutureWaiter, Journal
+from broker.store.journal import Journal
+from broker.store.waiters import FutureWaiter
 from broker.topic.name import check_topic_name
 from broker.topic.subscription import Subscription
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable, Iterator
+from typing import Final
 
 from broker.core.absent_members import has_connected_member
 from broker.core.access import ClientIdTaken
@@ -40,7 +41,7 @@ from broker.session.will import will_deadline
 
 log = logging.getLogger("broker.client")
 
-ALL_CHANGES = -1  # makes `Journal.require_commit` cover everything that is pending
+ALL_CHANGES: Final = -1  # makes `Journal.require_commit` cover everything that is pending
 
 
 # ---- the end of a connection

@@ -11,11 +11,12 @@ from __future__ import annotations
 import heapq
 from collections import OrderedDict
 from collections.abc import Iterator
+from typing import Final
 
 from broker.mqtt.client import Client
 
 # Lists take a fraction of the memory of sets, and a short one is quick to search when a client leaves.
-MAX_GROUP_CLIENTS = 128
+MAX_GROUP_CLIENTS: Final = 128
 
 
 class SweepSchedule:

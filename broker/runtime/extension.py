@@ -7,6 +7,7 @@ methods of its base class, and those that are marked here. Their docstrings stat
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeVar
 
 Method = TypeVar("Method", bound=Callable[..., object])
@@ -14,5 +15,6 @@ Method = TypeVar("Method", bound=Callable[..., object])
 
 def replaceable(method: Method) -> Method:
     """Mark a method that a cluster overrides or extends. A change to its contract must be made in both."""
-    vars(method)["is_replaceable"] = True
+    with suppress(TypeError):  # a compiled method has no attributes, and only the tests read this one
+        vars(method)["is_replaceable"] = True
     return method

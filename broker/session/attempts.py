@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf, nextafter
-from typing import Protocol
+from typing import Final, Protocol
 
 from broker.errors import MqttError, ReasonCode
 from broker.packet.packets import Connect
 
-SUPERSEDED = "the client has connected again while it waited for its CONNACK"
-ABANDONED = "the client has not waited for its CONNACK"
+SUPERSEDED: Final = "the client has connected again while it waited for its CONNACK"
+ABANDONED: Final = "the client has not waited for its CONNACK"
 
 
 class ConnectingClient(Protocol):

@@ -7,11 +7,10 @@ import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from broker.errors import BrokerError, MqttError, ReasonCode, StoreError, StoreUnavailable
 from broker.packet.message import Message
-from broker.runtime.futures import resolve
 from broker.runtime.timing import monotonic, sleep
 from broker.store import pacing
 from broker.store.base import (
@@ -30,31 +29,32 @@ from broker.store.base import (
     text_bytes,
 )
 from broker.store.budget import CLIENT_RESERVE_BYTES, DiskSpace
-from broker.store.pacing import DELIVERY_TABLES, FLEET_WINDOW_SECONDS, PACED_TABLES, CommitPacer
+from broker.store.pacing import DELIVERY_TABLES, PACED_TABLES, CommitPacer
 from broker.store.postponed import Postponed
 from broker.store.rows import encode_changes, message_row
+from broker.store.waiters import FUTURE_WAITERS, FutureWaiter, PatientWaiter
 from broker.store.writer import WriterThread
 
 log = logging.getLogger("broker.store")
 
-SMALL_ROW_BYTES = 256  # an estimate for a session or a subscription, without its names
+SMALL_ROW_BYTES: Final = 256  # an estimate for a session or a subscription, without its names
 RETRY_SECONDS = 1.0  # between attempts while the store cannot be written
-CLOCK_RECORD_SECONDS = 1.0  # the clock is stored at most this often
-STOP_TIMEOUT_SECONDS = 10.0  # how long `stop` waits for the disk
+CLOCK_RECORD_SECONDS: Final = 1.0  # the clock is stored at most this often
+STOP_TIMEOUT_SECONDS: Final = 10.0  # how long `stop` waits for the disk
 STALL_SECONDS = 5.0  # a commit that takes longer counts as a failure until it ends
-STALL_CHECK_SECONDS = 0.1
+STALL_CHECK_SECONDS: Final = 0.1
 # How often the event loop yields the GIL to a working writer.
-GIL_YIELD_INTERVAL_SECONDS = 0.001
-GIL_YIELD_SECONDS = 0.0001  # and for how long
+GIL_YIELD_INTERVAL_SECONDS: Final = 0.001
+GIL_YIELD_SECONDS: Final = 0.0001  # and for how long
 
 # Tables whose rows make the broker treat a resent message as a duplicate after a restart.
-DEDUPLICATING_TABLES = frozenset({Table.HELD, Table.NOTE})
-MESSAGE = Table.MESSAGE  # avoids a slow enum lookup on the hot path
-DELIVERY = Table.DELIVERY
-PART = Table.PART
-RETAINED = Table.RETAINED
-BACKLOG = Table.BACKLOG
-TABLES = tuple(Table)
+DEDUPLICATING_TABLES: Final = frozenset({Table.HELD, Table.NOTE})
+MESSAGE: Final = Table.MESSAGE  # avoids a slow enum lookup on the hot path
+DELIVERY: Final = Table.DELIVERY
+PART: Final = Table.PART
+RETAINED: Final = Table.RETAINED
+BACKLOG: Final = Table.BACKLOG
+TABLES: Final = tuple(Table)
 
 T = TypeVar("T")
 Changes = dict[Table, dict[int, "tuple[RowEncoder, Any] | None"]]
@@ -149,6 +149,7 @@ class Journal:
         self._awaits_subscribers = False  # it is kept open for them, without sustained load
         self._close_at = 0.0  # the `monotonic` time until which the open batch is kept open, or 0
         self._close_timer: asyncio.TimerHandle | None = None
+        self._delays = 1  # how many of a fleet's delays the open batch has been given
         self._timer_seconds = 0.0  # the delay that `_close_timer` serves
         self._completed_deliveries = 0  # since the latest commit, before their rows were stored
 
@@ -518,13 +519,28 @@ class Journal:
             return
         if self._hand_over_scheduled or self._open[RETAINED] or self._open[BACKLOG] or not self._waiting:
             return
-        if self._pacer.serves_fleet and self._close_at - monotonic() <= FLEET_WINDOW_SECONDS:
+        is_due = self._delays > 1 or self._close_at - monotonic() <= pacing.FLEET_WINDOW_SECONDS
+        if self._pacer.serves_fleet and is_due:
             self._hand_over()
+
+    def _may_extend_delay(self) -> bool:
+        """Return True if only the PUBACK packets of a patient fleet wait for rows in the open batch."""
+        pacer = self._pacer
+        if not (pacer.fleet_is_patient and pacer.is_sustained) or self._delays >= pacing.PATIENT_FLEET_DELAYS:
+            return False
+        changed = [table for table, changes in self._open.items() if changes]
+        return (
+            bool(changed) and PACED_TABLES.issuperset(changed) and not (self._is_hurried or self._is_urgent)
+        )
 
     def _on_close_timer(self) -> None:
         """Close a batch that has waited long enough. Most close earlier, so they share one timer."""
         self._close_timer = None
-        remaining = self._close_at - monotonic()
+        now = monotonic()
+        if 0 < self._close_at <= now and self._may_extend_delay():
+            self._delays += 1
+            self._close_at += self._pacer.delay_seconds
+        remaining = self._close_at - now
         if remaining > 0:
             self._close_timer = asyncio.get_running_loop().call_later(remaining, self._on_close_timer)
         elif self._close_at:
@@ -559,6 +575,7 @@ class Journal:
         """Close the open batch and pass it to the writer."""
         self._hand_over_scheduled = False
         self._close_at = 0.0
+        self._delays = 1
         if self._busy or self._writer is None:
             return
         self._is_urgent = False
@@ -845,38 +862,3 @@ class Journal:
         """Return the error to raise for a payload that has no room."""
         assert self.store is not None
         return StoreUnavailable(full_error(self.store.path))
-
-
-class FutureWaiter:
-    """Completes a future when one batch commits or fails."""
-
-    def __init__(self, number: int, future: asyncio.Future[None], revoke: Callable[[], None] | None) -> None:
-        self._number = number
-        self.future = future
-        self._revoke = revoke
-
-    def on_commit(self, number: int) -> bool:
-        if number < self._number:
-            return True
-        resolve(self.future)
-        return False
-
-    def on_commit_failed(self, number: int, failure: Exception) -> bool:
-        if number < self._number:
-            return True
-        if self._revoke is not None:
-            self._revoke()
-        if not self.future.done():
-            self.future.set_exception(failure)
-        return False
-
-
-class PatientWaiter(FutureWaiter):
-    """Also completes its future when the disk stalls. Implements StallWaiter."""
-
-    def on_stall(self) -> bool:
-        resolve(self.future)
-        return False
-
-
-FUTURE_WAITERS = (FutureWaiter, PatientWaiter)

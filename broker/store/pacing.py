@@ -9,6 +9,8 @@ trickle of messages would keep the writer busy all the time. Under sustained loa
 - Many clients publish, each only now and then. The disk is not what limits their rate, so a slightly
   later PUBACK costs them little. Near the end of this delay, the batch closes as soon as subscribers have
   acknowledged all of its messages. While they keep up, there is then nothing to write.
+- Those clients are *patient*: even the busiest publishes rarely. The batch then stays open for up to four
+  such delays, unless a delivery, a queue or another kind of reply waits for it.
 
 Without sustained load, a commit for every message would wear out a flash card. A batch then waits if:
 
@@ -21,26 +23,30 @@ Pacing changes only when a batch closes. Nothing is acknowledged before its batc
 
 from __future__ import annotations
 
+from typing import Final
+
 from broker.store.base import Table
 
 UNAWAITED_DELAY_SECONDS = 0.025
 SUBSCRIBER_DELAY_SECONDS = 0.002
 FLEET_DELAY_SECONDS = 0.005
+PATIENT_FLEET_DELAYS = 4
 FLEET_WINDOW_SECONDS = 0.002  # the last part of that delay, in which the batch may close early
 QUIET_SUBSCRIBER_DELAY_SECONDS = 0.05
-QUIET_REMOVAL_DELAY_SECONDS = 1.0
-MAX_QUIET_DELIVERIES = 256  # a larger batch is worth its commit
-MAX_BATCHES_AFTER_MISS = 63  # that close without waiting for subscribers
-SUSTAINED_BATCHES = 16  # this many in a row establish a pattern
+QUIET_REMOVAL_DELAY_SECONDS: Final = 1.0
+MAX_QUIET_DELIVERIES: Final = 256  # a larger batch is worth its commit
+MAX_BATCHES_AFTER_MISS: Final = 63  # that close without waiting for subscribers
+SUSTAINED_BATCHES: Final = 16  # this many in a row establish a pattern
 IDLE_SECONDS = 2 * UNAWAITED_DELAY_SECONDS  # a writer that rests this long ends the pattern
 
 SAMPLE_SECONDS = 0.1  # waiters are counted over this long
-MIN_FLEET_WAITERS = 32  # in one sample
-MAX_FLEET_WAITS = 8  # by one waiter in one sample
+MIN_FLEET_WAITERS: Final = 32  # in one sample
+MAX_FLEET_WAITS: Final = 8  # by one waiter in one sample
+MAX_PATIENT_WAITS_PER_SECOND = 25  # half of what the longest delay allows
 
-DELIVERY_TABLES = (Table.DELIVERY, Table.PART)
-PACED_TABLES = frozenset({Table.MESSAGE, Table.RETAINED, Table.RUN, Table.BACKLOG, *DELIVERY_TABLES})
-LOG_TABLES = frozenset({Table.LOG, Table.CHUNK, Table.CURSOR})
+DELIVERY_TABLES: Final = (Table.DELIVERY, Table.PART)
+PACED_TABLES: Final = frozenset({Table.MESSAGE, Table.RETAINED, Table.RUN, Table.BACKLOG, *DELIVERY_TABLES})
+LOG_TABLES: Final = frozenset({Table.LOG, Table.CHUNK, Table.CURSOR})
 
 
 class CommitPacer:
@@ -50,6 +56,7 @@ class CommitPacer:
         self.is_sustained = False
         self.subscribers_are_faster = False
         self.serves_fleet = False
+        self.fleet_is_patient = False
         self.waits: dict[int, int] = {}  # how often each waiter has waited in this sample, by its `id`
         self._sample_batches = 0
         self._sample_started_at = float("-inf")
@@ -89,13 +96,19 @@ class CommitPacer:
         self._sample_batches += 1
         if self._batches_to_skip:
             self._batches_to_skip -= 1
-        if now - self._sample_started_at >= SAMPLE_SECONDS:
+        delays = PATIENT_FLEET_DELAYS if self.fleet_is_patient else 1  # a sample needs enough batches
+        if now - self._sample_started_at >= delays * SAMPLE_SECONDS:
             self._end_sample(now)
 
     def _end_sample(self, now: float) -> None:
         # However slow the disk is, a client that is limited by it waits for every other batch.
-        limit = min(MAX_FLEET_WAITS, self._sample_batches // 2)
-        self.serves_fleet = len(self.waits) >= MIN_FLEET_WAITERS and max(self.waits.values()) < limit
+        most_waits = max(self.waits.values(), default=0)
+        is_limited = most_waits >= self._sample_batches // 2
+        # A patient fleet first returns to the shorter delay, and the next sample judges that.
+        is_occasional = self.fleet_is_patient or (most_waits < MAX_FLEET_WAITS and not is_limited)
+        self.serves_fleet = len(self.waits) >= MIN_FLEET_WAITERS and is_occasional
+        is_rare = most_waits < MAX_PATIENT_WAITS_PER_SECOND * (now - self._sample_started_at)
+        self.fleet_is_patient = self.serves_fleet and is_rare and not is_limited
         self.waits.clear()
         self._sample_batches = 0
         self._sample_started_at = now

@@ -12,14 +12,18 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterator
+from typing import Any, ClassVar, TypeAlias
 
 from broker.errors import QuotaExceeded
 from broker.packet.message import Message, Plain, Retained, as_message, as_plain, plain_size, retained_size
 from broker.runtime.extension import replaceable
-from broker.store.budget import ByteBudget, Shortage
+from broker.store.budget import SMALL_MESSAGE_BYTES, ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.retained_rows import RetainedRows
 from broker.topic.index import TopicIndex
+
+# A `Retained`, or the form that a subclass keeps instead. Compiled code would check a narrower type.
+Stored: TypeAlias = Any
 
 
 class UncommittedPut:
@@ -42,7 +46,7 @@ def _is_live(message: Message, now: float) -> bool:
 class MemoryRetainedStore:
     """The latest retained message of each topic. Implements RetainedStore."""
 
-    encodes_plain = True  # False in a subclass that keeps messages in a form of its own
+    encodes_plain: ClassVar[bool] = True  # False in a subclass that keeps messages in a form of its own
 
     def __init__(
         self,
@@ -60,7 +64,7 @@ class MemoryRetainedStore:
         self._budget = budget
         self._shortage = shortage or Shortage(budget)
         self._overhead = overhead  # bytes budgeted per message, in addition to its size
-        self._index: TopicIndex[tuple[int, Retained]] = TopicIndex()  # of (sequence, message)
+        self._index: TopicIndex[tuple[int, Stored]] = TopicIndex()  # of (sequence, message)
         self._deadlines: list[tuple[float, int, str]] = []  # a heap of (expires_at, sequence, topic name)
         self._sequence = 0
         self.size = 0  # total bytes, without overhead
@@ -71,7 +75,7 @@ class MemoryRetainedStore:
             self._journal.revoke_retained = self._revoke
 
     @replaceable
-    def size_of(self, message: Retained) -> int:
+    def size_of(self, message: Stored) -> int:
         """Return the bytes that a stored message counts toward the limits."""
         return retained_size(message)
 
@@ -167,7 +171,7 @@ class MemoryRetainedStore:
             self.put_encoded([plain])
             return
         journal = self._journal
-        if journal is not None:
+        if journal is not None and message.size > SMALL_MESSAGE_BYTES:  # a small one has a row of its own
             journal.identify(message)
         stored = message.bare()
         replaced = self._add_to_index(stored)
@@ -221,8 +225,8 @@ class MemoryRetainedStore:
         self.size += size
         self._budget.used += size + self._overhead
 
-    def _add_to_index(self, message: Message) -> Retained | None:
-        """Make *message* the current one of its topic, and return the one that it replaces."""
+    def _add_to_index(self, message: Message) -> Stored:
+        """Make *message* the current one of its topic, and return the one that it replaces, or None."""
         self._sequence += 1
         entry = self._index.set(message.topic_name, (self._sequence, message))
         growth = message.size

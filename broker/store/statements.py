@@ -10,21 +10,21 @@ import json
 import os
 from collections.abc import Iterator
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from broker.store.base import Batch, Row, Table
 from broker.store.schema import COLUMNS, column_names
 
-MAX_STATEMENT_ROWS = 512  # a power of two
-MAX_EXACT_ROWS = 32
+MAX_STATEMENT_ROWS: Final = 512  # a power of two
+MAX_EXACT_ROWS: Final = 32
 MAX_STATEMENT_BYTES = 1024 * 1024  # of BLOBs; the last row may exceed it
-PROBE_BYTES = 16  # must reach the disk before a failed store counts as writable again
+PROBE_BYTES: Final = 16  # must reach the disk before a failed store counts as writable again
 
-TRIMMED_CHUNKS = """
+TRIMMED_CHUNKS: Final = """
     SELECT chunk.id FROM json_each(?) AS trims CROSS JOIN chunk
     WHERE log = CAST(trims.key AS INTEGER) AND last_offset < CAST(trims.value AS INTEGER)
 """
-TRIM_LOGS = f"DELETE FROM chunk WHERE id IN ({TRIMMED_CHUNKS})"
+TRIM_LOGS: Final = f"DELETE FROM chunk WHERE id IN ({TRIMMED_CHUNKS})"
 
 
 class Statement(NamedTuple):

@@ -112,24 +112,15 @@ async def test_a_client_that_comes_back_in_the_moment_its_session_ends() -> None
         await back.expect_nothing()
 
 
-class Buggy:
-    """A pipeline that cannot publish wills. It wraps the real one, whose class may be compiled."""
-
-    def __init__(self, pipeline: Any) -> None:
-        self._pipeline = pipeline
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._pipeline, name)
-
-    async def publish_will(self, source: Any, message: Message, append_id: str) -> None:
-        raise ZeroDivisionError("a bug of ours")
+def fail_with_a_bug(session: object) -> str:
+    raise ZeroDivisionError("a bug of ours")
 
 
 def test_a_bug_at_a_deadline_is_logged_and_the_broker_goes_on(caplog: pytest.LogCaptureFixture) -> None:
     async def run() -> None:
         clock = Clock()
         async with memory_broker(config(sweep_interval=0.005), clock=clock) as broker:
-            object.__setattr__(broker._core, "publishing", Buggy(broker._core.publishing))
+            broker._core.sessions.directory.will_id = fail_with_a_bug
             peer = Peer(broker)
             will = Will("w", b"", properties={"will_delay_interval": 5})
             await peer.connect("c", will=will, properties=KEPT)

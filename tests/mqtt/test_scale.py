@@ -303,6 +303,51 @@ async def test_occasional_publishers_share_a_commit_and_a_busy_one_does_not_wait
             assert packet.payload == payload
 
 
+@pytest.mark.parametrize("reason", ["a command for the device", "a job", "a login"])
+@run_async
+async def test_only_pubacks_wait_for_the_long_batch_of_a_patient_fleet(tmp_path, monkeypatch, reason):
+    for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS"):
+        monkeypatch.setattr(pacing, constant, 3600)
+    for constant in ("PATIENT_FLEET_DELAYS", "MAX_PATIENT_WAITS_PER_SECOND"):
+        monkeypatch.setattr(pacing, constant, 10**9)
+    async with Machine(tmp_path, by_hand()) as machine:
+        broker = machine.broker
+        devices = [await connected(broker, f"p{n}", f"to/{n}") for n in range(pacing.MIN_FLEET_WAITERS)]
+        await devices[1].publish("$queue/jobs", b"", 1)
+        for device in devices:
+            await device.publish("state", b"old", 1, retain=True)
+        monkeypatch.setattr(pacing, "SAMPLE_SECONDS", 0)
+        await devices[0].publish("state", b"old", 1, retain=True)
+
+        devices[0].send(Publish("state", b"new", 1, retain=True, packet_id=1))
+        await asyncio.sleep(5 * pacing.FLEET_DELAY_SECONDS)
+        await devices[0].expect_nothing()
+        if reason == "a login":
+            await connected(broker, "newcomer", **PERSISTENT)
+        else:
+            await devices[1].publish("$queue/jobs" if reason == "a job" else "to/0", b"", 1)
+        await devices[0].expect(Puback)
+        await machine.restart_as(kill=True)
+        assert (await machine.broker.get_retained("state")).payload == b"new"
+
+
+@pytest.mark.parametrize(("busiest_rate", "delays"), [(2, 4), (40, 1), (500, 0)])
+def test_the_busiest_publisher_limits_the_delay_of_a_fleet(busiest_rate, delays):
+    pacer = pacing.CommitPacer()
+    now = next_at = 0.0
+    chosen = []
+    for batch in range(2000):
+        count = pacer.serves_fleet * (pacing.PATIENT_FLEET_DELAYS if pacer.fleet_is_patient else 1)
+        chosen.append(count)
+        now += count * pacing.FLEET_DELAY_SECONDS + 0.001
+        pacer.waits.update(dict.fromkeys(range(10 * batch + 1, 10 * batch + 11), 1))
+        if now >= next_at:
+            pacer.waits[0] = pacer.waits.get(0, 0) + 1
+            next_at = now + 1 / (2 if batch < 500 else busiest_rate)
+        pacer.batch_closed(now)
+    assert set(chosen[600:]) == {delays}
+
+
 @pytest.mark.parametrize(
     "case", ["delivered", "properties", "reason code", "one unanswered", "retained", "early"]
 )
@@ -313,7 +358,7 @@ async def test_a_fleets_batch_closes_without_a_commit_once_its_messages_are_deli
     for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS", "FLEET_DELAY_SECONDS"):
         monkeypatch.setattr(pacing, constant, 3600)
     if case != "early":
-        monkeypatch.setattr("broker.store.journal.FLEET_WINDOW_SECONDS", 3600)
+        monkeypatch.setattr(pacing, "FLEET_WINDOW_SECONDS", 3600)
     async with Machine(tmp_path, by_hand()) as machine:
         broker = machine.broker
         await leave_session(broker, "offline", "warm-up")

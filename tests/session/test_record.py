@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from broker.core.source import PROGRAM
-from broker.core.state import Core
 from broker.mqtt import session_lifecycle
 from broker.packet.enums import PacketType, Version
 from broker.packet.message import Message
@@ -421,15 +420,13 @@ def test_ended_session_is_not_persistent_while_will_hooks_run(
     world.subscribe("c", Subscription(ALL, 2))
     world.cut("c")
     stores: list[FakeStore] = []
-    publish_will = session_lifecycle.publish_will
 
-    async def ask_first(core: Core, session: Session) -> None:
+    async def ask_first(session: Session) -> None:
         for _ in range(5):
             await asyncio.sleep(0)
         stores.append(copy.deepcopy(world.store))
-        await publish_will(core, session)
 
-    monkeypatch.setattr(session_lifecycle, "publish_will", ask_first)
+    monkeypatch.setattr(world.core.sessions.directory, "confirm_owner", ask_first)
     world.end("c")
     monkeypatch.undo()
     again = World(stores[0], Clock(1.0), world.wall)

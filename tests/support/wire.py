@@ -67,7 +67,7 @@ class Wire:
         return bool(self.incoming.unread or self.closed or self.aborted)
 
     def is_at_end(self) -> bool:
-        return self.closed or self.aborted
+        return bool(self.closed or self.aborted)
 
     def tell(self) -> None:
         """Somebody must read."""

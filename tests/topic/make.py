@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
 from hypothesis import strategies as st
 
 from broker.topic.index import TopicIndex
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
+from tests.project.build_kind import COMPILED
 
 
 class Peer:
@@ -34,10 +36,12 @@ class Peer:
 class CountedIndex:
     """A TopicIndex that counts the walks that have begun, those that go on, and the names looked at.
 
-    Around one, not made from it: the class may be compiled. Names are counted in whole slices.
+    Names are counted in whole slices.
     """
 
     def __init__(self) -> None:
+        if COMPILED:
+            pytest.skip("a compiled store takes only the real index")
         self._index: TopicIndex[Any] = TopicIndex()
         self.begun = self.open = self.looked_at = 0
 

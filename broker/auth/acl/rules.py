@@ -13,8 +13,10 @@ from broker.topic.match import match
 from broker.topic.name import has_wildcard
 from broker.topic.tree import WildcardFilters
 
-PLACEHOLDER = re.compile(r"%[uc]")
-MAX_LAZY_RULES = 100  # a user with more has them indexed at once, so that the event loop need not do it
+PLACEHOLDER: Final = re.compile(r"%[uc]")
+MAX_LAZY_RULES: Final = (
+    100  # a user with more has them indexed at once, and not in the event loop
+)
 
 
 class Audience(Enum):

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from broker.config import Limits
 from broker.errors import KeepAliveTimeout, MqttError, NotAuthorized, ProtocolError, QuotaExceeded
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
 from broker.mqtt.output import NO_BACKPRESSURE
 
-KEEP_ALIVE_FACTOR = 1.5  # [MQTT-3.1.2-22]
-IDLE_RELEASE_SECONDS = 1.0  # a client that is silent for this long releases its buffers
-LOW_MEMORY_TIMEOUT_SECONDS = 2.0  # replaces longer timeouts while memory is low
+KEEP_ALIVE_FACTOR: Final = 1.5  # [MQTT-3.1.2-22]
+IDLE_RELEASE_SECONDS: Final = 1.0  # a client that is silent for this long releases its buffers
+LOW_MEMORY_TIMEOUT_SECONDS: Final = 2.0  # replaces longer timeouts while memory is low
 
 
 def check_deadlines(client: Client, limits: Limits, now: float) -> None:

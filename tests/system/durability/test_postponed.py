@@ -3,12 +3,12 @@
 import asyncio
 import contextlib
 import random
-from unittest import mock
 
 import pytest
 
 from broker import Message
 from broker.packet import packets as mqtt
+from broker.store.budget import DiskSpace
 from broker.store.repair import verify
 from tests.support.broker_scenes import config
 from tests.support.durable import Machine, broken_disk, committed, failed, journal_of, recovered, until
@@ -63,7 +63,10 @@ class Weather:
         await recovered(broker)
         await committed(broker)
         if kind == "full":
-            self.stack.enter_context(mock.patch.object(journal_of(broker), "has_room", lambda size: False))
+            journal = journal_of(broker)
+            self.stack.callback(setattr, journal, "disk", journal.disk)
+            journal.disk = DiskSpace()  # the store goes on measuring into the other one
+            journal.disk.room_bytes = -(1 << 40)
         elif kind == "failing":
             self.stack.enter_context(broken_disk(broker, full=False))
             self.machine.wall.now += 5  # a jump of the clock needs a commit
