@@ -46,10 +46,12 @@ nav:
           - operations/durability.md
           - operations/overload.md
           - operations/monitoring.md
+          - operations/http-api.md
           - operations/deployment.md
           - operations/bridge.md
           - operations/forwards.md
           - operations/cluster.md
+          - operations/cluster-data.md
       - Beyond MQTT:
           - messaging/queues.md
           - messaging/broadcast-queue.md
@@ -63,6 +65,7 @@ nav:
   - Reference:
       - reference/configuration.md
       - reference/performance.md
+      - reference/performance-features.md
       - reference/platforms.md
       - reference/choices.md
       - reference/conformance.md

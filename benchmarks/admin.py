@@ -2,7 +2,7 @@
 
     python benchmarks/admin.py [ROUNDS [ENTRIES]]
 
-Needs a C compiler for the load generator. The method is described in docs/reference/performance.md.
+Needs a C compiler for the load generator. The method is described in docs/reference/performance-features.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     python benchmarks/channels.py
 
-Run tests/install.sh first. docs/reference/performance.md describes the method.
+Run tests/install.sh first. docs/reference/performance-features.md describes the method.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Measure a cluster on loopback in about three minutes. docs/reference/performance.md describes the method.
+"""Measure a cluster on loopback in about three minutes. See docs/reference/performance-features.md.
 
 python benchmarks/cluster.py [--before FOLDER] [--only PART]
 

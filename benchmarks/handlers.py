@@ -2,7 +2,7 @@
 
     python -m benchmarks.handlers [cpu | bystander | scheduling]
 
-docs/reference/performance.md describes the method.
+docs/reference/performance-features.md describes the method.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     python benchmarks/queues.py [--turns N]
 
-Needs nats-server and the `benchmark` extra. The method is described in docs/reference/performance.md.
+Needs nats-server and the `benchmark` extra. docs/reference/performance-features.md describes the method.
 """
 
 from __future__ import annotations

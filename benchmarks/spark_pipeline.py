@@ -2,7 +2,7 @@
 
     python -m benchmarks.spark_pipeline [--only release|history|memory] [--release CHECKOUT]
 
-docs/reference/performance.md describes the method. The exit code is 1 if a ratio exceeds its goal.
+docs/reference/performance-features.md describes the method. The exit code is 1 if a ratio exceeds its goal.
 """
 
 from __future__ import annotations

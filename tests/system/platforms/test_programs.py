@@ -8,7 +8,6 @@ import contextlib
 import json
 import re
 import signal
-import time
 import zlib
 from pathlib import Path
 
@@ -54,12 +53,13 @@ def listening_port(process):
 
 def interrupt(process):
     """Press Ctrl-C, expect a clean exit, and return what the process wrote."""
-    if str(process.args[1]).endswith(".exe"):
-        # Wine fails one of two concurrent sends on a socket. Ctrl-C causes two in any busy asyncio loop,
-        # and Python then prints a warning, so let the broker finish with its last client first.
-        time.sleep(1)
     process.send_signal(signal.SIGINT)
     output = "".join(process.communicate(timeout=pythons.TIMEOUT_SECONDS))
+    if str(process.args[1]).endswith(".exe"):
+        # Wine fails one of two concurrent sends on a socket, and Ctrl-C causes two in any busy asyncio loop.
+        output = re.sub(
+            r"(?s)Exception ignored when trying to send to the signal wakeup fd.*?\n\w*Error: ", "", output
+        )
     assert process.returncode == 0 and "Traceback" not in output and "ERROR" not in output, output
     return output
 
