@@ -8,10 +8,10 @@ from tests.support.tools import require, require_tool
 ROOT = Path(__file__).parents[2]
 
 
-def unpack_release(commit, folder):
-    """Put the package `broker` of a commit in *folder*, and return the folder."""
+def unpack_release(commit, folder, packages=("broker",)):
+    """Put the *packages* of a commit in *folder*, and return the folder."""
     archive = subprocess.run(
-        [require_tool("git"), "archive", commit, "broker"], cwd=ROOT, capture_output=True
+        [require_tool("git"), "archive", commit, *packages], cwd=ROOT, capture_output=True
     )
     require(archive.returncode == 0, "a clone with its whole history")
     folder.mkdir(exist_ok=True)
