@@ -345,7 +345,8 @@ def clerk_url(postgresql):
 
 
 @pytest.mark.full
-def test_postgresql_policy_or_assertion_costs_only_its_message(postgresql, clerk_url):
+def test_postgresql_policy_or_assertion_costs_only_its_message(postgresql, clerk_url, monkeypatch):
+    monkeypatch.setattr("broker.forwards.table.REFUSAL_SECONDS", 0)
     postgresql.query(
         "CREATE TABLE states (message_id text UNIQUE, machine text, celsius real);"
         "GRANT USAGE ON SCHEMA public TO clerk; GRANT ALL ON states TO clerk;"

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.effort import case
+from tests.support.nats import find_server
 from tests.support.tools import require, require_tool
 
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
@@ -100,6 +101,15 @@ def test_fleet_programs_measure_each_set_up(command: str) -> None:
     _, _, *body = rows(run(*command.split(), "--turns", "1", "--devices", "20", "--rate", "200"))
     assert len(body) == 3
     assert all(float(cell.replace(",", "")) >= 0 for row in body for cell in row[1:])
+
+
+@pytest.mark.full
+def test_alternatives_include_nats() -> None:
+    require_tool("mosquitto")
+    size = ["--rounds", "1", "--turns", "1", "--devices", "20", "--rate", "100"]
+    head, _, *body = rows(run("alternatives", "stored", "--nats", str(find_server((2, 10))), *size))
+    assert head[-1] == "nats-server" and len(body) == 3
+    assert all(float(cell.replace(",", "")) > 0 for row in body for cell in row[1:])
 
 
 @pytest.mark.full
