@@ -28,7 +28,7 @@ def send_connect(node, client):
 
 @pytest.mark.parametrize("seed", quick_first(2, range(25)))
 @run_async
-async def test_newest_attempt_keeps_its_session(make_cluster, seed):
+async def test_newest_attempt_keeps_its_session(make_cluster, seed, caplog):
     cluster = make_cluster()
     steps = Steps()
     observer = Observer(steps)
@@ -50,7 +50,7 @@ async def test_newest_attempt_keeps_its_session(make_cluster, seed):
         await fleet.shuffle(40)
         for proxy in proxies:
             proxy.heal()
-        await fleet.check()
+        await fleet.check(lambda: "NATS is not answering" in caplog.text)  # on a very busy machine
 
 
 @pytest.mark.parametrize(

@@ -128,7 +128,7 @@ class HoldFirst(HookBase):
 
 
 @pytest.mark.parametrize("version", [3, 4, 5])
-def test_b02__the_last_to_finish_authentication_wins(serve: Serve, version: int) -> None:
+def test_b02__the_later_connect_keeps_the_session(serve: Serve, version: int) -> None:
     hook = HoldFirst()
     server = serve(hooks=[hook], takeover="any")
     slow = server.client(version)
@@ -136,9 +136,8 @@ def test_b02__the_last_to_finish_authentication_wins(serve: Serve, version: int)
     fast = server.connect("c", version)
     fast.expect_nothing()
     server.run(hook.gate.open())
-    slow.expect("CONNACK", reason_code=0)
-    fast.expect_close(0x8E)
-    slow.expect_nothing()
+    slow.expect("CONNACK", reason_code=0x88 if version == 5 else 3)
+    fast.expect_nothing()
 
 
 @pytest.mark.parametrize("interval", [0, 60])

@@ -145,12 +145,12 @@ class Fleet:
             await peer.publish(f"status/{name}", b"online", 1, retain=True)
         return connack
 
-    async def check(self):
+    async def check(self, had_outage=lambda: False):
         """Release everything. Each newest attempt must be connected, subscribed and marked as online."""
         self.steps.release_all()
         for name in list(self.newest):
             while (connack := await self.newest[name][1]).reason_code:
-                assert "NATS" in connack.properties["reason_string"], connack  # on a very busy machine
+                assert had_outage(), connack
                 await asyncio.sleep(0.2)
                 await self.connect(name)
         await until(lambda: len(self.observer.answers) == len(self.peers), "an attempt has no answer")

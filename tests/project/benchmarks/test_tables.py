@@ -19,7 +19,8 @@ def test_manual_gets_the_medians_and_their_spread(load, monkeypatch, tmp_path):
     monkeypatch.setattr(deployed, "DOCUMENT", Path(shutil.copy(deployed.DOCUMENT, tmp_path)))
     p99_us = {"mosquitto": 200, "pybroker": 500, "compiled": 400}
     rounds = [
-        deployed.Round({"mosquitto": 60, "pybroker": us, "compiled": 50}, p99_us) for us in (80, 100, 120)
+        deployed.Round({"mosquitto": 60, "pybroker": us, "compiled": 50}, p99_us, {}, {})
+        for us in (80, 100, 120)
     ]
     deployed.write_document({deployed.SETUPS["tls"]: rounds}, "A machine.")
     document = deployed.DOCUMENT.read_text(encoding="utf-8")
