@@ -22,7 +22,7 @@ def test_api_conforms_to_its_document(start, tmp_path):
     command = [sys.executable, "-c", "from schemathesis.cli import schemathesis; schemathesis()", "run"]
     command += [f"{site.broker.http_address}/api/v1/openapi.json", "-H", f"Authorization: Bearer {TOKEN}"]
     command += ["--checks=all", "--max-examples=20", "--seed=1", "--suppress-health-check=all", "--no-color"]
-    command += ["--request-timeout=120"]  # it asks for the most costly hash
+    command += ["--request-timeout=120", "--max-response-time=120"]  # it asks for the most costly hash
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     print(done.stdout, done.stderr)
     assert done.returncode == 0

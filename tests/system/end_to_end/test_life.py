@@ -278,4 +278,4 @@ def test_every_acknowledged_reading_arrives_everywhere(plant):
     plant.prefix = []
     plant.update_tables()
     files = plant.base / "tables/gold/readings/**/*.parquet"
-    assert duckdb.sql(f"SELECT list(number ORDER BY number) FROM '{files}'").fetchone()[0] == expected
+    assert duckdb.sql(f"SELECT list(number ORDER BY number) FROM '{files}'").fetchall() == [(expected,)]
