@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import math
 from collections.abc import Callable, Coroutine
 from itertools import chain
 from typing import Any
@@ -26,6 +27,7 @@ from broker.session.record import attach_recorder
 from broker.session.session import Session
 from broker.session.will import PendingWill
 from broker.store import journal as journals
+from broker.store import pacing
 from broker.store.base import Table
 from broker.topic.subscription import Subscription
 from tests.hook.made import hook
@@ -75,7 +77,9 @@ class World:
         self.drops.append((client_id, reason))
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        return self.loop.run_until_complete(work)
+        # The pacer follows real time. On a fast machine it would wait for a timer of this stopped clock.
+        with mock.patch.multiple(pacing, IDLE_SECONDS=0.0, SAMPLE_SECONDS=math.inf):
+            return self.loop.run_until_complete(work)
 
     def commit(self) -> None:
         """Everything gets to the store."""
