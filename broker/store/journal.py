@@ -537,7 +537,7 @@ class Journal:
         """Close a batch that has waited long enough. Most close earlier, so they share one timer."""
         self._close_timer = None
         now = monotonic()
-        if 0 < self._close_at <= now and self._may_extend_delay():
+        while 0 < self._close_at <= now and self._may_extend_delay():  # the timer may be late
             self._delays += 1
             self._close_at += self._pacer.delay_seconds
         remaining = self._close_at - now

@@ -11,7 +11,7 @@ from broker.packet.codec import encode
 from broker.packet.packets import Disconnect, Puback, Publish
 from broker.store import pacing
 from tests.mqtt.fastlane.by_hand import V5, by_hand, joined, packets, publishes, take, topics
-from tests.support.durable import Machine, broken_disk, journal_of, recovered, slow_disk, until
+from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered, slow_disk, until
 from tests.support.peer import Clock, Peer, memory_broker, run_async
 from tests.support.wire import turns
 
@@ -308,16 +308,15 @@ async def test_occasional_publishers_share_a_commit_and_a_busy_one_does_not_wait
 async def test_only_pubacks_wait_for_the_long_batch_of_a_patient_fleet(tmp_path, monkeypatch, reason):
     for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS"):
         monkeypatch.setattr(pacing, constant, 3600)
-    for constant in ("PATIENT_FLEET_DELAYS", "MAX_PATIENT_WAITS_PER_SECOND"):
-        monkeypatch.setattr(pacing, constant, 10**9)
+    monkeypatch.setattr(pacing, "PATIENT_FLEET_DELAYS", 10**9)
     async with Machine(tmp_path, by_hand()) as machine:
         broker = machine.broker
         devices = [await connected(broker, f"p{n}", f"to/{n}") for n in range(pacing.MIN_FLEET_WAITERS)]
-        await devices[1].publish("$queue/jobs", b"", 1)
         for device in devices:
             await device.publish("state", b"old", 1, retain=True)
-        monkeypatch.setattr(pacing, "SAMPLE_SECONDS", 0)
-        await devices[0].publish("state", b"old", 1, retain=True)
+        await committed(broker)
+        pacer = journal_of(broker)._pacer
+        pacer.serves_fleet = pacer.fleet_is_patient = True  # the next test covers how it finds that out
 
         devices[0].send(Publish("state", b"new", 1, retain=True, packet_id=1))
         await asyncio.sleep(5 * pacing.FLEET_DELAY_SECONDS)
