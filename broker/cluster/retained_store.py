@@ -9,9 +9,7 @@ from broker.cluster.entries import HEADER, HEADER_BYTES, KEEP, Codec
 from broker.packet.message import Message, Retained, as_message
 from broker.store.retained import MemoryRetainedStore, Stored
 
-BATCH_BITS: Final = (
-    24  # the higher bits of a message's sequence name its batch in the log
-)
+BATCH_BITS: Final = 24  # the higher bits of a message's sequence name its batch in the log
 
 
 class Undecoded:

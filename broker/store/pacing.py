@@ -42,7 +42,7 @@ IDLE_SECONDS = 2 * UNAWAITED_DELAY_SECONDS  # a writer that rests this long ends
 SAMPLE_SECONDS = 0.1  # waiters are counted over this long
 MIN_FLEET_WAITERS: Final = 32  # in one sample
 MAX_FLEET_WAITS: Final = 8  # by one waiter in one sample
-MAX_PATIENT_WAITS_PER_SECOND = 25  # half of what the longest delay allows
+MAX_PATIENT_WAITS_PER_SECOND: Final = 25  # half of what the longest delay allows
 
 DELIVERY_TABLES: Final = (Table.DELIVERY, Table.PART)
 PACED_TABLES: Final = frozenset({Table.MESSAGE, Table.RETAINED, Table.RUN, Table.BACKLOG, *DELIVERY_TABLES})

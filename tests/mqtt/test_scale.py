@@ -330,6 +330,18 @@ async def test_only_pubacks_wait_for_the_long_batch_of_a_patient_fleet(tmp_path,
         assert (await machine.broker.get_retained("state")).payload == b"new"
 
 
+@pytest.mark.parametrize(("waiting", "is_hurried"), [(1, False), (2, True)])
+@run_async
+async def test_backlog_behind_a_small_window_ends_the_pause_between_wakeups(waiting, is_hurried):
+    async with memory_broker(by_hand()) as broker:
+        subscriber = await connected(broker, "s", "t", properties={"receive_maximum": 1})
+        for _ in range(1 + waiting):
+            await broker.publish("t", b"x", qos=1)
+        subscriber.send(Puback((await subscriber.expect(Publish)).packet_id))
+        await subscriber.expect(Publish)
+        assert broker._core.loop_iteration.expects_reply == is_hurried
+
+
 @pytest.mark.parametrize(("busiest_rate", "delays"), [(2, 4), (40, 1), (500, 0)])
 def test_the_busiest_publisher_limits_the_delay_of_a_fleet(busiest_rate, delays):
     pacer = pacing.CommitPacer()

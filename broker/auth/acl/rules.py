@@ -14,9 +14,7 @@ from broker.topic.name import has_wildcard
 from broker.topic.tree import WildcardFilters
 
 PLACEHOLDER: Final = re.compile(r"%[uc]")
-MAX_LAZY_RULES: Final = (
-    100  # a user with more has them indexed at once, and not in the event loop
-)
+MAX_LAZY_RULES: Final = 100  # a user with more has them indexed at once, and not in the event loop
 
 
 class Audience(Enum):

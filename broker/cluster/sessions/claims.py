@@ -157,7 +157,7 @@ class Claims:
         recorder = None
         while recorder is None:
             async with self._pace.slot(client_id):
-                attempt.check(0.0, has_session=False)  # saves the read
+                attempt.check(0.0, has_session=False)  # reads nothing for a client that has left
                 self._check_still_waiting(attempt)
                 head, sequence = await self._read(client_id)
                 if head.owner == node.id and client_id in self._writer.owned:
