@@ -23,6 +23,7 @@ from broker.runtime.timing import monotonic
 ACCEPT_BATCH = 64  # connections accepted from one socket in one iteration of the loop
 MIN_PACED_RATE = 1000  # connections a second that a paced Acceptor takes although the loop is busy
 RETRY_SECONDS = 1.0
+CATCH_UP_SECONDS = 0.005
 RESERVED_DESCRIPTORS = 64  # for the store, the message log and hooks; at most a quarter of the limit
 # Besides ConnectionError, accept() reports these for one connection that failed while it was waiting.
 PEER_ERRNOS = (errno.ENOTCONN, errno.EPROTO, errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
@@ -32,7 +33,7 @@ class Acceptor:
     """Calls `on_accept(family, descriptor, peer_name)` for each connection to *sock*, until it is closed.
 
     If *paced*, a burst is spread over many iterations of the loop, so that the work of its logins does not
-    hold up the messages of other clients.
+    hold up the messages of other clients. While *is_behind* returns True, no connection is accepted.
     """
 
     def __init__(
@@ -42,6 +43,7 @@ class Acceptor:
         on_accept: Callable[[int, int, Any], None],
         log: LogLimiter,
         paced: bool = False,
+        is_behind: Callable[[], bool] | None = None,
     ) -> None:
         self._sock = sock
         self._family = sock.family
@@ -49,6 +51,7 @@ class Acceptor:
         self._on_accept = on_accept
         self._log = log
         self._paced = paced
+        self._is_behind = is_behind
         self._previous_batch_at = 0.0
         self._previous_batch_size = 0
         self._highest_descriptor = sock.fileno()
@@ -70,6 +73,9 @@ class Acceptor:
             self._thread.watch_once()
 
     def _accept_batch(self, sock: socket.socket) -> None:
+        if self._is_behind is not None and self._is_behind():
+            self._pause(CATCH_UP_SECONDS)
+            return
         limit = system.descriptor_limit()
         for _ in range(self._paced_batch_size() if self._paced else ACCEPT_BATCH):
             try:
@@ -82,7 +88,8 @@ class Acceptor:
             except OSError as error:
                 if error.errno in PEER_ERRNOS:
                     break
-                self._pause(error)
+                self._log_failure(error)
+                self._pause(RETRY_SECONDS)
                 return
             if descriptor > self._highest_descriptor:
                 self._highest_descriptor = descriptor
@@ -113,13 +120,15 @@ class Acceptor:
                 f"Too many open files: the limit is {limit}, and {reserved} are reserved for the broker",
             )
 
-    def _pause(self, error: OSError) -> None:
-        """Leave new connections in the socket's backlog for a while."""
+    def _log_failure(self, error: OSError) -> None:
         advice = " (raise ulimit -n)" if error.errno == errno.EMFILE else ""
         template = "%s: cannot accept, trying again in %g s: %s%s"
         self._log.log(logging.ERROR, "accept", error.errno, template, self._url, RETRY_SECONDS, error, advice)
+
+    def _pause(self, seconds: float) -> None:
+        """Leave new connections in the socket's backlog for a while."""
         system.remove_reader(self._sock)
-        self._retry = asyncio.get_running_loop().call_later(RETRY_SECONDS, self._watch)
+        self._retry = asyncio.get_running_loop().call_later(seconds, self._watch)
 
 
 class _ReadinessThread:

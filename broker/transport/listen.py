@@ -37,6 +37,7 @@ from broker.transport.base import (
 )
 from broker.transport.epoll import EpollEngine
 from broker.transport.failures import HandshakeError, SilentPeerError
+from broker.transport.handshake_thread import HandshakeThread
 from broker.transport.memory import MemoryListener
 from broker.transport.tcp import AcceptedSocket, ProactorConnection, TcpConnection
 
@@ -64,7 +65,9 @@ def listen(
     if url == MemoryListener.url:
         return MemoryListener(options, accept)
     address = parse_address(url)
-    return SocketListener(address, options, accept, _prepare(address, options, routes, proxies))
+    thread = HandshakeThread() if address.encrypted else None
+    prepare = _prepare(address, options, routes, proxies, thread)
+    return SocketListener(address, options, accept, prepare, thread)
 
 
 def _prepare(
@@ -72,6 +75,7 @@ def _prepare(
     options: TransportOptions,
     routes: Mapping[str, Handler] | None,
     proxies: TrustedProxies | None,
+    thread: HandshakeThread | None,
 ) -> Prepare | None:
     """Return the function that runs a connection's handshakes, or None if the address needs none."""
     context = options.ssl_context if address.encrypted else None
@@ -96,7 +100,7 @@ def _prepare(
             connection = await proxies.read_header(raw, options.handshake_timeout)
         if context is not None:
             current = context() if callable(context) else context
-            connection = await tls.handshake(connection, current, options.handshake_timeout)
+            connection = await tls.handshake(connection, current, options.handshake_timeout, thread)
         return connection if router is None else await router.admit(connection)
 
     return prepare
@@ -110,11 +114,16 @@ class SocketListener:
 
     *prepare* runs the handshakes (PROXY, TLS, HTTP upgrade) of each connection in a task. It returns the
     connection for *accept*, or None if it has served the peer itself. It raises OSError, usually a
-    HandshakeError, if the peer fails.
+    HandshakeError, if the peer fails. If it uses a *thread*, the listener accepts no faster than that works.
     """
 
     def __init__(
-        self, address: Address, options: TransportOptions, accept: Accept, prepare: Prepare | None = None
+        self,
+        address: Address,
+        options: TransportOptions,
+        accept: Accept,
+        prepare: Prepare | None = None,
+        thread: HandshakeThread | None = None,
     ) -> None:
         self.url = str(address)
         self.encrypted = address.encrypted
@@ -123,6 +132,7 @@ class SocketListener:
         self._options = options
         self._accept = accept
         self._prepare = prepare
+        self._thread = thread
         self._uses_epoll = uses_epoll(options.engine)
         self._engine: EpollEngine | None = None  # None with the asyncio engine
         self._buffer = memoryview(bytearray(0 if self._uses_epoll else READ_BYTES))
@@ -146,10 +156,10 @@ class SocketListener:
                     self._options.loop_iteration,
                     long_reads=self._prepare is None,
                 )
+            paced = self._options.paced_accept
+            is_behind = None if self._thread is None else self._thread.is_behind
             for sock in self._sockets:
-                self._acceptors.append(
-                    Acceptor(sock, self.url, self._on_accept, self._log, self._options.paced_accept)
-                )
+                self._acceptors.append(Acceptor(sock, self.url, self._on_accept, self._log, paced, is_behind))
         except OSError as error:
             await self.stop()
             raise OSError(error.errno, f"cannot listen on {self.url}: {error.strerror or error}") from error
@@ -167,6 +177,8 @@ class SocketListener:
         self._unlink()
         await sleep(0)  # a task must have started to close its socket when it is cancelled
         await cancel_and_wait(self._admitting)
+        if self._thread is not None:
+            self._thread.stop()
 
     async def _bind(self) -> list[socket.socket]:
         address = self._address

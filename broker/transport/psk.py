@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import platform
 import ssl
+import threading
 from collections.abc import Mapping
 from typing import Any
 
@@ -26,7 +27,7 @@ def supports_psk() -> bool:
 
 
 class PskContext(ssl.SSLContext):
-    """A server's context that knows which key each handshake has used. It serves one thread."""
+    """A server's context that knows which key each handshake has used."""
 
     def use_keys(self, keys: Mapping[str, bytes], hint: str) -> None:
         """Accept these keys, by identity. Raise ConfigError."""
@@ -38,7 +39,7 @@ class PskContext(ssl.SSLContext):
         if not any("PSK" in each["name"] for each in self.get_ciphers()):
             raise ConfigError("TLS: tls.ciphers has no suite for tls.psk_file; add PSK to it, or remove it")
         self._keys = keys
-        self._requested: str | None = None
+        self._requested = threading.local()  # a step may run in another thread
         self._sessions: dict[bytes, PreSharedKey | None] = {}  # by session ID, oldest first
         self.maximum_version = ssl.TLSVersion.TLSv1_2
         self.options |= ssl.OP_NO_TICKET  # a ticket would resume a session that has no ID here
@@ -49,13 +50,12 @@ class PskContext(ssl.SSLContext):
             raise ConfigError("TLS: tls.psk_hint is too long") from None
 
     def _find_key(self, identity: str | None) -> bytes:
-        self._requested = identity or ""
-        return self._keys.get(self._requested, b"")
+        self._requested.identity = identity or ""
+        return self._keys.get(identity or "", b"")
 
     def take_requested_identity(self) -> str | None:
-        """Return the identity that the latest step of a handshake named. Call this after every step."""
-        identity = self._requested
-        self._requested = None
+        """Return the identity that this thread's latest step named. Call this after every step."""
+        identity: str | None = vars(self._requested).pop("identity", None)
         return identity
 
     def finish(self, tls: ssl.SSLObject, identity: str | None) -> PreSharedKey | None:

@@ -14,6 +14,7 @@ from typing import Literal
 from broker.errors import ConfigError
 from broker.transport.base import READ_BYTES, FramingError, LayeredConnection, Octets, RawConnection
 from broker.transport.failures import PREFIX_BYTES, HandshakeError, interrupted, tls_failure, wrong_protocol
+from broker.transport.handshake_thread import HandshakeThread
 from broker.transport.psk import PSK_CIPHERS, PskContext
 
 MAX_RECORD_BYTES = 16 * 1024  # of plaintext
@@ -166,22 +167,28 @@ def _authority_files(path: Path, what: str) -> list[Path]:
         raise ConfigError(f"TLS: {what} {path} cannot be read: {error.strerror}") from error
 
 
-async def handshake(raw: RawConnection, context: ssl.SSLContext, seconds: float) -> TlsConnection:
+async def handshake(
+    raw: RawConnection, context: ssl.SSLContext, seconds: float, thread: HandshakeThread | None = None
+) -> TlsConnection:
     """Run the server's side of the handshake on *raw*. Raise HandshakeError or SilentPeerError."""
     connection = TlsConnection(raw, context)
     psk_context = context if isinstance(context, PskContext) else None
     identity = None
     prefix = b""
+
+    def step() -> bool:
+        nonlocal identity
+        try:
+            return connection.compute_handshake()
+        finally:
+            if psk_context and (requested := psk_context.take_requested_identity()) is not None:
+                identity = requested
+
     try:
         async with asyncio.timeout(seconds):
             while data := await raw.read():
                 prefix += data[: PREFIX_BYTES - len(prefix)]
-                try:
-                    is_complete = connection.continue_handshake(data)
-                finally:
-                    if psk_context and (requested := psk_context.take_requested_identity()) is not None:
-                        identity = requested
-                if is_complete:
+                if await connection.continue_handshake(data, step, thread):
                     if psk_context:
                         connection.record_psk(psk_context, identity)
                     return connection
@@ -216,16 +223,30 @@ class TlsConnection(LayeredConnection):
         self._unread = b""  # plaintext that the reader did not take
         self._failure: ssl.SSLError | None = None  # for `read` to raise
 
-    def continue_handshake(self, data: bytes) -> bool:
-        """Process *data*; return True if the handshake is complete. Raise ssl.SSLError after the alert."""
+    async def continue_handshake(
+        self, data: bytes, step: Callable[[], bool], thread: HandshakeThread | None
+    ) -> bool:
+        """Process *data*; return True if the handshake is complete. Raise ssl.SSLError after the alert.
+
+        *step* calls `compute_handshake`. After a cancellation it may still run, so drop this connection.
+        """
         self._incoming.write(data)
+        try:
+            is_complete = step() if thread is None else await thread.run(step)
+        except ssl.SSLError:
+            self._flush()
+            raise
+        self._flush()
+        if is_complete:
+            self.peer = self._raw.peer._replace(certificate=self._tls.getpeercert() or None)
+        return is_complete
+
+    def compute_handshake(self) -> bool:
+        """Answer the handshake's input so far, without sending. Any thread may call this."""
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             return False
-        finally:
-            self._flush()
-        self.peer = self._raw.peer._replace(certificate=self._tls.getpeercert() or None)
         return True
 
     def record_psk(self, context: PskContext, identity: str | None) -> None:

@@ -4,6 +4,7 @@ import signal
 import ssl
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -18,6 +19,10 @@ from tests.system.end_to_end.process import ROOT, daemon
 
 KEY = "00a1b2c3d4e5f60718293a4b5c6d7e8f"
 KEYS = f"# meters\nmeter:{KEY}\nodd:abc\n"
+WITH_EAGER_THREAD = (
+    "import runpy; from broker.transport import handshake_thread as thread; "
+    'thread.BURST_MARGIN_SECONDS = thread.QUIET_SHARE = 0; runpy.run_module("broker", run_name="__main__")'
+)
 HAS_PSK = getattr(ssl, "HAS_PSK", False)
 
 
@@ -114,6 +119,21 @@ def test_identity_needs_its_key_beside_a_certificate_and_survives_resumption(ser
         assert refused in connect(*wrong, "-cipher", "ECDHE+AESGCM", "-sess_out", tmp_path / "session")
         assert refused in connect(*wrong, "-sess_in", tmp_path / "session")
         assert accepted not in connect(*wrong, "-tls1_3", "-ciphersuites", "TLS_AES_256_GCM_SHA384")
+
+
+def test_each_client_of_a_burst_gets_its_own_identity(serve, tmp_path):
+    names = [f"meter-{number}" for number in range(12)]
+    (tmp_path / "keys").write_text("".join(f"{name}:{name.encode().hex()}\n" for name in names))
+    (tmp_path / "rules").write_text("pattern write %u\n")
+    sets = [f"tls.psk_file={tmp_path}/keys", f"acl.file={tmp_path}/rules"]
+    program = tmp_path / "pybroker"
+    program.write_text(program.read_text().replace("-m broker", f"-c '{WITH_EAGER_THREAD}'"))
+    with serve("--listen", "tls://127.0.0.1:0", *(f"--set={each}" for each in sets)) as run:
+        port = run.port()
+        commands = [client("mosquitto_pub", port, name, name.encode().hex()) for name in names]
+        with ThreadPoolExecutor(len(names)) as pool:
+            assert all(pool.map(publishes, commands, names))
+        assert not publishes(commands[0], names[1])
 
 
 def test_older_python_says_what_is_needed(tmp_path, monkeypatch):
