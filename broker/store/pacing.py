@@ -9,8 +9,9 @@ trickle of messages would keep the writer busy all the time. Under sustained loa
 - Many clients publish, each only now and then. The disk is not what limits their rate, so a slightly
   later PUBACK costs them little. Near the end of this delay, the batch closes as soon as subscribers have
   acknowledged all of its messages. While they keep up, there is then nothing to write.
-- Those clients are *patient*: even the busiest publishes rarely. The batch then stays open for up to four
-  such delays, unless a delivery, a queue or another kind of reply waits for it.
+- Those clients are *patient*: together they keep the broker busy, but even the busiest publishes rarely.
+  The batch then stays open for up to four such delays, unless a delivery, a queue or another kind of reply
+  waits for it.
 
 Without sustained load, a commit for every message would wear out a flash card. A batch then waits if:
 
@@ -43,6 +44,7 @@ SAMPLE_SECONDS = 0.1  # waiters are counted over this long
 MIN_FLEET_WAITERS: Final = 32  # in one sample
 MAX_FLEET_WAITS: Final = 8  # by one waiter in one sample
 MAX_PATIENT_WAITS_PER_SECOND: Final = 25  # half of what the longest delay allows
+MIN_PATIENT_FLEET_WAITS_PER_SECOND: Final = 1000  # by all waiters; a quieter broker has time to commit sooner
 
 DELIVERY_TABLES: Final = (Table.DELIVERY, Table.PART)
 PACED_TABLES: Final = frozenset({Table.MESSAGE, Table.RETAINED, Table.RUN, Table.BACKLOG, *DELIVERY_TABLES})
@@ -107,8 +109,10 @@ class CommitPacer:
         # A patient fleet first returns to the shorter delay, and the next sample judges that.
         is_occasional = self.fleet_is_patient or (most_waits < MAX_FLEET_WAITS and not is_limited)
         self.serves_fleet = len(self.waits) >= MIN_FLEET_WAITERS and is_occasional
-        is_rare = most_waits < MAX_PATIENT_WAITS_PER_SECOND * (now - self._sample_started_at)
-        self.fleet_is_patient = self.serves_fleet and is_rare and not is_limited
+        seconds = now - self._sample_started_at
+        is_rare = most_waits < MAX_PATIENT_WAITS_PER_SECOND * seconds
+        is_busy = sum(self.waits.values()) >= MIN_PATIENT_FLEET_WAITS_PER_SECOND * seconds
+        self.fleet_is_patient = self.serves_fleet and is_busy and is_rare and not is_limited
         self.waits.clear()
         self._sample_batches = 0
         self._sample_started_at = now

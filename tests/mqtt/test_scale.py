@@ -342,16 +342,19 @@ async def test_backlog_behind_a_small_window_ends_the_pause_between_wakeups(wait
         assert broker._core.loop_iteration.expects_reply == is_hurried
 
 
-@pytest.mark.parametrize(("busiest_rate", "delays"), [(2, 4), (40, 1), (500, 0)])
-def test_the_busiest_publisher_limits_the_delay_of_a_fleet(busiest_rate, delays):
+@pytest.mark.parametrize(
+    ("fleet_rate", "busiest_rate", "delays"), [(3000, 2, 4), (3000, 40, 1), (3000, 500, 0), (500, 2, 1)]
+)
+def test_the_rates_of_a_fleet_and_of_its_busiest_publisher_limit_the_delay(fleet_rate, busiest_rate, delays):
     pacer = pacing.CommitPacer()
     now = next_at = 0.0
     chosen = []
     for batch in range(2000):
         count = pacer.serves_fleet * (pacing.PATIENT_FLEET_DELAYS if pacer.fleet_is_patient else 1)
         chosen.append(count)
+        first = round(now * fleet_rate)
         now += count * pacing.FLEET_DELAY_SECONDS + 0.001
-        pacer.waits.update(dict.fromkeys(range(10 * batch + 1, 10 * batch + 11), 1))
+        pacer.waits.update(dict.fromkeys(range(first + 1, round(now * fleet_rate) + 1), 1))
         if now >= next_at:
             pacer.waits[0] = pacer.waits.get(0, 0) + 1
             next_at = now + 1 / (2 if batch < 500 else busiest_rate)
