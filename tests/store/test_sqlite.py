@@ -459,6 +459,17 @@ def test_the_wal_does_not_grow_for_ever(path: Path) -> None:
         assert os.path.getsize(f"{path}-wal") < 10_000_000
 
 
+@pytest.mark.parametrize(("stride", "is_copied"), [(0, False), (1000, True)], ids=["same rows", "new rows"])
+def test_rewritten_pages_do_not_hasten_a_checkpoint(path: Path, stride: int, is_copied: bool) -> None:
+    """A checkpoint copies each page once, however often the WAL has it."""
+    with opened(path) as store:
+        size = path.stat().st_size
+        for batch in range(80):
+            rows = {batch * stride + number: message("x" * 40) for number in range(1, 1000)}
+            store.write(Batch(batch + 1, rows={Table.MESSAGE: rows}))
+        assert (path.stat().st_size > size) == is_copied
+
+
 @pytest.mark.parametrize("step", [1, 2, 64, 1000], ids=lambda step: f"every {step}")
 def test_what_the_wal_grows_by_is_about_right(path: Path, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
     """Rows that are near to each other share pages; those that are far apart do not."""
