@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import re
@@ -19,8 +18,9 @@ from urllib.parse import parse_qsl, unquote
 from broker.config.forward import Forward, sqlite_path
 from broker.errors import ConfigError, Reject, Unavailable
 from broker.forwards.destination import hide, split_url
+from broker.forwards.documents import format_document
 from broker.forwards.sqlite_file import shared_file
-from broker.forwards.values import MAX_INTEGER, Kind, to_text
+from broker.forwards.values import Kind, to_text
 from broker.runtime.extras import needs_extra
 
 try:
@@ -40,6 +40,7 @@ KINDS: dict[type, Kind] = {
     bytes: Kind.BYTES,
 }
 MAX_POSTGRESQL_NAME_BYTES = 63
+MAX_SQLITE_INTEGER = 2**63 - 1
 # Data exception, constraint, a view's check option, size limit, and RAISE or ASSERT in a trigger.
 MESSAGE_STATES = ("22", "23", "44", "54", "P0")
 SQLITE_NUMBER = re.compile("NUM|DEC|REAL|FLOA|DOUB")  # SQLAlchemy also takes STRING or ANY for a number
@@ -192,6 +193,8 @@ def _find_kind(column_type: sa.types.TypeEngine[Any]) -> Kind:
         return Kind.JSON
     if isinstance(column_type, sa.Uuid):
         return Kind.TEXT
+    if isinstance(column_type, postgresql.NUMERIC) and column_type.precision and column_type.scale == 0:
+        return Kind.INTEGER  # PostgreSQL would round a fraction
     try:
         return KINDS.get(column_type.python_type, Kind.OTHER)
     except NotImplementedError:
@@ -239,10 +242,12 @@ class Sqlite(Database):
         for row in rows:
             for name, value in row.items():
                 if value is not None and shape.columns[name].kind is Kind.JSON:
-                    row[name] = json.dumps(value, ensure_ascii=False)
+                    row[name] = format_document(value)
                 elif isinstance(value, dict | list):
                     row[name] = to_text(value)
-                elif type(value) is int and abs(value) > MAX_INTEGER:
+                elif isinstance(value, Decimal):
+                    row[name] = float(value)  # SQLite has no exact fractions
+                elif type(value) is int and abs(value) > MAX_SQLITE_INTEGER:
                     raise Reject(f"the number for the column {name} is too large for SQLite")
         self._file.note_insert()
         connection.execute(statement.on_conflict_do_nothing(key) if key else statement, rows)
@@ -331,7 +336,7 @@ class PostgreSql(Database):
     ) -> None:
         """Send the batch as one document, which the server reads with the table's present types."""
         names = list(rows[0])
-        document = json.dumps(rows, ensure_ascii=False, default=lambda data: f"\\x{data.hex()}")
+        document = format_document(rows)
         records = sa.func.json_populate_recordset(
             sa.literal_column(f"NULL::{self._row_type}"), sa.cast(sa.literal(document, sa.Text), sa.JSON)
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Mapping
 from enum import Enum
@@ -13,6 +12,7 @@ from typing import Any
 
 from broker.config.forward import Forward
 from broker.errors import ConfigError, Reject
+from broker.forwards.documents import parse_document
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
 
@@ -77,7 +77,7 @@ class Sources:
         if not self._paths:
             return values
         try:
-            document = json.loads(message.payload.rstrip(b"\0").decode("utf-8-sig"))  # or a C string
+            document = parse_document(message.payload)
         except (ValueError, RecursionError):
             if PAYLOAD not in values:
                 raise Reject("the payload is not JSON") from None

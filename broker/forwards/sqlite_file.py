@@ -15,6 +15,7 @@ from broker.errors import Unavailable
 log = logging.getLogger("broker.forwards")
 
 CHECKPOINT_SECONDS = 0.5  # rows are only in the write-ahead log for this long
+FILE_MODE = 0o640  # as for the message log
 
 
 class SqliteFile:
@@ -37,9 +38,20 @@ class SqliteFile:
         if not os.path.isdir(folder):
             raise Unavailable(f"the folder {folder} does not exist")
         is_missing = not os.path.exists(self._path)
+        if is_missing and self._connection is None:
+            self._check_for_left_log()
         if not os.access(folder, os.W_OK) or not (is_missing or os.access(self._path, os.W_OK)):
             raise Unavailable(f"this user cannot write to {self._path} and its folder")
         return is_missing
+
+    def _check_for_left_log(self) -> None:
+        """Raise Unavailable if a moved file has left rows behind, which a new file would discard."""
+        with suppress(FileNotFoundError):
+            if os.path.getsize(f"{self._path}-wal"):
+                raise Unavailable(
+                    f"{self._path} is gone, but its latest rows are in {self._path}-wal; if you have moved "
+                    "the file to NAME, move the rows to NAME-wal, and if you have deleted it, delete them too"
+                )
 
     @contextmanager
     def use(self) -> Iterator[None]:
@@ -56,6 +68,8 @@ class SqliteFile:
         """Call this inside `use`."""
         if self._connection is None:
             is_new = self.is_missing()
+            if is_new:
+                os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT, FILE_MODE))
             self._connection = sqlite3.connect(self._path, timeout, factory=Shared, check_same_thread=False)
             self._inode = os.stat(self._path).st_ino
             self._connection.execute("PRAGMA foreign_keys = ON")
@@ -74,7 +88,7 @@ class SqliteFile:
                 if self._checkpoint() or self._is_in_place():
                     self._disconnect()
                 else:
-                    log.warning("%s", self._describe_unfinished_move())
+                    log.warning("%s", self._describe_unfinished_move("move that to NEW-NAME-wal"))
             finally:
                 self._lock.release()
 
@@ -98,7 +112,7 @@ class SqliteFile:
     def _leave_old_file(self) -> None:
         """Closing alone would discard the log, because SQLite makes no checkpoint of a moved file then."""
         if not self._checkpoint():
-            raise Unavailable(self._describe_unfinished_move())
+            raise Unavailable(self._describe_unfinished_move("end the query"))
         if self._connection is not None and not os.path.exists(self._path):
             for suffix in ("-wal", "-shm"):  # a reader of the old file must not share them with the new one
                 with suppress(OSError):
@@ -108,10 +122,10 @@ class SqliteFile:
         text = "%s has been moved, deleted or replaced; the old file has the earlier rows, and gets no more"
         log.warning(text, self._path)
 
-    def _describe_unfinished_move(self) -> str:
+    def _describe_unfinished_move(self, remedy: str) -> str:
         return (
             f"{self._path} has been moved, but a query or a disk error keeps its latest rows in "
-            f"{self._path}-wal; end the query, or move the file back"
+            f"{self._path}-wal; {remedy}, or move the file back"
         )
 
     # ---- checkpoints

@@ -1,20 +1,20 @@
 """Convert a value for the type of its column, without rounding or cutting it.
 
-The results are JSON values, or bytes. Types that are not listed here are left to the database.
+The results are JSON values, Decimals or bytes. Types that are not listed here are left to the database.
 """
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable
 from datetime import UTC, datetime
+from decimal import Decimal
 from enum import Enum
 from typing import Any
 
 from broker.embedding.scalars import SCALARS
+from broker.forwards.documents import format_document, parse_document, parse_fraction
 
-MAX_INTEGER = 2**63 - 1
 UNIX_YEARS = range(1980, 2100)  # any other number is rather an uptime, or digits such as 20240101120000
 
 
@@ -38,7 +38,7 @@ def to_text(value: Any) -> str:
     elif isinstance(value, datetime):
         value = value.isoformat(timespec="milliseconds")
     elif not isinstance(value, str):
-        value = json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
+        value = format_document(value, (",", ":"))
     if "\0" in value:
         raise ValueError
     if not value.isascii():
@@ -55,24 +55,26 @@ def is_text(payload: bytes) -> bool:
 
 
 def _scalar(kind: type, value: Any) -> Any:
-    return SCALARS[kind][0](value.decode().strip() if isinstance(value, bytes) else value)
+    if isinstance(value, bytes):
+        value = value.decode().strip()
+    return SCALARS[kind][0](str(value) if isinstance(value, Decimal) else value)
 
 
 def _to_integer(value: Any) -> int:
     number: int = _scalar(int, value.timestamp() // 1 if isinstance(value, datetime) else value)
-    if abs(number) > MAX_INTEGER:
-        raise ValueError
     return number
 
 
-def _to_number(value: Any) -> int | float:
-    if type(value) is int:
-        return value
+def _to_number(value: Any) -> int | float | Decimal:
+    if type(value) in (int, Decimal):
+        return value  # type: ignore[no-any-return]
     number: float = value.timestamp() if isinstance(value, datetime) else _scalar(float, value)
     if not math.isfinite(number):
         raise ValueError
-    is_digits = isinstance(value, str | bytes) and value.strip().isdigit()  # a float would round a long one
-    return int(value) if is_digits else number
+    if not isinstance(value, str | bytes):
+        return number
+    text = to_text(value).strip()
+    return int(text) if text.removeprefix("-").isdigit() else parse_fraction(text)
 
 
 def _is_number(value: Any) -> bool:
@@ -93,7 +95,7 @@ def _to_time(value: Any) -> str:
 
 def _to_json(value: Any) -> Any:
     if isinstance(value, bytes):
-        value = json.loads(value)
+        value = parse_document(value)
     text = to_text(value)  # refuses NaN
     return text if isinstance(value, datetime) else value
 
@@ -122,5 +124,5 @@ def choose_kind(values: list[Any]) -> Kind:
     types = set(map(type, values))
     if not types:
         return Kind.OTHER
-    choices = (({int, float}, Kind.NUMBER), ({bool}, Kind.BOOLEAN), ({dict, list}, Kind.JSON))
+    choices = (({int, float, Decimal}, Kind.NUMBER), ({bool}, Kind.BOOLEAN), ({dict, list}, Kind.JSON))
     return next((kind for allowed, kind in choices if types <= allowed), Kind.TEXT)

@@ -2,10 +2,12 @@
 
 import asyncio
 import json
+import re
 import shutil
 import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 
 import pytest
 
@@ -66,13 +68,15 @@ BAD_PAYLOADS = {
     b"[" * 100_000: "not JSON",
     b'{"sensor": 5}': "has no $.sensor.temperature",
     b'{"sensor": {"temperature": NaN}}': "a finite number",
+    b'{"sensor": {"temperature": -nan}}': "a finite number",
+    b'\\"' * 100_000: "not JSON",
     b'{"sensor": {"temperature": 1e999}}': "a finite number",
     b'{"sensor": {"temperature": "warm"}}': "got 'warm'",
     b'{"sensor": {"temperature": [1]}}': "a list",
     b'{"sensor": {"temperature": 500}}': "refused the row",
     b'{"sensor": {"temperature": null}}': "refused the row",
     b'{"sensor": {"temperature": 1}, "count": 21.5}': "a whole number",
-    b'{"sensor": {"temperature": 1}, "count": 99999999999999999999}': "a whole number",
+    b'{"sensor": {"temperature": 1}, "count": 99999999999999999999}': "too large|out of range",
     b'{"sensor": {"temperature": 1}, "note": "a\\u0000"}': "must be text",
     b'{"sensor": {"temperature": 1}, "note": "\\ud800"}': "must be text",
 }
@@ -87,7 +91,7 @@ def test_bad_value_costs_only_its_message(database):
         errors = plant.errors()
     assert temperatures(database) == list(range(len(BAD_PAYLOADS)))
     for error, expected in zip(errors, BAD_PAYLOADS.values(), strict=True):
-        assert expected in error
+        assert re.search(expected.replace("$", "[$]"), error)
 
 
 def test_existing_table_keeps_its_types_and_names(database, caplog):
@@ -326,6 +330,42 @@ def test_moved_sqlite_file_has_the_rows_so_far(sqlite, tmp_path, caplog, later):
     if later:
         assert temperatures(sqlite) == [3] and sqlite.query("SELECT count(*) FROM others") == [(1,)]
         assert [each.levelname for each in caplog.records if "been moved" in each.message] == ["WARNING"]
+
+
+def test_rows_that_a_moved_sqlite_file_left_in_its_log_are_kept(sqlite, tmp_path):
+    archive = SqliteFile(tmp_path / "archive.db")
+    with closing(sqlite3.connect(tmp_path / "crashed.db")) as crashed:
+        crashed.executescript("PRAGMA journal_mode = WAL; CREATE TABLE states AS SELECT 1 AS celsius")
+        shutil.copy(tmp_path / "crashed.db", archive.path)
+        left_log = shutil.copy(tmp_path / "crashed.db-wal", tmp_path / "history.db-wal")
+    with Plant(forward(sqlite.url, columns=COLUMNS)) as plant:
+        plant.send(2)
+        plant.expect_problem("move the rows to NAME-wal")
+        left_log.rename(tmp_path / "archive.db-wal")
+        plant.wait()
+    assert (temperatures(archive), temperatures(sqlite)) == ([1], [2])
+    assert not sqlite.path.stat().st_mode & 0o007
+
+
+def test_numbers_keep_their_digits_and_an_unused_nan_costs_nothing(database):
+    long = "1782900000.123456789"
+    columns = {"number": "$.n", "spelled": "$.s", "nested": "$.o"}
+    database.query("CREATE TABLE states (number numeric, spelled numeric, nested json)")
+    with Plant(forward(database.url, columns=columns)) as plant:
+        plant.send(f'{{"n":{long},"s":"{long}","o":{{"a nan":[{long},0.5]}},"t":nan,"u":-inf}}'.encode())
+    number = float(long) if database.is_sqlite else Decimal(long)
+    rows = database.query("SELECT number, spelled, CAST(nested AS text) FROM states")
+    assert rows == [(number, number, f'{{"a nan": [{long}, 0.5]}}')]
+
+
+@pytest.mark.full
+def test_postgresql_numeric_without_a_scale_takes_only_whole_numbers(postgresql):
+    postgresql.query("CREATE TABLE states (machine text, celsius numeric(30))")
+    with Plant(forward(postgresql.url, columns=COLUMNS)) as plant:
+        plant.send(0.4, 10**25 + 1, 3.0)
+        [error] = plant.errors()
+    assert "a whole number" in error
+    assert postgresql.query("SELECT celsius FROM states ORDER BY 1") == [(3,), (10**25 + 1,)]
 
 
 def test_copy_of_an_idle_sqlite_file_is_whole(sqlite, tmp_path):
