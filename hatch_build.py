@@ -7,6 +7,7 @@ See docs/reference/performance.md.
 from __future__ import annotations
 
 import os
+import sys
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -54,7 +55,13 @@ def compile_modules(modules: list[str], folder: Path) -> list[Path]:
     options = ["--config-file=", f"--cache-dir={folder / 'types'}"]
     options.append("--ignore-missing-imports")  # the optional extras are not installed during a build
     sources = str(folder / "c")
-    extensions = mypycify([*options, *paths], debug_level="0", target_dir=sources, group_name="pybroker")
+    # A fleet's messages find the processor's caches cold, so small code is faster than unrolled code.
+    extensions = mypycify(
+        [*options, *paths], opt_level="2", debug_level="0", target_dir=sources, group_name="pybroker"
+    )
+    if sys.platform == "linux":
+        for extension in extensions:
+            extension.extra_compile_args = [*extension.extra_compile_args, "-fno-plt"]
     command = build_ext(Distribution({"name": "pybroker", "ext_modules": extensions}))
     command.build_lib, command.build_temp = str(folder / "lib"), str(folder / "objects")
     command.ensure_finalized()

@@ -11,7 +11,7 @@ from broker.errors import MqttError, ReasonCode
 from broker.packet.message import Message
 
 MAX_REGULAR: Final = 20_000
-MAX_VISITORS: Final = 5_000
+MAX_VISITORS = 5_000
 REGULAR_SECONDS: Final = 60  # a first connection of this length makes a client a regular
 
 

@@ -6,6 +6,7 @@ Work is measured as a *cost*: sending one message on its own costs 1.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from broker.core.state import Core
 from broker.mqtt.client import Client
@@ -16,11 +17,11 @@ from broker.packet.message import Retained, as_message, retained_packets
 from broker.session.session import Session
 from broker.topic.subscription import Subscription
 
-INITIAL_RETAINED_COST = 256  # spent by one SUBSCRIBE before live messages can come in between
-SEARCH_STEP_COST = 16  # for finding one chunk
-BATCHED_MESSAGES_PER_COST = 4  # for messages that are written together
-ENCODED_MESSAGES_PER_COST = 8  # for those that are also stored as finished packets
-MAX_RETAINED_WRITE_BYTES = 64 * 1024  # of the payloads that are written together
+INITIAL_RETAINED_COST: Final = 256  # spent by one SUBSCRIBE before live messages can come in between
+SEARCH_STEP_COST: Final = 16  # for finding one chunk
+BATCHED_MESSAGES_PER_COST: Final = 4  # for messages that are written together
+ENCODED_MESSAGES_PER_COST: Final = 8  # for those that are also stored as finished packets
+MAX_RETAINED_WRITE_BYTES: Final = 64 * 1024  # of the payloads that are written together
 
 
 class RetainedFeed:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from broker.config import VERSION
+from broker.core.filter_provider import FilterProvider
 from broker.core.service import Service
 from broker.core.source import SYS
 from broker.core.state import Core
-from broker.core.subscriptions import FilterProvider
 from broker.operations.mosquitto_sys import MosquittoValues
 from broker.packet.message import Message
 from broker.session.survey import BacklogSurvey

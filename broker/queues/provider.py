@@ -6,8 +6,8 @@ import logging
 from contextlib import suppress
 from functools import partial
 
+from broker.core.filter_provider import FilterProvider
 from broker.core.source import Source
-from broker.core.subscriptions import FilterProvider
 from broker.errors import MqttError, NotAuthorized, TopicFilterInvalid
 from broker.packet.packets import Connect, Properties
 from broker.queues.consumer import ConsumerContext

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 
+from broker.core.filter_provider import FilterProvider
 from broker.core.source import SYS
 from broker.core.state import Core
-from broker.core.subscriptions import FilterProvider
 from broker.packet.message import Message
 from broker.queues.names import QUEUE
 from broker.queues.storage import Log, Logs, QueueClient

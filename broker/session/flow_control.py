@@ -44,10 +44,10 @@ WITHHOLD_LEVEL: Final = 1.0
 PAUSE_LEVEL: Final = 1.25
 RELAY_WITHHOLD_LEVEL: Final = 1.5
 # Room above that level for the messages that publishers had sent before they were slowed.
-CEILING_MARGIN_BYTES: Final = 32 << 20
+CEILING_MARGIN_BYTES = 32 << 20
 MESSAGE_OVERHEAD_BYTES: Final = 300  # the Python objects of a waiting message
 # A waiting HTTP request holds its socket even if the caller has left, so none is added to this many waiters.
-MAX_WAITERS: Final = 2000
+MAX_WAITERS = 2000
 MAX_SLOWDOWNS: Final = 100
 PROGRAM_NAME: Final = "$program"  # stands for `Broker.publish` and the admin API, which have no client ID
 

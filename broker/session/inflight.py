@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 from broker.errors import ProtocolError
 from broker.packet.enums import PacketType, Version
@@ -44,14 +44,13 @@ class Inflight:
     """The in-flight and held messages of a session, by packet ID."""
 
     __slots__ = (
-        "_qos1_tail", "_sequence", "_unused_to", "ack_count", "entries", "held", "last_packet_id",
-        "qos1_runs", "qos2_count", "resend", "used_slots", "window",
+        "_qos1_tail", "_sequence", "_unused_to", "ack_count", "entries", "held", "is_shared_empty",
+        "last_packet_id", "qos1_runs", "qos2_count", "resend", "used_slots", "window",
     )  # fmt: skip
-
-    is_shared_empty: ClassVar[bool] = False
 
     def __init__(self, window: int = 0, last_packet_id: int = 0) -> None:
         """Packet IDs continue after *last_packet_id*, so that none is reused immediately."""
+        self.is_shared_empty = False
         # Outgoing messages, oldest first.
         self.entries: dict[int, Delivery] = {}
         self.qos1_runs: SentRun | None = None
@@ -328,7 +327,10 @@ class SharedEmptyInflight(Inflight):
     """An immutable empty table, shared by all idle sessions with the same window to save memory."""
 
     __slots__ = ()
-    is_shared_empty: ClassVar[bool] = True
+
+    def __init__(self, window: int = 0) -> None:
+        super().__init__(window)
+        self.is_shared_empty = True
 
     def open(self, window: int) -> Inflight:
         return empty_inflight(window)

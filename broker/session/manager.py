@@ -9,14 +9,15 @@ from __future__ import annotations
 import heapq
 import string
 from collections.abc import Callable, Collection, Iterator
+from typing import Final
 
 from broker.packet.message import text_size
 from broker.session.context import NEVER, SessionContext
 from broker.session.directory import SessionDirectory
 from broker.session.session import Session
 
-SESSION_OVERHEAD_BYTES = 900  # budgeted for a session object, its tables and its store record
-ALPHABET = string.digits + string.ascii_letters  # of assigned client IDs
+SESSION_OVERHEAD_BYTES: Final = 900  # budgeted for a session object, its tables and its store record
+ALPHABET: Final = string.digits + string.ascii_letters  # of assigned client IDs
 
 
 class DeadlineHeap:

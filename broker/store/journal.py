@@ -310,7 +310,7 @@ class Journal:
 
     def add_reference(self, message: Message) -> int:
         """Count a reference to *message*, storing it if necessary. Return its row ID."""
-        record = message.record
+        record: MessageRecord | None = message.record
         if record is None or record.journal is not self:
             record = message.record = MessageRecord(self, 0)
         if not record.id:
@@ -320,7 +320,7 @@ class Journal:
         elif record.references == 0:  # released and referenced again, as at PUBREL
             self._put_again(record, message)
         record.references += 1
-        return record.id  # type: ignore[no-any-return]
+        return record.id
 
     def must_postpone(self, message: Message, spare_bytes: int = 0) -> bool:
         """Return True if *message* has to stay in memory, unless *spare_bytes* would remain on the disk.
@@ -329,7 +329,7 @@ class Journal:
         """
         if self.failure is None and self.has_room(message.size + spare_bytes):
             return False
-        record = message.record
+        record: MessageRecord | None = message.record
         return self.may_postpone and (record is None or record.journal is not self or not record.id)
 
     def _put_again(self, record: MessageRecord, message: Message) -> None:
@@ -346,7 +346,7 @@ class Journal:
 
         Pass *keep_row* if the reference has just become such a row.
         """
-        record = message.record
+        record: MessageRecord = message.record
         record.references -= 1
         if record.references == 0:
             if self.referenced and self.referenced.pop(record.id, None) is not None:

@@ -171,15 +171,12 @@ class MemoryRetainedStore:
             self.put_encoded([plain])
             return
         journal = self._journal
-        if journal is not None and message.size > SMALL_MESSAGE_BYTES:  # a small one has a row of its own
+        size = message.size
+        if journal is not None and size > SMALL_MESSAGE_BYTES:  # a small one has a row of its own
             journal.identify(message)
         stored = message.bare()
         replaced = self._add_to_index(stored)
-        if (
-            journal is not None
-            and self.rows is not None
-            and self.rows.put(stored.topic_name, stored, stored.size)
-        ):
+        if journal is not None and self.rows is not None and self.rows.put(stored.topic_name, stored, size):
             self._remember_put(UncommittedPut(message, stored, replaced, journal.open_batch))
 
     def hasten(self, topic_name: str) -> None:

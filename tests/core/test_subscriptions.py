@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from broker import Message
-from broker.core.subscriptions import FilterProvider
+from broker.core.filter_provider import FilterProvider
 from broker.errors import MqttError
 from broker.packet.packets import Publish, Suback, Subscribe, SubscribeRequest
 from tests.hook.made import hook

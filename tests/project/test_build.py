@@ -57,6 +57,7 @@ def test_another_process_has_the_same_build(tmp_path: Path) -> None:
 REPLACED = {
     "BATCH_BYTES",
     "BATCH_CONNECTIONS",
+    "CEILING_MARGIN_BYTES",
     "FLEET_DELAY_SECONDS",
     "FLEET_WINDOW_SECONDS",
     "IDLE_SECONDS",
@@ -64,6 +65,8 @@ REPLACED = {
     "MAX_CACHED_TOPICS",
     "MAX_LONG_READERS",
     "MAX_STATEMENT_BYTES",
+    "MAX_VISITORS",
+    "MAX_WAITERS",
     "PATIENT_FLEET_DELAYS",
     "QUIET_SUBSCRIBER_DELAY_SECONDS",
     "RETRY_SECONDS",
