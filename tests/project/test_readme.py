@@ -1,4 +1,4 @@
-"""Run the README's program and client commands, on a free port instead of 1883."""
+"""Run the README's programs and client commands, on a free port instead of 1883."""
 
 import os
 import signal
@@ -8,11 +8,12 @@ import sys
 import time
 
 from tests.project.manual import ROOT, blocks
+from tests.support.ports import free_port
 from tests.support.tools import require_tool
 from tests.system.platforms.pythons import NATIVE
 
-[SERVER] = blocks(ROOT / "README.md", "python")
-_, CLIENTS = blocks(ROOT / "README.md", "sh")
+SERVER, HOOKED = blocks(ROOT / "README.md", "python")
+_, CLIENTS, _ = blocks(ROOT / "README.md", "sh")
 
 
 def test_server_checks_logins_and_stops_quietly(tmp_path):
@@ -39,3 +40,19 @@ def test_server_checks_logins_and_stops_quietly(tmp_path):
             server.send_signal(signal.SIGINT)
         [line] = server.communicate()[1].splitlines()
         assert line.endswith("(failed login)") and server.returncode == 0
+
+
+def test_hook_greets_a_client(tmp_path):
+    port = free_port()
+    command = [require_tool("mosquitto_pub", install="mosquitto-clients"), "-h", "127.0.0.1", "-p", str(port)]
+    source = HOOKED.replace("Broker(", f"Broker(listen='tcp://127.0.0.1:{port}', ")
+    options = {"stdout": subprocess.PIPE, "env": os.environ | NATIVE.environ}
+    with subprocess.Popen([sys.executable, "-uc", source], text=True, cwd=tmp_path, **options) as server:
+        try:
+            for _ in range(600):
+                if not (done := subprocess.run([*command, "-i", "ann", "-t", "t", "-n"])).returncode:
+                    break
+                time.sleep(0.1)
+            assert not done.returncode and server.stdout.readline() == "hello, ann\n"
+        finally:
+            server.kill()
