@@ -12,6 +12,7 @@ from broker.config.bridge import Bridge
 from broker.core.source import Sender
 from broker.core.state import Core
 from broker.hook.base import ClientInfo
+from broker.hook.login import REPLY_PREFIX
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Properties
@@ -44,7 +45,8 @@ class BridgeContext:
             authenticated=True,
             protocol="bridge",
         )
-        self.source = Sender("client", info.client_id, info)  # the publisher of incoming messages
+        # The publisher of incoming messages.
+        self.source = Sender("client", info.client_id, info, allows_answer=self._allows_answer)
         self.outgoing_rules, self.incoming_rules = build_rules(settings)
         self.is_connected = False
         self.sent = 0
@@ -55,6 +57,15 @@ class BridgeContext:
         self.refused_filters: dict[str, str] = {}  # with the reason, on the current connection
         self._identity = f"{self.remote_client_id}\0{settings.address}\0".encode()
         self._limiter = LogLimiter(log, core.clock)
+
+    def _allows_answer(self, response_topic: str) -> bool:
+        """Return True if the remote side may direct a handler's result to this local topic."""
+        if response_topic.startswith(REPLY_PREFIX):
+            return True
+        if any(rule.can_produce(response_topic) for rule in self.incoming_rules.all):
+            return True
+        is_open = self.core.access.permissions is None  # every client may publish to every topic
+        return is_open and self.outgoing_rules.translate(response_topic) is not None
 
     def loop_digest(self, payload: bytes) -> str:
         """Return the value of this bridge's mark.

@@ -32,6 +32,10 @@ class Rule(NamedTuple):
             return self.new_prefix + topic_name.removeprefix(self.old_prefix)
         return ""
 
+    def can_produce(self, topic_name: str) -> bool:
+        """Return True if `rename` gives this topic for some other."""
+        return self.rename(self.old_prefix + topic_name.removeprefix(self.new_prefix)) == topic_name
+
     def is_exception_to(self, other: Rule) -> bool:
         """Return True if this rule covers only a part of the topics of *other*."""
         return not _covers(self.topic_filter, other.topic_filter) and _covers(

@@ -69,6 +69,12 @@ class ReadPermissions:
             self._log.log(logging.INFO, "read", client_id, "%s", _explain(user_name, client_id, topic_name))
         return answer
 
+    def would_allow(self, user_name: str | None, client_id: str, grant: Any, topic_name: str) -> bool:
+        """Like `allows_user`, for a topic that nobody has asked for. It caches and reports nothing."""
+        if not self._hooks.user_may_receive(user_name, client_id, topic_name):
+            return False
+        return self._grants is None or self._grants.may_read(grant, user_name, client_id, topic_name)
+
     def allows(self, subscriber: Subscriber, topic_name: str) -> bool:
         if isinstance(subscriber, Session):
             grant: Any = subscriber.optional.grant

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import os
+from functools import partial
+
+from broker.core.grants import Grant
 from broker.core.receipt import UNMATCHED, Receipt
 from broker.core.sink import TopicSink
-from broker.core.source import Source
+from broker.core.source import Sender, Source
 from broker.core.state import Core
 from broker.errors import MqttError
+from broker.hook.base import ClientInfo
 from broker.hook.login import REPLY_PREFIX
 from broker.packet.message import Message
+from broker.session.session import Session
+
+OTHER_NAME = os.urandom(8).hex()  # no client has it, and no rule mentions it
 
 
 class ReplyTopics(TopicSink):
@@ -30,17 +38,54 @@ def may_request_answer(core: Core, source: Source, response_topic: str) -> bool:
     """Return True if a handler's result may go to the Response Topic that this sender has chosen.
 
     The application publishes the result with its own rights. So the sender must either be allowed to publish
-    there itself, or be allowed to read a topic that has its own name as a level.
+    there itself, or have a personal permission to read the topic.
     """
-    info = source.info
-    if info is None:
+    if source.origin in ("program", "sys"):
         return True
     try:
         core.admission.check_topic(response_topic)
     except MqttError:
         return False
-    if core.admission.may_publish(source, response_topic):
-        return True
+    if isinstance(source, Sender) and source.allows_answer is not None:
+        return source.allows_answer(response_topic)
+    info = source.info
+    if info is None or info.restored:  # a will whose login and listener are unknown
+        return core.access.permissions is None
+    return core.admission.may_publish(source, response_topic) or _is_personal(core, info, response_topic)
+
+
+def _is_personal(core: Core, info: ClientInfo, topic_name: str) -> bool:
+    """Return True if the client may read the topic because one of the levels is its name.
+
+    A name can equal a fixed level, by chance or by choice. So this asks what another name would change.
+    """
     permissions = core.router.read_permissions
-    is_own = (info.user_name or info.client_id) in response_topic.split("/")
-    return is_own and permissions is not None and permissions.allows_client(info, response_topic)
+    name = info.user_name or info.client_id
+    levels = topic_name.split("/")
+    if permissions is None or name not in levels or not permissions.allows_client(info, topic_name):
+        return False
+    grant = None if core.access.grants is None else core.access.grants.of(info)
+    may_read = partial(permissions.would_allow, info.user_name, info.client_id, grant)
+    other_topic = "/".join(OTHER_NAME if level == name else level for level in levels)
+    if may_read(other_topic):  # the name only fills a wildcard
+        return False
+
+    is_pattern = False
+    if grant is not None and not grant.allows("read", info.user_name, info.client_id, other_topic):
+        other_user = OTHER_NAME if info.user_name else None
+        if not grant.allows("read", other_user, OTHER_NAME, topic_name):
+            is_pattern = grant.allows("read", other_user, OTHER_NAME, other_topic)
+        elif not Grant(grant.login_rules, None).decide("read", info.user_name, info.client_id, topic_name):
+            return False  # the ACL file grants it whatever the name is
+    if not is_pattern and levels[0] == name and may_read("/".join([name, OTHER_NAME, *levels[2:]])):
+        return False  # `cmd/#` is rather a tree for all clients than the topics of one called `cmd`
+
+    # Other clients may watch it only as they watch the topic of every name.
+    route = core.router.recipients(topic_name)
+    readers = [subscription.subscriber for subscription in route.direct]
+    readers += [member for group in route.groups for member, _ in group]
+    return all(
+        permissions.would_allow(each.user_name, each.client_id, each.optional.grant, other_topic)
+        for each in readers
+        if isinstance(each, Session) and (each.user_name or each.client_id) != name
+    )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -35,6 +36,8 @@ class Sender:
     client_id: str = ""
     info: ClientInfo | None = None
     session: Session | None = None
+    # Judges the Response Topics of a sender to which the clients' permissions do not apply.
+    allows_answer: Callable[[str], bool] | None = None
 
 
 PROGRAM: Final = Sender("program")
