@@ -15,6 +15,7 @@ from typing import Any
 from broker.app.sessions import Delivery
 from broker.app.worker_ids import claim_client_id
 from broker.errors import ReasonCode
+from broker.hook.login import REPLY_PREFIX
 from broker.outgoing.mqtt import ConnectionEnded, OutgoingConnection
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
@@ -123,6 +124,18 @@ class RemoteDelivery(Delivery):
 class PlainDelivery(RemoteDelivery):
     """To another broker, any answer means that the message is finished."""
 
+    def screen_response_topic(self, warnings: LogLimiter) -> None:
+        """Remove a Response Topic outside `$reply/`, because the sender's permissions are unknown here."""
+        properties = dict(self.message.properties)
+        response_topic = properties.pop("response_topic", REPLY_PREFIX)
+        if not response_topic.startswith(REPLY_PREFIX):
+            self.message.properties = properties
+            text = (
+                "the message on %s gets no answer: on this broker, the Response Topic %s must begin with %s"
+            )
+            names = (quote(self.message.topic_name), quote(response_topic), REPLY_PREFIX)
+            warnings.log(logging.WARNING, "response", self.message.topic_name, text, *names)
+
     def reject(self, error: str, is_malformed: bool) -> None:
         text = "discarded the message on %s, because the broker keeps no dead letters (%s): %r"
         log.error(text, quote(self.message.topic_name), error, self.message.payload[:200])
@@ -143,6 +156,7 @@ class RemoteSession:
         self._log_name = handler_log_name(SHARED, name, topic_filter)
         self._subscriber: Subscriber | None = None
         self._cleanup = ExitStack()
+        self._warnings = LogLimiter(log)
 
     async def open(self, report: WorkerReport) -> None:
         await await_in_loop(self._loop, self._open(report))
@@ -170,7 +184,10 @@ class RemoteSession:
             if subscriber.wait_for_job(partial(loop.call_soon_threadsafe, resolve, arrival)):
                 await arrival
         if isinstance(subscriber, PlainSubscriber):
-            return [PlainDelivery(job, subscriber, {}) for job in jobs]
+            deliveries = [PlainDelivery(job, subscriber, {}) for job in jobs]
+            for delivery in deliveries:
+                delivery.screen_response_topic(self._warnings)
+            return list(deliveries)
         return [RemoteDelivery(job, subscriber, job.fields) for job in jobs]
 
     async def send(self, report: WorkerReport, is_durable: bool) -> None:

@@ -294,3 +294,16 @@ async def test_old_session_on_mosquitto_is_named_and_can_be_removed(mosquitto, c
             await devices.publish("d/a", "new", qos=1)
             await until(lambda: seen)
     assert seen == [b"new"]
+
+
+@run_async
+async def test_handler_on_mosquitto_answers_only_on_reply_topics(mosquitto, caplog):
+    worker = RemoteBroker(mosquitto)
+    worker.on("ask", name="ask")(lambda: "answer")
+    async with worker, RemoteBroker(mosquitto) as device:
+        assert (await device.request("ask", timeout=30)).text == "answer"
+        asking = asyncio.create_task(device.request("ask", reply_topic="cmd/door", timeout=30))
+        await until(lambda: "the Response Topic 'cmd/door' must begin with $reply/" in caplog.text)
+        await device.request("ask", timeout=30)  # the handler has finished the previous one
+        await device.publish("cmd/door", "nothing else")
+        assert (await asking).text == "nothing else"
