@@ -290,10 +290,11 @@ class Broker(Router):
         """Publish at QoS 1 with a Response Topic, and return the first answer.
 
         For an MQTT 3 device, *reply_topic* names the topic on which it answers. Requests with the same
-        *reply_topic* take turns. The other arguments and errors are those of `publish`.
+        *reply_topic* take turns, also between processes, and raise BrokerError if they have overlapped all
+        the same. The other arguments and errors are those of `publish`.
 
-        Raise TimeoutError after *timeout* seconds, when the request also expires, or at once if the topic
-        has no subscriber.
+        Raise TimeoutError after *timeout* seconds, or at once if the topic has no subscriber. The request
+        then expires if it still waits in the broker, but one that was already sent can arrive later.
         """
         message = build_message(topic_name, payload, 1, False, properties, json)
         return await self._in_loop(lambda: self._requests.request(message, timeout, reply_topic))

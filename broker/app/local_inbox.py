@@ -33,6 +33,9 @@ class LocalInbox:
             self._filters.remove(topic_filter)
             self._core.subscriptions.remove(self, topic_filter)
 
+    def may_have_subscribers(self, topic_name: str) -> bool:
+        return self._core.publishing.distributor.has_subscribers(topic_name)
+
     def deliver(self, message: Message, subscription: Subscription) -> None:
         self.on_message(message)
 

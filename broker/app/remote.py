@@ -268,7 +268,8 @@ class RemoteBroker(Router):
     ) -> int:
         """Like `Broker.publish`, with the permissions of this login. Also raise ConnectionError.
 
-        A message whose connection is lost is sent again, so it may arrive twice.
+        A message whose connection is lost is sent again, so it may arrive twice. At QoS 0 the broker
+        does not answer, so the result is 0 even if it denies the topic or has no subscriber.
         """
         message = build_message(topic_name, payload, qos, retain, properties, json)
         message = mark_hop(message, self._application)

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from broker.app.reply_turns import Interrupted
 from broker.app.requests import Requests
 from broker.errors import ReasonCode
 from broker.outgoing.mqtt import ConnectionEnded, OutgoingConnection
 from broker.packet.message import Message
 from broker.packet.packets import Publish, SubscribeRequest
-from broker.queues.remote_links import NO_RETAINED, JobPublisher, Server, error_for
+from broker.queues.remote_links import FIRST_RETRY_SECONDS, NO_RETAINED, JobPublisher, Server, error_for
 from broker.runtime.futures import cancel_and_wait, resolve
 from broker.runtime.locks import KeyedLocks
+from broker.runtime.timing import sleep
 
 
 class Caller(JobPublisher):
@@ -25,14 +27,21 @@ class Caller(JobPublisher):
         self._retained: dict[str, asyncio.Future[Message | None]] = {}  # by topic
         self._subscribing = KeyedLocks()
         self._tasks: set[asyncio.Task[None]] = set()
-        self.requests = Requests(self, self.publish_message)
+        self.requests = Requests(self, self._publish_once)
 
     async def publish_message(self, message: Message) -> int:
         """Return the Reason Code, which is 0 at QoS 0. Raise MqttError or ConnectionError."""
-        packet = Publish(
-            message.topic_name, message.payload, message.qos, message.retain, properties=message.properties
-        )
-        answer = await self.send(packet, self._timeout)
+        answer = await self.send(_to_packet(message), self._timeout)
+        return ReasonCode.SUCCESS if answer is None else ReasonCode(answer.reason_code)
+
+    async def _publish_once(self, message: Message) -> int:
+        """Use the connection of the latest `listen`. On a new one, a request would have an outdated expiry."""
+        assert self._connection is not None
+        try:
+            answer = await self.send_on(self._connection, _to_packet(message))
+        except ConnectionEnded:
+            await sleep(FIRST_RETRY_SECONDS)
+            raise Interrupted("the connection has ended") from None
         return ReasonCode.SUCCESS if answer is None else ReasonCode(answer.reason_code)
 
     async def request(self, message: Message, timeout: float, reply_topic: str | None) -> Message:
@@ -75,6 +84,9 @@ class Caller(JobPublisher):
         async with self._subscribing.lock(topic_filter):
             await self.run(subscribe, self._timeout)
 
+    def may_have_subscribers(self, topic_name: str) -> bool:
+        return True
+
     def ignore(self, topic_filter: str) -> None:
         self._filters.discard(topic_filter)
         self._keep(asyncio.create_task(self._unsubscribe_if_unused(topic_filter)))
@@ -104,6 +116,12 @@ class Caller(JobPublisher):
     async def close(self) -> None:
         await cancel_and_wait(self._tasks)
         await super().close()
+
+
+def _to_packet(message: Message) -> Publish:
+    return Publish(
+        message.topic_name, message.payload, message.qos, message.retain, properties=message.properties
+    )
 
 
 async def _subscribe(connection: OutgoingConnection, request: SubscribeRequest) -> None:

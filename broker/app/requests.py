@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from typing import Protocol
+from contextlib import suppress
 
+from broker.app.reply_turns import Inbox, Interrupted, ReplyTurns
 from broker.embedding.arguments import check_text
 from broker.errors import ReasonCode
 from broker.hook.login import REPLY_PREFIX
@@ -19,15 +20,10 @@ from broker.topic.name import check_topic_name
 DEFAULT_TIMEOUT_SECONDS = 10.0
 ROUNDING_SECONDS = 0.01  # a request expires in whole seconds, rounded down so that no device acts on it late
 MAX_TIMEOUT_SECONDS = 2**32 - 1  # the largest Message Expiry Interval
-
-
-class Inbox(Protocol):
-    """Live subscriptions without retained messages. Their messages go to `Requests.receive`."""
-
-    async def listen(self, topic_filter: str) -> None:
-        """Subscribe, unless the subscription exists."""
-
-    def ignore(self, topic_filter: str) -> None: ...
+NO_ANSWER_ADVICE = (
+    "; with topic permissions, the device must be allowed to write $reply/# and a RemoteBroker to read it, "
+    "and an MQTT 3 device needs reply_topic="
+)
 
 
 class Requests:
@@ -35,6 +31,7 @@ class Requests:
 
     Each request has a Response Topic of its own, so a device need not copy the Correlation Data. They share
     one subscription, because a change of subscriptions discards the broker's cached routes.
+    *publish* may raise Interrupted, after which the request begins again.
     """
 
     def __init__(self, inbox: Inbox, publish: Callable[[Message], Awaitable[int]]) -> None:
@@ -42,13 +39,15 @@ class Requests:
         self._publish = publish
         self._prefix = f"{REPLY_PREFIX}{os.urandom(8).hex()}/"
         self._waiting: dict[str, asyncio.Future[Message]] = {}  # by the topic of the answer
-        self._turns = KeyedLocks()
+        self._own_turns = KeyedLocks()
+        self._shared_turns = ReplyTurns(inbox, publish)
 
     def is_waiting(self, response_topic: str) -> bool:
         return response_topic in self._waiting
 
     def receive(self, message: Message) -> None:
         resolve(self._waiting.get(message.topic_name), message)
+        self._shared_turns.receive(message)
 
     async def request(self, message: Message, timeout: float, reply_topic: str | None) -> Message:
         """Implement `Broker.request`."""
@@ -61,34 +60,46 @@ class Requests:
             check_topic_name(reply_topic)
             if reply_topic == message.topic_name:
                 raise ValueError("reply_topic must differ from the topic, or the request would answer itself")
-        token = os.urandom(12).hex()
-        topic_name = reply_topic or self._prefix + token
         try:
-            async with asyncio.timeout(timeout) as deadline, self._turns.lock(topic_name):
-                remaining = (deadline.when() or 0) - asyncio.get_running_loop().time()
-                properties = {
-                    "correlation_data": token.encode(),
-                    "message_expiry_interval": max(1, int(remaining + ROUNDING_SECONDS)),
-                    **message.properties,
-                    "response_topic": topic_name,
-                }
-                return await self._exchange(message.with_(properties=properties), topic_name, reply_topic)
+            async with asyncio.timeout(timeout) as deadline:
+                while True:
+                    with suppress(Interrupted):
+                        return await self._ask(message, deadline.when() or 0, reply_topic)
         except TimeoutError:
             if not deadline.expired():
                 raise
-            advice = "" if reply_topic else "; an MQTT 3 device needs reply_topic="
+            advice = "" if reply_topic else NO_ANSWER_ADVICE
             text = f"the request to {quote(message.topic_name)} got no answer within {timeout:g} s{advice}"
             raise TimeoutError(text) from None
 
-    async def _exchange(self, message: Message, topic_name: str, reply_topic: str | None) -> Message:
+    async def _ask(self, message: Message, deadline: float, reply_topic: str | None) -> Message:
+        if reply_topic is None:
+            await self._inbox.listen(self._prefix + "+")
+            return await self._exchange(message, deadline, self._prefix + os.urandom(12).hex())
+        async with self._own_turns.lock(reply_topic), self._shared_turns.take(reply_topic):
+            try:
+                await self._inbox.listen(reply_topic)
+                return await self._exchange(message, deadline, reply_topic)
+            finally:
+                self._inbox.ignore(reply_topic)
+
+    async def _exchange(self, message: Message, deadline: float, topic_name: str) -> Message:
+        """Call this when connected and subscribed, so that the expiry counts only the time that is left."""
+        loop = asyncio.get_running_loop()
+        properties = {
+            "correlation_data": os.urandom(12).hex().encode(),
+            "message_expiry_interval": max(1, int(deadline - loop.time() + ROUNDING_SECONDS)),
+            **message.properties,
+            "response_topic": topic_name,
+        }
+        answer: asyncio.Future[Message] = loop.create_future()
+        self._waiting[topic_name] = answer
         try:
-            await self._inbox.listen(reply_topic or self._prefix + "+")
-            answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
-            self._waiting[topic_name] = answer
-            if await self._publish(message) == ReasonCode.NO_MATCHING_SUBSCRIBERS:
+            if (
+                await self._publish(message.with_(properties=properties))
+                == ReasonCode.NO_MATCHING_SUBSCRIBERS
+            ):
                 raise TimeoutError(f"no client or handler has subscribed to {quote(message.topic_name)}")
             return await answer
         finally:
-            self._waiting.pop(topic_name, None)
-            if reply_topic is not None:
-                self._inbox.ignore(reply_topic)
+            del self._waiting[topic_name]

@@ -133,15 +133,14 @@ class JobPublisher:
 
     async def send(self, packet: Publish, timeout: float) -> Acknowledgement | None:
         """Return the acknowledgement, or None at QoS 0. Raise MqttError or ConnectionError."""
+        return await self.run(lambda connection: self.send_on(connection, packet), timeout)
 
-        async def publish(connection: OutgoingConnection) -> Acknowledgement | None:
-            answer = await connection.publish(packet)
-            if answer is None:
-                connection.flush()  # the program may be about to end
-            return answer
-
-        answer = await self.run(publish, timeout)
-        if answer is not None and answer.reason_code >= ReasonCode.UNSPECIFIED_ERROR:
+    async def send_on(self, connection: OutgoingConnection, packet: Publish) -> Acknowledgement | None:
+        """Like `send`, but only once. Raise MqttError or ConnectionEnded."""
+        answer = await connection.publish(packet)
+        if answer is None:
+            connection.flush()  # the program may be about to end
+        elif answer.reason_code >= ReasonCode.UNSPECIFIED_ERROR:
             raise error_for(answer.reason_code, answer.properties, "the message")
         return answer
 

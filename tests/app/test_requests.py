@@ -8,8 +8,9 @@ import pytest
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-from broker import Broker, Permissions, RemoteBroker
+from broker import Broker, BrokerError, Permissions, RemoteBroker
 from tests.app.support import ANY_PORT, application, device, receive, start_application, until
+from tests.auth.acl.support import serving
 from tests.support.peer import run_async
 from tests.support.ports import free_port
 
@@ -50,12 +51,69 @@ async def test_mqtt_3_device_answers_on_a_topic_of_its_own(form):
 
 @FORMS
 @run_async
+async def test_processes_with_one_reply_topic_get_no_answer_of_another(form):
+    async with application(form) as (broker, app), RemoteBroker(broker.addresses[0]) as other:
+        requests = broker.subscribe("cmd/#")
+        notices = broker.subscribe("$reply/turns/#")
+        first = asyncio.create_task(app.request("cmd/a", reply_topic="state", timeout=30))
+        await anext(requests)
+        second = asyncio.create_task(other.request("cmd/b", reply_topic="state", timeout=30))
+        while b" " not in (await anext(notices)).payload:  # the objection
+            pass
+        await broker.publish("state", "a")
+        await anext(requests)
+        await broker.publish("state", "b")
+        answers = await asyncio.gather(first, second, return_exceptions=True)
+    for answer, expected in zip(answers, "ab", strict=True):
+        assert isinstance(answer, BrokerError) or answer.text == expected  # an error on a very busy machine
+
+
+@run_async
+async def test_late_objection_fails_the_request():
+    async with application("remote") as (broker, app):
+        requests = broker.subscribe("cmd")
+        notices = broker.subscribe("$reply/turns/#")
+        asking = asyncio.create_task(app.request("cmd", reply_topic="state", timeout=30))
+        notice = await anext(notices)
+        await anext(requests)
+        await broker.publish(notice.topic, b"0" * 24 + b" " + notice.payload, qos=1)
+        await broker.publish("state", qos=1)
+        with pytest.raises(BrokerError, match="may belong to a request of another process"):
+            await asking
+
+
+@run_async
+async def test_login_without_reply_topics_can_still_ask(tmp_path, caplog):
+    async with serving(tmp_path, "topic cmd\ntopic state\n", listen=ANY_PORT) as broker:
+        broker.on("cmd", name="device")(lambda: "on")
+        async with RemoteBroker(broker.addresses[0]) as app:
+            assert (await app.request("cmd", reply_topic="state", timeout=30)).text == "on"
+    assert "let this login use $reply/turns/#" in caplog.text
+
+
+@run_async
+async def test_expiry_leaves_out_the_wait_for_the_broker():
+    url = f"tcp://127.0.0.1:{free_port()}"
+    broker = Broker(listen=url)
+    requests = broker.subscribe("cmd")
+    async with RemoteBroker(url) as app:
+        asking = asyncio.create_task(app.request("cmd", timeout=30.05))
+        await asyncio.sleep(0.2)
+        async with broker:
+            request = await anext(requests)
+            await broker.publish(request.properties["response_topic"])
+            await asking
+    assert request.properties["message_expiry_interval"] < 30
+
+
+@FORMS
+@run_async
 async def test_request_without_an_answer_times_out(form):
     async with application(form) as (broker, app), device(broker) as pump:
         with pytest.raises(TimeoutError, match="no client or handler has subscribed to 'cmd/pump'"):
             await app.request("cmd/pump", timeout=3600)
         await pump.subscribe("cmd/pump")
-        with pytest.raises(TimeoutError, match=r"no answer within 0\.05 s"):
+        with pytest.raises(TimeoutError, match=r"no answer within 0\.05 s.*\$reply/#.*reply_topic="):
             await app.request("cmd/pump", timeout=0.05)
 
 
