@@ -105,7 +105,7 @@ async def test_will_cannot_ask_for_a_reserved_topic():
 @run_async
 async def test_bridged_message_is_limited_by_the_rules(has_login):
     directions = {"ask": "in", "both/#": "both", "out/#": "out"}
-    topics = tuple(BridgeTopic(each, direction=directions[each]) for each in directions)
+    topics = tuple(BridgeTopic(filter=each, direction=directions[each]) for each in directions)
     async with Broker(listen=ANY_PORT) as cloud:
         bridge = Bridge(name="cloud", address=cloud.addresses[0], topics=topics)
         edge = Broker(Config(bridges=(bridge,)), listen=[])
