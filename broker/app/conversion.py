@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 import sys
 import types
 import typing
@@ -18,7 +19,7 @@ from enum import Enum
 from functools import partial
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-from broker.embedding.scalars import SCALAR_ERRORS, SCALARS
+from broker.embedding.scalars import SCALAR_ERRORS, SCALARS, JsonFloat
 
 Converter = Callable[[Any], Any]
 
@@ -44,6 +45,8 @@ class InvalidValue(ValueError):
 
 
 def _unexpected(expected: str, value: object) -> InvalidValue:
+    if isinstance(value, JsonFloat):
+        return InvalidValue(f"expected {expected}, got {value.text:.80}")
     shown = value[:MAX_SHOWN_CHARACTERS] if isinstance(value, str | bytes) else value
     if isinstance(value, dict | list):
         return InvalidValue(
@@ -69,10 +72,11 @@ def payload_converter(annotation: Any) -> Callable[[bytes], Any]:
     if _is_pydantic(annotation):
         validate = _pydantic_validator(annotation)
         return lambda data: _call_pydantic(validate, _decode(data))
-    convert_value = _Builder().build(annotation)
+    builder = _Builder()
+    convert_value = builder.build(annotation)
     if _is_scalar(annotation):
         return partial(_convert_text, convert_value)
-    return partial(_convert_json, convert_value)
+    return partial(_convert_json, convert_value, parse_float=JsonFloat if builder.needs_digits else None)
 
 
 def level_converter(annotation: Any) -> Callable[[str], Any]:
@@ -118,18 +122,32 @@ def _decode(data: bytes) -> str:
 
 
 def _convert_text(convert: Converter, data: bytes) -> Any:
-    """Refuse `nan` and `inf`. Sensors send them when they have no reading, and databases reject them."""
     text = _decode(data).strip().strip('"')
-    value = convert(text)
-    if isinstance(value, float | Decimal) and not Decimal(value).is_finite():
-        raise _unexpected("a finite number", text)
+    return _require_finite(convert(text), text)
+
+
+def _require_finite(value: Any, given: object) -> Any:
+    """Refuse `nan` and `inf`. Sensors send them when they have no reading, and databases reject them."""
+    if isinstance(value, float) and not math.isfinite(value):
+        raise _unexpected("a finite number", given)
+    if isinstance(value, Decimal) and not value.is_finite():
+        raise _unexpected("a finite number", given)
     return value
 
 
-def _convert_json(convert: Converter, data: bytes) -> Any:
+def _with_plain_floats(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _with_plain_floats(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_with_plain_floats(item) for item in value]
+    return float(value) if isinstance(value, JsonFloat) else value
+
+
+def _convert_json(convert: Converter, data: bytes, parse_float: Converter | None = None) -> Any:
+    text = data.rstrip(b"\0") if data[-2:] in (b"}\0", b"]\0") else data  # a C string
     try:
         try:
-            value = json.loads(data.rstrip(b"\0") if data[-2:] in (b"}\0", b"]\0") else data)  # a C string
+            value = json.loads(text, parse_float=parse_float)
         except ValueError:
             raise _unexpected("JSON", data) from None
         return convert(value)
@@ -165,9 +183,10 @@ def _is_scalar(annotation: Any) -> bool:
 
 def _convert_scalar(convert: Converter, expected: str, value: Any) -> Any:
     try:
-        return convert(value)
+        result = convert(value)
     except SCALAR_ERRORS:
         raise _unexpected(expected, value) from None
+    return _require_finite(result, value)
 
 
 def _convert_choice(choices: Mapping[str, Any], value: Any) -> Any:
@@ -226,12 +245,20 @@ class _Builder:
 
     def __init__(self) -> None:
         self._named: list[tuple[Any, Converter]] = []  # records and aliases, which need not be hashable
+        self.needs_digits = False  # a float could round one of the numbers
 
     def build(self, annotation: Any) -> Converter:
+        if annotation is Any or annotation is object:
+            return self._pass_on
+        if annotation is int or annotation is Decimal:
+            self.needs_digits = True
         for build in (self._build_wrapper, _build_single, self._build_structure, self._build_collection):
             if (convert := build(annotation)) is not None:
                 return convert
         raise TypeError(f"cannot convert a payload to {annotation!r}; use {SUPPORTED}")
+
+    def _pass_on(self, value: Any) -> Any:
+        return _with_plain_floats(value) if self.needs_digits else value
 
     def _build_wrapper(self, annotation: Any) -> Converter | None:
         if get_origin(annotation) is Annotated:
@@ -258,7 +285,7 @@ class _Builder:
         if _is_pydantic(annotation):
             return _build_pydantic(annotation)
         if validate := getattr(kind, "model_validate", None) or getattr(kind, "parse_obj", None):
-            return partial(_call_pydantic, validate)
+            return lambda value: _call_pydantic(validate, self._pass_on(value))
         if dataclasses.is_dataclass(kind) or hasattr(kind, "__required_keys__"):
             return self._build_once(annotation, self._build_record)
         return None
@@ -311,8 +338,6 @@ class _Builder:
 
 
 def _build_single(annotation: Any) -> Converter | None:
-    if annotation is Any or annotation is object:
-        return lambda value: value
     if annotation is type(None):
         return partial(_convert_choice, {"None": None})
     if annotation in SCALARS:
@@ -348,6 +373,8 @@ def _convert_record(kind: Converter, fields: Mapping[str, Converter], required: 
 
 
 def _convert_union(members: Mapping[Any, Converter], value: Any) -> Any:
+    if isinstance(value, float) and float in members:
+        return members[float](value)
     if type(value) in members and not isinstance(value, dict | list):
         return value
     errors = []
@@ -373,6 +400,8 @@ def _convert_list(kind: Converter, convert: Converter, value: Any) -> Any:
 
 
 def _convert_tuple(converters: list[Converter], value: Any) -> tuple[Any, ...]:
-    if not isinstance(value, list) or len(value) != len(converters):
+    if not isinstance(value, list):
         raise _unexpected(f"a list of {len(converters)} items", value)
+    if len(value) != len(converters):
+        raise InvalidValue(f"expected a list of {len(converters)} items, got {len(value)}")
     return tuple(_convert_at(index, convert, value[index]) for index, convert in enumerate(converters))

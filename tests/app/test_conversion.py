@@ -76,6 +76,9 @@ VALID = [
     (int, b" 42\r\n", 42),
     (int, b"42.0", 42),
     (int, b"12345678901234567891", 12345678901234567891),
+    (int, b"9007199254740993.0", 9007199254740993),
+    (list[int], b'[9007199254740993.0, "9007199254740993.0", 1e2]', [9007199254740993] * 2 + [100]),
+    (Page[Decimal], b'{"items": [12345678901234567.891]}', Page([Decimal("12345678901234567.891")])),
     (float, b'"21.5"', 21.5),
     (bool, b"ON", True),
     (bool, b"0", False),
@@ -117,6 +120,18 @@ INVALID = [
     (float, b"nan", "expected a finite number"),
     (float | None, b"-inf", "expected a finite number"),
     (Decimal, b"NaN", "expected a finite number"),
+    (Reading, b'{"value": NaN}', "'data.value': expected a finite number"),
+    (Reading, b'{"value": "nan"}', "'data.value': expected a finite number"),
+    (list[float | None], b"[1e999]", "expected a finite number"),
+    (list[Decimal], b"[Infinity]", "expected a finite number"),
+    (list[int], b"[1.000000000000000001]", "expected a whole number, got 1.000000000000000001"),
+    (list[int], b"[1e999999999]", "expected a whole number"),
+    (list[int], b"[1e-999999999]", "expected a whole number"),
+    (tuple[int, int], b"[1, 2, 3]", "expected a list of 2 items, got 3"),
+    (datetime, b"20261229101500", "ISO 8601"),
+    (datetime, b"202612291015", "ISO 8601"),
+    (datetime, b"261229101500", "ISO 8601"),
+    (list[datetime], b"[20261229]", "ISO 8601"),
     (bool, b"maybe", "expected true or false"),
     (datetime, b"1e99", "ISO 8601"),
     (Mode, b"cool", "one of heat, 0"),
@@ -164,6 +179,17 @@ async def test_unfit_payload_is_a_dead_letter_at_once(annotation, payload, text,
         [letter] = await broker.queues.dead_letters("@app/handle/t")
     assert (calls, letter.message.topic, letter.message.payload) == ([], "t", payload)
     assert "the message on 't'" in caplog.text and text in caplog.text
+
+
+@run_async
+async def test_numbers_beside_a_decimal_are_ordinary_floats():
+    broker = Broker(listen=[])
+    calls = []
+    register(broker, tuple[Decimal, float, int | float, Any], calls)
+    async with broker:
+        await broker.publish("t", '[1.10, 1.5, 2.0, {"a": [0.5]}]')
+    [(exact, first, second, rest)] = calls
+    assert str(exact) == "1.10" and {type(first), type(second), type(rest["a"][0])} == {float}
 
 
 @run_async
