@@ -19,6 +19,8 @@ class Measurement:
 
 @broker.login
 def login(user_name: str, password: str) -> Permissions | None:
+    if "+" in user_name:  # Django allows it, but in MQTT it is a wildcard
+        return None
     if authenticate(username=user_name, password=password) is None:
         return None
     return Permissions(publish=[f"devices/{user_name}/#"], subscribe=[f"cmd/{user_name}"])
