@@ -181,6 +181,7 @@ class Calls:
         self._warnings.log(
             logging.WARNING, "invalid", subject, text, quote(topic_name), self._handler.name, error
         )
+        self._host.on_failure(f"handler {self._handler.name} for {quote(topic_name)}", error)
         lane.deliveries[0].reject(printable(f"invalid message: {error}"), is_malformed=True)
         self._schedule.remove_first(lane)
 

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import math
 import threading
+import warnings
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -141,6 +142,9 @@ class MqttBroker:
         self._settle()
         history = self._latest_driver.history
         errors, history.hook_errors = history.hook_errors, []
+        unfit, history.unfit_messages = history.unfit_messages, []
+        if unfit and not errors and not self.allow_hook_errors:
+            warnings.warn(f"{unfit[0]}. If the test expects that, pass allow_hook_errors=True.", stacklevel=2)
         if errors and not self.allow_hook_errors:
             method, error = errors[0]
             others = f", and hooks failed {len(errors) - 1} more times" if len(errors) > 1 else ""
@@ -173,6 +177,7 @@ class MqttBroker:
 
     def _forget_hook_errors(self) -> None:
         self._driver.history.hook_errors = []
+        self._driver.history.unfit_messages = []
 
     def _begin_test(self) -> None:
         """Remove the faults and the history that an earlier test left in a shared broker."""

@@ -6,6 +6,7 @@ it is given back, the application's calls to start and stop it do nothing.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -32,6 +33,9 @@ class Loan:
     def __init__(self, app: App | None = None) -> None:
         self._lender = app
         self._cleanup = ExitStack()
+
+    def check_settings(self, config: Config) -> None:
+        """Warn if the test's settings allow what the application's deny."""
 
     def take(self) -> None:
         """Take over the application's object, in the kit's thread."""
@@ -71,6 +75,14 @@ class EmbeddedLoan(Loan):
         super().__init__(app)
         self._broker = app if isinstance(app, Broker) else app.broker
         self._recipe = self._broker._recipe
+
+    def check_settings(self, config: Config) -> None:
+        path = self._recipe.config.acl.file
+        if path and not config.acl.file:
+            text = (
+                f'the test broker ignores the application\'s ACL; pass settings={{"acl.file": {str(path)!r}}}'
+            )
+            warnings.warn(text, stacklevel=2)
 
     def create_broker(self, config: Config, hooks: Sequence[HookBase], clock: Clock, wall: Clock) -> Broker:
         self._broker._assemble(self._recipe.for_test(config, hooks, clock, wall))

@@ -41,6 +41,7 @@ class Driver:
 
     def __init__(self, config: Config, hooks: Sequence[HookBase], real_time: bool, app: object) -> None:
         self._loan = make_loan(app)
+        self._loan.check_settings(config)
         self.config = config
         self.history = History(config)
         self.injector = FaultInjector()

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
+from broker.app.conversion import InvalidValue
 from broker.config import Config
 from broker.core.drop_reporter import REFUSAL_REASONS, drop_explanations
 from broker.errors import MqttError, ReasonCode
@@ -135,6 +136,7 @@ class History(HookBase):
     def __init__(self, config: Config) -> None:
         self._explanations = drop_explanations(config)
         self.hook_errors: list[tuple[str, BaseException]] = []  # with the name of each method
+        self.unfit_messages: list[str] = []  # why each did not reach its handler
         self.changed = asyncio.Event()
         self.from_test: set[int] = set()  # the id() of each message that the test is publishing
         self.clear()
@@ -233,5 +235,10 @@ class History(HookBase):
         )
 
     def record_hook_error(self, method: str, error: BaseException) -> None:
+        if isinstance(error, InvalidValue):
+            text = f"{method} did not run, because the message does not fit: {error}"
+            self.unfit_messages.append(text)
+            self.note(text)
+            return
         self.hook_errors.append((method, error))
         self.note(f"{method} raised {shorten(error)}")

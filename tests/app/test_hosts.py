@@ -19,6 +19,7 @@ from broker import (
     RemoteBroker,
     StoreError,
 )
+from broker.config import load
 from broker.testing import MqttBroker
 from tests.app.support import ANY_PORT
 
@@ -89,6 +90,26 @@ def test_kit_fails_the_test_of_a_failing_handler():
     with pytest.raises(AssertionError, match=text), MqttBroker(app=app) as kit:
         kit.publish("a")
         assert called.wait(30)
+
+
+@pytest.mark.parametrize("form", [Broker, RemoteBroker])
+def test_kit_warns_of_a_message_that_does_not_fit(form):
+    app = form()
+
+    @app.on("a")
+    def control(celsius: float):
+        pass
+
+    with pytest.warns(UserWarning, match="control for 'a' did not run.*number"), MqttBroker(app=app) as kit:
+        kit.publish("a", json={"celsius": 99}, qos=1)
+        kit.wait_for_handlers(within=30)
+
+
+def test_kit_warns_that_it_ignores_the_acl(tmp_path):
+    (tmp_path / "acl").write_text("topic read #\n")
+    app = Broker(load(None, {}, [f"acl.file={tmp_path / 'acl'}"]))
+    with pytest.warns(UserWarning, match="ignores the application's ACL"), MqttBroker(app=app):
+        pass
 
 
 def test_start_can_wait_for_the_previous_process(tmp_path):
