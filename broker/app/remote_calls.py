@@ -35,7 +35,7 @@ class Caller(JobPublisher):
         return ReasonCode.SUCCESS if answer is None else ReasonCode(answer.reason_code)
 
     async def _publish_once(self, message: Message) -> int:
-        """Use the connection of the latest `listen`. On a new one, a request would have an outdated expiry."""
+        """Use the connection of the latest `listen`. On a new one, the expiry would be outdated."""
         assert self._connection is not None
         try:
             answer = await self.send_on(self._connection, _to_packet(message))
