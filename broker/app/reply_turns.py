@@ -12,10 +12,8 @@ knows the tokens, so a device that may merely write to `$reply/#` can hold up no
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 import os
-import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -76,6 +74,8 @@ class ReplyTurns:
     @asynccontextmanager
     async def take(self, reply_topic: str) -> AsyncIterator[None]:
         """Wait for the turn. Afterwards, raise BrokerError if another process has had it too."""
+        import hashlib  # a plain broker does not load it
+
         topic_name = TURN_PREFIX + hashlib.sha256(reply_topic.encode()).hexdigest()[:32]
         try:
             claim = await self._claim(topic_name)
@@ -110,7 +110,7 @@ class ReplyTurns:
                     await sleep(OBJECTION_SECONDS + 2 * (monotonic() - sent_at))
             if not claim.is_opposed:
                 return claim
-            await sleep(random.uniform(0, MAX_RETRY_SECONDS))
+            await sleep(MAX_RETRY_SECONDS * os.urandom(1)[0] / 255)
 
     def receive(self, message: Message) -> None:
         claim = self._claims.get(message.topic_name)
