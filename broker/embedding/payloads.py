@@ -11,7 +11,7 @@ Payload = bytes | bytearray | memoryview | str | float
 
 
 def encode_payload(payload: Payload, value: Any = ...) -> bytes:
-    """Return the bytes for the arguments `payload` and `json`. Raise TypeError or ValueError."""
+    """Return the bytes for the arguments `payload` and `json`. Raise TypeError."""
     if value is not ...:
         if payload not in (b"", ""):
             raise TypeError("pass either payload or json, not both")
@@ -21,24 +21,19 @@ def encode_payload(payload: Payload, value: Any = ...) -> bytes:
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload)
     if isinstance(payload, int | float):
-        return json.dumps(payload).encode()
+        return encode_json(payload)
     raise TypeError(
         f"payload is bytes, str or a number, not {type(payload).__name__}; pass other values as json="
     )
 
 
 def encode_result(result: Any) -> bytes:
-    """Return the answer for the result of a handler. Raise TypeError or ValueError."""
+    """Return the answer for the result of a handler. Raise TypeError."""
     return encode_payload(result) if isinstance(result, Payload) else encode_json(result)
 
 
 def encode_json(value: Any) -> bytes:
-    try:
-        return json.dumps(value, default=_simplify, allow_nan=False).encode()
-    except ValueError as error:
-        if "Out of range float" not in str(error):
-            raise
-        raise ValueError("JSON cannot express nan or inf; send None for a missing number") from None
+    return json.dumps(value, default=_simplify).encode()
 
 
 def _simplify(value: Any) -> Any:

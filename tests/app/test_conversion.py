@@ -276,11 +276,3 @@ def test_return_type_can_be_defined_later():
     if sys.version_info < (3, 14):  # earlier versions evaluate annotations at once
         python = require_tool(str(root / "build/python3.14/bin/python"), "python3.14", install="Python 3.14")
     subprocess.run([python, "-c", LATE_RETURN_TYPE], cwd=root, check=True)
-
-
-@pytest.mark.parametrize("value", [float("nan"), {"a": [float("inf")]}, Reading(float("nan"))])
-@run_async
-async def test_published_json_cannot_have_nan(value):
-    async with Broker(listen=[]) as broker:
-        with pytest.raises(ValueError, match="JSON cannot express nan or inf"):
-            await broker.publish("t", json=value)
