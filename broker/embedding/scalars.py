@@ -27,7 +27,14 @@ class JsonFloat(float):
         self.text = text
 
 
+def _check_spelling(value: Any) -> None:
+    """Python would read the name `1_2` as 12, and the digits of any script as well."""
+    if isinstance(value, str) and ("_" in value or not value.strip().isascii()):
+        raise ValueError
+
+
 def _to_decimal(value: Any) -> Decimal:
+    _check_spelling(value)
     return Decimal(value.text if isinstance(value, JsonFloat) else str(value))
 
 
@@ -38,6 +45,7 @@ def _to_str(value: Any) -> str:
 
 
 def _to_int(value: Any) -> int:
+    _check_spelling(value)
     with suppress(ValueError):
         if isinstance(value, str):
             return int(value)
@@ -52,6 +60,7 @@ def _to_int(value: Any) -> int:
 def _to_float(value: Any) -> float:
     if isinstance(value, bool):
         raise TypeError
+    _check_spelling(value)
     return float(value)
 
 
