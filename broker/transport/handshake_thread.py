@@ -12,10 +12,10 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from queue import Empty, SimpleQueue
-from time import perf_counter, thread_time
 from typing import Any, TypeVar
 
 from broker.runtime.futures import resolve
+from broker.runtime.timing import monotonic, thread_time
 
 T = TypeVar("T")
 Outcome = asyncio.Future[tuple[Any, Exception | None]]
@@ -68,7 +68,7 @@ class HandshakeThread:
             self._jobs = None
 
     def _is_burst(self) -> bool:
-        now = perf_counter()
+        now = monotonic()
         remaining = min(self._excess_seconds, MAX_EXCESS_SECONDS) - (now - self._counted_at) * QUIET_SHARE
         self._excess_seconds = max(remaining, 0.0)
         self._counted_at = now
@@ -103,9 +103,9 @@ class HandshakeThread:
         if jobs is None:
             return
         if self._thread_seconds < MIN_THREAD_SHARE * CHECK_SECONDS:
-            deadline = perf_counter() + CHECK_SECONDS / 2
+            deadline = monotonic() + CHECK_SECONDS / 2
             with contextlib.suppress(Empty):
-                while perf_counter() < deadline and (job := jobs.get_nowait()) is not None:
+                while monotonic() < deadline and (job := jobs.get_nowait()) is not None:
                     self._run_job(job, resolve)
         if not jobs.empty():
             self._schedule_check()
