@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from enum import IntEnum
-from itertools import chain
 from typing import Any, Final, Generic, Literal, TypeVar
 from zlib import crc32
 
@@ -91,7 +90,11 @@ class SharedGroup(Generic[S]):
         start = place = self.next_place if choice == "round_robin" else self._start(choice, key)
         chosen = None
         best: int = REFUSES
-        for at in chain(range(start, len(ring)), range(min(start, len(ring)))):  # a racing leave shrinks it
+        size = len(ring)
+        if start >= size:  # also after a racing leave has shrunk it
+            start = 0
+        for step in range(size):
+            at = (start + step) % size
             member = ring[at]
             if member is None or member[0] is excluding:
                 continue
