@@ -531,7 +531,9 @@ class Broker(Router):
     async def list_users(self, *, listener: str = "") -> list[User]:
         """Return the users in the password file, and those that only have rules in the ACL file.
 
-        Here and in the next methods, *listener* is the address of a listener that has files of its own.
+        Here and in the next methods, *listener* is the address of a listener whose files alone are used.
+        Without it, a listing, a new password and a removal cover the files of all listeners. A change of
+        rules raises BrokerError if it would apply nowhere, or if another ACL file would undo a restriction.
         """
         return await self._in_loop(lambda: self._management.list_users(self._operations.accounts(listener)))
 

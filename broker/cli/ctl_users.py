@@ -65,7 +65,7 @@ def add_actions(add_action: AddAction, table: Table) -> None:
     add("--add", action="store_true", help="keep the present rules too")
     add("--none", action="store_true", help="remove all rules")
     for each in (users, user, importer, rules):
-        each.add_argument("--listener", metavar="ADDRESS", default="", help="use this listener's own files")
+        each.add_argument("--listener", metavar="ADDRESS", default="", help="use only this listener's files")
 
     bans = add_action("bans", "list the bans", partial(_bans, table))
     bans.add_argument("search", metavar="TEXT", nargs="?", default="", help="list only bans with this")
@@ -121,15 +121,18 @@ def _users(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Outp
     )
     files = broker.call("GET", "/common-rules", listener=args.listener)
     default = "(none)" if files["acl_file"] else "(every topic: there is no acl.file)"
+    notes = files.get("notes", [])
+    if notes:
+        default = "(none of its own; see below)"
     rows = [
         each | {"rules": ", ".join(each["rules"]) or default, "banned": each.get("is_banned")}
         for each in users
     ]
     banned = ["banned"] if any(row["banned"] for row in rows) else []
     lines = table(rows, ["user_name", "has_password", *banned, "connections", "rules"])
-    if not files["password_file"]:
-        lines.append("this broker has no auth.password_file")
-    return users, lines
+    if not (files["password_file"] or notes):
+        lines.append(f"this {'listener' if args.listener else 'broker'} has no auth.password_file")
+    return users, [*lines, *notes]
 
 
 def _user(broker: RemoteBroker, args: argparse.Namespace) -> Output:
@@ -148,11 +151,14 @@ def _user(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     if args.change == "add":
         result = broker.call("POST", "/users", body | {"rules": args.rules})
         lines = [f"added {args.name}{_on_nodes(result)}", *result.get("notes", ())]
-        if files["acl_file"] and not (args.rules or files["everyone"] or "notes" in result):
+        if files["acl_file"] and not (args.rules or files["everyone"] or {"notes", "warnings"} & set(result)):
             lines.append("it has no topics of its own yet; grant some with `pybroker ctl rules`")
     else:
         result = broker.call("POST", "/passwords", body)
-        lines = [f"changed the password of {args.name}{_on_nodes(result)}; the old one no longer works"]
+        where = f" on {args.listener}" if args.listener else ""
+        lines = [
+            f"changed the password of {args.name}{_on_nodes(result)}; the old one no longer works{where}"
+        ]
     if args.random:
         return result | {"password": password}, [*lines, f"password: {password}"]
     return result, lines
@@ -181,12 +187,13 @@ def _rules(broker: RemoteBroker, args: argparse.Namespace) -> Output:
         if is_change:
             raise ConfigError("name a user, or use --everyone or --anonymous")
         lines = [f"{who}: {rule}" for who in ("everyone", "anonymous") for rule in common[who]]
-        if not common["acl_file"]:
+        lines += common.get("notes", ())
+        if not (common["acl_file"] or "notes" in common):
             return common, ["there is no acl.file, so every client may use every topic"]
         return common, [*lines, "`pybroker ctl users` lists the rules of the users"]
     if not is_change:
         rules = _describe_subject(broker, args)["rules"]
-        return rules, rules or ["no rules"]
+        return rules, [*(rules or ["no rules"]), *common.get("notes", ())]
     body = {"rules": args.rules, "keep": args.add, "listener": args.listener}
     if args.audience:
         result = broker.call("POST", "/common-rules", body | {"audience": args.audience})

@@ -24,21 +24,21 @@ from broker.core.reload import prepare_all
 from broker.core.revocation import forget_permissions, recheck_sessions
 from broker.core.state import Core
 from broker.errors import AlreadyExists, BrokerError, ConfigError, NotFound
-from broker.mqtt.listeners import Listeners
+from broker.mqtt.listeners import Endpoint, Listeners
 from broker.operations.mounts import check_not_replaced
 from broker.operations.reloading import apply_user_changes
 from broker.runtime.diagnostics import quote
 from broker.runtime.text_files import Lines, edit_lines, in_steps
+from broker.transport.address import parse_address
 
 Audience = Literal["everyone", "anonymous"]
 AUDIENCES: dict[str, Subject] = {"everyone": EVERYONE, "anonymous": None}
 MAX_LISTED = 10
 UNCHANGED = ": nothing was changed"
 SAVED = ": your change is saved and will then apply"
-NO_PASSWORD_FILE = (
-    "this broker has no password file; set auth.password_file and reload, or run `pybroker init`"
-)
-NO_ACL_FILE = "this broker has no ACL file, so every user may use every topic; set acl.file and reload"
+NO_PASSWORD_FILE = "{} has no password file; set auth.password_file and reload, or run `pybroker init`"
+NAME_A_LISTENER = "name one with --listener in `pybroker ctl`, or with `listener` in a call"
+NO_ACL_FILE = "{} has no ACL file, so every user may use every topic; set acl.file and reload"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,7 +47,7 @@ class User:
 
     Attributes:
         user_name: The User Name.
-        has_password: Whether it is in the password file. Otherwise it only has rules.
+        has_password: Whether it is in a password file. Otherwise it only has rules.
         rules: Its own lines of the ACL file without the word `topic`, such as `read sensors/#`.
         connections: The number of its connections.
         is_banned: Whether a ban names it.
@@ -79,37 +79,53 @@ class LoadedFiles(NamedTuple):
 class Accounts:
     """The files of one listener. The caller holds the lock of reloads while it makes a change."""
 
-    def __init__(self, core: Core, listener: str = "") -> None:
+    def __init__(self, core: Core, listener: str | Endpoint = "") -> None:
         """Without *listener*, use the top-level files, or else the only ones. Raise NotFound."""
         self._core = core
         listeners = next(each for each in core.services if isinstance(each, Listeners))
-        authenticators = [*listeners.authenticators.values()]
-        authenticators += [hook for hook in core.hooks.all if isinstance(hook, Authenticator)]
+        self._endpoints = listeners.endpoints
+        of_hooks = [hook for hook in core.hooks.all if isinstance(hook, Authenticator)]
+        authenticators = [*listeners.authenticators.values(), *of_hooks]
         readers = [each.passwords for each in authenticators if each.passwords is not None]
         acl_files = [*core.access.grants.sources.files.values()] if core.access.grants else []
-        acls = [each for each in (*acl_files, *core.hooks.all) if isinstance(each, AclFile)]
+        acl_hooks = [each for each in core.hooks.all if isinstance(each, AclFile)]
+        acls = [each for each in acl_files if isinstance(each, AclFile)] + acl_hooks
         password_path = core.config.auth.password_file or _only({each.path for each in readers})
         acl_path = core.config.acl.file or _only({each.path for each in acls})
         self._policies = [each.policy for each in listeners.endpoints]
         if core.access.unbound_listeners or not self._policies:
             self._policies.append(core.access.default_policy)
         self._all_policies = self._policies
+        self.url = ""  # of the listener, for messages
+        self.listener = listener if isinstance(listener, str) else listener.settings.address
         if listener:
-            endpoint = next((e for e in listeners.endpoints if listener in (e.url, e.settings.address)), None)
-            if endpoint is None:
-                addresses = ", ".join(each.url for each in listeners.endpoints)
-                raise NotFound(f"there is no listener {quote(listener)}; choose from {addresses}")
-            password_path = endpoint.settings.auth.password_file
-            acl_path = endpoint.acl_path
+            endpoint = _find_endpoint(self._endpoints, listener) if isinstance(listener, str) else listener
+            hook_paths = {each.passwords.path for each in of_hooks if each.passwords is not None}
+            password_path = endpoint.settings.auth.password_file or _only(hook_paths)
+            acl_path = endpoint.acl_path or _only({each.path for each in acl_hooks})
             self._policies = [endpoint.policy]
-        self._is_ambiguous = not listener and bool((readers and not password_path) or (acls and not acl_path))
+            self.url = _url_of(endpoint)
+        self._has_other_passwords = not listener and bool(readers)
+        self._has_other_rules = not listener and bool(acls)
         self._readers: list[Passwords] = [each for each in readers if each.path == password_path]
         self._other_readers = [each for each in readers if each.path != password_path]
         self._all_acls = acls
         self.changed_lines: list[ChangedLine] = []
         self._acls = [each for each in acls if acl_path and each.is_at(acl_path)]
 
+    def of_each_listener(self) -> list[Accounts]:
+        found = [Accounts(self._core, each) for each in self._endpoints]
+        return [*found, Accounts(self._core)] if self._core.access.unbound_listeners else found
+
     # ---- reading
+
+    @property
+    def paths(self) -> tuple[str | None, str | None]:
+        return self.password_path, self.acl_path
+
+    @property
+    def admits_anonymous(self) -> bool:
+        return any(each.anonymous != "never" or each.asks_for_certificates for each in self._policies)
 
     @property
     def password_path(self) -> str | None:
@@ -125,21 +141,6 @@ class Accounts:
         yield from hashes
         if self._acls:
             yield from (name for name in self._acls[0].rule_set.user_names() if name not in hashes)
-
-    def find_user(self, user_name: str) -> User | None:
-        has_password = bool(self._readers) and user_name in self._readers[0].hashes
-        rules = self.rules_of(user_name)
-        if not (has_password or rules):
-            return None
-        connections = self._core.access.users.get(user_name, 0)
-        is_banned = self._core.access.bans.of_user(user_name) is not None
-        return User(
-            user_name=user_name,
-            has_password=has_password,
-            rules=rules,
-            connections=connections,
-            is_banned=is_banned,
-        )
 
     def rules_of(self, subject: Subject) -> list[str]:
         found = self._acls[0].rule_set.rules_of(subject) if self._acls else ()
@@ -259,17 +260,18 @@ class Accounts:
             await self._read_passwords(outcome)
 
     def require_password_file(self) -> str:
-        return self._require(self.password_path, NO_PASSWORD_FILE)
+        return self._require(self.password_path, self._has_other_passwords, NO_PASSWORD_FILE)
 
     def require_acl_file(self) -> str:
-        return self._require(self.acl_path, NO_ACL_FILE)
+        return self._require(self.acl_path, self._has_other_rules, NO_ACL_FILE)
 
-    def _require(self, path: str | None, advice: str) -> str:
-        if path is None:
-            raise BrokerError(
-                "the listeners have different files; name one" if self._is_ambiguous else advice
-            )
-        return path
+    def _require(self, path: str | None, is_ambiguous: bool, advice: str) -> str:
+        if path is not None:
+            return path
+        if is_ambiguous:
+            addresses = ", ".join(map(_url_of, self._endpoints))
+            raise BrokerError(f"the listeners have different files; {NAME_A_LISTENER}: {addresses}")
+        raise BrokerError(advice.format(f"the listener {self.url}" if self.url else "this broker"))
 
     async def _edit(self, path: str, change: Callable[[Lines], list[ChangedLine]]) -> list[ChangedLine]:
         changed: list[ChangedLine] = []
@@ -303,6 +305,22 @@ class Accounts:
             raise ConfigError(f"{error}; repair that line and reload{outcome}") from None
         self._core.flush_pending()
         apply()
+
+
+def _find_endpoint(endpoints: Sequence[Endpoint], address: str) -> Endpoint:
+    """Accept the short forms that the settings accept. Raise NotFound."""
+    spellings = {address}
+    with contextlib.suppress(ConfigError):
+        spellings.add(str(parse_address(address)))
+    for each in endpoints:
+        if spellings & {each.url, each.settings.address}:
+            return each
+    addresses = ", ".join(map(_url_of, endpoints))
+    raise NotFound(f"there is no listener {quote(address)}; choose from {addresses}")
+
+
+def _url_of(endpoint: Endpoint) -> str:
+    return endpoint.url or endpoint.settings.address
 
 
 def check_writable(path: str) -> None:

@@ -23,7 +23,8 @@ from broker.topic.name import check_topic_filter, check_topic_name, split_share
 from broker.topic.subscription import Subscription
 
 if TYPE_CHECKING:
-    from broker.operations.accounts import Accounts, User
+    from broker.operations.account_scope import AccountScope
+    from broker.operations.accounts import User
 
 T = TypeVar("T")
 
@@ -135,7 +136,7 @@ class Management:
         found = [describe_device(self._core, each) async for each in _in_steps(list(device_ids(self._core)))]
         return list(filter(None, found))
 
-    async def list_users(self, accounts: Accounts) -> list[User]:
+    async def list_users(self, accounts: AccountScope) -> list[User]:
         found = [accounts.find_user(each) async for each in _in_steps(list(accounts.user_names()))]
         return list(filter(None, found))
 

@@ -20,7 +20,7 @@ from broker.runtime.threads import wait_despite_cancellation
 
 if TYPE_CHECKING:
     from broker.operations.access_record import AccessRecord
-    from broker.operations.accounts import Accounts
+    from broker.operations.account_scope import AccountScope
     from broker.operations.node_requests import NodeRequests
     from broker.operations.reloading import ReloadResult
 
@@ -110,10 +110,10 @@ class Operations(Service):
 
     # ---- users and rules
 
-    def accounts(self, listener: str) -> Accounts:
-        from broker.operations.accounts import Accounts
+    def accounts(self, listener: str) -> AccountScope:
+        from broker.operations.account_scope import AccountScope
 
-        return Accounts(self._core, listener)
+        return AccountScope(self._core, listener)
 
     async def change_users(self, action: str, **arguments: Any) -> Json:
         """Run a method of `UserChanges` on every node, and return its report. Raise BrokerError."""
@@ -146,7 +146,8 @@ class Operations(Service):
                 await changes.run(action, arguments)
             finally:
                 if self._record is not None:
-                    await self._record.save(listener, changes.accounts.changed_lines)
+                    for each in changes.scope.covered:
+                        await self._record.save(each.listener, each.changed_lines)
             return changes.report
 
         return await self._run_alone(change)
@@ -173,7 +174,7 @@ class Operations(Service):
 
         async def reload() -> ReloadResult:
             restored = [] if self._record is None else await self._record.prepare_reload()
-            before = self.accounts("").loaded_files()
+            before = self.accounts("").chosen.loaded_files()
             try:
                 result = await Reloader(core, self._add_services).reload(running(), read_settings, on_applied)
             except ConfigError as error:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
 
@@ -22,6 +22,7 @@ from broker.core.ban_service import BanService
 from broker.embedding.arguments import check_text, wrong_type
 from broker.errors import AlreadyExists, BrokerError, ConfigError, NotFound
 from broker.mqtt.state import MqttState
+from broker.operations.account_scope import AccountScope
 from broker.operations.accounts import (
     AUDIENCES,
     MAX_LISTED,
@@ -86,14 +87,15 @@ class UserChanges:
     def __init__(self, core: MqttState, listener: str) -> None:
         self._core = core
         self._bans = next(each for each in core.services if isinstance(each, BanService))
-        self.accounts = Accounts(core, listener)
+        self.scope = AccountScope(core, listener)
+        self.accounts = self.scope.chosen
         self.report: dict[str, Any] = {"status": "changed"}  # with `notes` and `warnings`, if there are any
 
     async def run(self, action: str, arguments: dict[str, Any]) -> None:
         """Call the method *action*, and report what else has changed because it read the files again."""
         before = self.accounts.loaded_files()
         await getattr(self, action)(**arguments)
-        own = {line.subject for line in self.accounts.changed_lines}
+        own = {line.subject for each in self.scope.covered for line in each.changed_lines}
         own.add(
             AUDIENCES[arguments["audience"]] if "audience" in arguments else arguments.get("user_name", "")
         )
@@ -108,9 +110,12 @@ class UserChanges:
         log.warning("%s", text)
         self.report.setdefault("warnings", []).append(text)
 
-    def _warn_about_mistakes(self, subject: Subject, rules: Sequence[str]) -> None:
-        for text in islice(mistakes_in_rules(subject, rules), MAX_LISTED):
+    def _warn_all(self, texts: Iterable[str]) -> None:
+        for text in texts:
             self._warn(text)
+
+    def _warn_about_mistakes(self, subject: Subject, rules: Sequence[str]) -> None:
+        self._warn_all(islice(mistakes_in_rules(subject, rules), MAX_LISTED))
 
     async def add_user(self, user_name: str, password: str, rules: Sequence[str]) -> None:
         """Write the rules first, so that a crash cannot leave a user without its `deny` rules."""
@@ -118,13 +123,14 @@ class UserChanges:
         check_user_name(user_name)
         path = accounts.require_password_file()
         rules = normalize_rules(rules)
+        gaps = self.scope.check_rules(user_name, rules, (), is_new=True)
         if rules:
             accounts.require_acl_file()
         await accounts.read_again(UNCHANGED)  # another program may have added the user
         if accounts.hash_of(user_name) not in (None, password):
             raise AlreadyExists(f"{path} has a user {quote(user_name)} already")
         check_writable(path)
-        earlier = [each for each in accounts.rules_of(user_name) if each not in rules]
+        earlier = [each for each in self.scope.rules_of(user_name, is_new=True) if each not in rules]
         if rules:
             await accounts.write_rules(user_name, rules, [])
         await accounts.write_password(user_name, password, is_new=True)
@@ -133,15 +139,15 @@ class UserChanges:
         if earlier:
             self._note(f"{quote(user_name)} keeps {_summarize(earlier)}, which the ACL file already had")
         self._warn_about_mistakes(user_name, rules)
-        for text in accounts.warn_about_nested_names([user_name]):
-            self._warn(text)
+        self._warn_all([*gaps, *self.scope.other_passwords(user_name, [accounts])])
+        self._warn_all(accounts.warn_about_nested_names([user_name]))
         await self._readmit(user_name)
 
     async def import_users(
         self, users: Sequence[str], entries: Sequence[str], update: bool, check: bool
     ) -> None:
         """See `UserImport.prepare`; *entries* are its rules. With *check*, only report what would change."""
-        change = UserImport(self.accounts)
+        change = UserImport(self.scope)
         await change.prepare(users, entries, update)
         rule_count = sum(map(len, change.rules.values()))
         if not check and (change.hashes or change.rules):
@@ -159,8 +165,18 @@ class UserChanges:
 
     async def set_password(self, user_name: str, password: str) -> None:
         check_user_name(user_name)
-        await self.accounts.write_password(user_name, password, is_new=False)
+        files = self._writable_password_files(user_name) or [self.accounts]
+        for each in files:
+            await each.write_password(user_name, password, is_new=False)
         log.info("changed the password of the user %s", quote(user_name))
+        self._warn_all(self.scope.other_passwords(user_name, files))
+
+    def _writable_password_files(self, user_name: str) -> list[Accounts]:
+        """Return the files that have the user. Raise BrokerError before any of them is changed."""
+        files = self.scope.password_files(user_name)
+        for each in files:
+            check_writable(each.require_password_file())
+        return files
 
     async def delete_user(self, user_name: str) -> None:
         """Cut the user off first, even if the ACL file is broken. Its wills still need its rules."""
@@ -168,19 +184,21 @@ class UserChanges:
         clients = Disconnector(self._core)
         methods = accounts.other_login_methods(user_name)
         elsewhere = accounts.other_login_methods(user_name, anywhere=True)
-        elsewhere += [f"its password in {path}" for path in accounts.other_password_files(user_name)]
+        if accounts.listener:
+            elsewhere += [f"its password in {path}" for path in accounts.other_password_files(user_name)]
         is_cut_off = bool(methods) or not elsewhere
         sessions = clients.sessions_of(user_name) if is_cut_off else []
-        if not (accounts.find_user(user_name) or sessions):
+        if not (self.scope.find_user(user_name) or sessions):
             await self._require_user(user_name, methods)
-        if accounts.password_path and accounts.hash_of(user_name):
-            check_writable(accounts.password_path)
+        files = self._writable_password_files(user_name)
+        if accounts.password_path and accounts not in files:  # the user may have been added by hand
+            files.append(accounts)
         try:
             if methods:  # first, because a callback decides about a name that has no password
                 await self._ban(user_name, methods)
         finally:
-            if accounts.password_path:
-                await accounts.write_password(user_name, None)
+            for each in files:
+                await each.write_password(user_name, None)
         self.report["status"] = "removed"
         log.info("removed the user %s", quote(user_name))
         if not is_cut_off:
@@ -192,17 +210,21 @@ class UserChanges:
                 self._note(f"ended the sessions of {quote(user_name)}: {list_briefly(sessions)}")
             if queued:
                 self._note(f"messages that were waiting in them: {queued}")
-        if accounts.acl_path:
+        for each in self.scope.acl_files(user_name):
             try:
-                await self._delete_rules(user_name, keeps_denials=bool(elsewhere))
+                await self._delete_rules(each, user_name, keeps_denials=bool(elsewhere))
             except BrokerError as error:
                 raise type(error)(f"the user can no longer log in, but its rules remain: {error}") from None
 
     async def _require_user(self, user_name: str, methods: list[str]) -> None:
-        await self.accounts.read_again(UNCHANGED)
-        if self.accounts.find_user(user_name):
+        for each in self.scope.covered:
+            await each.read_again(UNCHANGED)
+        if self.scope.find_user(user_name):
             return
         if not methods:
+            paths = sorted({each.password_path for each in self.scope.covered if each.password_path})
+            if len(paths) > 1:
+                raise NotFound(f"there is no user {quote(user_name)} in {' or '.join(paths)}")
             raise NotFound(f"{self.accounts.require_password_file()} has no user {quote(user_name)}")
         raise NotFound(
             f"there is no user {quote(user_name)} with a password, rules or a session; to keep that name "
@@ -231,10 +253,10 @@ class UserChanges:
         if not is_stored:
             self._warn(f"the ban of {quote(user_name)} is not stored, so a restart ends it (store.path)")
 
-    async def _delete_rules(self, user_name: str, keeps_denials: bool) -> None:
-        await self.accounts.read_again()
-        kept = [each for each in self.accounts.rules_of(user_name) if keeps_denials and is_denial(each)]
-        if removed := await self.accounts.write_rules(user_name, kept, None):
+    async def _delete_rules(self, accounts: Accounts, user_name: str, keeps_denials: bool) -> None:
+        await accounts.read_again()
+        kept = [each for each in accounts.rules_of(user_name) if keeps_denials and is_denial(each)]
+        if removed := await accounts.write_rules(user_name, kept, None):
             self._note(f"removed {_summarize(removed)} of {quote(user_name)}")
         if kept:
             self._note(f"kept {_summarize(kept)} of {quote(user_name)}, which restrict its other logins")
@@ -270,9 +292,11 @@ class UserChanges:
         self, subject: Subject, whom: str, rules: Sequence[str], old: Sequence[str] | None
     ) -> None:
         old = None if old is None else normalize_rules(old)
+        gaps = self.scope.check_rules(subject, normalize_rules(rules), old)
         removed = await self.accounts.write_rules(subject, normalize_rules(rules), old)
         log.info("gave %s %s", whom, _summarize(self.accounts.rules_of(subject)))
         self._warn_about_mistakes(subject, normalize_rules(rules))
+        self._warn_all(gaps)
         if grants := [each for each in removed if not is_denial(each)]:
             self._note(f"removed {_summarize(grants)} of {whom}")
         if denials := [each for each in removed if is_denial(each)]:

@@ -16,6 +16,7 @@ from broker.auth.hashes import parse_hash
 from broker.auth.password_file import check_user_name
 from broker.core.bans import BanTable
 from broker.errors import AlreadyExists, BrokerError, ConfigError
+from broker.operations.account_scope import AccountScope
 from broker.operations.accounts import MAX_LISTED, SAVED, UNCHANGED, Accounts, check_writable, list_briefly
 from broker.runtime.diagnostics import quote
 from broker.runtime.text_files import in_steps
@@ -25,13 +26,18 @@ from broker.runtime.text_files import in_steps
 class UserImport:
     """What an import changes. Call `prepare`, and then `apply`."""
 
-    accounts: Accounts
+    scope: AccountScope
     hashes: dict[str, str] = field(default_factory=dict)  # of the new users
     rules: dict[str, list[str]] = field(default_factory=dict)  # those that the file lacks
     existing: list[str] = field(default_factory=list)
     _differing: list[str] = field(default_factory=list)  # existing users that do not get their rules
     _prepared: list[str] = field(default_factory=list)  # new users that have other rules already
     _mistakes: list[str] = field(default_factory=list)
+    _gaps: dict[str, None] = field(default_factory=dict)  # warnings about other listeners
+
+    @property
+    def accounts(self) -> Accounts:
+        return self.scope.chosen
 
     async def prepare(self, users: Sequence[str], rules: Sequence[str], update: bool) -> None:
         """Compare `NAME:HASH` and `NAME:RULE` entries with the files. Raise BrokerError.
@@ -59,8 +65,11 @@ class UserImport:
                 self.existing.append(name)
             else:
                 self.hashes[name] = hashes[name]
-                if present.difference(wanted):
+                if set(self.scope.rules_of(name, is_new=True)).difference(wanted):
                     self._prepared.append(name)
+                self._gaps |= dict.fromkeys(self.scope.other_passwords(name, [self.accounts]))
+            if update or not stored:
+                self._gaps |= dict.fromkeys(self.scope.check_rules(name, list(wanted), (), is_new=True))
             if missing and stored and not update:
                 self._differing.append(name)
             elif missing:
@@ -96,6 +105,7 @@ class UserImport:
             yield f"the existing users {names} lack some of these rules; --update adds them"
         if banned := [name for name in self.hashes if bans.of_user(name)]:
             yield f"the users {list_briefly(banned)} stay banned; lift that with `pybroker ctl unban --user`"
+        yield from list(self._gaps)[:MAX_LISTED]
         yield from self.accounts.warn_about_nested_names(self.hashes)
         yield from list(dict.fromkeys(self._mistakes))[:MAX_LISTED]
 

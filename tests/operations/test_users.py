@@ -5,6 +5,7 @@ import logging
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -132,6 +133,58 @@ async def test_listener_with_its_own_files():
     assert Path("other").read_text() == ""
 
 
+def with_listeners(*files):
+    """Return settings with a listener for each pair of files. All have ann, and `other` has eve too."""
+    Path("other").write_text(entry("ann") + entry("eve"))
+    Path("own").write_text(RULES)
+    table = '[[listeners]]\naddress = "127.0.0.1:0"\nauth.password_file = "{}"\nacl.file = "{}"\n'
+    return "".join(table.format(*each) for each in files)
+
+
+@run_async
+async def test_listing_password_and_removal_cover_every_listener():
+    async with make_broker(BOTH + with_listeners(("other", "own"))) as broker:
+        users = await broker.list_users()
+        assert [each.user_name for each in users if each.has_password] == ["ann", "bob", "eve"]
+        await broker.set_password("ann", "new", iterations=1)
+        assert [await login(broker, "ann", "new", listener=n) for n in (0, 1)] == ["ann", "ann"]
+        await broker.delete_user("ann")
+        await broker.delete_user("eve")
+        assert [each.user_name for each in await broker.list_users()] == ["bob"]
+    assert "ann" not in "".join(Path(name).read_text() for name in ("other", "own", "rules"))
+
+
+@pytest.mark.parametrize(
+    ("files", "change", "is_refused"),
+    [
+        (("passwords", "own"), ("set_rules", "ann", []), True),
+        (("passwords", "own"), ("set_rules", "bob", ["deny a"]), True),
+        (("passwords", "own"), ("set_common_rules", "everyone", ["deny a"]), True),
+        (("passwords", "own"), ("add_user", "zoe", "x", ["deny a"]), True),
+        (("other", "own"), ("set_rules", "eve", ["read a"]), True),
+        (("other", ""), ("set_rules", "eve", ["read a"]), True),
+        (("passwords", "own"), ("set_rules", "bob", ["read a"]), False),
+        (("passwords", ""), ("set_rules", "ann", []), False),
+        (("passwords", ""), ("add_user", "zoe", "x"), False),
+        (("other", "rules"), ("add_user", "eve", "x"), False),
+    ],
+)
+@run_async
+async def test_change_that_misses_a_listener_is_refused_or_names_it(files, change, is_refused, caplog):
+    async with make_broker(BOTH + with_listeners(files)) as broker:
+        call = partial(getattr(broker, change[0]), *change[1:])
+        if change[0] == "add_user":
+            call = partial(call, iterations=1)
+        if is_refused:
+            with pytest.raises(BrokerError, match=f"not apply on the listener {broker.addresses[1]}"):
+                await call()
+            assert Path("rules").read_text() == RULES and "zoe" not in Path("passwords").read_text()
+            await call(listener=broker.addresses[0].removeprefix("tcp://"))
+        else:
+            await call()
+        assert f"the listener {broker.addresses[1]}" in caplog.text
+
+
 @pytest.mark.parametrize(
     ("subject", "applies"),
     [
@@ -205,7 +258,7 @@ async def test_user_of_another_listener_keeps_its_restrictions(caplog):
     Path("other").write_text(entry("ann"))
     async with make_broker(BOTH + '[[listeners]]\naddress = 0\nauth.password_file = "other"') as broker:
         await broker.set_common_rules("everyone", ["#"])
-        await broker.delete_user("ann")
+        await broker.delete_user("ann", listener=broker.addresses[0])
         async with connected(broker, "ann", "ann-secret", listener=1) as client:
             assert [await client.publish(topic, qos=1) for topic in ("a", "locks/1")] == [0x10, REFUSED]
     assert "'ann' can still use another listener" in caplog.text

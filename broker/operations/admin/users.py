@@ -23,8 +23,12 @@ USER = record(
     user_name=STRING, has_password=BOOLEAN, rules=array(STRING), connections=INTEGER, is_banned=BOOLEAN
 )
 ACCESS = record(
-    password_file=nullable(STRING), acl_file=nullable(STRING), everyone=array(STRING), anonymous=array(STRING)
-)
+    password_file=nullable(STRING),
+    acl_file=nullable(STRING),
+    everyone=array(STRING),
+    anonymous=array(STRING),
+    notes=array(STRING),
+) | {"required": ["password_file", "acl_file", "everyone", "anonymous"]}
 DONE = record(status=STRING, notes=array(STRING), warnings=array(STRING)) | {"required": ["status"]}
 IMPORTED = record(
     status=STRING,
@@ -64,7 +68,7 @@ class UserRoutes:
 
     @route("GET", f"{API}/users", page_of(USER), Field("search", "Part of a name.", ""), LISTENER, *PAGING)
     async def list_users(self, search: str, listener: str, limit: int, cursor: str) -> Json:
-        """List the users in the password file, and those that only have access rules."""
+        """List the users in the password files, and those that only have access rules."""
         accounts = self._operations.accounts(listener)
 
         def select(user_name: str) -> Iterator[User]:
@@ -121,8 +125,11 @@ class UserRoutes:
         """Name the files, and list the patterns for every client and the rules for anonymous ones."""
         from broker.operations.accounts import AUDIENCES
 
-        accounts = self._operations.accounts(listener)
+        scope = self._operations.accounts(listener)
+        accounts = scope.chosen
         rules = {audience: accounts.rules_of(subject) for audience, subject in AUDIENCES.items()}
+        if notes := scope.describe_listeners():
+            rules["notes"] = notes
         return {"password_file": accounts.password_path, "acl_file": accounts.acl_path, **rules}
 
     @route(

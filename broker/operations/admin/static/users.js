@@ -47,7 +47,7 @@ function showRules(field, rules) {
 }
 
 function describeRules({ rules }) {
-  if (!files.acl_file) return "every topic";
+  if (!files.acl_file && !files.notes) return "every topic";
   return rules.length ? rules.map(rule => html("span", { class: "mono lines rule" }, rule)) : "none of its own";
 }
 
@@ -83,7 +83,7 @@ function openDialog(user) {
   showRules(rulesForm.elements.rules, user.rules);
   byId("user-password").elements.user_name.value = user.user_name;
   rulesForm.hidden = !files.acl_file;
-  byId("user-password").hidden = !files.password_file;
+  byId("user-password").hidden = !files.password_file && !user.has_password;
   byId("user-password").querySelector("button").textContent = user.has_password ? "Change password" : "Set password";
   byId("user-result").value = "";
   dialog.showModal();
@@ -111,8 +111,10 @@ export function offerBan(clientId) {
 
 export async function refresh() {
   files = await get("common-rules");
-  byId("no-password-file").hidden = Boolean(files.password_file);
-  byId("no-acl-file").hidden = Boolean(files.acl_file);
+  byId("no-password-file").hidden = Boolean(files.password_file || files.notes);
+  byId("no-acl-file").hidden = Boolean(files.acl_file || files.notes);
+  byId("listener-files").hidden = !files.notes;
+  byId("listener-files").textContent = report("The listeners have different files.", files);
   addForm.hidden = byId("show-user-add").hidden = !files.password_file;
   commonForm.hidden = addForm.elements.rules.parentElement.hidden = !files.acl_file;
   for (const audience of ["everyone", "anonymous"]) {
