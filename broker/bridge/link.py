@@ -203,14 +203,14 @@ class Link:
                 tasks.create_task(receiver.run())
                 await self._publish_local_state()
                 await self._publish_remote_state(connection)
-                await self._subscribe(connection, two_way=False)
+                await self._subscribe(connection, receiver, two_way=False)
                 await self._synchronize(connection)
                 sender = Sender(context, self.outbox, connection)
                 sender.start()
                 tasks.create_task(self._tick(sender))
                 # Subscribing fetches retained messages, which must not replace newer ones in the backlog.
                 await sender.caught_up
-                await self._subscribe(connection, two_way=True)
+                await self._subscribe(connection, receiver, two_way=True)
                 while self._requests.problems():
                     await sleep(TICK_SECONDS)
                     await self._requests.retry_forbidden(connection)
@@ -258,24 +258,31 @@ class Link:
             )
             await self._requests.make(connection, {f"publish its state on {topic_name!r}": publish})
 
-    async def _subscribe(self, connection: OutgoingConnection, two_way: bool) -> None:
+    async def _subscribe(self, connection: OutgoingConnection, receiver: Receiver, two_way: bool) -> None:
         """Subscribe even if the session exists, which also fetches the current retained messages."""
         context = self.context
         levels: dict[str, int] = {}
         for rule in context.incoming_rules.all:
             if rule.is_two_way == two_way:
                 levels[rule.subscription] = max(rule.qos, levels.get(rule.subscription, 0))
+        if levels:
+            await receiver.take_backlog()
         # One filter in each packet, because some services limit their number.
         requests = {
-            _name_subscription(topic_filter): partial(self._subscribe_to, connection, topic_filter, qos)
+            _name_subscription(topic_filter): partial(
+                self._subscribe_to, connection, receiver, topic_filter, qos
+            )
             for topic_filter, qos in levels.items()
         }
         await self._requests.make(connection, requests)
 
-    async def _subscribe_to(self, connection: OutgoingConnection, topic_filter: str, qos: int) -> None:
+    async def _subscribe_to(
+        self, connection: OutgoingConnection, receiver: Receiver, topic_filter: str, qos: int
+    ) -> None:
         no_local = not topic_filter.startswith("$share/")  # [MQTT-3.8.3-4]
         qos = min(qos, connection.limits.maximum_qos)
-        answer = await connection.subscribe([SubscribeRequest(topic_filter, qos, no_local, True)])
+        properties = receiver.fetches.begin(topic_filter)
+        answer = await connection.subscribe([SubscribeRequest(topic_filter, qos, no_local, True)], properties)
         if answer.reason_codes[0] >= FIRST_FAILURE_CODE:
             reason = describe_reason(answer.reason_codes[0], answer.properties)
             self.context.refused_filters[topic_filter] = reason

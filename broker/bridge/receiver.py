@@ -10,11 +10,13 @@ import asyncio
 import zlib
 from collections import deque
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, Final
 
 from broker.bridge.context import BridgeContext
+from broker.bridge.fetches import Fetches
 from broker.bridge.output import GatedOutput
 from broker.bridge.retries import PATIENCE_SECONDS
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt
@@ -40,6 +42,8 @@ from broker.store.waiters import FutureWaiter
 from broker.topic.name import check_topic_name
 
 MAX_RETRY_DELAY_SECONDS: Final = 1.0
+BACKLOG_SECONDS: Final = 2.0  # the longest wait for the end of the remote backlog
+BACKLOG_PAUSE_SECONDS: Final = 0.05
 
 Waits = Sequence[asyncio.Future[Any]]  # what the acknowledgement of a message waits for
 
@@ -82,7 +86,25 @@ class Receiver:
         self._note_prefix = f"{context.note_key}/received/"
         self._output = GatedOutput(connection, core.journal)
         self._retained_full_since = inf
+        connack = connection.connack
+        has_identifiers = context.is_v5 and connack.properties.get("subscription_identifier_available", 1)
+        self.fetches = Fetches(core.clock, bool(has_identifiers), connack.session_present)
+        self._is_idle = True
+        self._steps = 0  # batches and releases so far
         connection.on_release = self._release
+
+    async def take_backlog(self) -> None:
+        """Wait briefly for what the remote session has queued, if it would look like fetched messages."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(BACKLOG_SECONDS):
+                while self.fetches.may_confuse_backlog:
+                    steps = self._steps
+                    was_idle = self._is_idle
+                    await self._connection.ping()
+                    if was_idle and steps == self._steps:
+                        self.fetches.may_confuse_backlog = False
+                    else:
+                        await sleep(BACKLOG_PAUSE_SECONDS)
 
     def forget_session(self) -> None:
         for key, _ in self._notes.items_with_prefix(self._note_prefix):
@@ -90,6 +112,7 @@ class Receiver:
 
     def _release(self, packet_id: int) -> None:
         """Answer PUBREL, even for an unknown identifier. The remote broker may use it again afterwards."""
+        self._steps += 1
         journal = self._journal
         changes = journal.change_count
         self._notes.delete(f"{self._note_prefix}{packet_id}")
@@ -100,7 +123,10 @@ class Receiver:
         """Take messages until the connection ends."""
         context = self._context
         while True:
+            self._is_idle = True
             pending = deque(await self._connection.receive())
+            self._is_idle = False
+            self._steps += 1
             while (failure := await self._publish(pending)) is not None:
                 topic = quote(pending[0].topic_name)
                 context.incoming_problem = f"cannot take incoming messages, the first on {topic}: {failure}"
@@ -150,9 +176,13 @@ class Receiver:
             if message is None:
                 return ()
             context.core.flush_pending()
-            if message.retain:
-                self._check_retained_quota(message)
-            result = self._commit(message)
+            result: Receipt | Awaitable[Receipt]
+            if self.fetches.is_repeat(packet, message, context.core.retained.get):
+                result = self._publishing.duplicate_receipt()
+            else:
+                if message.retain:
+                    self._check_retained_quota(message)
+                result = self._commit(message)
             receipt = result if isinstance(result, Receipt) else await result
         except MqttError as refusal:
             if remote.qos and isinstance(refusal, QuotaExceeded | StoreUnavailable):

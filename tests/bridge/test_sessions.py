@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from broker import Config
+from broker import Config, HookBase
 from broker.cli.main import main
 from broker.config import Limits, Store
 from broker.errors import StoreError
@@ -283,6 +283,38 @@ def test_a_retained_value_that_changed_at_the_remote_broker_is_fetched(site, ver
     local = site.client(edge.port(), "i/t")
     relay.cut()
     assert local.payloads(1) == [b"new"]
+
+
+@versions
+@pytest.mark.parametrize(
+    ("direction", "qos", "during_outage"),
+    [("in", 1, []), ("both", 2, []), ("in", 1, [b"7", b"8"]), ("in", 2, [b"7"] * 25 + [b"8"])],
+)
+def test_each_retained_reading_arrives_once(site, tmp_path, version, direction, qos, during_outage):
+    class Readings(HookBase):
+        def on_taken(self, client, message, dup, origin):
+            taken.append(message.payload)
+
+    def start():
+        rule = topic("m/#", direction, qos=qos)
+        return site.bridged(port, rule, store=tmp_path / "db", version=version, hooks=[Readings()])
+
+    taken = []
+    port = site.mosquitto()
+    remote = site.client(port)
+    remote.publish("m/a", "7", qos, True)
+    edge = start()
+    wait_until(lambda: gauge(edge, "received"))
+    edge.close()
+    for payload in during_outage:
+        remote.publish("m/a", payload, qos, True)
+    start()
+    site.wait_for_log(f"edge {qos} m/#", 2)
+    latest = [b"7", *during_outage][-1]
+    for payload in (latest, b"end"):
+        remote.publish("m/a", payload, qos, True)
+    wait_until(lambda: b"end" in taken)
+    assert taken == [b"7", *during_outage, latest, b"end"]
 
 
 @versions

@@ -1,0 +1,102 @@
+"""Recognizes the retained messages that a SUBSCRIBE fetches, so that an unchanged one is not routed again.
+
+A bridge asks for Retain As Published, so RETAIN alone does not tell a fetched message from a new one with the
+same value. But a SUBSCRIBE fetches one message for each topic, ahead of that topic's later ones. The messages
+that the remote session queued earlier come first. They lack the new Subscription Identifier, and where there
+are no identifiers, the bridge takes them before it subscribes.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from broker.packet.message import Message
+from broker.packet.packets import NO_PROPERTIES, Properties, Publish
+from broker.topic.match import match
+
+MAX_IDENTIFIER: Final = 268_435_455  # [MQTT5 3.8.2.1.2]
+QUIET_SECONDS: Final = 5.0  # the end of a fetch is not marked, so it counts as over after this pause
+EXPIRY_TOLERANCE_SECONDS: Final = 5.0
+
+
+@dataclass
+class Fetch:
+    topic_filter: str
+    identifier: int  # 0 for none
+    seen_topics: set[str] = field(default_factory=set)
+
+
+class Fetches:
+    """The fetches of one connection."""
+
+    def __init__(self, clock: Callable[[], float], has_identifiers: bool, has_session: bool) -> None:
+        self._clock = clock
+        self._has_identifiers = has_identifiers
+        self.may_confuse_backlog = has_session and not has_identifiers
+        self._fetches: list[Fetch] = []
+        self._identifiers: set[int] = set()
+        self._ends_at = 0.0
+
+    def begin(self, topic_filter: str) -> Properties:
+        """Return the properties for a SUBSCRIBE that is about to be sent."""
+        identifier = random.randint(1, MAX_IDENTIFIER) if self._has_identifiers else 0
+        self._identifiers.add(identifier)
+        if not topic_filter.startswith("$share/"):  # which fetches nothing
+            self._fetches.append(Fetch(topic_filter, identifier))
+        self._ends_at = self._clock() + QUIET_SECONDS
+        return {"subscription_identifier": identifier} if identifier else NO_PROPERTIES
+
+    def is_repeat(
+        self, packet: Publish, message: Message, find: Callable[[str, float], Message | None]
+    ) -> bool:
+        """Return True if *packet* was fetched, and *find* has its local form *message* already."""
+        if not self._fetches:
+            return False
+        now = self._clock()
+        if now > self._ends_at:
+            self._fetches.clear()
+            return False
+        identifiers = packet.properties.get("subscription_identifier", ())
+        if self._has_identifiers and self._identifiers.isdisjoint(identifiers):  # the fetch waits behind it
+            self._ends_at = now + QUIET_SECONDS
+            return False
+        waiting = [
+            each
+            for each in (self._fetches if message.retain else ())
+            if (each.identifier in identifiers or not self._has_identifiers)
+            and packet.topic_name not in each.seen_topics
+            and match(each.topic_filter, packet.topic_name)
+        ]
+        if not waiting:
+            return False
+        known = find(message.topic_name, now)
+        is_repeat = (
+            known is not None and _is_unchanged(known, message) and not _is_renewed(known, packet, now)
+        )
+        if is_repeat or not self.may_confuse_backlog:
+            # Overlapping filters each fetch a copy.
+            for each in waiting if self._has_identifiers else waiting[:1]:
+                each.seen_topics.add(packet.topic_name)
+            if known is not None:
+                self._ends_at = now + QUIET_SECONDS
+        return is_repeat
+
+
+def _is_unchanged(known: Message, fetched: Message) -> bool:
+    return known.payload == fetched.payload and _lasting_properties(known) == _lasting_properties(fetched)
+
+
+def _is_renewed(known: Message, packet: Publish, now: float) -> bool:
+    """Return True if the remote message expires later, as one does that was published again."""
+    interval = packet.properties.get("message_expiry_interval")
+    if interval is None or known.expires_at is None:
+        return False
+    return bool(now + interval > known.expires_at + EXPIRY_TOLERANCE_SECONDS)
+
+
+def _lasting_properties(message: Message) -> Properties:
+    pairs = [tuple(pair) for pair in message.properties.get("user_property", ())]
+    return {**message.properties, "message_expiry_interval": None, "user_property": pairs}
