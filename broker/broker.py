@@ -607,8 +607,9 @@ class Broker(Router):
     ) -> Ban:
         """Disconnect and refuse one IP address or network, one user or one ClientID.
 
-        The ban ends after *seconds*, if they are given. It is kept in the store. Raise ConfigError for an
-        invalid value, and StoreUnavailable if the ban is in force but cannot be stored.
+        The ban ends after *seconds*, if they are given. It is kept in the store; without one, a restart
+        ends it, and a warning is logged. Raise ConfigError for an invalid value, and StoreUnavailable if the
+        ban is in force but cannot be stored.
         """
         check_text("reason", reason)
         subject = _ban_subject(address, user_name, client_id)

@@ -129,7 +129,7 @@ def describe_store(config: Config) -> str:
         return f"cluster node {config.node_name}: sessions and messages are kept in NATS at {servers}"
     store = config.store
     if store.path == IN_MEMORY:
-        return "sessions and messages are kept in memory: a restart loses them"
+        return "sessions, messages and bans are kept in memory: a restart loses them"
     survives = "a power loss" if store.fsync == "always" else "a crash of this program, not a power loss"
     return f"sessions and messages are kept in {os.path.abspath(store.path)} and survive {survives}"
 

@@ -239,6 +239,8 @@ def _ban(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     earlier = next((each for each in similar if subject.items() <= each.items()), None)
     ban = broker.call("POST", "/bans", subject | {"seconds": args.seconds, "reason": args.reason})
     period = f"for {describe_duration(args.seconds)}" if ban["expires_in"] else "until you lift the ban"
+    if ban.get("warnings"):
+        period += ", or until the broker restarts"
     lines = [f"banned the {NOUNS[ban['kind']]} {ban['value']} {period}"]
     if args.seconds and ban["expires_in"] is None:
         lines.append("--for does not apply, because the user was removed")

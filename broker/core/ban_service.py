@@ -20,6 +20,7 @@ log = logging.getLogger("broker.access")
 MAX_COVERING = 10
 NOTE_PREFIX = "$ban/"
 REMOVAL_REASON = "the user was removed"
+NOT_STORED = "the broker has no store file, so a restart ends this ban; set store.path to keep bans"
 
 
 class BanService(Service):
@@ -28,6 +29,11 @@ class BanService(Service):
     def __init__(self, core: Core) -> None:
         self._core = core
         self.table = core.access.bans
+
+    @property
+    def is_stored(self) -> bool:
+        """True if bans outlast a restart."""
+        return self._core.journal.has_store or self._core.cluster is not None
 
     async def load(self) -> None:
         for key, stored in self._core.notes.items_with_prefix(NOTE_PREFIX):
@@ -40,6 +46,8 @@ class BanService(Service):
             raise ConfigError(f"the duration of a ban must be more than 0 seconds, got {seconds}")
         if len(reason) > MAX_TEXT_CHARACTERS:
             raise ConfigError(f"the reason has at most {MAX_TEXT_CHARACTERS} characters")
+        if not self.is_stored:
+            log.warning("%s: %s", quote(value), NOT_STORED)
         earlier = self.table.describe(key)
         if earlier is not None and earlier.reason.endswith(REMOVAL_REASON):  # its end would readmit the user
             return await self._put(kind, key, None, _with_removal(reason))

@@ -242,7 +242,7 @@ class UserChanges:
                 "not running; ban it after the start"
             )
             return
-        is_stored = self._core.journal.has_store or self._core.cluster is not None
+        is_stored = self._bans.is_stored
         try:
             await self._bans.ban_removed_user(user_name)
         except BrokerError:

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from broker.auth.hashes import MAX_ITERATIONS
-from broker.core.ban_service import BanService
+from broker.core.ban_service import NOT_STORED, BanService
 from broker.core.bans import KINDS, Ban, BanKind
 from broker.core.state import Core
 from broker.operations.admin.openapi import BOOLEAN, INTEGER, STRING, array, nullable, record
@@ -40,6 +40,7 @@ IMPORTED = record(
 )
 IMPORT_PATH = f"{API}/user-imports"
 BAN = record(kind={**STRING, "enum": KINDS}, value=STRING, reason=STRING, expires_in=nullable(INTEGER))
+NEW_BAN = BAN | {"properties": BAN["properties"] | {"warnings": array(STRING)}}
 
 LISTENER = Field("listener", "The address of a listener that has files of its own.", "")
 USER_NAME = Field("user_name", "The user's name.")
@@ -167,7 +168,7 @@ class BanRoutes:
     @route(
         "POST",
         f"{API}/bans",
-        BAN,
+        NEW_BAN,
         BAN_KIND,
         BAN_VALUE,
         Field("seconds", "How long the ban lasts. 0 means until it is lifted.", 0, maximum=MAX_BAN_SECONDS),
@@ -176,7 +177,8 @@ class BanRoutes:
     )
     async def add_ban(self, kind: BanKind, value: str, seconds: int, reason: str) -> Json:
         """Disconnect and refuse the clients of an address, a network, a user or a client ID."""
-        return asdict(await self._service.add(kind, value, seconds or None, reason))
+        ban = asdict(await self._service.add(kind, value, seconds or None, reason))
+        return ban if self._service.is_stored else ban | {"warnings": [NOT_STORED]}
 
     @route("GET", f"{API}/covering-bans", record(items=array(BAN)), BAN_KIND, BAN_VALUE, scope="shared")
     async def list_covering_bans(self, kind: BanKind, value: str) -> Json:

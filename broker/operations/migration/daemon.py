@@ -33,7 +33,13 @@ def translate_daemon(config: MosquittoConfig) -> Table:
 
 def _store(config: MosquittoConfig) -> Table:
     general = config.general
-    if not general.flag("persistence"):
+    is_persistent = general.flag("persistence")
+    if is_persistent is None:  # mosquitto saves nothing then, but it has no bans to lose
+        text = f'not set, but pybroker saves sessions, messages and bans unless store.path is "{IN_MEMORY}"'
+        general.report.add("note", general.heading._replace(name="persistence"), text)
+        return {}
+    if not is_persistent:
+        general.say("warning", "persistence", "a restart also ends bans, including those of deleted users")
         return {"path": IN_MEMORY}
     location = general.path("persistence_location")
     name = general.text("persistence_file") or "mosquitto.db"

@@ -58,7 +58,8 @@ def test_ctl(secured, tmp_path, capsys, monkeypatch):
     assert "has a new password" in ctl("device", "plug") and "wrong password" in ctl(
         "devices", "--state", "refused"
     )
-    assert ctl("ban", "--user", "a/b?", "--for", "2h") == "banned the user a/b? for 2 h\n"
+    answer, warning = ctl("ban", "--user", "a/b?", "--for", "2h").splitlines()
+    assert answer == "banned the user a/b? for 2 h, or until the broker restarts" and "store.path" in warning
     assert connect(secured, "plug", "a/b?", password).code == 0x8A
     assert "a/b?" in ctl("bans") and "is banned" in ctl("refused")
     ctl("unban", "--user", "a/b?")

@@ -42,7 +42,7 @@ def test_bridge(convert, site, tmp_path):
     text = (tmp_path / "bridge.conf").read_text()
     config, report = convert(text.replace(" 1883", f" {port}").replace(":1890", f":{remote_port}"))
     assert "m.conf:4: note: retry_interval" in report
-    assert (config.addresses, config.store.path) == ((f"tcp://127.0.0.1:{port}",), ":memory:")
+    assert (config.addresses, config.store.path) == ((f"tcp://127.0.0.1:{port}",), "")
     assert config.bridges[0].address == f"tcp://127.0.0.1:{remote_port}"
     site.serve(config)
     site.wait_for_log("plant-7 1 plant/7/down/#")
@@ -74,6 +74,8 @@ def test_bridge(convert, site, tmp_path):
         ("log_type all", "log.packets", True),
         ("log_type all\nlog_dest none", "log.packets", False),
         ("log_dest file /var/log/a b.log\nlog_dest stdout", "log.file", "/var/log/a b.log"),
+        ("", "store.path", ""),
+        ("persistence false", "store.path", ":memory:"),
         ("user mqtt", "user", "mqtt"),
         ("listener 1 lo\nprotocol websockets", "addresses", ("ws://127.0.0.1:1",)),
         ("listener 1 localhost\nprotocol websockets", "addresses", ("ws://localhost:1",)),

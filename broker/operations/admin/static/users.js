@@ -173,5 +173,5 @@ onSubmit(banForm, async ({ kind, value, seconds, reason }) => {
   const ban = await call("POST", "bans", { kind, value: value.trim(), seconds: Number(seconds), reason });
   banForm.reset();
   await bans.restart();
-  return `Banned ${ban.value}.`;
+  return report(`Banned ${ban.value}.`, ban);
 });
