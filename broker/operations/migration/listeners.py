@@ -237,10 +237,10 @@ def _tls(listener: Scope, security: Scope) -> Table:
             listener.say(
                 "error", "require_certificate", "cannot be combined with psk_hint and its identities"
             )
-    elif uses_identity and not psk:
-        listener.say("error", "use_identity_as_username", "needs require_certificate true or psk_hint")
     elif has_certificate:  # mosquitto completes the certificate's chain from these
         tls["chain"] = _authorities(listener)
+    if uses_identity and not (requires_certificate or psk):
+        listener.say("error", "use_identity_as_username", "needs require_certificate true or psk_hint")
     return without_empty(tls | psk)
 
 

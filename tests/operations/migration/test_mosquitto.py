@@ -102,6 +102,11 @@ def test_untidy_file(convert, encoding):
     assert convert(untidy, encoding=encoding) == convert("listener 1884\nallow_anonymous true\n")
 
 
+def test_cafile_is_not_blamed_for_another_error(convert):
+    report = convert("listener 1\ncafile a\ncertfile b\nkeyfile c\nuse_identity_as_username true", 1)[1]
+    assert "needs require_certificate" in report and "without certfile" not in report
+
+
 OPEN = "listener 1883\nallow_anonymous true\n"
 USERS = "/usr/lib/mosquitto_password_file.so\nplugin_opt_password_file /users\n"
 RULES = "C:\\Program Files\\mosquitto_acl_file.dll\nauth_opt_acl_file /rules\n"
