@@ -34,6 +34,11 @@ def find_broker(url: str, settings_file: str | None, cafile: str | None) -> Remo
     search = Search(settings_file)
     if running := search.find_running():
         return RemoteBroker(running.url)
+    if search.is_socket_taken and search.names_no_port:
+        raise BrokerError(
+            f"found no broker that runs with {search.settings_file} ({'; '.join(search.failures)}); "
+            "if you mean another broker, name it with --url"
+        )
     http = search.config.http
     advice = "check that the broker runs" if http.listen else HTTP_ADVICE
     if search.failures:
@@ -47,7 +52,7 @@ def find_broker(url: str, settings_file: str | None, cafile: str | None) -> Remo
     if search.settings_file:
         with closing(broker):  # each call connects anew
             found = ask(broker)
-        if found is not None and search.is_other_broker(found):
+        if search.is_other_broker(found):
             raise BrokerError(
                 f"the broker at {address} {describe_settings(found)}, not with {search.settings_file}; "
                 "if you mean that broker, name it with --url"

@@ -11,13 +11,15 @@ import subprocess
 import sys
 import tarfile
 from pathlib import Path
+from urllib.parse import urlsplit
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from paho.mqtt import publish, subscribe
 
+from broker import BackgroundBroker
 from broker.cli.main import main
-from broker.config import load
+from broker.config import Config, Http, load
 from tests.auth.support import entry
 from tests.support.ports import free_port
 from tests.system.end_to_end.process import ROOT
@@ -176,6 +178,18 @@ def test_ctl_without_sockets_uses_the_folder_of_init_and_spares_the_original(run
         run("backup ../b.tgz", folder="a")
         run("restore b.tgz copy")
         assert "a/broker.toml, not with" in run("ctl user delete admin", 1, "copy")
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("settings", ["", 'http.socket = "own"', SETTINGS])
+def test_ctl_spares_a_broker_on_a_port_that_the_settings_lack(run, monkeypatch, settings, is_old):
+    write({"named.toml": settings})
+    if is_old:
+        monkeypatch.setattr("broker.operations.installation.discovery.ask", lambda broker: None)
+    with BackgroundBroker(Config(listen=(), http=Http(listen="127.0.0.1:0"))) as other:
+        monkeypatch.setattr("broker.cli.ctl_target.DEFAULT_HTTP_PORT", urlsplit(other.http_address).port)
+        assert "name it with --url" in run("ctl -c named.toml ban --user ann", 1)
+        assert other.list_bans() == []
 
 
 def test_unused_settings_are_pointed_out(run):

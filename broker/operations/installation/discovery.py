@@ -65,6 +65,7 @@ class Search:
         path = self._named or locations.nearby_settings(argument)
         self.settings_file = locations.absolute_settings(path)
         self.failures: list[str] = []  # why each socket was passed over
+        self.is_socket_taken = False  # by a broker with other settings
         self._error: ConfigError | None = None
         try:
             self.config = locations.load_settings(path, sets, listen)
@@ -95,6 +96,7 @@ class Search:
                 continue
             if self._is_wanted(running.description, path in expected):
                 return running
+            self.is_socket_taken |= path in expected
             self.failures.append(f"the broker at {running.url} {describe_settings(running.description)}")
         if self._error is not None:
             raise self._error
@@ -136,15 +138,24 @@ class Search:
         flags = (each.partition("=")[0].strip() for each in self._sets)
         return key in flags or bool(os.environ.get(variable_name(key)))
 
-    def is_other_broker(self, found: Description) -> bool:
+    @property
+    def names_no_port(self) -> bool:
+        """True if there are settings, and they are neither an HTTP address nor just a client's token."""
+        changed = set(changed_settings(self.config))
+        is_token = bool(changed) and changed <= {"http.token", "http.read_token"}
+        return bool(self.settings_file) and not (self.config.http.listen or is_token)
+
+    def is_other_broker(self, found: Description | None) -> bool:
         """Return True if the broker on the HTTP port has other files, as the original of a copy does.
 
         The settings may also be only a client's address and token, and a container has paths of its own.
         """
+        if self.names_no_port:  # only the daemon's flags can have opened the port
+            return found is None or not is_same_file(self.settings_file, found.settings_file)
         is_for_client = all(key.startswith(("http.", "tls.")) for key in changed_settings(self.config))
-        if is_for_client or is_same_file(self.settings_file, found.settings_file):
+        if found is None or is_for_client or is_same_file(self.settings_file, found.settings_file):
             return False
-        return not self.config.http.listen or os.path.exists(found.settings_file or "")
+        return os.path.exists(found.settings_file or "")
 
     def installation_of(self, running: RunningBroker | None) -> Installation | None:
         """Return what a running broker uses, with this command's flags. Return None if it does not say."""
