@@ -211,8 +211,10 @@ def write_old_backup(settings=""):
 
 
 def test_restore_names_the_gaps_of_an_old_backup(run):
-    write_old_backup('user = "nobody"\n')
+    forward = '{name = "h", topic = "t", to = "sqlite:///h.db", table = "t", columns = {v = "$"}}'
+    write_old_backup(f'user = "nobody"\nforwards = [{forward}]\n')
     output = run("restore b.tgz new")
+    assert f"the forward h writes to a new database, {os.path.abspath('new/h.db')}" in output
     assert "lacks the store" in output and "hooks import lost_hook" in output
     owner = os.geteuid() or pwd.getpwnam("nobody").pw_uid
     assert {os.stat(f"new/{name}").st_uid for name in ("", "logs", "messages", "keys/key")} == {owner}

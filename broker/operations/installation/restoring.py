@@ -93,7 +93,13 @@ def _give_to_user(files: NewFiles, folder: Path, user: str) -> list[str]:
 
 
 def _describe_gaps(config: Config, folder: Path) -> Iterator[str]:
-    """Backups of version 0.4.0 may lack the store and the modules of hooks."""
+    """No backup has a forward's database. Those of 0.4.0 may also lack the store and the hooks' modules."""
+    for forward in config.forwards:
+        if (path := sqlite_path(forward.to)) and not (folder / path).exists():
+            yield (
+                f"the forward {forward.name} writes to a new database, {os.path.abspath(folder / path)}; "
+                f"to continue the old one, copy it there or change `to` in {SETTINGS}"
+            )
     store = store_file(config)
     if store and not (folder / store).exists():
         yield f"the backup lacks the store (sessions, messages and bans); copy it to {folder / store}"
