@@ -122,7 +122,8 @@ def _allows_more(other: Accounts, subject: Subject, rules: Sequence[str], old: S
         return False
     present = set(other.rules_of(subject))
     removed = (present if old is None else present.intersection(old)).difference(rules)
-    return not all(map(is_denial, removed)) or not present.issuperset(filter(is_denial, rules))
+    denials = {rule for rule in rules if is_denial(rule)}
+    return not all(map(is_denial, removed)) or not denials <= present
 
 
 def _name(accounts: Accounts) -> str:

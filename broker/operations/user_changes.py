@@ -257,7 +257,8 @@ class UserChanges:
         await accounts.read_again()
         kept = [each for each in accounts.rules_of(user_name) if keeps_denials and is_denial(each)]
         if removed := await accounts.write_rules(user_name, kept, None):
-            self._note(f"removed {_summarize(removed)} of {quote(user_name)}")
+            where = f" from {accounts.acl_path}" if accounts is not self.accounts else ""
+            self._note(f"removed {_summarize(removed)} of {quote(user_name)}{where}")
         if kept:
             self._note(f"kept {_summarize(kept)} of {quote(user_name)}, which restrict its other logins")
 
