@@ -61,7 +61,7 @@ def test_full_disk_changes_nothing(monkeypatch):
 @pytest.mark.parametrize("renames", [False, True])
 def test_edit_by_another_program_is_not_lost(renames):
     def change(data):
-        if b"eve" not in data:
+        if b"eve:" not in data:
             Path("new" if renames else "passwords").write_bytes(data + entry("eve").encode())
             if renames:
                 os.replace("new", "passwords")
