@@ -11,7 +11,6 @@ import subprocess
 import sys
 import tarfile
 from pathlib import Path
-from urllib.parse import urlsplit
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -186,8 +185,9 @@ def test_ctl_spares_a_broker_on_a_port_that_the_settings_lack(run, monkeypatch, 
     write({"named.toml": settings})
     if is_old:
         monkeypatch.setattr("broker.operations.installation.discovery.ask", lambda broker: None)
-    with BackgroundBroker(Config(listen=(), http=Http(listen="127.0.0.1:0"))) as other:
-        monkeypatch.setattr("broker.cli.ctl_target.DEFAULT_HTTP_PORT", urlsplit(other.http_address).port)
+    port = free_port()
+    monkeypatch.setattr("broker.cli.ctl_target.DEFAULT_HTTP_PORT", port)
+    with BackgroundBroker(Config(listen=(), http=Http(listen=f"127.0.0.1:{port}"))) as other:
         assert "name it with --url" in run("ctl -c named.toml ban --user ann", 1)
         assert other.list_bans() == []
 
