@@ -126,7 +126,7 @@ def run(args: argparse.Namespace) -> int:
             ctl_trace.follow(_escape, broker, args)
             return 0
         value, lines = args.perform(broker, args)
-    if args.action in ("reload", "user", "import-users", "rules") and isinstance(value, dict):
+    if args.action in ("reload", "user", "import-users", "rules", "ban") and isinstance(value, dict):
         lines += (f"warning: {text}" for text in value.get("warnings", ()))
     print(json.dumps(value, indent=2) if args.json else "\n".join(map(_escape, lines)))
     for name in broker.unreachable:

@@ -26,20 +26,23 @@ LOG_DESTINATIONS = {
 
 
 def translate_daemon(config: MosquittoConfig) -> Table:
-    store = _store(config)
     log = _log(config.general)
+    store = _store(config, log["file"])
     return {"user": _user(config.general, store.get("import_from"), log["file"]), "store": store, "log": log}
 
 
-def _store(config: MosquittoConfig) -> Table:
+def _store(config: MosquittoConfig, log_file: str | None) -> Table:
     general = config.general
     is_persistent = general.flag("persistence")
-    if is_persistent is None:  # mosquitto saves nothing then, but it has no bans to lose
+    heading = general.directives.get("persistence", [general.heading._replace(name="persistence")])[-1]
+    # mosquitto saves nothing by default, but it has no bans to lose. Only root can write to root's store.
+    if is_persistent is None and _user(general, log_file) in (None, "root"):
         text = f'not set, but pybroker saves sessions, messages and bans unless store.path is "{IN_MEMORY}"'
-        general.report.add("note", general.heading._replace(name="persistence"), text)
+        general.report.add("note", heading, text)
         return {}
     if not is_persistent:
-        general.say("warning", "persistence", "a restart also ends bans, including those of deleted users")
+        text = "off, so a restart also ends bans and readmits their users; set store.path to keep them"
+        general.report.add("warning", heading, text)
         return {"path": IN_MEMORY}
     location = general.path("persistence_location")
     name = general.text("persistence_file") or "mosquitto.db"

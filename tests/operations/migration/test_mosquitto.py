@@ -76,6 +76,7 @@ def test_bridge(convert, site, tmp_path):
         ("log_dest file /var/log/a b.log\nlog_dest stdout", "log.file", "/var/log/a b.log"),
         ("", "store.path", ""),
         ("persistence false", "store.path", ":memory:"),
+        ("user mqtt", "store.path", ":memory:"),
         ("user mqtt", "user", "mqtt"),
         ("listener 1 lo\nprotocol websockets", "addresses", ("ws://127.0.0.1:1",)),
         ("listener 1 localhost\nprotocol websockets", "addresses", ("ws://localhost:1",)),
