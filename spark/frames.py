@@ -9,7 +9,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from spark.gold import intervals, values
-from spark.gold.readings import SERIES, classify, drop_repeats, mark_repeats
+from spark.gold.readings import SERIES, classify, drop_repeats, follow_device_clock, mark_repeats
 from spark.log.frame import read_steps, to_bronze
 from spark.log.options import Options
 from spark.log.planner import Planner
@@ -92,7 +92,7 @@ def readings(points: DataFrame, *, clock: str | None = None, watermark: str | No
     instead of marking them, and remembers each reading until *watermark* has passed, or else for ever.
     """
     rows = _classified(points, clock, watermark)
-    return drop_repeats(rows) if rows.isStreaming else mark_repeats(rows)
+    return drop_repeats(rows) if rows.isStreaming else mark_repeats(follow_device_clock(rows))
 
 
 def summarize(

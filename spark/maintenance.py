@@ -85,6 +85,7 @@ def delete_days(lake: Lake, day: str, dry_run: bool) -> dict[str, int]:
         for kind in KINDS:
             progress = deletions(lake, kind)
             hours = {hour for table in tables for hour in old[table.name]}
+            progress.notes["days_deleted"] = progress.label  # a new value makes gold keep its increases
             progress.finish(furthest(progress.position, ends_of(rows[kind])), hours)
         for table in tables:
             table.overwrite(old[table.name], None)

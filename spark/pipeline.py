@@ -267,7 +267,11 @@ class Pipeline:
             raise Refused(f"`topics`: {error}") from error
         with self.step(writes=not dry_run):
             if before:
-                counts = maintenance.delete_days(self.lake, _first_kept_day(str(before)), dry_run)
+                day = _first_kept_day(str(before))
+                if not dry_run:  # the first kept increases need the readings that are about to go
+                    with self.lake.locked(DERIVED):
+                        Sensors(self.lake, Silver(self.lake)).refresh()
+                counts = maintenance.delete_days(self.lake, day, dry_run)
             else:
                 counts = maintenance.delete_device(self.lake, lists[0], lists[1], lists[2], dry_run)
             if not dry_run:

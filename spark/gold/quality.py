@@ -11,7 +11,7 @@ from typing import Any
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.gold.readings import LAG_SECONDS, MAX_AGE_SECONDS, MAY_BE_LATEST, with_sql
+from spark.gold.readings import IS_REPLACED, LAG_SECONDS, MAX_AGE_SECONDS, MAY_BE_LATEST, with_sql
 from spark.gold.values import HOUR, INTERVAL_NUMBER
 from spark.silver.doubts import Doubt
 from spark.silver.suggestions import Settings, toml_lines
@@ -50,8 +50,8 @@ LIKELY_GOOD = """array_max(
 ).unjudged"""
 DISCARDS_TIMES = "The rule discards all stated times, good ones too, and uses arrival."
 KEEPS_TIMES = (
-    "Most times are good and are kept. The other readings may be out of order, which inflates a meter's"
-    " increase. No rule repairs that: correct the device's clock."
+    "Most times are good and are kept. The other readings are placed among them in the order of arrival."
+    " No rule gives them their true times: correct the device's clock."
 )
 
 Finding = tuple[str, str, str, Settings]
@@ -74,12 +74,11 @@ def by_topic(readings: DataFrame) -> DataFrame:
     most = "max(most_lag) FILTER (WHERE used AND clock IS NULL)"
     shift = f"bigint(round({least} / {ZONE_STEP_SECONDS})) * {ZONE_STEP_SECONDS}"
     is_steady = f"greatest({shift} - {least}, {most} - {shift}) <= {ZONE_TOLERANCE_SECONDS}"
-    is_replaced = "time_source IN ('implausible', 'unreadable')"
     measures = (
         *(f"sum(if({condition}, points, 0)) AS {name}" for name, condition in COUNTS.items()),
         "sum(if(used, numbers, 0)) AS numbers",
         f"if({is_steady} AND abs({shift}) BETWEEN 3600 AND {MAX_ZONE_SECONDS}, {shift}, NULL) AS shift",
-        f"max(struct({is_replaced} AS replaced, arrival, stated, unread_time))"
+        f"max(struct({IS_REPLACED} AS replaced, arrival, stated, unread_time))"
         " FILTER (WHERE used AND time_source != 'arrival') AS sample",
         f"min(unjudged) FILTER (WHERE {RAISES_DOUBT}) AS doubted",
         f"collect_set({CANDIDATE}) FILTER (WHERE unjudged IS NOT NULL) AS candidates",

@@ -22,6 +22,7 @@ MAX_AGE_SECONDS = 366 * 86_400
 TRUSTED_SECONDS = (-2_208_988_800, 4_102_444_800)  # 1900 to 2100, even for a clock that the rule trusts
 LAG_SECONDS = "unix_seconds(received_at) - unix_seconds(event_time)"
 MAY_REPEAT = "used AND time_source = 'device'"
+IS_REPLACED = "time_source IN ('implausible', 'unreadable')"
 # ON, OFF, ON within one tick of the device's clock ends in a repeat, which is still the latest value. Later
 # repeats are ignored, so that a state that is sent for months does not tie all those hours to one interval.
 PROMPT_SECONDS = 3600
@@ -75,6 +76,26 @@ def classify(points: DataFrame, clock: str | None = None) -> DataFrame:
 def arrival_order(rows: DataFrame) -> str:
     columns = rows.columns
     return ", ".join(name for name in ARRIVAL if name in columns)
+
+
+def follow_device_clock(rows: DataFrame) -> DataFrame:
+    """Place the readings whose time was replaced among the device times of their series and hour of arrival.
+
+    A device's clock may be far from the broker's, so the time of arrival would put them out of order.
+    """
+    hour = "floor(unix_seconds(received_at) / 3600)"
+    in_order = f"PARTITION BY {SERIES_HASH}, {', '.join(SERIES)}, {hour} ORDER BY {arrival_order(rows)}, time"
+    clock = "struct(unix_micros(time) AS time, unix_micros(time) - unix_micros(received_at) AS ahead)"
+    rows = with_sql(rows, _clock=f"if(time_source = 'device', {clock}, NULL)")
+    rows = with_sql(
+        rows,
+        _newest=f"max(_clock) OVER ({in_order} ROWS UNBOUNDED PRECEDING)",
+        _next=f"lead(_clock) IGNORE NULLS OVER ({in_order})",
+    )
+    shifted = "unix_micros(received_at) + coalesce(_newest.ahead, _next.ahead, 0)"
+    limit = "if(_next.time >= _newest.time, _next.time, NULL)"
+    rows = with_sql(rows, time=f"if({IS_REPLACED}, timestamp_micros(least({shifted}, {limit})), time)")
+    return rows.drop("_clock", "_newest", "_next")
 
 
 def mark_repeats(rows: DataFrame) -> DataFrame:

@@ -2,8 +2,8 @@
 
 `readings`, `quality` and `values` are partitioned by arrival, and `intervals` by the day of the readings. The
 progress links the two: for each hour of arrival, it lists the ten-minute intervals that have its readings. So
-a late message costs its own hour and day, not the time in between. `sensor_days` has each series' last value
-of each day, which gives `latest` and the start of each increase without reading older intervals.
+a late message costs its own hour and day, not the time in between. `sensor_days` has each series' first and
+last values of each day, which give `latest` and the neighbours of an increase without reading other intervals.
 
 Work is noted in the progress before it starts, and can be repeated after a kill.
 """
@@ -55,6 +55,7 @@ class Sensors:
         self.rule_settings: dict[str, Any] = silver.progress.notes.get("settings", {})
         self._notes = self.progress.notes
         self._hours: dict[str, Hour] = self._notes.setdefault("hours", {})
+        self._keeps_increases = False
 
     def table(self, name: str) -> Table:
         return self._lake.table(SENSOR_TABLES[name], like=self._bronze)
@@ -75,10 +76,12 @@ class Sensors:
         if period is not None:
             stale |= self._differing_hours(*period)
         marks = {name: job.mark for name, job in jobs.items()}
-        if stale or not self.progress.exists:
+        days_deleted = jobs["delete"].notes.get("days_deleted")
+        self._keeps_increases = days_deleted != self._notes.get("days_deleted")
+        if stale or self._keeps_increases or not self.progress.exists:
             with temporary_settings(self._lake.session, SETTINGS):
                 stale = self._compute(stale)
-            self._notes |= marks | {"stale": [], "intervals": []}
+            self._notes |= marks | {"stale": [], "intervals": [], "days_deleted": days_deleted}
             self.progress.finish({}, stale)
         return stale
 
@@ -192,11 +195,14 @@ class Sensors:
         if hours.isdisjoint(partitions):
             return
         stated = F.expr(f"if(time_source = 'device', {INTERVAL_NUMBER}, NULL)")
-        for *place, number, count in self._classified(hours).groupBy(*HOUR, stated).count().collect():
+        groups = self._classified(hours).groupBy(*HOUR, stated, F.expr(readings.IS_REPLACED)).count()
+        for *place, number, is_replaced, count in groups.collect():
             key = key_of(*place)
             new = Hour(digest=partitions[key].digest, stated=[], used=[], counts={"points": 0})
             entry = self._hours.setdefault(key, new)
             entry["counts"]["points"] += count
+            if is_replaced:
+                entry["counts"]["replaced"] = count
             if number is not None:
                 entry["stated"].append(number)
 
@@ -210,7 +216,10 @@ class Sensors:
         earlier = {hour for hour in self._hours_using(stated) - hours if hour < last}
         with self._tuned_for(hours | earlier):
             table = self.table("readings")
-            rows = self._classified(hours).selectExpr(*self._columns("readings"), "true AS is_new")
+            rows = self._classified(hours)
+            if stated and self._sum("replaced", hours):
+                rows = readings.follow_device_clock(rows)
+            rows = rows.selectExpr(*self._columns("readings"), "true AS is_new")
             if earlier:
                 originals = table.read(earlier).where(f"used AND {_is_in(INTERVAL_NUMBER, stated)}")
                 rows = rows.union(originals.selectExpr(*self._columns("readings"), "false"))
@@ -233,12 +242,13 @@ class Sensors:
             entry["counts"].update(zip(sums, counts, strict=True))
 
     def _compute_times(self, numbers: set[int]) -> None:
-        """Compute these intervals, the increases that follow them, and the latest values."""
+        """Compute these intervals, the increases beside them, and the latest values."""
         changed = _days(numbers)
         with self._tuned_for(self._hours):
             for days in by_days(changed, DAYS_AT_ONCE):
                 self._compute_days(days, {number for number in numbers if _day(number) in days})
-            if max(_days(self._used(self._hours)) - changed, default="") > min(changed):
+            # A later group of days may change the increases of an earlier one.
+            if _days(self._used(self._hours)) - changed or len(changed) > DAYS_AT_ONCE:
                 unlinked = intervals.unlinked_days(self.table("sensor_days").read()).collect()
                 for days in by_days((day for (day,) in unlinked), DAYS_AT_ONCE):
                     self._compute_days(days, set())
@@ -250,14 +260,16 @@ class Sensors:
         wanted = (
             self.table("readings").read(self._hours_using(numbers)).where(_is_in(INTERVAL_NUMBER, numbers))
         )
-        rows = intervals.by_interval(wanted)
-        partly_kept = days & _days(self._used(self._hours) - numbers)
-        if (stored := self.table("intervals").find(partly_kept)) is not None:
-            is_new = _is_in(f"unix_seconds(event_time) DIV {INTERVAL_SECONDS}", numbers)
-            rows = rows.union(stored.where(f"NOT {is_new}").selectExpr(*rows.columns))
+        is_new = _is_in(f"unix_seconds(event_time) DIV {INTERVAL_SECONDS}", numbers)
         is_other_day = f"NOT {_is_in('string(day)', days)}"
         all_days = self.table("sensor_days").find()
-        rows = intervals.with_increase(rows, all_days and all_days.where(is_other_day))
+        rows = intervals.updated(
+            intervals.by_interval(wanted),
+            self.table("intervals").read(days),
+            is_new,
+            all_days and all_days.where(is_other_day),
+            self._keeps_increases,
+        )
         rows = readings.with_sql(
             rows, date="date_from_unix_date(int(floor(unix_seconds(event_time) / 86400)))"
         )

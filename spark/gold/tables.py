@@ -60,6 +60,7 @@ _AUDIT = (
 _SERIES = "rule string, series string, field string"
 _INTERVAL = f"{_SERIES}, event_time timestamp, {_STATISTICS}, first timestamp, last timestamp"
 _VALUE = "number double, text string"
+_NUMBERS = "numbers array<double>, hash_before bigint, hash_after bigint"
 _SENSORS_HOURLY = {
     "readings": f"{_SERIES}, time timestamp, time_source string, {_VALUE}, quality string, repeated boolean, "
     "used boolean, topic string, received_at timestamp, event_time timestamp, clock string, "
@@ -72,10 +73,10 @@ _SENSORS_HOURLY = {
 }
 _SENSORS_DAILY = {
     "intervals": f"{_INTERVAL}, "
-    + _typed("double", "mean first_value last_value increase previous_value inner_increase")
-    + f", readings bigint, {_VALUE}",
+    + _typed("double", "mean first_value last_value increase previous_value carried")
+    + f", readings bigint, {_VALUE}, {_NUMBERS}",
     "sensor_days": f"{_SERIES}, day date, readings bigint, first timestamp, last timestamp, "
-    f"previous_value double, last_value double, {_VALUE}, pauses array<double>",
+    f"previous_value double, last_value double, {_VALUE}, pauses array<double>, {_NUMBERS}",
 }
 _LATEST = f"{_SERIES}, time timestamp, {_VALUE}, readings bigint, usual_gap double, silent_after timestamp"
 

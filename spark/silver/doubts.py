@@ -506,8 +506,8 @@ def _check_dips(trial: Trial) -> tuple[str, Trial]:
     if not faults:
         return "", trial
     message = (
-        f"{_quoted(next(iter(faults)))} rises like a meter, but falls for single readings. Each counts as a"
-        " reset, which inflates the increase. The rule leaves out these values."
+        f"{_quoted(next(iter(faults)))} rises like a meter, but falls for single readings. The increase"
+        " ignores them, but they lower the minimum and the mean. The rule leaves out these values."
     )
     return message, trial.with_settings(trial.settings | {"faults": faults})
 

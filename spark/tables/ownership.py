@@ -18,7 +18,8 @@ LATER_COLUMNS = {
     "silver/": {"extra"},
     "gold/audit": {"deleted"},
     "gold/blocks/": {"deleted"},
-    "gold/sensor_days": {"pauses"},
+    "gold/intervals": {"carried", "numbers", "hash_before", "hash_after"},
+    "gold/sensor_days": {"pauses", "numbers", "hash_before", "hash_after"},
 }
 # Up to 0.3.0, a killed job could leave the first files of a Delta table without a log.
 UNCOMMITTED_FILE = re.compile(r"data/[0-9a-f]{8}-\d+-[0-9a-f-]{36}/")

@@ -114,7 +114,7 @@ def test_a_doubt_gives_one_series_for_each_quantity(payloads, expected):
 @pytest.mark.parametrize(
     ("step", "values", "words", "keys"),
     [
-        (60, [50000, 50001, 0, 50003, 50004], "inflates the increase", {"faults": {"v": [0]}}),
+        (60, [50000, 50001, 0, 50003, 50004], "lower the minimum", {"faults": {"v": [0]}}),
         (60, [123, 128, 0, 5, 9, 12], "", {}),  # a real reset
         (60, [90, 100, 0, 120, 80, 110], "", {}),  # not a meter
         (0, [20, 21, 20, 21, 20, 25, 20], "stands still", {"clock": "arrival"}),

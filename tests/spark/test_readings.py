@@ -60,23 +60,61 @@ def publish(lake, messages):
         lake.publish((each["series"], payload), at=each["arrival"] * SECOND, client=each["client"])
 
 
+def replaced_time(rows, row):
+    """Return the time of a reading whose clock was not set."""
+    others = rows[rows.timed & (rows.series == row.series) & (rows.arrival // 3600 == row.arrival // 3600)]
+    clocks = [(each.Index, (each.time, each.time - each.arrival)) for each in others.itertuples()]
+    newest = max((clock for index, clock in clocks if index < row.Index), default=None)
+    following = next((clock for index, clock in clocks if index > row.Index), None)
+    time = row.arrival + (newest or following or (0, 0))[1]
+    return min(time, following[0]) if newest and following and following[0] >= newest[0] else time
+
+
+def falls_far(earlier, later):
+    return earlier - later > 0.1 * abs(earlier)
+
+
+def is_glitch(levels, index):
+    own = levels[index]
+    for start in range(max(index - 5, 0), index):
+        for end in range(index + 1, min(start + 7, len(levels))):
+            old, *run, new = levels[start : end + 1]
+            others = levels[max(index - 6, 0) : start] + levels[end + 1 : index + 7]
+            sides = [abs(each - own) - abs(each - old) for each in others]
+            distance = max(0.1 * abs(old), abs(new - old), run[-1] - run[0])
+            if (
+                (falls_far(old, run[0]) or falls_far(run[-1], new))
+                and old != 0
+                and not falls_far(old, new)
+                and all(abs(each - old) > distance for each in run)
+                and (own == 0 or sum(each > 0 for each in sides) >= sum(each < 0 for each in sides))
+            ):
+                return True
+    return False
+
+
+def steps(numbers):
+    levels = list(numbers)
+    kept = numbers[[not is_glitch(levels, index) for index in range(len(levels))]]
+    return kept.diff().mask(falls_far(kept.shift(), kept), kept).reindex(numbers.index).fillna(0)
+
+
 def reference(messages):
     """Return the counts of the audit, the intervals and the latest values."""
     rows = pd.DataFrame(messages)
     rows["timed"] = (rows.arrival - rows.stated.astype(float)).between(-300, 366 * DAY)
     rows["time"] = rows.stated.where(rows.timed, rows.arrival).astype(int)
+    for row in list(rows[~rows.timed & rows.stated.notna()].itertuples()):
+        rows.loc[row.Index, "time"] = replaced_time(rows, row)
     rows["number"] = pd.to_numeric(rows.v, errors="coerce")
     good = rows[(rows.q == 192) & (rows.number != -127)]
     used = good[~(good.timed & good.duplicated(["series", "time", "v", "timed"]))]
     used = used.sort_values("time", kind="stable")
     numbers = used.dropna(subset="number")
-    step = numbers.groupby("series").number.diff().fillna(0)
-    is_reset = -step > 0.1 * (numbers.number - step)
+    step = numbers.groupby("series").number.transform(steps)
     states = good[good.index.isin(used.index) | (good.arrival - good.time <= 3600)]
     states = states.sort_values("time", kind="stable")
-    groups = numbers.assign(step=step.mask(is_reset, numbers.number)).groupby(
-        ["series", numbers.time // 600 * 600]
-    )
+    groups = numbers.assign(step=step).groupby(["series", numbers.time // 600 * 600])
     intervals = groups.number.agg(["count", "sum", "min", "max", "first", "last"]).join(groups.step.sum())
     return (
         [len(used), len(good) - len(used), len(rows) - len(good), sum(~used.timed)],
@@ -92,11 +130,14 @@ def as_intervals(rows):
     )
 
 
-def check(lake, messages):
+def check(lake, messages, has_lost_days=False):
     counts, intervals, latest = reference(messages)
     quality = lake.rows("gold/quality")
     assert [sum(row[name] for row in quality) for name in ("used", "repeated", "bad", "by_arrival")] == counts
-    assert as_intervals(lake.rows("gold/intervals")) == intervals
+    rows = lake.rows("gold/intervals")
+    if has_lost_days:
+        rows = [row | {"increase": row["increase"] - row["carried"]} if row["carried"] else row for row in rows]
+    assert as_intervals(rows) == intervals
     found = [(row["series"], row["time"].timestamp(), row["text"]) for row in lake.rows("gold/latest")]
     assert sorted(found) == latest
     assert sum(row["sum"] for row in lake.rows("gold/values")) == sum(each[3] for each in intervals)
@@ -135,7 +176,7 @@ def test_functions_deletions_and_rebuilt_tables_agree_with_pandas(spark, tmp_pat
     check(lake, messages)
     lake.pipeline().delete(before="2021-10-31")
     messages = [each for each in messages if each["arrival"] >= SUMMER_ENDS - 3600]
-    check(lake, messages)
+    check(lake, messages, has_lost_days=True)
     shutil.rmtree(lake.out / "gold" / "sensor_days")
     lake.pipeline().update_sensors()
     check(lake, messages)
@@ -159,16 +200,67 @@ def test_a_late_reading_corrects_a_later_month_despite_kills(spark, tmp_path):
     check(lake, messages)
 
 
-def test_a_small_fall_of_a_meter_is_not_a_reset(spark, tmp_path):
-    meters = {"dip": (500, 503, 502, 504), "reset": (123, 128, 0, 5)}
+def test_the_increase_tells_resets_from_small_falls_glitches_and_unset_clocks(spark, tmp_path):
+    meters = {  # the levels and the increase
+        "small fall": ((500, 503, 502, 504), 4),
+        "reset": ((123, 128, 0, 5), 10),
+        "reset of a large meter": ((1008, 1009, 0, 1, 2), 3),
+        "reset of a small meter": ((2, 3, 0, 1, 2, 3, 4), 5),
+        "cycles": ((0, 3, 6, 0, 4, 8, 0), 14),
+        "dip": ((*range(1000, 1010), 0, *range(1010, 1020)), 19),
+        "early dip": ((*range(1000, 1010), 0, *range(1010, 1090)), 89),
+        "long dip": ((1008, 1009, 0, 0, 0, 0, 0, 1010), 2),
+        "shallow dip": ((1008, 1009, 700, 701, 1010), 2),
+        "frequent dips": ((1000, 0, 1001, 0, 0, 1002, 0, 1003), 3),
+        "spike": ((*range(10, 20), 550, *range(20, 30)), 19),
+        "long spike": ((18, 19, 550, 551, 550, 20), 2),
+        "frequent spikes": ((10, 11, 12, 999, 13, 14, 999, 15, 16, 999, 17, 18), 8),
+        "unset clock": (range(100, 111), 10),
+    }
     lake = Lake(spark, tmp_path)
-    for name, levels in meters.items():
-        for gap in (1, 600):
-            lake.publish(
-                *((f"{name}/{gap}", {"ts": NOW - DAY + n * gap, "v": v}) for n, v in enumerate(levels))
-            )
+    lake.publish(
+        *(
+            (f"{name}/{gap}", {"ts": "1970-01-01T00:00:09Z" if v == 105 else NOW - DAY + n * gap, "v": v})
+            for name, (levels, _) in meters.items()
+            for gap in (1, 250, 600)
+            for n, v in enumerate(levels)
+        )
+    )
     totals = summarize(decode(read_log(spark, lake.log)).points).groupBy("series").sum("increase")
-    assert dict(totals.collect()) == {"dip/1": 4, "dip/600": 4, "reset/1": 10, "reset/600": 10}
+    assert dict(totals.collect()) == {
+        f"{name}/{gap}": total for name, (_, total) in meters.items() for gap in (1, 250, 600)
+    }
+
+
+@FULL
+def test_daily_increases_survive_glitches_at_midnight_and_the_deletion_of_old_days(spark, tmp_path):
+    meters = {  # the levels of two days, and the increase of each
+        "steady": ((100, 109), (120, 131), [9, 22]),
+        "dip": ((1008, 1009, 3), (3, 1010, 1011), [1, 2]),
+        "spike": ((18, 19, 550), (20, 21), [1, 2]),
+        "reset": ((1008, 1009), (1, 2), [1, 2]),
+    }
+    lake = Lake(spark, tmp_path)
+
+    def send(day, *messages):
+        lake.publish(*messages, at=NOON + day * DAY * SECOND)
+        lake.decode().update_sensors()
+
+    def increases():
+        days = pd.DataFrame(lake.rows("gold/intervals")).groupby(["series", "date"]).increase.sum()
+        return {name: list(days[name]) for name in meters}
+
+    for day in (0, 1):
+        send(day, *((name, level) for name, case in meters.items() for level in case[day]))
+    assert increases() == {name: case[2] for name, case in meters.items()}
+    lake.pipeline().delete(before="2026-11-28")
+    kept = {name: case[2][1:] for name, case in meters.items()}
+    assert increases() == kept
+    assert {row["previous_value"] for row in lake.rows("gold/intervals")} == {None}
+    times = (NOW, "1970-01-01T00:00:09Z", NOW + 60)
+    send(1, ("steady", 132), *(("clock", {"ts": time, "v": v}) for v, time in enumerate(times)))
+    assert increases() == kept | {"steady": [23]}
+    assert [row["number"] for row in lake.rows("gold/latest") if row["series"] == "clock"] == [2]
 
 
 @FULL
@@ -239,15 +331,15 @@ def test_time_doubts_keep_their_causes_apart_and_spare_good_times():
         topic("garbled", "ts=?", unreadable=1),
     ]
     found = advice(add_doubts([], topics, {"auto": {"format": "auto"}}))
-    words = ("unreadable", "discards", "increase")
+    words = ("unreadable", "discards", "true times")
     assert {
         tuple(each["topics"]): ([word for word in words if word in each["message"]], bool(each["rule"]))
         for each in found
     } == {
         ("dotnet",): (["unreadable", "discards"], True),
         ("unset",): (["discards"], True),
-        ("meter",): (["increase"], False),
-        ("garbled",): (["unreadable", "increase"], False),
+        ("meter",): (["true times"], False),
+        ("garbled",): (["unreadable", "true times"], False),
     }
 
 

@@ -1,0 +1,72 @@
+"""SQL for the increase of a meter, over arrays of its numbers in the order of their time.
+
+A *glitch* is a run of a few numbers far from the one before, after which the meter goes on from where it was.
+Glitches are left out. Of the remaining steps, a far fall is a reset to zero. Each number is judged by a fixed
+count of its neighbours, so the cost is linear, and a late reading changes only the increases near it.
+"""
+
+from __future__ import annotations
+
+RESET_FRACTION = 0.1  # a smaller fall is rounding, a correction, or a reading out of order
+MAX_GLITCH_NUMBERS = 5
+REACH = MAX_GLITCH_NUMBERS + 1  # the neighbours on each side that judge a number
+CONTEXT = 2 * REACH  # an increase may start before a glitch, at a number that must be judged too
+
+
+def head(numbers: str) -> str:
+    return f"slice({numbers}, 1, {CONTEXT})"
+
+
+def tail(numbers: str) -> str:
+    return f"reverse({head(f'reverse({numbers})')})"
+
+
+def ends(numbers: str) -> str:
+    """Return SQL for as much of *numbers* as the increases before and after them depend on."""
+    return f"if(size({numbers}) > {2 * CONTEXT}, concat({head(numbers)}, {tail(numbers)}), {numbers})"
+
+
+def is_calm(numbers: str) -> str:
+    """Return SQL for a quick test that no number is far below an earlier one."""
+    least, most = f"array_min({numbers})", f"array_max({numbers})"
+    is_level = f"{most} - {least} <= {RESET_FRACTION} * least(abs({least}), abs({most}))"
+    return f"({numbers} = sort_array({numbers}) OR {is_level})"
+
+
+def increase(numbers: str, first: str, last: str) -> str:
+    """Return SQL for the sum of the steps that end at the indexes *first* to *last* of the column *numbers*."""
+    indexes = f"filter(sequence(0, {last}), i -> NOT {_is_glitch(numbers)})"
+    step = _step("done.number", f"{numbers}[k]")
+    add = f"named_struct('number', {numbers}[k], 'total', done.total + if(k < {first}, 0, {step}))"
+    start = "named_struct('number', double(NULL), 'total', 0D)"
+    return f"aggregate({indexes}, {start}, (done, k) -> {add}).total"
+
+
+def _falls_far(earlier: str, later: str) -> str:
+    return f"{earlier} - {later} > {RESET_FRACTION} * abs({earlier})"
+
+
+def _step(earlier: str, later: str) -> str:
+    return f"if({_falls_far(earlier, later)}, {later}, {later} - coalesce({earlier}, {later}))"
+
+
+def _is_glitch(numbers: str) -> str:
+    """Return SQL that seeks a glitch around the index `i`, between the indexes `a` and `b`."""
+    own, old, new = (f"{numbers}[{index}]" for index in "iab")
+    first, last = f"{numbers}[a + 1]", f"{numbers}[b - 1]"
+    # After a real reset, the meter climbs back in ordinary steps, so the run rises by more than it stays away.
+    least_distance = f"greatest({RESET_FRACTION} * abs({old}), abs({new} - {old}), {last} - {first})"
+    # Between two glitches, the good numbers look like a glitch too. The other neighbours decide which are.
+    neighbours = f"sequence(greatest(i - {REACH}, 0), least(i + {REACH}, size({numbers}) - 1))"
+    vote = f"if(j BETWEEN a AND b, 0D, sign(abs({numbers}[j] - {own}) - abs({numbers}[j] - {old})))"
+    conditions = (
+        f"({_falls_far(old, first)} OR {_falls_far(last, new)})",
+        f"NOT {_falls_far(old, new)}",
+        f"forall(slice({numbers}, a + 2, b - a - 1), each -> abs(each - {old}) > {least_distance})",
+        f"({own} = 0 OR aggregate({neighbours}, 0D, (votes, j) -> votes + {vote}) >= 0)",
+    )
+    # A rise from zero and back is one cycle of a meter that is reset often.
+    is_away = f"{old} != 0 AND abs({own} - {old}) > {RESET_FRACTION} * abs({old})"
+    returns = f"exists(sequence(i + 1, least(a + {REACH}, size({numbers}) - 1)), b -> {' AND '.join(conditions)})"
+    starts = f"sequence(greatest(i - {MAX_GLITCH_NUMBERS}, 0), i - 1)"
+    return f"if(i IN (0, size({numbers}) - 1), false, exists({starts}, a -> {is_away} AND {returns}))"
