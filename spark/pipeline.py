@@ -53,6 +53,10 @@ SUFFIXES = {"html": "html", "json": "json", "table": "txt"}
 RECORDS_PER_CORE = 100_000
 MIN_BATCH_RECORDS = 200_000
 IDLE_SECONDS = 0.05  # the shortest pause after finding nothing new
+SPLIT = (
+    "Their sensors have a series under each rule, and an increase lacks the step between the two;"
+    " --redo (in Python, redo()) joins them"
+)
 # The jobs' session has these only while a step runs.
 SETTINGS = {
     "spark.sql.caseSensitive": "false",
@@ -170,8 +174,8 @@ class Pipeline:
     def decode(self, *, adopts_rules: bool = True) -> int:
         """Decode the new messages of bronze, and return the number of batches.
 
-        The rule file is read again. Earlier messages of topics that now have a rule of their own are decoded
-        too, unless *adopts_rules* is false.
+        The rule file is read again. Earlier messages of topics that have moved to another rule are decoded
+        again, unless that rule is `auto` or *adopts_rules* is false.
         """
         count = 0
         with self.step(), self.lake.job("decode"):
@@ -179,6 +183,8 @@ class Pipeline:
             if adopts_rules and (changed := decoder.adopt_rules()):
                 advice = "Earlier messages keep their results; --redo (in Python, redo()) decodes them again"
                 print(f"changed rules: {', '.join(changed)}. {advice}", file=sys.stderr, flush=True)
+            if losers := decoder.rules_that_lost_topics():
+                print(f"topics have moved from the rules {', '.join(losers)}. {SPLIT}", file=sys.stderr, flush=True)
             for _ in decoder.batches(self._batch_records()):
                 count += 1
                 if self.ending:

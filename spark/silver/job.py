@@ -124,9 +124,10 @@ class Decoder:
             yield
 
     def adopt_rules(self) -> list[str]:
-        """If the rules changed, decode the topics that had no rule of their own and now have one.
+        """If the rules changed, decode again the topics that have moved to another rule.
 
-        Return the names of the other changed rules, whose earlier results remain.
+        Return the names of the other changed rules, whose earlier results remain. That includes the rules
+        that have lost topics to the catch-all: a run that lacks the rule file must not empty their tables.
         """
         with self._opened():
             recorded = self._progress.notes.get("rules")
@@ -136,7 +137,7 @@ class Decoder:
             if self._progress.position:
                 self._learn_births()
                 try:
-                    self._redo_newly_matched(None)
+                    self._redo_topics(self._with_new_rule, None)
                 except AppendOnly as error:
                     print(f"{error}. The new rules apply to new messages", file=sys.stderr, flush=True)
             self._progress.notes["rules"] = current
@@ -144,6 +145,18 @@ class Decoder:
             previous, digests = dict(recorded or ()), dict(current)
             names = (name for name in self._silver.rule_tables() if name in previous and name != CATCH_ALL)
             return [name for name in names if previous[name] != digests.get(name)]
+
+    def rules_that_lost_topics(self) -> list[str]:
+        """Return the rules that have decoded topics which now belong to another, once after each change."""
+        with self._opened():
+            current = fingerprints(self.rules)
+            if self._progress.notes.get("compared_rules") == current:
+                return []
+            rows = self._moved(None)
+            names = [] if rows is None else rows.where("rule != ''").select("rule").distinct().collect()
+            self._progress.notes["compared_rules"] = current
+            self._progress.save()
+            return sorted(name for (name,) in names)
 
     def redo(
         self, names: Sequence[str], since: str | None, until: str | None, only_unmatched: bool = False
@@ -167,31 +180,38 @@ class Decoder:
                 self._learn_births()
                 hours = set(self._bronze.partitions(since, until))
                 if only_unmatched:
-                    self._redo_newly_matched(hours)
+                    self._redo_topics(self._newly_matched, hours)
                 else:
                     self._redo(hours, of_rules if names else None)
 
-    def _redo_newly_matched(self, hours: Collection[str] | None) -> None:
-        if (rows := self._newly_matched(hours)) is not None:
+    def _redo_topics(
+        self, find: Callable[[Collection[str] | None], DataFrame | None], hours: Collection[str] | None
+    ) -> None:
+        if (rows := find(hours)) is not None:
             found = rows.select("date", "hour").distinct().collect()
-            self._redo({key_of(*row) for row in found}, self._newly_matched)
+            self._redo({key_of(*row) for row in found}, find)
 
     def _newly_matched(self, hours: Collection[str] | None) -> DataFrame | None:
-        """Return the hours and topics that were unmatched or left to the catch-all, and now have a rule."""
-        sources = (
-            (self._silver.unmatched, "true", ""),
-            (self._silver.rule_table(CATCH_ALL), "true", CATCH_ALL),
-            (self._silver.quarantine, f"rule = '{CATCH_ALL}'", CATCH_ALL),
-        )
+        rows = self._moved(hours)
+        return rows and rows.where(f"rule IN ('', '{CATCH_ALL}')")
+
+    def _with_new_rule(self, hours: Collection[str] | None) -> DataFrame | None:
+        rows = self._moved(hours)
+        return rows and rows.where(f"rule = '' OR new_rule != '{CATCH_ALL}'")
+
+    def _moved(self, hours: Collection[str] | None) -> DataFrame | None:
+        """Return the hours and topics that `rule` has read, or none (''), and that `new_rule` matches now."""
+        sources = [(self._silver.unmatched, F.lit("")), (self._silver.quarantine, F.col("rule"))]
+        sources += [(table, F.lit(name)) for name, table in self._silver.rule_tables().items()]
         parts = [
-            rows.where(wanted)
-            .select("date", "hour", "topic")
-            .distinct()
-            .where(rule_of_topic(self.rules) != old)
-            for table, wanted, old in sources
+            rows.select("date", "hour", "topic", rule.alias("rule"))
+            for table, rule in sources
             if (rows := table.find(hours)) is not None
         ]
-        return reduce(DataFrame.union, parts) if parts else None
+        if not parts:
+            return None
+        topics = reduce(DataFrame.union, parts).distinct()
+        return topics.withColumn("new_rule", rule_of_topic(self.rules)).where("new_rule != rule")
 
     def _run_batch(
         self, start: Positions, end: Positions, hours: set[str], records: int, mark: list[Any] | None

@@ -204,17 +204,35 @@ def test_sparkplug_follows_offsets_when_the_clock_goes_back(lake):
     assert [value["seq_error"] for value in lake.values("plant")] == [None] * 4
 
 
-def test_changed_rules_decode_what_had_no_rule(lake, capsys):
-    old = RULE | {"name": "old", "filter": "old"}
+def test_changed_rules_decode_the_topics_that_moved(lake, capsys):
+    old = RULE | {"name": "old", "filter": ["old", "moved", "auto/c"]}
     catch_all = {"name": "auto", "filter": "auto/#", "format": "auto"}
     lake.publish(("old", "1"), ("new", "2"), ("auto/a", "3"), ("auto/b", "4"), ("auto/a", b"\xff"))
+    lake.publish(("moved", "5"), ("moved", "{"), ("auto/c", "7"))
     lake.decode(old, catch_all, adopts_rules=True)
-    rules = (old | {"format": "text"}, RULE | {"filter": ["new", "auto/a"], "format": "raw"}, catch_all)
+    rules = (RULE | {"filter": ["new", "auto/a", "moved"], "format": "raw"}, catch_all, old | {"format": "text"})
     lake.decode(*rules, adopts_rules=True)
-    assert "changed rules: old. " in capsys.readouterr().err
-    assert [lake.values(name) for name in ("old", "r", "auto")] == [[1], [b"2", b"3", b"\xff"], ["4"]]
-    assert lake.offsets("silver/points") == [*range(5)]
+    printed = capsys.readouterr().err
+    assert "changed rules: old. " in printed and "topics have moved from the rules old. " in printed
+    assert [lake.values(name) for name in ("old", "auto")] == [[1, 7], ["4"]]
+    assert lake.values("r") == [b"2", b"3", b"\xff", b"5", b"{"]
+    assert lake.offsets("silver/points") == [*range(8)]
     assert lake.offsets("quarantine/unmatched") == lake.offsets("quarantine/payloads") == []
+
+
+@FULL
+def test_a_rule_over_a_built_in_one_keeps_the_meter_whole(spark, tmp_path, capsys):
+    lake = Lake(spark, tmp_path)
+    rules = tmp_path / "own.toml"
+    rules.write_text('builtin = true\n[[rule]]\nname = "plug"\nfilter = "zigbee2mqtt/plug"\nformat = "json"')
+    for levels, settings in (((100, 101, 102), {}), ((150, 151), {"rules": rules})):
+        lake.publish(*(("zigbee2mqtt/plug", {"energy": level}) for level in levels))
+        lake.decode(adopts_rules=True, **settings).update_sensors()
+    assert [row["increase"] for row in lake.rows("gold/intervals")] == [51]
+    assert [(row["rule"], row["number"]) for row in lake.rows("gold/latest")] == [("plug", 151)]
+    assert "topics have moved" not in capsys.readouterr().err
+    lake.decode(adopts_rules=False)
+    assert "topics have moved from the rules plug. " in capsys.readouterr().err
 
 
 @FULL
