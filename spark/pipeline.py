@@ -191,11 +191,11 @@ class Pipeline:
                     break
         return count
 
-    def redo(self, rules: Sequence[str] = (), since: str | None = None, until: str | None = None) -> None:
+    def redo(self, rules: str | Sequence[str] = (), since: str | None = None, until: str | None = None) -> None:
         """Decode earlier messages again: all, or those of the named *rules*, or of a period."""
         period = period_keys(since, until)
         with self.step(), self.lake.job("decode"):
-            self._current_decoder().redo(rules, *period)
+            self._current_decoder().redo([rules] if isinstance(rules, str) else rules, *period)
 
     def update_sensors(self) -> dict[str, Any]:
         """Update the sensor tables, such as `gold/latest`, without the traffic tables and the report.

@@ -175,7 +175,11 @@ class Decoder:
 
         with self._opened():
             if unknown := set(names) - self._declared.keys() - self._silver.rule_tables().keys():
-                raise Refused(f"cannot decode again: there is no rule named {', '.join(sorted(unknown))}")
+                known = ", ".join(rule.name for rule in self.rules)
+                raise Refused(
+                    f"cannot decode again: there is no rule named {', '.join(sorted(unknown))}; "
+                    f"the rules are {known}"
+                )
             if self._progress.position:
                 self._learn_births()
                 hours = set(self._bronze.partitions(since, until))

@@ -218,6 +218,8 @@ def test_changed_rules_decode_the_topics_that_moved(lake, capsys):
     assert lake.values("r") == [b"2", b"3", b"\xff", b"5", b"{"]
     assert lake.offsets("silver/points") == [*range(8)]
     assert lake.offsets("quarantine/unmatched") == lake.offsets("quarantine/payloads") == []
+    with pytest.raises(Refused, match=r"no rule named rules\.toml; the rules are r, auto, old"):
+        lake.pipeline(*rules).redo("rules.toml")
 
 
 @FULL
