@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from spark.errors import Foreign, Refused
 from spark.gold.tables import GOLD_TABLES
 from spark.schema import KINDS
 from spark.silver.tables import Silver
-from spark.storage import is_marked, list_files, mark
+from spark.storage import FOLDER_MODE, is_marked, list_files, make_folder, mark
 from spark.tables import BRONZE_TABLES, GAPS_TABLE, LINES_TABLE
 from spark.tables.base import Table
 from spark.tables.lake import BRONZE, DERIVED, Lake
@@ -40,6 +42,8 @@ def mark_places(lake: Lake) -> None:
             for table in tables:
                 if table.identifying_columns() is not None and not table.is_marked():
                     table.mark()
+    if isinstance(lake.root, Path):
+        make_folder(lake.root, FOLDER_MODE)
     mark(lake.root)
 
 

@@ -23,6 +23,9 @@ from spark.s3 import S3Path, S3Settings
 Location = Path | S3Path | HadoopPath
 
 MARK_FILE = "_pybroker"  # readers of Parquet skip names with an underscore
+# Tables and reports hold copies of the messages, so they are no more open than the log.
+FOLDER_MODE = 0o750
+FILE_MODE = 0o640
 ANY_URL = re.compile(r"[a-z][a-z0-9+.-]+:/", re.IGNORECASE)
 FILE_URL = re.compile(r"file:(?://(?:localhost)?)?(/(?!/).*)", re.IGNORECASE)
 S3_URL = re.compile(r"s3://([a-z0-9][a-z0-9._-]*(?:/[^?#%]*)?)", re.IGNORECASE)
@@ -114,14 +117,14 @@ def open_binary(path: str | Location | Download) -> BinaryIO:
     return open(path, "rb") if isinstance(path, str | Path) else io.BytesIO(path.read_bytes())
 
 
-def write_whole(path: Location, text: str | bytes) -> None:
-    """Create or replace a file atomically."""
+def write_whole(path: Location, text: str | bytes, mode: int = 0o666) -> None:
+    """Create or replace a file atomically. The umask applies to *mode*."""
     data = text.encode() if isinstance(text, str) else text
     if not isinstance(path, Path):
         path.write_bytes(data)
         return
     part = path.with_name(f".{path.name}.{os.getpid()}.part")
-    with open(part, "wb") as file:
+    with open(part, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
         file.write(data)
         file.flush()
         os.fsync(file.fileno())
@@ -149,13 +152,13 @@ def mark(folder: Location) -> None:
                 raise
 
 
-def make_folder(folder: Location) -> None:
-    """Create *folder* and its parents, so that they survive a power loss."""
+def make_folder(folder: Location, mode: int = 0o777) -> None:
+    """Create *folder* and its parents, so that they survive a power loss. *mode* is for a local *folder*."""
     if not isinstance(folder, Path):
         folder.mkdir()
     elif not folder.is_dir():
         make_folder(folder.parent)
-        folder.mkdir(exist_ok=True)
+        folder.mkdir(mode, exist_ok=True)
         sync(folder.parent)
 
 

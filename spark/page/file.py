@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 from spark.errors import Refused
-from spark.storage import write_whole
+from spark.storage import FILE_MODE, write_whole
 
 # How the reports of all releases begin, in each format.
 REPORT_START = re.compile(
@@ -35,14 +35,19 @@ def check_replaceable(output: Path) -> None:
         )
 
 
+def _open_restricted(name: str, flags: int) -> int:
+    return os.open(name, flags, FILE_MODE)
+
+
 def write_report(output: Path, content: str) -> None:
     check_replaceable(output)
     try:
         if output.is_file() and not output.is_symlink() and os.access(output.parent, os.W_OK):
             mode = output.stat().st_mode
-            write_whole(output, content)  # a browser may be reading the previous report
+            write_whole(output, content, FILE_MODE)  # a browser may be reading the previous report
             output.chmod(mode)
         else:
-            output.write_text(content, "utf-8")
+            with open(output, "w", encoding="utf-8", opener=_open_restricted) as file:
+                file.write(content)
     except OSError as error:
         raise Refused(f"cannot write the report: {error}") from error

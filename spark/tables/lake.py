@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import re
+import stat
 import threading
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -16,7 +17,7 @@ from spark.errors import Foreign, Refused
 from spark.hadoop import HadoopPath
 from spark.s3 import S3Path
 from spark.schema import KINDS, quoted
-from spark.storage import MARK_FILE, Location, exclusive, hadoop_path, is_marked, list_names, locate
+from spark.storage import FOLDER_MODE, MARK_FILE, Location, exclusive, hadoop_path, is_marked, list_names, locate
 from spark.tables.base import Definition, Table, literal
 from spark.tables.delta_rs import DeltaRsTable
 from spark.tables.native import DeltaTable, IcebergTable
@@ -202,12 +203,14 @@ class CatalogLake(Lake):
             raise Refused(f"invalid database {database!r}: expected a name such as iot or catalog.iot")
         self.database = database
         self._entries: dict[str, dict[str, str]] = {}  # as `_stored_format` last saw them
-        if not session.catalog.databaseExists(database):
+        if is_new := not session.catalog.databaseExists(database):
             session.sql(f"CREATE DATABASE IF NOT EXISTS {database}")
         details = {row[0]: row[1] for row in session.sql(f"DESCRIBE DATABASE {database}").collect()}
         self._catalog = details.get("Catalog Name", SESSION_CATALOG)
         if root is None and not details.get("Location"):
             raise Refused(f"the database {database} has no folder of its own: give `out` for the checkpoints")
+        if is_new and details.get("Location", "").startswith("file:"):
+            _restrict_new_folder(_locate_folder(details["Location"]))
         super().__init__(session, root or _locate_folder(details["Location"]), format)
 
     def __str__(self) -> str:
@@ -316,6 +319,13 @@ def _is_at(url: str, folder: Location) -> bool:
         each.path == wanted.path and wanted.hostname in (None, each.hostname)
         for each in map(urlsplit, spellings)
     )
+
+
+def _restrict_new_folder(folder: Location) -> None:
+    """A folder with contents is not new: the session's default catalog has only forgotten its database."""
+    with suppress(OSError):  # the catalog may run as another user, or on another machine
+        if isinstance(folder, Path) and not list_names(folder):
+            folder.chmod(folder.stat().st_mode & (FOLDER_MODE | stat.S_ISGID))
 
 
 def _locate_folder(url: str) -> Location:

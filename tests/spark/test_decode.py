@@ -43,6 +43,7 @@ def test_batches_follow_each_other_and_are_bounded(lake, capsys):
     assert first["end"] == second["start"] == {"n1": {"e": 100, "o": 3}}
     assert lake.results() == {0: {"value": 0}, 2: "not UTF-8", 3: {"value": 4}}
     assert lake.offsets("quarantine/unmatched") == [1]
+    assert lake.out.stat().st_mode & 0o027 == 0, "no more open than the log"
 
 
 @given(
@@ -235,6 +236,13 @@ def test_a_rule_over_a_built_in_one_keeps_the_meter_whole(spark, tmp_path, capsy
     assert "topics have moved" not in capsys.readouterr().err
     lake.decode(adopts_rules=False)
     assert "topics have moved from the rules plug. " in capsys.readouterr().err
+
+
+@FULL
+def test_a_new_database_is_no_more_open_than_the_log(spark, tmp_path):
+    pipeline = Lake(spark, tmp_path, database="restricted").pipeline()
+    assert pipeline.lake.root.stat().st_mode & 0o027 == 0
+    spark.sql("DROP DATABASE restricted")
 
 
 @FULL

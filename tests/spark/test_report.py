@@ -11,6 +11,7 @@ from pyspark.sql import SparkSession
 
 from spark import report
 from spark.hours import hour_key
+from spark.page.file import write_report
 from tests.spark.decoding import NOON, SECOND
 from tests.spark.lake import Lake
 from tests.spark.logs import closed
@@ -43,6 +44,15 @@ def test_usage(
 ) -> None:
     assert report.main(["--out", str(tmp_path / "out"), *arguments]) == code
     assert message in capsys.readouterr().err
+
+
+def test_a_new_report_is_no_more_open_than_the_log_and_an_old_one_keeps_its_mode(tmp_path: Path) -> None:
+    page = tmp_path / "report.txt"
+    write_report(page, "Report: nothing yet\n")
+    assert page.stat().st_mode & 0o137 == 0
+    page.chmod(0o644)
+    write_report(page, "Report: nothing yet\n")
+    assert page.stat().st_mode & 0o777 == 0o644
 
 
 @pytest.mark.full
