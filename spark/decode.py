@@ -96,7 +96,7 @@ class Decoder:
             return any(True for _ in decoder.batches(self.max_records))
 
     def adopt_rules(self) -> list[str]:
-        """Decode the topics that now have a rule of their own. Return the other changed rules."""
+        """Decode the topics that have moved to another rule. Return the other changed rules."""
         with self._running() as decoder:
             return decoder.adopt_rules()
 

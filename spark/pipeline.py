@@ -184,14 +184,20 @@ class Pipeline:
                 advice = "Earlier messages keep their results; --redo (in Python, redo()) decodes them again"
                 print(f"changed rules: {', '.join(changed)}. {advice}", file=sys.stderr, flush=True)
             if losers := decoder.rules_that_lost_topics():
-                print(f"topics have moved from the rules {', '.join(losers)}. {SPLIT}", file=sys.stderr, flush=True)
+                print(
+                    f"topics have moved from the rules {', '.join(losers)}. {SPLIT}",
+                    file=sys.stderr,
+                    flush=True,
+                )
             for _ in decoder.batches(self._batch_records()):
                 count += 1
                 if self.ending:
                     break
         return count
 
-    def redo(self, rules: str | Sequence[str] = (), since: str | None = None, until: str | None = None) -> None:
+    def redo(
+        self, rules: str | Sequence[str] = (), since: str | None = None, until: str | None = None
+    ) -> None:
         """Decode earlier messages again: all, or those of the named *rules*, or of a period."""
         period = period_keys(since, until)
         with self.step(), self.lake.job("decode"):

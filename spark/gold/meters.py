@@ -34,8 +34,12 @@ def is_calm(numbers: str) -> str:
 
 
 def increase(numbers: str, first: str, last: str) -> str:
-    """Return SQL for the sum of the steps that end at the indexes *first* to *last* of the column *numbers*."""
-    indexes = f"filter(sequence(0, {last}), i -> NOT {_is_glitch(numbers)})"
+    """Return SQL for the sum of the steps into the indexes *first* to *last* of the column *numbers*."""
+    is_glitch = _is_glitch(numbers)
+    # Judging a number is the costly part, so go back only to the nearest one that counts.
+    go_back = f"(found, i) -> if(found >= 0 OR {is_glitch}, found, i)"
+    previous = f"aggregate(sequence(greatest({first} - 1, 0), 0), -1, {go_back})"
+    indexes = f"concat(array({previous}), filter(sequence({first}, {last}), i -> NOT {is_glitch}))"
     step = _step("done.number", f"{numbers}[k]")
     add = f"named_struct('number', {numbers}[k], 'total', done.total + if(k < {first}, 0, {step}))"
     start = "named_struct('number', double(NULL), 'total', 0D)"
@@ -54,19 +58,22 @@ def _is_glitch(numbers: str) -> str:
     """Return SQL that seeks a glitch around the index `i`, between the indexes `a` and `b`."""
     own, old, new = (f"{numbers}[{index}]" for index in "iab")
     first, last = f"{numbers}[a + 1]", f"{numbers}[b - 1]"
-    # After a real reset, the meter climbs back in ordinary steps, so the run rises by more than it stays away.
+    # After a real reset, the meter climbs back in small steps, so the run rises by more than its distance.
     least_distance = f"greatest({RESET_FRACTION} * abs({old}), abs({new} - {old}), {last} - {first})"
     # Between two glitches, the good numbers look like a glitch too. The other neighbours decide which are.
     neighbours = f"sequence(greatest(i - {REACH}, 0), least(i + {REACH}, size({numbers}) - 1))"
     vote = f"if(j BETWEEN a AND b, 0D, sign(abs({numbers}[j] - {own}) - abs({numbers}[j] - {old})))"
     conditions = (
-        f"({_falls_far(old, first)} OR {_falls_far(last, new)})",
+        f"abs({own} - {old}) > abs({new} - {old})",  # a quick part of the test of the whole run below
         f"NOT {_falls_far(old, new)}",
+        f"({_falls_far(old, first)} OR {_falls_far(last, new)})",
         f"forall(slice({numbers}, a + 2, b - a - 1), each -> abs(each - {old}) > {least_distance})",
         f"({own} = 0 OR aggregate({neighbours}, 0D, (votes, j) -> votes + {vote}) >= 0)",
     )
     # A rise from zero and back is one cycle of a meter that is reset often.
     is_away = f"{old} != 0 AND abs({own} - {old}) > {RESET_FRACTION} * abs({old})"
-    returns = f"exists(sequence(i + 1, least(a + {REACH}, size({numbers}) - 1)), b -> {' AND '.join(conditions)})"
+    returns = (
+        f"exists(sequence(i + 1, least(a + {REACH}, size({numbers}) - 1)), b -> {' AND '.join(conditions)})"
+    )
     starts = f"sequence(greatest(i - {MAX_GLITCH_NUMBERS}, 0), i - 1)"
     return f"if(i IN (0, size({numbers}) - 1), false, exists({starts}, a -> {is_away} AND {returns}))"

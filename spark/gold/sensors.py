@@ -3,7 +3,7 @@
 `readings`, `quality` and `values` are partitioned by arrival, and `intervals` by the day of the readings. The
 progress links the two: for each hour of arrival, it lists the ten-minute intervals that have its readings. So
 a late message costs its own hour and day, not the time in between. `sensor_days` has each series' first and
-last values of each day, which give `latest` and the neighbours of an increase without reading other intervals.
+last values of each day, which give `latest` and the neighbours of an increase without reading intervals.
 
 Work is noted in the progress before it starts, and can be repeated after a kill.
 """

@@ -17,7 +17,16 @@ from spark.errors import Foreign, Refused
 from spark.hadoop import HadoopPath
 from spark.s3 import S3Path
 from spark.schema import KINDS, quoted
-from spark.storage import FOLDER_MODE, MARK_FILE, Location, exclusive, hadoop_path, is_marked, list_names, locate
+from spark.storage import (
+    FOLDER_MODE,
+    MARK_FILE,
+    Location,
+    exclusive,
+    hadoop_path,
+    is_marked,
+    list_names,
+    locate,
+)
 from spark.tables.base import Definition, Table, literal
 from spark.tables.delta_rs import DeltaRsTable
 from spark.tables.native import DeltaTable, IcebergTable

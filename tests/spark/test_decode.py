@@ -211,7 +211,11 @@ def test_changed_rules_decode_the_topics_that_moved(lake, capsys):
     lake.publish(("old", "1"), ("new", "2"), ("auto/a", "3"), ("auto/b", "4"), ("auto/a", b"\xff"))
     lake.publish(("moved", "5"), ("moved", "{"), ("auto/c", "7"))
     lake.decode(old, catch_all, adopts_rules=True)
-    rules = (RULE | {"filter": ["new", "auto/a", "moved"], "format": "raw"}, catch_all, old | {"format": "text"})
+    rules = (
+        RULE | {"filter": ["new", "auto/a", "moved"], "format": "raw"},
+        catch_all,
+        old | {"format": "text"},
+    )
     lake.decode(*rules, adopts_rules=True)
     printed = capsys.readouterr().err
     assert "changed rules: old. " in printed and "topics have moved from the rules old. " in printed

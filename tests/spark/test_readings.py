@@ -136,7 +136,9 @@ def check(lake, messages, has_lost_days=False):
     assert [sum(row[name] for row in quality) for name in ("used", "repeated", "bad", "by_arrival")] == counts
     rows = lake.rows("gold/intervals")
     if has_lost_days:
-        rows = [row | {"increase": row["increase"] - row["carried"]} if row["carried"] else row for row in rows]
+        rows = [
+            row | {"increase": row["increase"] - row["carried"]} if row["carried"] else row for row in rows
+        ]
     assert as_intervals(rows) == intervals
     found = [(row["series"], row["time"].timestamp(), row["text"]) for row in lake.rows("gold/latest")]
     assert sorted(found) == latest
