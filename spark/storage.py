@@ -23,9 +23,10 @@ from spark.s3 import S3Path, S3Settings
 Location = Path | S3Path | HadoopPath
 
 MARK_FILE = "_pybroker"  # readers of Parquet skip names with an underscore
-# Tables and reports hold copies of the messages, so they are no more open than the log.
-FOLDER_MODE = 0o750
-FILE_MODE = 0o640
+# Tables and reports hold copies of the messages, so other users cannot read them. The umask decides whether
+# the group may write, as executors on a shared volume may have to.
+FOLDER_MODE = 0o770
+FILE_MODE = 0o660
 ANY_URL = re.compile(r"[a-z][a-z0-9+.-]+:/", re.IGNORECASE)
 FILE_URL = re.compile(r"file:(?://(?:localhost)?)?(/(?!/).*)", re.IGNORECASE)
 S3_URL = re.compile(r"s3://([a-z0-9][a-z0-9._-]*(?:/[^?#%]*)?)", re.IGNORECASE)
