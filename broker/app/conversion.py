@@ -14,6 +14,7 @@ import types
 import typing
 from collections import abc
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
 from functools import partial
@@ -377,6 +378,9 @@ def _convert_union(members: Mapping[Any, Converter], value: Any) -> Any:
         return members[float](value)
     if type(value) in members and not isinstance(value, dict | list):
         return value
+    if isinstance(value, str) and int in members and value.removeprefix("-").isdecimal():
+        with suppress(InvalidValue):
+            return members[int](value)  # a float that comes first would round it
     errors = []
     for member, convert in members.items():
         if member is not type(None):

@@ -18,7 +18,7 @@ from broker.queues.handler_reports import printable
 
 DEPENDENCY_NAMES = re.compile(
     "OperationalError|InterfaceError|[Cc]onnect|Unavailable|PoolTimeout|NetworkError|OperatorIntervention"
-    "|InsufficientResources|ReadOnlySQLTransaction|ReadOnlySqlTransaction"
+    "|InsufficientResources|ReadOnlySQLTransaction|ReadOnlySqlTransaction|SSLError"
 )
 DEPENDENCY_ERRNOS = (errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENOSPC, errno.EROFS)
 DEPENDENCY_STATUSES = (429, 502, 503)  # the message itself can be the cause of a 500 or a 504

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from contextvars import copy_context
 from functools import partial
 from pathlib import PurePath
-from types import SimpleNamespace
+from types import AsyncGeneratorType, CoroutineType, GeneratorType, SimpleNamespace
 from typing import Any
 
 from broker.app.middleware import django_connections, release_shared_django_connections, uses_django
@@ -109,11 +109,14 @@ class UserFunction:
     async def call(self, arguments: Mapping[str, Any], in_thread: RunInThread, around: Around) -> Any:
         """Return the function's result, or None if one of *around* has suppressed its exception."""
         if self._is_async:
-            return await self._await(partial(self._function, **arguments), around)
-        in_place = () if self._wraps_coroutine else around
-        result = await in_thread(partial(copy_context().run, self._call_blocking, arguments, in_place))
-        if inspect.isawaitable(result):  # from a decorator's plain wrapper
-            return await self._await(lambda: result, around if self._wraps_coroutine else ())
+            result = await self._await(partial(self._function, **arguments), around)
+        else:
+            in_place = () if self._wraps_coroutine else around
+            result = await in_thread(partial(copy_context().run, self._call_blocking, arguments, in_place))
+            if inspect.isawaitable(result):  # from a decorator's plain wrapper
+                result = await self._await(lambda: result, around if self._wraps_coroutine else ())
+        if isinstance(result, GeneratorType | AsyncGeneratorType):  # a decorator has hidden the `yield`
+            raise TypeError(f"{self.name} cannot use yield, or return a generator")
         return result
 
     async def _await(self, start: Callable[[], Awaitable[Any]], around: Around) -> Any:
@@ -121,7 +124,10 @@ class UserFunction:
             with ExitStack() as stack:
                 for enter in around:
                     stack.enter_context(enter())
-                return await start()
+                result = await start()
+                while isinstance(result, CoroutineType):  # a forgotten `await` would skip the work
+                    result = await result
+                return result
         except Exception:
             if uses_django():
                 await release_shared_django_connections()

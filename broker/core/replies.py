@@ -50,8 +50,25 @@ def may_request_answer(core: Core, source: Source, response_topic: str) -> bool:
         return source.allows_answer(response_topic)
     info = source.info
     if info is None or info.restored:  # a will whose login and listener are unknown
-        return core.access.permissions is None
+        return core.access.permissions is None and not _has_publish_hooks(core)
+    if core.access.permissions is None and _has_publish_hooks(core):
+        return _is_harmless(core, source, info, response_topic)
     return core.admission.may_publish(source, response_topic) or _is_personal(core, info, response_topic)
+
+
+def _has_publish_hooks(core: Core) -> bool:
+    """Such a hook may confine clients to some topics, but it can be asked only about a real message."""
+    return core.hooks.on_publish.is_handled or core.hooks.on_publish_received.is_handled
+
+
+def _is_harmless(core: Core, source: Source, info: ClientInfo, topic_name: str) -> bool:
+    """Return True if the topic is meant for answers, is named after the user, or reaches only the sender."""
+    if topic_name.startswith(REPLY_PREFIX) or (info.user_name and info.user_name in topic_name.split("/")):
+        return True
+    if core.sessions.directory.is_shared or core.sinks.find(topic_name):
+        return False
+    route = core.router.recipients(topic_name)
+    return not route.groups and all(each.subscriber is source.session for each in route.direct)
 
 
 def _is_personal(core: Core, info: ClientInfo, topic_name: str) -> bool:

@@ -91,6 +91,7 @@ VALID = [
     (Literal["online", "offline"], b"offline", "offline"),
     (float | None, b"", None),
     (int | float | None, b"1.5", 1.5),
+    (float | int, b"9007199254740993", 9007199254740993),
     (Reading | None, b"null", None),
     (Any, b"[1, {}]", [1, {}]),
     (dict, b'\xef\xbb\xbf{"a": 1}', {"a": 1}),

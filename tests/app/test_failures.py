@@ -2,6 +2,7 @@
 
 import asyncio
 import sqlite3
+import ssl
 import threading
 import time
 from collections import defaultdict
@@ -35,7 +36,13 @@ def errors(mqtt):
 
 
 @pytest.mark.parametrize(
-    ("error", "devices"), [(sqlite3.OperationalError, 1), (ConnectionError, 20), (RuntimeError, 20)]
+    ("error", "devices"),
+    [
+        (sqlite3.OperationalError, 1),
+        (ssl.SSLCertVerificationError, 1),
+        (ConnectionError, 20),
+        (RuntimeError, 20),
+    ],
 )
 def test_an_hour_without_the_database_ends_by_itself(app, mqtt, error, devices):
     stored = defaultdict(list)
@@ -246,3 +253,29 @@ def test_loop_is_stopped(app, mqtt):
 
     mqtt.publish("home/door", "open")
     assert "a loop" in errors(mqtt)["open"]
+
+
+@pytest.mark.parametrize("form", ["generator", "async generator", "forgotten await"])
+def test_decorator_cannot_hide_that_a_handler_has_not_run(app, mqtt, form):
+    seen = []
+
+    def generator(text):
+        yield seen.append(text)
+
+    async def async_generator(text):
+        yield seen.append(text)
+
+    async def coroutine(text):
+        seen.append(text)
+
+    inner = {"generator": generator, "async generator": async_generator, "forgotten await": coroutine}[form]
+
+    @app.on("t", attempts=1)
+    async def wrapper(text: str):
+        return inner(text)
+
+    mqtt.publish("t", "x", qos=1)
+    if inner is coroutine:
+        assert (errors(mqtt), seen) == ({}, ["x"])
+    else:
+        assert "cannot use yield" in errors(mqtt)["x"]

@@ -120,3 +120,18 @@ async def test_bridged_message_is_limited_by_the_rules(has_login):
                 await cloud.publish("ask", qos=1, properties={"response_topic": topic_name})
             await until(lambda: len(seen) == 4)
     assert seen == ["both/1", "$reply/1", None if has_login else "out/1", None]
+
+
+@pytest.mark.parametrize("event", ["on_publish", "on_publish_received"])
+@pytest.mark.parametrize(
+    ("response_topic", "is_kept"),
+    [("$reply/1", True), ("cmd/pump", True), ("mine", True), ("cmd/door", False), ("set/door", False)],
+)
+@run_async
+async def test_answer_cannot_reach_others_past_a_publish_hook(event, response_topic, is_kept):
+    methods = {"on_publish": lambda *_: True, "on_publish_received": lambda *arguments: arguments[-1]}
+    broker = Broker(listen="memory:", hooks=[hook(on_connect=lambda *_: True, **{event: methods[event]})])
+    broker.on("set/{device}", name="set")(lambda device: None)
+    async with broker:
+        await login(broker, "door", "cmd/#")
+        assert await keeps(broker, await login(broker, "pump", "mine"), response_topic) == is_kept
