@@ -12,6 +12,7 @@ examples:
 from __future__ import annotations
 
 import argparse
+from contextlib import closing
 from pathlib import Path
 
 from broker.cli.options import add_config_options, assignments, complete_settings, with_hooks
@@ -33,7 +34,9 @@ def run(args: argparse.Namespace) -> int:
         raise ConfigError("--url must be unix:PATH, because a backup is made on the broker's machine")
     search = Search(args.config, assignments(args), args.listen)
     notes = []
-    if installation := search.installation_of(ask_socket(args.url) if args.url else search.find_running()):
+    running = ask_socket(args.url) if args.url else search.find_running()
+    if running is not None and (installation := search.installation_of(running)):
+        notes += _flush(running.url)
         installation = installation._replace(config=with_hooks(installation.config, args.hooks))
     elif args.url:
         raise BrokerError(f"the broker at {args.url} is too old to name its files; use -c FILE instead")
@@ -53,6 +56,18 @@ def run(args: argparse.Namespace) -> int:
     except ConfigError as error:  # the archive stays, because its store is still worth having
         raise BrokerError(f"this backup would not start: {error}; repair that and back up again") from None
     return 0
+
+
+def _flush(url: str) -> list[str]:
+    """Have the broker write what it has delayed. Return notes on anything that the backup will lack."""
+    from broker.operations.admin.remote import RemoteBroker
+
+    try:
+        with closing(RemoteBroker(url)) as broker:
+            count = broker.call("POST", "/flush", {})["unwritten"]
+    except BrokerError as error:
+        return [f"the latest retained QoS 0 values may be missing: {error}"]
+    return [f"{count} messages are missing, because the disk has not taken them yet"] if count else []
 
 
 def _check_files(config: Config) -> None:

@@ -32,6 +32,12 @@ DENY_HEADING = re.compile(r"deny|denied|forbid|(blocked|excluded)topic|noaccess"
 # These may also mean something harmless, such as a block of flats, so their cells decide.
 RESTRICTING_HEADING = re.compile(r"block|exclu|except|notallow|disallow|prohibit|restrict|banned|disabled")
 RESTRICTING_CELL = re.compile(r"(?!n/a$).*[^\d/\s]/.*|#|yes|true|x", re.IGNORECASE | re.DOTALL)
+ENABLING_HEADING = re.compile(r"(is)?(enabled?|active|status|state)")
+DISABLING_CELL = re.compile(r"no|false|0|inactive|disabled|blocked|banned|revoked", re.IGNORECASE)
+# The forms of mosquitto, crypt, bcrypt, Argon2, passlib, Django, mosquitto-go-auth and LDAP.
+PASSWORD_HASH = re.compile(
+    r"(\$([1567y]|2[aby]|argon2\w*|pbkdf2[-\w]*|scrypt)\$|pbkdf2(_\w+)?\$|\{S?SHA\d*\}).{20,}", re.IGNORECASE
+)
 FORMULA = re.compile(r"=(\$?[A-Z]{1,3}\$?\d+|[A-Z.]+\(.*\))")
 TOTAL = re.compile(r"(grand |sub)?totals?|sum", re.IGNORECASE)
 DAMAGED_CELL = re.compile(r"\d([.,]\d+)?E\+\d+|#(N/A|REF!|VALUE!|NAME\?|DIV/0!)")
@@ -142,6 +148,11 @@ class UserSheet:
                     f"{quote(cell)} in the column {quote(heading)} would restrict nothing; "
                     "put topics in a column 'deny', or remove the row or the column"
                 )
+            if ENABLING_HEADING.fullmatch(heading) and DISABLING_CELL.fullmatch(cell.strip(BLANKS)):
+                raise ConfigError(
+                    f"{quote(cell)} in the column {quote(heading)} would not keep the user out; "
+                    "remove the row or the column"
+                )
         values = dict(pairs)
         name = _read_name(values[self._name_heading])
         if name in self.rows:
@@ -180,6 +191,11 @@ def _read_password(cell: str) -> str:
         raise ConfigError("the password is a placeholder or a rounded number; correct it, or empty the cell")
     if FORMULA.fullmatch(cell):
         raise ConfigError("the password is a formula; save the values instead")
+    if PASSWORD_HASH.fullmatch(cell):
+        raise ConfigError(
+            "the password is a hash, which would become the password itself; "
+            "add NAME:HASH to the password file instead, and reload"
+        )
     check_password(cell.encode())
     return cell
 

@@ -75,6 +75,7 @@ class Table(Destination):
                     with self._database.transaction() as connection:
                         shape = self._database.read_shape(connection)
                 if shape is None:
+                    self._design([])
                     return ["the first message will create the table"]
                 return [] if self._make_plan(shape).key else [self._describe_repeats()]
             except Reject as error:

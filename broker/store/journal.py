@@ -194,15 +194,19 @@ class Journal:
             log.error("the disk has not answered for %g s: stopped without it", STOP_TIMEOUT_SECONDS)
 
     async def write_postponed(self) -> None:
-        """Write as many postponed messages as the disk takes. Call this before `stop`."""
+        """Call this before `stop`. The messages that the disk does not take are reported as lost."""
+        await self.catch_up()
+        if self.postponed.count:
+            log.error("%s, and are lost because the disk does not take them", self.postponed.describe())
+
+    async def catch_up(self) -> None:
+        """Write as many postponed messages as the disk takes."""
         while self.ready and self.postponed.count and self.failure is None:
             self.postponed.write_step()
             await self.drain(STOP_TIMEOUT_SECONDS)
             if self.postponed.is_blocked:
                 break
             await sleep(0)
-        if self.postponed.count:
-            log.error("%s, and are lost because the disk does not take them", self.postponed.describe())
 
     async def _idle(self, writer: WriterThread) -> None:
         while self._hook_writes is not None:

@@ -129,6 +129,11 @@ def test_mismatch_is_named_and_loses_nothing(database, definition, problem, repa
     assert temperatures(database) == [1, 2]
 
 
+def test_table_that_could_not_be_created_is_named_before_any_message(sqlite):
+    with Plant(forward(sqlite.url, columns={"message_id": "$.id"})) as plant:
+        plant.expect_problem("needs a key")
+
+
 def test_table_is_dropped_or_altered_while_running(database):
     with Plant(forward(database.url, columns=COLUMNS)) as plant:
         plant.send(1)

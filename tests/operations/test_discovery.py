@@ -156,7 +156,10 @@ def test_restored_broker_starts_with_its_hooks_logs_and_sockets(run):
     write({"a/code/own.py": f"import near\n{HOOK}", "a/code/near.py": ""})
     write({"far/away.py": f"import helper\n{HOOK}", "far/helper.py": ""})
     with serving("-c broker.toml", "a") as (port, _):
-        publish.single("t", "kept", qos=1, retain=True, port=port, **ANN)
+        publish.single("t", "old", qos=1, retain=True, port=port, **ANN)
+        publish.single("t", "kept", qos=0, retain=True, port=port, **ANN)  # whose write is delayed
+        while subscribe.simple("t", port=port, **ANN).payload != b"kept":
+            pass
         assert re.findall(r"hooks import (\w+)", run("backup -c a/broker.toml b.tgz")) == ["paho"]
         os.remove("a/users")
         assert "users: cannot be read" in run("backup -c a/broker.toml no.tgz", 2)

@@ -57,6 +57,8 @@ STATUS = record(
     values={"type": "object", "additionalProperties": {"type": ["number", "string"]}},
     drops=array(record(reason=STRING, count=INTEGER, cause=STRING)),
 )
+FLUSHED = record(unwritten=INTEGER)
+FLUSH_SECONDS = 5.0
 READINESS = in_cluster(record(status=STRING), nodes=INTEGER, warnings=array(STRING))
 
 
@@ -157,6 +159,19 @@ class StatusRoutes:
     async def get_installation(self) -> Json:
         """Say how the broker was started. `settings` is null, except through the control socket."""
         return describe_installation(self._core)._asdict()
+
+    @route("POST", f"{API}/flush", FLUSHED)
+    async def flush(self) -> Json:
+        """Write the retained QoS 0 values that are only in memory, as a backup needs.
+
+        `unwritten` counts the messages that still wait, because the disk does not take them.
+        """
+        core = self._core
+        if core.retained.rows is not None:
+            core.retained.rows.end_delays()
+        await core.journal.catch_up()
+        await core.journal.drain(FLUSH_SECONDS)
+        return {"unwritten": core.journal.unsynced()[0]}
 
     def transition(self) -> str | None:
         """Return a description if the broker is starting or stopping."""

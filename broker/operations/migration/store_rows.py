@@ -9,6 +9,7 @@ import secrets
 from collections import Counter, defaultdict
 from itertools import count
 
+from broker.bridge.context import CLIENT_ID_PREFIX
 from broker.config import DAY, Bridge, Config
 from broker.operations.migration.database import Database, SavedDelivery, SavedMessage, SavedSession, State
 from broker.packet.enums import Version
@@ -78,8 +79,10 @@ class StoreRows:
             expires_at = float(saved.expires_at)
             seconds_left = min(max(1, round(expires_at - self._now)), NEVER_EXPIRES_INTERVAL)
             properties = {**properties, "message_expiry_interval": seconds_left}
+        bridge = self._bridge_of(saved.client_id)  # it must not send back what it has received
+        sender = saved.client_id if bridge is None else CLIENT_ID_PREFIX + bridge.name
         return Message(
-            saved.topic_name, saved.payload, saved.qos, saved.retain, properties, saved.client_id, expires_at
+            saved.topic_name, saved.payload, saved.qos, saved.retain, properties, sender, expires_at
         )
 
     def _message_id(self, saved: SavedMessage) -> int:

@@ -281,6 +281,11 @@ def test_misnamed_deny_column_is_refused(ctl):
         ("deny", "m/cy/a m/cy/b", "several topics"),
         ("deny", "m/living room/a", None),
         ("password", "=B2", "is a formula"),
+        ("password", "$7$101$c2FsdHNhbHRzYWx0$ZGlnZXN0ZGlnZXN0", "is a hash"),
+        ("password", "$2b$12$" + "x" * 53, "is a hash"),
+        ("password", "$7$cheap", None),
+        ("Enabled", "FALSE", "would not keep the user out"),
+        ("Enabled", "true", None),
     ],
 )
 def test_cell_that_would_not_do_what_it_says(ctl, heading, cell, error):

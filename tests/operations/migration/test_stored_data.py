@@ -224,6 +224,24 @@ def test_bridge_keeps_its_backlog(site, convert, tmp_path, local_id):
     assert "session: 0" in str(verify(str(tmp_path / "pybroker.db")).facts)
 
 
+def test_bridge_does_not_send_back_a_retained_message_that_it_had_received(site, convert, tmp_path):
+    remote_folder = tmp_path / "remote"
+    remote_folder.mkdir()
+    remote_port = configure(remote_folder)
+    bridge = ["connection up", f"address 127.0.0.1:{remote_port}", "topic s/# both 0", "notifications false"]
+    port = configure(tmp_path, *bridge)
+    with mosquitto(remote_folder), Wire(remote_port) as remote:
+        remote.publish("s/door", b"closed", retain=True)
+        with mosquitto(tmp_path), Wire(port) as local:
+            local.subscribe("s/door", 0)
+            assert local.read().payload == b"closed"
+        remote.publish("s/door", b"open", retain=True)
+        site.serve(convert("m.conf")[0])
+        with Wire(port) as local:
+            local.subscribe("s/door", 0)
+            assert b"open" in (local.read().payload for _ in range(2))
+
+
 def test_expired_data_is_left_out(saved):
     counts = StoreRows(parse_database(saved), Config(), time.time() + 2 * DAY).counts
     assert (counts["retained messages"], counts["sessions"], counts["queued messages"]) == (2, 1, 1)
