@@ -62,6 +62,7 @@ class CommitPacer:
         self.waits: dict[int, int] = {}  # how often each waiter has waited in this sample, by its `id`
         self._sample_batches = 0
         self._sample_started_at = float("-inf")
+        self._sample_idle_seconds = 0.0
         self._consecutive_batches = 0
         self._subscriber_lead = 0  # rises with each batch that the subscribers won, and falls otherwise
         self._ended_at = float("-inf")
@@ -91,9 +92,12 @@ class CommitPacer:
         return SUBSCRIBER_DELAY_SECONDS if self.subscribers_are_faster else UNAWAITED_DELAY_SECONDS
 
     def batch_closed(self, now: float) -> None:
-        self._consecutive_batches = (
-            self._consecutive_batches + 1 if now - self._ended_at < IDLE_SECONDS else 0
-        )
+        if now - self._ended_at < IDLE_SECONDS:
+            self._consecutive_batches += 1
+        else:
+            self._consecutive_batches = 0
+            if self._ended_at > self._sample_started_at:
+                self._sample_idle_seconds += now - self._ended_at
         self.is_sustained = self._consecutive_batches >= SUSTAINED_BATCHES
         self._sample_batches += 1
         if self._batches_to_skip:
@@ -111,10 +115,12 @@ class CommitPacer:
         self.serves_fleet = len(self.waits) >= MIN_FLEET_WAITERS and is_occasional
         seconds = now - self._sample_started_at
         is_rare = most_waits < MAX_PATIENT_WAITS_PER_SECOND * seconds
-        is_busy = sum(self.waits.values()) >= MIN_PATIENT_FLEET_WAITS_PER_SECOND * seconds
+        busy_seconds = seconds - self._sample_idle_seconds  # a fleet may send in bursts
+        is_busy = sum(self.waits.values()) >= MIN_PATIENT_FLEET_WAITS_PER_SECOND * busy_seconds
         self.fleet_is_patient = self.serves_fleet and is_busy and is_rare and not is_limited
         self.waits.clear()
         self._sample_batches = 0
+        self._sample_idle_seconds = 0.0
         self._sample_started_at = now
 
     def batch_committed(self, now: float, completed: int, outstanding: int) -> None:

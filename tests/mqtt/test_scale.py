@@ -362,6 +362,19 @@ def test_the_rates_of_a_fleet_and_of_its_busiest_publisher_limit_the_delay(fleet
     assert set(chosen[600:]) == {delays}
 
 
+def test_a_fleet_that_sends_in_bursts_stays_patient():
+    pacer = pacing.CommitPacer()
+    now = 0.0
+    chosen = []
+    for batch in range(200):
+        now += 0.02 if batch % 10 else 2
+        pacer.waits.update(dict.fromkeys(range(60 * batch, 60 * batch + 60), 1))
+        pacer.batch_closed(now)
+        pacer.batch_committed(now + 0.001, 0, 0)
+        chosen.append(pacer.fleet_is_patient)
+    assert all(chosen[20:])
+
+
 @pytest.mark.parametrize(
     "case", ["delivered", "properties", "reason code", "one unanswered", "retained", "early"]
 )

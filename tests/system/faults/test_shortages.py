@@ -523,6 +523,7 @@ def stores_data(site):
         leave(line)
     publisher = site.client("publisher")
     codes = [publish(publisher, "probe", PAYLOAD, retain=True), publish(publisher, "$queue/probe", PAYLOAD)]
+    leave(publisher)  # or each repetition would count toward the limit on takeovers
     is_queued = site.api("GET", "sessions/probe")["queued"] == 1
     site.api("DELETE", "sessions/probe")
     return codes == [0, 0] and is_queued

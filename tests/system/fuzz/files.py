@@ -18,6 +18,7 @@ from broker.packet import packets as mqtt
 from broker.packet.message import Message
 from broker.runtime.store_time import NOTE_KEY
 from broker.store.base import Table
+from broker.store.notes import DEVICES_PREFIX
 from broker.store.rows import message_row
 from broker.store.schema import COLUMNS, column_names, create_statements
 from broker.store.sqlite import SqliteStore
@@ -267,6 +268,7 @@ async def live(path: Path) -> None:
     with contextlib.closing(sqlite3.connect(path)) as db:
         cleared = [table.sql_name for table in Table if table < Table.LOG]  # logs outlive sessions
         left = {name: db.execute(f"SELECT * FROM {name}").fetchall() for name in cleared}
+    left["note"] = [row for row in left["note"] if not str(row[-1]).startswith(DEVICES_PREFIX)]  # a history
     assert not any(left.values()), f"rows that nobody deletes: {left}"
 
 

@@ -4,6 +4,7 @@ import sqlite3
 
 from broker.store.base import Table
 from broker.store.database import read_rows
+from broker.store.notes import DEVICES_PREFIX
 from broker.store.schema import create_statements
 from broker.store.sqlite import RETAINED_MESSAGES
 from broker.store.statements import batch_statements
@@ -49,4 +50,7 @@ class MemoryStore(FakeStore):
         self.noted = batch.clock or self.noted
 
     def remaining_rows(self):
-        return {table.name: rows for table in Table if (rows := self.read(table))}
+        """Leave out the history of devices, which outlives their sessions."""
+        found = {table.name: list(self.read(table)) for table in Table}
+        found["NOTE"] = [each for each in found["NOTE"] if not each[1].values[0].startswith(DEVICES_PREFIX)]
+        return {name: rows for name, rows in found.items() if rows}
