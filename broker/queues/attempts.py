@@ -29,6 +29,10 @@ class Attempts:
     failures: int = 0  # the worker ended or timed out during this job
     dead_reason: str = ""  # set while the dead-letter queue has no room for it
 
+    def count_unstarted(self, deliveries: int) -> int:
+        """Return how many of the *deliveries* a worker gave back unseen: those both answered and excused."""
+        return min(deliveries, max(0, self.answered + self.excused + self.failures - deliveries))
+
 
 class AttemptHistory:
     """Keeps the Attempts of recently returned records, in memory only."""

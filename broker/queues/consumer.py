@@ -82,6 +82,7 @@ class Assignment:
     redelivered: int  # earlier deliveries
     dropped: tuple[int, int] | None
     generation: int
+    unstarted: int = 0  # those of the earlier deliveries that no program has seen
     error: str = ""  # for its dead letter
     is_malformed: bool = False
 
@@ -240,13 +241,14 @@ class BaseConsumer(ABC):
         offset = record.offset
         goes_alone = offset in self.cursor.outstanding and self._must_go_alone(member, record)
         earlier = self.cursor.deliver(self.lease, offset) - 1
+        unstarted = self._context.attempts.get(self.cursor, offset).count_unstarted(earlier) if earlier else 0
         if record.message.properties and (retry := read_retry(record.message)):
             if retry.consumer != self.cursor.client_name:
                 self.cursor.ack(self.lease, offset)
                 return None
             earlier += retry.deliveries
         dropped = self._backlog.dropped
-        built = self._build(member, record, earlier)
+        built = self._build(member, record, earlier - unstarted)
         is_readable = member.may_receive is None or member.may_receive(built.topic_name)
         message: Message | None = built
         if built.expires_at is not None or not is_readable or self._core.hooks.inspects_delivery:
@@ -257,7 +259,7 @@ class BaseConsumer(ABC):
         if message is None:
             self.cursor.ack(self.lease, offset)
             return None
-        assignment = Assignment(self, member, record, message, earlier, dropped, self._generation)
+        assignment = Assignment(self, member, record, message, earlier, dropped, self._generation, unstarted)
         if member.progress is not None and not member.assigned:
             member.progress.oldest_since = self._core.clock()
         self._assigned[offset] = member.assigned[offset] = assignment

@@ -78,7 +78,7 @@ class QueueDelivery(StreamRecord):
         super().__init__(assignment)
         self.queue = assignment.consumer.log.name.removeprefix(QUEUE)
         self.index = self.offset
-        self.redelivered = assignment.redelivered  # the number of earlier deliveries
+        self.redelivered = assignment.redelivered - assignment.unstarted  # the number of earlier deliveries
         self._assignment = assignment
         self._feed = feed
         self._service = feed.service

@@ -7,10 +7,12 @@ from contextlib import suppress
 from functools import partial
 
 from broker.core.filter_provider import FilterProvider
+from broker.core.replies import OTHER_NAME
 from broker.core.source import Source
 from broker.errors import MqttError, NotAuthorized, TopicFilterInvalid
 from broker.packet.packets import Connect, Properties
 from broker.queues.consumer import ConsumerContext
+from broker.queues.handler_names import handler_filter
 from broker.queues.handler_queues import HandlerQueues
 from broker.queues.membership import Membership
 from broker.queues.names import QUEUE, ReadOptions, Target, parse_filter, parse_options, refusal
@@ -83,6 +85,9 @@ class QueueProvider(FilterProvider):
             self._check_group(source, target, options)
         if source.session is None:
             return options
+        if not self._may_create(source.session, target.log_name):
+            topic_filter = quote(handler_filter(target.log_name))
+            raise refusal(NotAuthorized, f"the client may not read all topics of {topic_filter}")
         if options.report is not None:
             await self._handlers.adopt(
                 target.log_name, options.report, partial(self._may_read, source.session)
@@ -91,7 +96,16 @@ class QueueProvider(FilterProvider):
 
     def _may_read(self, session: Session, log_name: str) -> bool:
         permissions = self._context.core.router.read_permissions
-        return permissions is None or permissions.allows(session, log_name)
+        is_readable = permissions is None or permissions.allows(session, log_name)
+        return is_readable and self._may_create(session, log_name)
+
+    def _may_create(self, session: Session, log_name: str) -> bool:
+        """A handler's full queue refuses publishers, so a new one must not collect the topics of others."""
+        grants = self._context.core.access.grants
+        if grants is None or log_name in self._context.logs or not (topic_filter := handler_filter(log_name)):
+            return True
+        any_topic = topic_filter.replace("+", OTHER_NAME).replace("#", OTHER_NAME)
+        return grants.may_read(session.optional.grant, session.user_name, session.client_id, any_topic)
 
     def _check_group(self, source: Source, target: Target, options: ReadOptions) -> None:
         hooks = self._context.core.hooks

@@ -232,6 +232,17 @@ async def test_login_for_one_service_cannot_take_the_backlog_of_another():
             await until(lambda: seen == [1])
 
 
+@pytest.mark.parametrize("topic", ["#", "+/1", "locks/door"])
+@run_async
+async def test_login_cannot_collect_topics_that_it_may_not_read(topic):
+    broker = Broker(listen=ANY_PORT)
+    broker.login(lambda: Permissions(subscribe=["d/#", "$queue/@on/#"]))
+    async with broker:
+        with pytest.raises(NotAuthorized, match="may not read all topics"):
+            await worker(broker, topic, [], user_name="viewer").start()
+        assert await broker.queues.list() == []
+
+
 @run_async
 async def test_services_get_every_message_and_a_clash_is_reported(caplog):
     async with Broker(listen=ANY_PORT) as broker:

@@ -218,3 +218,17 @@ async def test_job_above_the_announced_packet_size_reaches_the_worker():
         async with asyncio.timeout(60), queues.subscribe("w", "q") as session:
             job = await anext(session)
             assert len(job.message.payload) == len(payload)
+
+
+@run_async
+async def test_job_that_was_given_back_unseen_does_not_count_as_redelivered():
+    async with serve() as broker, RemoteQueues(broker.addresses[0]) as queues:
+        for number in range(4):
+            await queues.publish("shop", "mail", str(number))
+        counts = []
+        for answer in ("ack", "ack", "retry", "ack"):
+            async with queues.subscribe("worker", "mail", group="g", in_flight=10) as jobs:
+                job = await anext(jobs)
+                counts.append((job.message.text, job.redelivered))
+                await getattr(job, answer)()
+    assert counts == [("0", 0), ("1", 0), ("2", 0), ("2", 1)]
