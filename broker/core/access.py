@@ -532,7 +532,7 @@ class Access:
 
 
 def user_name_from_certificate(certificate: dict[str, Any], field: str) -> str | None:
-    """Return the first Subject Alternative Name if *field* is "san", otherwise the Common Name.
+    """Return the first Subject Alternative Name if *field* is "san", otherwise a Common Name.
 
     *certificate* has the form of `SSLSocket.getpeercert()`.
     """
@@ -540,7 +540,7 @@ def user_name_from_certificate(certificate: dict[str, Any], field: str) -> str |
         values = (value for _, value in certificate.get("subjectAltName", ()))
         return next((value for value in values if isinstance(value, str)), None)
     names = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
-    return names[-1] if names else None
+    return names[0 if field == "first_common_name" else -1] if names else None
 
 
 def check_user_name(user_name: object) -> None:

@@ -158,6 +158,12 @@ def test_an_alternative_name_is_a_text_or_none(
     assert user_name_from_certificate({"subjectAltName": tuple(names)}, "san") == user_name
 
 
+@pytest.mark.parametrize(("field", "user_name"), [("common_name", "hub"), ("first_common_name", "sensor")])
+def test_a_certificate_with_two_common_names(field: str, user_name: str) -> None:
+    subject = ((("commonName", "sensor"),), (("commonName", "hub"),))
+    assert user_name_from_certificate({"subject": subject}, field) == user_name
+
+
 def test_a_certificate_without_names() -> None:
     assert user_name_from_certificate({}, "san") is None
     assert user_name_from_certificate({}, "cn") is None

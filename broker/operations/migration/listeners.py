@@ -230,7 +230,7 @@ def _tls(listener: Scope, security: Scope) -> Table:
         tls["client_certificates"] = "required"
         tls["client_ca"] = _authorities(listener)
         tls["crl"] = listener.path("crlfile")
-        tls["user_name"] = "common_name" if uses_identity and not psk else None
+        tls["user_name"] = "first_common_name" if uses_identity and not psk else None
         if not tls["client_ca"]:
             listener.say("error", "require_certificate", "needs cafile or capath")
         if psk and uses_identity:  # mosquitto refuses the holders of certificates
