@@ -6,6 +6,7 @@ The results are JSON values, Decimals or bytes. Types that are not listed here a
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -15,6 +16,7 @@ from typing import Any
 from broker.embedding.scalars import SCALARS
 from broker.forwards.documents import format_document, parse_document, parse_fraction
 
+HEXADECIMAL_ID = re.compile(r"\d+[eE]\d+")  # as text, `0316E2` hardly means 31,600
 UNIX_YEARS = range(1980, 2100)  # any other number is rather an uptime, or digits such as 20240101120000
 
 
@@ -74,6 +76,8 @@ def _to_number(value: Any) -> int | float | Decimal:
     if not isinstance(value, str | bytes):
         return number
     text = to_text(value).strip()
+    if HEXADECIMAL_ID.fullmatch(text):
+        raise ValueError
     return int(text) if text.removeprefix("-").isdigit() else parse_fraction(text)
 
 

@@ -16,6 +16,7 @@ LONE_READING_SECONDS = 86_400  # until a sensor with one reading counts as silen
 PAUSES_PER_DAY = 12  # the newest are kept
 RECENT_DAYS = 14  # on which a series has readings; their pauses give its usual gap
 USUAL_SHARE = 0.75  # of the pauses are no longer than the usual gap
+TIMED = "struct(number, unix_seconds(time) AS second)"  # an item of `numbers`
 # What an update needs of an interval that it computes again.
 STORED = "struct(numbers, hash_before, hash_after, increase, carried)"
 
@@ -38,7 +39,7 @@ def by_interval(readings: DataFrame, interval: str = INTERVAL) -> DataFrame:
         "avg(number) AS mean",
         "min_by(number, if(number IS NULL, NULL, _rank)) AS first_value",
         "max_by(number, if(number IS NULL, NULL, _rank)) AS last_value",
-        "sort_array(collect_list(if(number IS NULL, NULL, struct(_rank, number)))).number AS numbers",
+        f"sort_array(collect_list(if(number IS NULL, NULL, struct(_rank, {TIMED} AS t)))).t AS numbers",
         "count_if(used) AS readings",
         "max_by(_sent, _rank) AS number",
         "max_by(text, _rank) AS text",

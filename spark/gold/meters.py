@@ -1,6 +1,7 @@
-"""SQL for the increase of a meter, over arrays of its numbers in the order of their time.
+"""SQL for the increase of a meter, over arrays of `struct<number, second>` in the order of their time.
 
 A *glitch* is a run of a few numbers far from the one before, after which the meter goes on from where it was.
+A daily counter can look the same, so the run must also be brief, or huge compared with the steps around it.
 Glitches are left out. Of the remaining steps, a far fall is a reset to zero. Each number is judged by a fixed
 count of its neighbours, so the cost is linear, and a late reading changes only the increases near it.
 """
@@ -9,6 +10,8 @@ from __future__ import annotations
 
 RESET_FRACTION = 0.1  # a smaller fall is rounding, a correction, or a reading out of order
 MAX_GLITCH_NUMBERS = 5
+BRIEF_SECONDS = 1200  # from the first number of a run to the one after it
+HUGE_STEPS = 100
 REACH = MAX_GLITCH_NUMBERS + 1  # the neighbours on each side that judge a number
 CONTEXT = 2 * REACH  # an increase may start before a glitch, at a number that must be judged too
 
@@ -28,6 +31,7 @@ def ends(numbers: str) -> str:
 
 def is_calm(numbers: str) -> str:
     """Return SQL for a quick test that no number is far below an earlier one."""
+    numbers = f"({numbers}).number"
     least, most = f"array_min({numbers})", f"array_max({numbers})"
     is_level = f"{most} - {least} <= {RESET_FRACTION} * least(abs({least}), abs({most}))"
     return f"({numbers} = sort_array({numbers}) OR {is_level})"
@@ -40,8 +44,9 @@ def increase(numbers: str, first: str, last: str) -> str:
     go_back = f"(found, i) -> if(found >= 0 OR {is_glitch}, found, i)"
     previous = f"aggregate(sequence(greatest({first} - 1, 0), 0), -1, {go_back})"
     indexes = f"concat(array({previous}), filter(sequence({first}, {last}), i -> NOT {is_glitch}))"
-    step = _step("done.number", f"{numbers}[k]")
-    add = f"named_struct('number', {numbers}[k], 'total', done.total + if(k < {first}, 0, {step}))"
+    number = f"{numbers}[k].number"
+    step = _step("done.number", number)
+    add = f"named_struct('number', {number}, 'total', done.total + if(k < {first}, 0, {step}))"
     start = "named_struct('number', double(NULL), 'total', 0D)"
     return f"aggregate({indexes}, {start}, (done, k) -> {add}).total"
 
@@ -56,18 +61,26 @@ def _step(earlier: str, later: str) -> str:
 
 def _is_glitch(numbers: str) -> str:
     """Return SQL that seeks a glitch around the index `i`, between the indexes `a` and `b`."""
-    own, old, new = (f"{numbers}[{index}]" for index in "iab")
-    first, last = f"{numbers}[a + 1]", f"{numbers}[b - 1]"
-    # After a real reset, the meter climbs back in small steps, so the run rises by more than its distance.
-    least_distance = f"greatest({RESET_FRACTION} * abs({old}), abs({new} - {old}), {last} - {first})"
+    own, old, new, first, last = (f"{numbers}[{index}].number" for index in ("i", "a", "b", "a + 1", "b - 1"))
+    run = f"slice({numbers}, a + 2, b - a - 1).number"
+    before = f"abs({old} - get({numbers}, a - 1).number)"
+    after = f"abs(get({numbers}, b + 1).number - {new})"
+    huge = f"{HUGE_STEPS} * greatest(abs({new} - {old}), least({before}, {after}))"
+    is_mixed = f"array_min({run}) < {old} AND array_max({run}) > {old}"
+    is_brief = f"{numbers}[b].second - {numbers}[a + 1].second <= {BRIEF_SECONDS}"
+    least_distance = f"""greatest(
+        {RESET_FRACTION} * abs({old}), abs({new} - {old}), if({is_brief}, 0, {huge}),
+        if({is_mixed}, 0, {last} - {first}))"""  # after a real reset, the meter climbs back in small steps
     # Between two glitches, the good numbers look like a glitch too. The other neighbours decide which are.
     neighbours = f"sequence(greatest(i - {REACH}, 0), least(i + {REACH}, size({numbers}) - 1))"
-    vote = f"if(j BETWEEN a AND b, 0D, sign(abs({numbers}[j] - {own}) - abs({numbers}[j] - {old})))"
+    other = f"{numbers}[j].number"
+    vote = f"if(j BETWEEN a AND b, 0D, sign(abs({other} - {own}) - abs({other} - {old})))"
+    falls_far = f"{_falls_far(old, first)} OR {_falls_far(last, new)}"
     conditions = (
         f"abs({own} - {old}) > abs({new} - {old})",  # a quick part of the test of the whole run below
         f"NOT {_falls_far(old, new)}",
-        f"({_falls_far(old, first)} OR {_falls_far(last, new)})",
-        f"forall(slice({numbers}, a + 2, b - a - 1), each -> abs(each - {old}) > {least_distance})",
+        f"forall({run}, each -> abs(each - {old}) > {least_distance})",
+        f"if({is_mixed}, array_max({run}) - {old} > {huge}, {falls_far})",
         f"({own} = 0 OR aggregate({neighbours}, 0D, (votes, j) -> votes + {vote}) >= 0)",
     )
     # A rise from zero and back is one cycle of a meter that is reset often.

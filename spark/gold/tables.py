@@ -60,7 +60,7 @@ _AUDIT = (
 _SERIES = "rule string, series string, field string"
 _INTERVAL = f"{_SERIES}, event_time timestamp, {_STATISTICS}, first timestamp, last timestamp"
 _VALUE = "number double, text string"
-_NUMBERS = "numbers array<double>, hash_before bigint, hash_after bigint"
+_NUMBERS = "numbers array<struct<number:double,second:bigint>>, hash_before bigint, hash_after bigint"
 _SENSORS_HOURLY = {
     "readings": f"{_SERIES}, time timestamp, time_source string, {_VALUE}, quality string, repeated boolean, "
     "used boolean, topic string, received_at timestamp, event_time timestamp, clock string, "

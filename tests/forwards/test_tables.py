@@ -72,6 +72,7 @@ BAD_PAYLOADS = {
     b'\\"' * 100_000: "not JSON",
     b'{"sensor": {"temperature": 1e999}}': "a finite number",
     b'{"sensor": {"temperature": "warm"}}': "got 'warm'",
+    b'{"sensor": {"temperature": "0316E2"}}': "got '0316E2'",
     b'{"sensor": {"temperature": [1]}}': "a list",
     b'{"sensor": {"temperature": 500}}': "refused the row",
     b'{"sensor": {"temperature": null}}': "refused the row",

@@ -74,16 +74,22 @@ def falls_far(earlier, later):
     return earlier - later > 0.1 * abs(earlier)
 
 
-def is_glitch(levels, index):
+def is_glitch(levels, times, index):
     own = levels[index]
     for start in range(max(index - 5, 0), index):
         for end in range(index + 1, min(start + 7, len(levels))):
             old, *run, new = levels[start : end + 1]
             others = levels[max(index - 6, 0) : start] + levels[end + 1 : index + 7]
             sides = [abs(each - own) - abs(each - old) for each in others]
-            distance = max(0.1 * abs(old), abs(new - old), run[-1] - run[0])
+            beside = [abs(old - each) for each in levels[max(start - 1, 0) : start]]
+            beside += [abs(new - each) for each in levels[end + 1 : end + 2]]
+            huge = 100 * max(abs(new - old), min(beside, default=0))
+            is_mixed = min(run) < old < max(run)
+            distance = max(0.1 * abs(old), abs(new - old), 0 if is_mixed else run[-1] - run[0])
+            if times[end] - times[start + 1] > 1200:
+                distance = max(distance, huge)
             if (
-                (falls_far(old, run[0]) or falls_far(run[-1], new))
+                (max(run) - old > huge if is_mixed else falls_far(old, run[0]) or falls_far(run[-1], new))
                 and old != 0
                 and not falls_far(old, new)
                 and all(abs(each - old) > distance for each in run)
@@ -93,9 +99,9 @@ def is_glitch(levels, index):
     return False
 
 
-def steps(numbers):
-    levels = list(numbers)
-    kept = numbers[[not is_glitch(levels, index) for index in range(len(levels))]]
+def steps(numbers, times):
+    levels, times = list(numbers), list(times[numbers.index])
+    kept = numbers[[not is_glitch(levels, times, index) for index in range(len(levels))]]
     return kept.diff().mask(falls_far(kept.shift(), kept), kept).reindex(numbers.index).fillna(0)
 
 
@@ -111,7 +117,7 @@ def reference(messages):
     used = good[~(good.timed & good.duplicated(["series", "time", "v", "timed"]))]
     used = used.sort_values("time", kind="stable")
     numbers = used.dropna(subset="number")
-    step = numbers.groupby("series").number.transform(steps)
+    step = numbers.groupby("series").number.transform(steps, numbers.time)
     states = good[good.index.isin(used.index) | (good.arrival - good.time <= 3600)]
     states = states.sort_values("time", kind="stable")
     groups = numbers.assign(step=step).groupby(["series", numbers.time // 600 * 600])
@@ -217,21 +223,30 @@ def test_the_increase_tells_resets_from_small_falls_glitches_and_unset_clocks(sp
         "spike": ((*range(10, 20), 550, *range(20, 30)), 19),
         "long spike": ((18, 19, 550, 551, 550, 20), 2),
         "frequent spikes": ((10, 11, 12, 999, 13, 14, 999, 15, 16, 999, 17, 18), 8),
+        "spike and zero": ((18, 19, 550, 0, 20, 21), 3),
+        "zero and spike": ((18, 19, 0, 550, 20, 21), 3),
         "unset clock": (range(100, 111), 10),
     }
+    slow = {  # hours apart
+        "twice a day": ((0, 5, 0, 6, 0, 5, 0), 16),
+        "same each day": ((0, 20) * 7, 140),
+        "washer": ((0, 5, 10, 0, 6, 11, 0, 12, 0, 13), 46),
+        "light day, heavy day": ((18, 19, 20, 0, 19, 38, 57), 59),
+        "no zero": ((33, 66, 99, 35, 70, 104, 37, 73, 110), 280),
+        "slow dips": ((1008, 1009, 0, 1010, 0, 1011, 1012), 4),
+    }
+    cases = {(name, gap): case for name, case in meters.items() for gap in (1, 250, 600)}
+    cases |= {(name, 7200): case for name, case in slow.items()}
     lake = Lake(spark, tmp_path)
     lake.publish(
         *(
-            (f"{name}/{gap}", {"ts": "1970-01-01T00:00:09Z" if v == 105 else NOW - DAY + n * gap, "v": v})
-            for name, (levels, _) in meters.items()
-            for gap in (1, 250, 600)
+            (f"{name}/{gap}", {"ts": "1970-01-01T00:00:09Z" if v == 105 else NOW - 2 * DAY + n * gap, "v": v})
+            for (name, gap), (levels, _) in cases.items()
             for n, v in enumerate(levels)
         )
     )
     totals = summarize(decode(read_log(spark, lake.log)).points).groupBy("series").sum("increase")
-    assert dict(totals.collect()) == {
-        f"{name}/{gap}": total for name, (_, total) in meters.items() for gap in (1, 250, 600)
-    }
+    assert dict(totals.collect()) == {f"{name}/{gap}": total for (name, gap), (_, total) in cases.items()}
 
 
 @FULL
