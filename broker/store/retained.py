@@ -17,7 +17,7 @@ from typing import Any, ClassVar, TypeAlias
 from broker.errors import QuotaExceeded
 from broker.packet.message import Message, Plain, Retained, as_message, as_plain, plain_size, retained_size
 from broker.runtime.extension import replaceable
-from broker.store.budget import SMALL_MESSAGE_BYTES, ByteBudget, Shortage
+from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.retained_rows import RetainedRows
 from broker.topic.index import TopicIndex
@@ -172,7 +172,7 @@ class MemoryRetainedStore:
             return
         journal = self._journal
         size = message.size
-        if journal is not None and size > SMALL_MESSAGE_BYTES:  # a small one has a row of its own
+        if journal is not None:  # deliveries of the message and of its retained copy share one row
             journal.identify(message)
         stored = message.bare()
         replaced = self._add_to_index(stored)

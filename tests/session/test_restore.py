@@ -243,15 +243,16 @@ class RestartLaw(RuleBasedStateMachine):
         message = Message(topic_name, b"refused %d" % self.sent, 1, retain)
         before = journal.change_count
         world.store.fail()
-        try:
-            # The pager needs a real store. mock.patch cannot restore an attribute of a compiled object.
-            with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(world.core.sessions.context, "pager", None)
+        # The pager needs a real store, also for a will that falls due before the journal's retry.
+        # mock.patch cannot restore an attribute of a compiled object.
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(world.core.sessions.context, "pager", None)
+            try:
                 world.run(refuse(world, message, before))
-        finally:
-            world.store.mend()
-        world.pass_time(1.1)
-        world.commit()
+            finally:
+                world.store.mend()
+            world.pass_time(1.1)
+            world.commit()
 
     # ---- time
 
@@ -508,3 +509,13 @@ def test_newer_duplicate_session_wins(world: World) -> None:
     again.check_rows()
     assert [*store.rows[Table.SESSION]] == [number + 1000]
     again.forget()
+
+
+def test_live_and_retained_deliveries_of_a_message_are_restored_as_one() -> None:
+    law = RestartLaw()
+    law.begin(queue_full="drop_newest", queue_qos_0=False, maximum=2)
+    law.publish(
+        count=1, empty=False, expires=None, properties={}, publisher="ann", qos=1, retain=True, topic_name="a"
+    )
+    law.deliver_retained(number=0, qos=1)
+    law.teardown()

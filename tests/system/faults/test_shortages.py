@@ -359,12 +359,11 @@ def adopt_backlog(site, count):
 
 
 def delete_adopted_sessions(site):
-    """A full node adopts the last of them only when others have been deleted."""
+    """A killed node's sessions appear after its lease, and the last only when others have been deleted."""
 
     def is_done():
-        has_adopted_all = len(site.api("GET", "nodes")["items"]) == 1
         delete_sessions(site)
-        return has_adopted_all
+        return stores_data(site)
 
     until(is_done)
 
