@@ -55,7 +55,7 @@ def compile_modules(modules: list[str], folder: Path) -> list[Path]:
     options = ["--config-file=", f"--cache-dir={folder / 'types'}"]
     options.append("--ignore-missing-imports")  # the optional extras are not installed during a build
     sources = str(folder / "c")
-    # A fleet's messages find the processor's caches cold, so small code is faster than unrolled code.
+    # Level 3 takes longer to build, and serves a fleet no faster.
     extensions = mypycify(
         [*options, *paths], opt_level="2", debug_level="0", target_dir=sources, group_name="pybroker"
     )
