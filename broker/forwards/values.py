@@ -17,6 +17,7 @@ from broker.embedding.scalars import SCALARS
 from broker.forwards.documents import format_document, parse_document, parse_fraction
 
 HEXADECIMAL_ID = re.compile(r"\d+[eE]\d+")  # as text, `0316E2` hardly means 31,600
+QUOTED_NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?")
 UNIX_YEARS = range(1980, 2100)  # any other number is rather an uptime, or digits such as 20240101120000
 
 
@@ -126,6 +127,9 @@ CONVERTERS: dict[Kind, Callable[[Any], Any]] = {
 def choose_kind(values: list[Any]) -> Kind:
     """Return the kind of a new column for these JSON values, none of which is null."""
     types = set(map(type, values))
+    texts = [each for each in values if isinstance(each, str)]
+    if all(map(QUOTED_NUMBER.fullmatch, texts)) and any("." in each for each in texts):  # or else maybe IDs
+        types = types - {str} | {float}
     if not types:
         return Kind.OTHER
     choices = (({int, float, Decimal}, Kind.NUMBER), ({bool}, Kind.BOOLEAN), ({dict, list}, Kind.JSON))

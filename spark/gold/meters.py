@@ -56,7 +56,8 @@ def _falls_far(earlier: str, later: str) -> str:
 
 
 def _step(earlier: str, later: str) -> str:
-    return f"if({_falls_far(earlier, later)}, {later}, {later} - coalesce({earlier}, {later}))"
+    is_reset = f"{_falls_far(earlier, later)} AND {later} >= 0"  # a net meter can go on below zero
+    return f"if({is_reset}, {later}, {later} - coalesce({earlier}, {later}))"
 
 
 def _is_glitch(numbers: str) -> str:

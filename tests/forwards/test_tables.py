@@ -46,6 +46,12 @@ def test_new_table_has_types_that_take_later_values(database):
     ]
 
 
+def test_quoted_readings_get_a_column_of_numbers(database):
+    with Plant(forward(database.url, columns=COLUMNS)) as plant:
+        plant.send("99.5", "100.5", "101")
+    assert database.query("SELECT min(celsius), max(celsius) FROM states") == [(99.5, 101)]
+
+
 def test_sources(database):
     columns = {
         "rest": "{rest}",

@@ -102,7 +102,8 @@ def is_glitch(levels, times, index):
 def steps(numbers, times):
     levels, times = list(numbers), list(times[numbers.index])
     kept = numbers[[not is_glitch(levels, times, index) for index in range(len(levels))]]
-    return kept.diff().mask(falls_far(kept.shift(), kept), kept).reindex(numbers.index).fillna(0)
+    is_reset = falls_far(kept.shift(), kept) & (kept >= 0)
+    return kept.diff().mask(is_reset, kept).reindex(numbers.index).fillna(0)
 
 
 def reference(messages):
@@ -223,6 +224,7 @@ def test_the_increase_tells_resets_from_small_falls_glitches_and_unset_clocks(sp
         "spike": ((*range(10, 20), 550, *range(20, 30)), 19),
         "long spike": ((18, 19, 550, 551, 550, 20), 2),
         "frequent spikes": ((10, 11, 12, 999, 13, 14, 999, 15, 16, 999, 17, 18), 8),
+        "below zero": ((0, -1, -2, -100, -130), -130),
         "spike and zero": ((18, 19, 550, 0, 20, 21), 3),
         "zero and spike": ((18, 19, 0, 550, 20, 21), 3),
         "unset clock": (range(100, 111), 10),
