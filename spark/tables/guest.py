@@ -63,7 +63,8 @@ def refresh_in_host(session: SparkSession, identifier: str) -> None:
     with _lock:
         hosts = [host for host, (guest, _) in _guests.items() if guest is session]
     for host in hosts:
-        with suppress(PySparkException):  # the host may lack the catalog of a folder
+        # The host may lack the catalog of a folder, and Spark 4.0 fails on the path of a Delta table.
+        with suppress(PySparkException, Py4JError):
             host.catalog.refreshTable(identifier)
 
 
