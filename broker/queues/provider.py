@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from broker.core.filter_provider import FilterProvider
 from broker.core.replies import OTHER_NAME
@@ -105,7 +106,8 @@ class QueueProvider(FilterProvider):
         if grants is None or log_name in self._context.logs or not (topic_filter := handler_filter(log_name)):
             return True
         any_topic = topic_filter.replace("+", OTHER_NAME).replace("#", OTHER_NAME)
-        return grants.may_read(session.optional.grant, session.user_name, session.client_id, any_topic)
+        grant: Any = session.optional.grant
+        return grants.may_read(grant, session.user_name, session.client_id, any_topic)
 
     def _check_group(self, source: Source, target: Target, options: ReadOptions) -> None:
         hooks = self._context.core.hooks
