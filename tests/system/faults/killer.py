@@ -91,8 +91,8 @@ PLACES: dict[str, Place] = {
     "route": Place("broker.core.router", "Router.route"),
     "retain": Place("broker.core.router", "Router.retain_builtin"),
     "hand on": Place("broker.core.router", "Router.redistribute_shared"),
-    "will": Place("broker.mqtt.session_lifecycle", "publish_will"),
-    "end of session": Place("broker.mqtt.session_lifecycle", "end_session"),
+    "will": Place("broker.mqtt.session_lifecycle", "publish_will", by_name=True),
+    "end of session": Place("broker.mqtt.session_lifecycle", "end_session", by_name=True),
     # what is stored
     "append session": Place(JOURNAL, "Journal.put", of_table(Table.SESSION)),
     "append subscription": Place(JOURNAL, "Journal.put", of_table(Table.SUBSCRIPTION)),

@@ -330,8 +330,9 @@ async def _message(
 def test_every_place_is_there_and_used(name: str) -> None:
     find(PLACES[name])
     levels = [points for each in MESSAGES.values() for points in each.values()]
-    rows = [*levels, *RUNS.values(), *STATES.values(), dedup.POINTS]
-    assert any(point.rpartition(": ")[0] == name for points in rows for point in points)
+    rows = [*levels, *RUNS.values(), *STATES.values()]
+    used = {point.rpartition(": ")[0] for points in rows for point in points}
+    assert name in used or name in dedup.PLACES_OF_A_PUBLISH
 
 
 def test_a_place_that_is_gone_is_no_silent_success(tmp_path: Path) -> None:
