@@ -9,7 +9,18 @@ import time
 import pytest
 import trustme
 
-from tests.transport.sockets import FOREVER, PATIENCE, Tls, read_size, receive_all, run, send, serving
+from broker.transport.handshake_thread import HandshakeThread
+from tests.transport.sockets import (
+    ABSENCE,
+    FOREVER,
+    PATIENCE,
+    Tls,
+    read_size,
+    receive_all,
+    run,
+    send,
+    serving,
+)
 
 pytestmark = pytest.mark.usefixtures("engine")
 
@@ -155,3 +166,16 @@ async def test_a_burst_is_served_if_no_thread_can_start(monkeypatch):
             patch.setattr(threading.Thread, "start", refuse)
             await check_crowd(server, 3)
     assert set(handshakes.threads) == {threading.main_thread()}
+
+
+@run
+async def test_no_connection_is_accepted_while_the_thread_is_behind(monkeypatch):
+    is_behind = True
+    monkeypatch.setattr(HandshakeThread, "is_behind", lambda thread: is_behind)
+    handshakes = Handshakes()
+    async with serving("tls://127.0.0.1:0", ssl_context=handshakes.context) as server:
+        connecting = asyncio.create_task(check_crowd(server, 1))
+        await asyncio.sleep(ABSENCE)
+        assert handshakes.threads == []
+        is_behind = False
+        await connecting
