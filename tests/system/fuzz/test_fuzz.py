@@ -20,6 +20,7 @@ from tests.system.fuzz.pieces import Piece, join_records, split_records
 from tests.system.fuzz.target import FOLDER, chunks
 
 ROOT = FOLDER.parents[2]
+SEED_SECONDS = 500  # the fuzzer first runs every seed, whatever its own time limit
 SECONDS = int(os.environ.get("FUZZ_SECONDS", "8"))  # for each target
 LARGEST_CORPUS = 1 << 20  # bytes, of all together
 # As in pyproject.toml: there is no atheris elsewhere.
@@ -52,7 +53,7 @@ def test_the_seeds_are_right_and_reach_something(name: str) -> None:
 
 @pytest.mark.full
 @pytest.mark.skipif(not HAS_ATHERIS, reason="atheris 3 is for Linux on x86_64 alone, before Python 3.15")
-@pytest.mark.timeout(SECONDS * 4 + 120)
+@pytest.mark.timeout(SECONDS * 4 + SEED_SECONDS + 20)
 @pytest.mark.parametrize("name", NAMES)
 def test_a_short_look_for_more(name: str, tmp_path: Path) -> None:
     command = [
@@ -66,7 +67,12 @@ def test_a_short_look_for_more(name: str, tmp_path: Path) -> None:
         str(tmp_path),
     ]
     ended = subprocess.run(
-        command, cwd=ROOT, capture_output=True, text=True, errors="replace", timeout=SECONDS * 4 + 100
+        command,
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        errors="replace",
+        timeout=SECONDS * 4 + SEED_SECONDS,
     )
     crashes = [
         path for path in tmp_path.iterdir() if path.name.partition("-")[0] in ("crash", "oom", "timeout")
