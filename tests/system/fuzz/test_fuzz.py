@@ -20,7 +20,6 @@ from tests.system.fuzz.pieces import Piece, join_records, split_records
 from tests.system.fuzz.target import FOLDER, chunks
 
 ROOT = FOLDER.parents[2]
-SEED_SECONDS = 500  # the fuzzer first runs every seed, whatever its own time limit
 SECONDS = int(os.environ.get("FUZZ_SECONDS", "8"))  # for each target
 LARGEST_CORPUS = 1 << 20  # bytes, of all together
 # As in pyproject.toml: there is no atheris elsewhere.
@@ -53,7 +52,7 @@ def test_the_seeds_are_right_and_reach_something(name: str) -> None:
 
 @pytest.mark.full
 @pytest.mark.skipif(not HAS_ATHERIS, reason="atheris 3 is for Linux on x86_64 alone, before Python 3.15")
-@pytest.mark.timeout(SECONDS * 4 + SEED_SECONDS + 20)
+@pytest.mark.timeout(SECONDS * 4 + 120)
 @pytest.mark.parametrize("name", NAMES)
 def test_a_short_look_for_more(name: str, tmp_path: Path) -> None:
     command = [
@@ -67,12 +66,7 @@ def test_a_short_look_for_more(name: str, tmp_path: Path) -> None:
         str(tmp_path),
     ]
     ended = subprocess.run(
-        command,
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        errors="replace",
-        timeout=SECONDS * 4 + SEED_SECONDS,
+        command, cwd=ROOT, capture_output=True, text=True, errors="replace", timeout=SECONDS * 4 + 100
     )
     crashes = [
         path for path in tmp_path.iterdir() if path.name.partition("-")[0] in ("crash", "oom", "timeout")
