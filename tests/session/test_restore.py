@@ -514,8 +514,8 @@ def test_newer_duplicate_session_wins(world: World) -> None:
 def test_live_and_retained_deliveries_of_a_message_are_restored_as_one() -> None:
     law = RestartLaw()
     law.begin(queue_full="drop_newest", queue_qos_0=False, maximum=2)
-    law.publish(
-        count=1, empty=False, expires=None, properties={}, publisher="ann", qos=1, retain=True, topic_name="a"
-    )
+    fields: dict[str, Any] = {"count": 1, "empty": False, "expires": None, "publisher": "ann", "qos": 1}
+    # The budget shares only a message of some size between its holders.
+    law.publish(properties={"user_property": [("a", "1"), ("a", "2")]}, retain=True, topic_name="a", **fields)
     law.deliver_retained(number=0, qos=1)
     law.teardown()
