@@ -5,12 +5,16 @@ Only `hunt` needs atheris. Coverage leads it, so the broker must be imported by 
 
 from __future__ import annotations
 
+import functools
+import random
 import resource
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
 from pathlib import Path
@@ -22,6 +26,7 @@ from tests.system.fuzz.target import Target
 NAMES = ("packets", "frames", "heads", "topics", "conversations", "files", "lives")
 MEMORY = 1024  # MiB by which one process may grow
 TOO_LONG = 25  # seconds for one input
+SEEDS_PER_SECOND = 4  # a short run starts from the corpus and a sample of the seeds
 OPTIMIZED = 0x1  # a code object of a function; class bodies and modules run at import
 
 
@@ -38,9 +43,16 @@ def hunt(name: str, found: Path, seconds: int, more: Sequence[str] = ()) -> None
         target = load(name)
     arguments = [f"{sys.executable} -m tests.system.fuzz {name}", *_flags(target, found), *more]
     if not any(argument.startswith("-merge") for argument in more):
-        arguments += [f"-max_total_time={seconds}", *_folders(target, found)]
+        arguments += _folders(target, found, SEEDS_PER_SECOND * seconds)
+
+    @functools.cache
+    def deadline() -> float:
+        """Count from the first mutation. libFuzzer's own limit includes the replay of the corpus."""
+        return time.monotonic() + seconds
 
     def mutate(data: bytes, most: int, seed: int) -> bytes:
+        if time.monotonic() > deadline():
+            signal.raise_signal(signal.SIGUSR1)  # libFuzzer exits before its next input
         return target.mutate(data, most, seed, atheris.Mutate)
 
     atheris.Setup(arguments, target.run, custom_mutator=mutate, custom_crossover=target.cross)
@@ -56,6 +68,7 @@ def _flags(target: Target, found: Path) -> Iterator[str]:
     yield f"-rss_limit_mb={MEMORY + resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024}"
     yield f"-malloc_limit_mb={MEMORY}"
     yield f"-timeout={TOO_LONG}"
+    yield "-print_final_stats=1"
     yield f"-max_len={target.longest}"
     if target.words:
         yield f"-dict={words}"
@@ -65,17 +78,18 @@ def _escaped(word: bytes) -> str:
     return "".join(f"\\x{byte:02x}" for byte in word)
 
 
-def _folders(target: Target, found: Path) -> Iterator[str]:
+def _folders(target: Target, found: Path, seed_count: int) -> Iterator[str]:
     """The first is where new inputs go."""
     seeds = found / "seeds"
-    write_seeds(target, seeds)
+    write_seeds(target, seeds, seed_count)
     yield from map(str, (found / "inputs", seeds))
     yield from (str(folder) for folder in target.kept if folder.is_dir())
 
 
-def write_seeds(target: Target, folder: Path) -> None:
+def write_seeds(target: Target, folder: Path, limit: int = sys.maxsize) -> None:
     folder.mkdir(parents=True, exist_ok=True)
-    for number, seed in enumerate(target.seeds()):
+    seeds = list(enumerate(target.seeds()))
+    for number, seed in random.sample(seeds, min(limit, len(seeds))):
         (folder / f"{number:03}").write_bytes(seed)
 
 

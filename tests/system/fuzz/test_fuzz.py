@@ -73,7 +73,8 @@ def test_a_short_look_for_more(name: str, tmp_path: Path) -> None:
     ]
     told = "".join(f"{path.name}: {base64.b64encode(path.read_bytes()).decode()}\n" for path in crashes)
     assert ended.returncode == 0 and not crashes, f"{told}{ended.stdout[-2000:]}{ended.stderr[-6000:]}"
-    assert "DONE" in ended.stderr and "cov:" in ended.stderr, ended.stderr[-2000:]
+    runs = re.search(r"(?s)#(\d+)\s+INITED cov:.*number_of_executed_units: (\d+)", ended.stderr)
+    assert runs and int(runs[2]) > int(runs[1]), f"no new input was tried: {ended.stderr[-2000:]}"
 
 
 # What each target must see, once it is broken so: a value, or a function of a module that is never compiled.
