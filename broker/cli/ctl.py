@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 MAX_COLUMN_WIDTH = 60
 PATHS = {"consumers": "/queue-clients"}  # where the API has another name
+DELAY_CONSUMER = "$share/@delay"
 
 # The summary and the columns of each list.
 LISTS = {
@@ -194,8 +195,20 @@ def _trim(broker: RemoteBroker, args: argparse.Namespace) -> Output:
 
 def _delete(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     path = PATHS.get(f"{args.kind}s", f"/{args.kind}s")
+    delayed = _count_delayed(broker) if args.kind == "queue" else 0
     broker.call("DELETE", f"{path}/{_path_segment(args.name)}")
-    return {args.kind: args.name}, [f"deleted the {args.kind} {args.name}"]
+    lines = [f"deleted the {args.kind} {args.name}"]
+    if delayed:
+        lines.append(
+            f"Delayed messages are not deleted ({delayed} for all queues together). "
+            "Any that are for this queue will create it again."
+        )
+    return {args.kind: args.name}, lines
+
+
+def _count_delayed(broker: RemoteBroker) -> int:
+    consumers = broker.items(PATHS["consumers"], search=DELAY_CONSUMER)
+    return sum(_summarize_cursors(each)["lag"] for each in consumers if each["name"] == DELAY_CONSUMER)
 
 
 def _path_segment(name: str) -> str:

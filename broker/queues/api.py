@@ -98,6 +98,7 @@ class LogAdministration:
         """Delete the messages and all cursors. Return False if *name* is not defined.
 
         Subscriptions stay. They continue from index 1 of a new epoch once the name is used again.
+        A delayed message that is not due yet stays too, and will create its queue again.
         """
         self._check()
         await self._logs.refresh()

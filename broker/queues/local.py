@@ -120,7 +120,8 @@ class QueueDelivery(StreamRecord):
     async def retry(self, delay: float | timedelta | None = None) -> bool:
         """Deliver the message to this consumer again after *delay*, or else after `queues.reject_delay`.
 
-        A *delay* survives a restart. Return False if the message has been acknowledged or has timed out.
+        A *delay* survives a restart. A message whose Message Expiry Interval ends first is dropped.
+        Return False if the message has been acknowledged or has timed out.
         """
         seconds = None if delay is None else float(format_seconds("delay", delay))
         self._check_open()

@@ -319,7 +319,10 @@ class RemoteDelivery:
         await self.ack()
 
     async def retry(self, delay: float | timedelta | None = None) -> bool:
-        """Have the job delivered again after *delay*, or else after `queues.reject_delay`."""
+        """Have the job delivered again after *delay*, or else after `queues.reject_delay`.
+
+        A job whose Message Expiry Interval ends first is dropped.
+        """
         answer = RETRY
         if delay is not None:
             pair = (DELAY_PROPERTY, format_seconds("delay", delay))

@@ -83,7 +83,7 @@ class QueueRoutes(LogRoutes):
 
     @route("DELETE", API + "/queues/{name}", scope="shared")
     async def delete_queue(self, name: str) -> None:
-        """Delete a queue with its messages and cursors."""
+        """Delete a queue with its messages and cursors. Delayed messages that are not due yet stay."""
         await self._delete(name)
 
     @route("DELETE", API + "/queue-messages/{name}", TRIM_SCHEMA, *TRIM_FIELDS, scope="shared")

@@ -12,6 +12,7 @@ from broker import Config, ConfigError, Http
 from broker.cli.main import main
 from broker.operations.admin.remote import RemoteBroker
 from tests.operations.admin.support import TOKEN
+from tests.support.nats import wait_for
 from tests.system.end_to_end.process import daemon
 
 
@@ -71,6 +72,14 @@ def test_list_trim_and_delete(start, ctl, kind, prefix):
     for words in (["delete", kind, name], ["trim", kind, name, "--keep", 0]):
         assert f"there is no {kind}" in ctl(port, *words, status=1)
     assert "is a queue" in ctl(port, "delete", "stream", "$queue/other", status=1)
+
+
+def test_deleting_a_queue_mentions_the_delayed_messages_that_stay(site, ctl):
+    port = site.http_port
+    site.publish_all(["$queue/emails"], qos=1)
+    site.publish_all(["$queue/emails"] * 2, qos=1, properties={"user_property": [("queue-delay", "600")]})
+    wait_for(lambda: "@delay" in ctl(port, "consumers"))
+    assert "Delayed messages are not deleted (2 for" in ctl(port, "delete", "queue", "emails")
 
 
 def test_https_with_a_token_and_a_renewed_certificate(start, ctl, tmp_path, capsys):
