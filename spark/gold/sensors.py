@@ -265,7 +265,7 @@ class Sensors:
         all_days = self.table("sensor_days").find()
         rows = intervals.updated(
             intervals.by_interval(wanted),
-            self.table("intervals").read(days),
+            self.table("intervals").read(days & _days(self._used(self._hours))),  # the others keep no row
             is_new,
             all_days and all_days.where(is_other_day),
             self._keeps_increases,

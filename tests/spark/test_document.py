@@ -136,14 +136,17 @@ def test_the_queries_for_dashboards(spark, tmp_path):
     meter = [{"ts": hour + n * 500, "energy": kwh} for n, kwh in enumerate((123, 128, 0, 5))]
     lake.publish(("plant/fridge", {"id": "upper", "temperature": 4}), at=hour * 1_000_000)
     lake.publish(("plant/oven", samples), ("meter", meter), at=(hour + 1500) * 1_000_000)
+    kepware = {"timestamp": hour * 1000, "values": [{"id": "probe", "v": 7, "q": False, "t": hour * 1000}]}
+    lake.publish(("gateway", kepware), at=hour * 1_000_000)
     lake.decode().update_sensors()
     queries = blocks(ROOT / "docs" / "analytics/spark-decoding.md", "sql")
-    latest, silent, consumed, hourly, wide, local = (
+    latest, silent, faulty, consumed, hourly, wide, local = (
         spark.sql(query.replace("iot.", "dashboards.")) for query in queries
     )
     assert {row.text or row.number for row in latest.collect()} == {23, "open", 4, 5}
     quiet = {(row.series, row.field) for row in silent.collect() if row.series != "meter"}
     assert quiet == {("plant/oven", "temperature")}
+    assert [row[:2] for row in faulty.collect()] == [("gateway", "probe")]
     assert [row[2:] for row in consumed.collect()] == [(123, 5, 10)]
     assert wide.where("series = 'plant/oven'").select("temperature", "humidity").collect() == [(21.5, None)]
     assert dict(hourly.select("series", "value").collect()) == {
