@@ -39,16 +39,17 @@ def is_calm(numbers: str) -> str:
 
 def increase(numbers: str, first: str, last: str) -> str:
     """Return SQL for the sum of the steps into the indexes *first* to *last* of the column *numbers*."""
-    is_glitch = _is_glitch(numbers)
-    # Judging a number is the costly part, so go back only to the nearest one that counts.
-    go_back = f"(found, i) -> if(found >= 0 OR {is_glitch}, found, i)"
-    previous = f"aggregate(sequence(greatest({first} - 1, 0), 0), -1, {go_back})"
-    indexes = f"concat(array({previous}), filter(sequence({first}, {last}), i -> NOT {is_glitch}))"
-    number = f"{numbers}[k].number"
-    step = _step("done.number", number)
-    add = f"named_struct('number', {number}, 'total', done.total + if(k < {first}, 0, {step}))"
+    # The search is the costly part, so go further back only if the number before *first* is a glitch.
+    near = f"sequence({first} - {REACH}, {last} - 1)"
+    far = f"sequence(least({first} - {REACH} - 1, 0), {first} - {REACH} - 1)"
+    is_needed = f"starts[0] = {first} - {REACH} OR array_contains(found, {first} - 1)"
+    search = f"(found, starts) -> if({is_needed}, concat(found, {_glitches(numbers)}), found)"
+    glitches = f"aggregate(array({near}, {far}), CAST(array() AS array<int>), {search})"
+    step = _step("done.number", "v[k]")
+    add = f"named_struct('number', v[k], 'total', done.total + if(k < {first}, 0, {step}))"
     start = "named_struct('number', double(NULL), 'total', 0D)"
-    return f"aggregate({indexes}, {start}, (done, k) -> {add}).total"
+    total = f"aggregate(array_except(sequence(0, {last}), {glitches}), {start}, (done, k) -> {add}).total"
+    return f"transform(array({numbers}.number), v -> {total})[0]"
 
 
 def _falls_far(earlier: str, later: str) -> str:
@@ -60,34 +61,40 @@ def _step(earlier: str, later: str) -> str:
     return f"if({is_reset}, {later}, {later} - coalesce({earlier}, {later}))"
 
 
-def _is_glitch(numbers: str) -> str:
-    """Return SQL that seeks a glitch around the index `i`, between the indexes `a` and `b`."""
-    own, old, new, first, last = (f"{numbers}[{index}].number" for index in ("i", "a", "b", "a + 1", "b - 1"))
-    run = f"slice({numbers}, a + 2, b - a - 1).number"
-    before = f"abs({old} - get({numbers}, a - 1).number)"
-    after = f"abs(get({numbers}, b + 1).number - {new})"
-    huge = f"{HUGE_STEPS} * greatest(abs({new} - {old}), least({before}, {after}))"
-    is_mixed = f"array_min({run}) < {old} AND array_max({run}) > {old}"
+def _glitches(numbers: str) -> str:
+    """Return SQL for the indexes of the glitches that follow one of the indexes `starts`.
+
+    `v` has the plain numbers. A run lies between the indexes `a` and `b`, and the cheapest tests come first.
+    """
+    old, new, first, last = "v[a]", "v[b]", "v[a + 1]", "v[b - 1]"
+    inside = "sequence(a + 1, b - 1)"
+    change = f"abs({new} - {old})"
+    before, after = f"abs({old} - get(v, a - 1))", f"abs(get(v, b + 1) - {new})"
+    huge = f"{HUGE_STEPS} * greatest({change}, least({before}, {after}))"
+    is_mixed = f"exists({inside}, r -> if({first} > {old}, v[r] < {old}, v[r] > {old}))"
     is_brief = f"{numbers}[b].second - {numbers}[a + 1].second <= {BRIEF_SECONDS}"
-    least_distance = f"""greatest(
-        {RESET_FRACTION} * abs({old}), abs({new} - {old}), if({is_brief}, 0, {huge}),
-        if({is_mixed}, 0, {last} - {first}))"""  # after a real reset, the meter climbs back in small steps
-    # Between two glitches, the good numbers look like a glitch too. The other neighbours decide which are.
-    neighbours = f"sequence(greatest(i - {REACH}, 0), least(i + {REACH}, size({numbers}) - 1))"
-    other = f"{numbers}[j].number"
-    vote = f"if(j BETWEEN a AND b, 0D, sign(abs({other} - {own}) - abs({other} - {old})))"
-    falls_far = f"{_falls_far(old, first)} OR {_falls_far(last, new)}"
+
+    def is_beyond(distance: str) -> str:
+        return f"forall({inside}, r -> abs(v[r] - {old}) > {distance})"
+
+    is_single = (
+        f"({_falls_far(old, first)} OR {_falls_far(last, new)}) AND "
+        + is_beyond(f"{last} - {first}")  # after a real reset, the meter climbs back in small steps
+    )
     conditions = (
-        f"abs({own} - {old}) > abs({new} - {old})",  # a quick part of the test of the whole run below
         f"NOT {_falls_far(old, new)}",
-        f"forall({run}, each -> abs(each - {old}) > {least_distance})",
-        f"if({is_mixed}, array_max({run}) - {old} > {huge}, {falls_far})",
-        f"({own} = 0 OR aggregate({neighbours}, 0D, (votes, j) -> votes + {vote}) >= 0)",
+        f"abs({first} - {old}) > {change}",
+        is_beyond(f"greatest({change}, {RESET_FRACTION} * abs({old}))"),
+        f"({is_brief} OR {is_beyond(huge)})",
+        f"if({is_mixed}, exists({inside}, r -> v[r] - {old} > {huge}), {is_single})",
     )
+    ends = f"filter(sequence(a + 2, least(a + {REACH}, size(v) - 1)), b -> {' AND '.join(conditions)})"
+    # Between two glitches, the good numbers look like a glitch too. The other neighbours decide which are.
+    neighbours = f"sequence(greatest(i - {REACH}, 0), least(i + {REACH}, size(v) - 1))"
+    vote = f"if(j BETWEEN a AND b, 0D, sign(abs(v[j] - v[i]) - abs(v[j] - {old})))"
+    is_outvoted = f"v[i] = 0 OR aggregate({neighbours}, 0D, (votes, j) -> votes + {vote}) >= 0"
+    indexes = f"flatten(transform({ends}, b -> filter({inside}, i -> {is_outvoted})))"
     # A rise from zero and back is one cycle of a meter that is reset often.
-    is_away = f"{old} != 0 AND abs({own} - {old}) > {RESET_FRACTION} * abs({old})"
-    returns = (
-        f"exists(sequence(i + 1, least(a + {REACH}, size({numbers}) - 1)), b -> {' AND '.join(conditions)})"
-    )
-    starts = f"sequence(greatest(i - {MAX_GLITCH_NUMBERS}, 0), i - 1)"
-    return f"if(i IN (0, size({numbers}) - 1), false, exists({starts}, a -> {is_away} AND {returns}))"
+    leaves = f"{old} != 0 AND abs({first} - {old}) > {RESET_FRACTION} * abs({old})"
+    starts = f"filter(starts, a -> if(a BETWEEN 0 AND size(v) - 3, {leaves}, false))"
+    return f"flatten(transform({starts}, a -> {indexes}))"

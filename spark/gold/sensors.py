@@ -31,8 +31,12 @@ from spark.tables.base import Table, struct_type
 from spark.tables.lake import Lake
 
 BY_ARRIVAL = ("readings", "quality", "values")
-# These queries have no joins, so planning them again would only add a job for each shuffle.
-SETTINGS = {"spark.sql.adaptive.enabled": "false"}
+SETTINGS = {
+    # These queries have no joins, so planning them again would only add a job for each shuffle.
+    "spark.sql.adaptive.enabled": "false",
+    # The JVM does not compile a longer method, such as the one that Spark would generate for a meter.
+    "spark.sql.codegen.hugeMethodLimit": "8000",
+}
 
 
 class Hour(TypedDict):
