@@ -102,3 +102,16 @@ def test_overview_lists_problems(start, browser, tmp_path):
     page.get_by_role("link", name="Details").click()
     expect(page.locator("#refusal-list")).to_be_visible()
     page.close()
+
+
+@pytest.mark.full
+def test_live_messages_appear_while_the_tree_is_loading(site, browser):
+    from playwright.sync_api import expect
+
+    page = browser.new_page()
+    page.route("**/retained-tree?*", lambda route: None)  # never answered
+    with page.expect_request("**/retained-tree?*"):
+        page.goto(f"{site.broker.http_address}/#topics")
+    site.publish_all(["zigbee/live"], "21.5")
+    expect(page.locator("#tail")).to_contain_text("21.5")
+    page.close()

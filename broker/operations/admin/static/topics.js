@@ -17,6 +17,7 @@ let visible = new Set(); // the prefixes of the open branches
 let lastStatus = { uptime: 0, values: {} };
 let selected = null; // its path, its whole message and the plotted field
 let paused = false;
+let updating = null; // the update that a refresh has started, until it ends
 
 export async function refresh(status) {
   if (paused) return;
@@ -27,7 +28,9 @@ export async function refresh(status) {
   tree.isStale ||= hasGap || retainedCount(status) !== retainedCount(lastStatus);
   lastStatus = status;
   await tree.poll();
-  await update();
+  // Loading a large tree must not delay the next poll, because the broker would stop sampling.
+  if (updating) draw();
+  else updating = act(update)().finally(() => { updating = null; });
 }
 
 // Draw the page, and again whenever something that it lacks has been loaded.
@@ -43,7 +46,7 @@ async function update() {
   await loadWholePayload();
 }
 
-// Run what a click starts. The next refresh reports a lost connection.
+// Run an action that nothing waits for. The next refresh reports a lost connection.
 function act(action) {
   return () => action().catch(error => { byId("tree-note").textContent = error.message; });
 }
