@@ -164,8 +164,9 @@ $(VENV)/.core: pyproject.toml constraints.txt | $(BIN)/python
 	$(PINNED) $(BIN)/python $(PIP) install --editable . anyio hypothesis paho-mqtt pytest pytest-timeout pytest-xdist trustme
 	touch $@ $(VENV)/.run
 
+# The tests import only a small part of these packages, so compiling all of them would waste time.
 $(VENV)/.test: pyproject.toml constraints.txt | $(BIN)/python
-	$(PINNED) $(BIN)/python $(PIP) install --editable '.[test]'
+	$(PINNED) $(BIN)/python $(PIP) install --no-compile --editable '.[test]'
 	touch $@ $(VENV)/.run $(VENV)/.core
 
 $(BIN)/uv: | $(BIN)/python
