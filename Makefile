@@ -14,8 +14,8 @@
 
 PYTHON ?= python3
 HTTP ?= 9883
-# Three processes suit two cores, because many tests wait. loadgroup keeps the Spark tests on one JVM.
-PYTEST_ARGS ?= -n 3 --dist loadgroup
+# Four processes suit two cores, because many tests wait. loadgroup keeps the Spark tests on one JVM.
+PYTEST_ARGS ?= -n 4 --dist loadgroup
 VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := build/lowest
@@ -78,8 +78,7 @@ test-rest:
 test-matrix: test-env
 	$(BIN)/python $(call pytest,) --full -m 'not full' -k 'conformance or hypothesis'
 
-# The long tests wait more than the short ones, so they take more processes to keep two cores busy.
-test-long test-spark: PYTEST_ARGS = -n 4 --dist loadgroup
+# These tests wait more than the others, so they take more processes to keep two cores busy.
 test-faults test-cluster: PYTEST_ARGS = -n 5 --dist loadgroup
 
 test-long: test-env-full
