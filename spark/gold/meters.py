@@ -77,7 +77,7 @@ def _glitches(numbers: str) -> str:
     def is_beyond(distance: str) -> str:
         return f"forall({inside}, r -> abs(v[r] - {old}) > {distance})"
 
-    is_single = (
+    is_dip_or_spike = (
         f"({_falls_far(old, first)} OR {_falls_far(last, new)}) AND "
         + is_beyond(f"{last} - {first}")  # after a real reset, the meter climbs back in small steps
     )
@@ -86,14 +86,14 @@ def _glitches(numbers: str) -> str:
         f"abs({first} - {old}) > {change}",
         is_beyond(f"greatest({change}, {RESET_FRACTION} * abs({old}))"),
         f"({is_brief} OR {is_beyond(huge)})",
-        f"if({is_mixed}, exists({inside}, r -> v[r] - {old} > {huge}), {is_single})",
+        f"if({is_mixed}, exists({inside}, r -> v[r] - {old} > {huge}), {is_dip_or_spike})",
     )
     ends = f"filter(sequence(a + 2, least(a + {REACH}, size(v) - 1)), b -> {' AND '.join(conditions)})"
     # Between two glitches, the good numbers look like a glitch too. The other neighbours decide which are.
     neighbours = f"sequence(greatest(i - {REACH}, 0), least(i + {REACH}, size(v) - 1))"
     vote = f"if(j BETWEEN a AND b, 0D, sign(abs(v[j] - v[i]) - abs(v[j] - {old})))"
-    is_outvoted = f"v[i] = 0 OR aggregate({neighbours}, 0D, (votes, j) -> votes + {vote}) >= 0"
-    indexes = f"flatten(transform({ends}, b -> filter({inside}, i -> {is_outvoted})))"
+    is_confirmed = f"v[i] = 0 OR aggregate({neighbours}, 0D, (votes, j) -> votes + {vote}) >= 0"
+    indexes = f"flatten(transform({ends}, b -> filter({inside}, i -> {is_confirmed})))"
     # A rise from zero and back is one cycle of a meter that is reset often.
     leaves = f"{old} != 0 AND abs({first} - {old}) > {RESET_FRACTION} * abs({old})"
     starts = f"filter(starts, a -> if(a BETWEEN 0 AND size(v) - 3, {leaves}, false))"

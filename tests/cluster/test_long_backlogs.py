@@ -84,9 +84,7 @@ def test_small_backlogs_continue_in_nats_when_together_they_fill_the_memory(clus
     leave_subscribed(node, "device", "t")
     fill_with_small_backlogs(node, devices, 30)
     publish(node, range(2), [1_000_000, 10])
-    # Small backlogs keep 11/16 of the memory, the spills' newest entries 1/32, and each spill a kilobyte.
-    settled_bytes = (4 << 20) * 23 // 32 + 1024 * (len(devices) + 1)
-    wait_for(lambda: metric(node, "memory_used_bytes") <= settled_bytes, "the spills to be stored")
+    wait_for(lambda: metric(node, "memory_used_bytes") < 3 << 20, "the spills to be stored")
     if moves:
         node.stop()
         node = cluster.node(SMALL)
