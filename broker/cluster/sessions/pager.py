@@ -177,7 +177,7 @@ class SpillPager:
             return None
         disk = session.ensure_backlog().disk
         assert disk is not None
-        if 2 * self._memory.used > self._memory.maximum:
+        if 4 * self._memory.used > self._memory.maximum:
             spill.bundle()  # entries in a head stay in memory, where those of many spills would add up
         head.spill = spill.describe() | {"totals": (disk.count, disk.cost, disk.qos_0_count, disk.qos_0_cost)}
         self._account()
