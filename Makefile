@@ -35,6 +35,8 @@ PIP := -m pip --quiet --disable-pip-version-check
 # Unlike pip's -c option, these variables also reach the isolated build environment.
 pinned = PIP_CONSTRAINT=$(1) PIP_BUILD_CONSTRAINT=$(1)
 PINNED := $(call pinned,constraints.txt)
+# Install the tests' packages in the environment $(1), with the pins in $(2).
+uv_install = $(BIN)/uv pip install --quiet --python $(1)/bin/python --editable '.[test]' -c $(2) -b $(2)
 RESOLVE := $(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group build \
 	--no-annotate --no-emit-package pybroker
 # Run two commands at once, and fail if either does. Only the second can read from the terminal.
@@ -65,7 +67,9 @@ check: $(VENV)/.test
 test-core: $(VENV)/.core
 	$(BIN)/python $(call pytest,$(CORE))
 
-test: test-env check
+# One process compiles the test modules during the checks. Otherwise each test process would compile them all.
+test: test-env
+	@$(call together,$(BIN)/python -m pytest $(call folders,) --collect-only >/dev/null 2>&1 || true,$(SUBMAKE) --no-print-directory check)
 	$(BIN)/python $(call pytest,)
 
 test-full:
@@ -101,13 +105,12 @@ test-readable: test-env
 	$(NO_FAST_LANE) $(BIN)/python $(call pytest,$(LANE_USERS))
 
 # uv keeps the pins it finds in the output file, except where the lower bounds need others.
-test-lowest: test-env $(BIN)/uv
+test-lowest: test-env
 	$(PYTHON) -m venv $(LOWEST)
 	$(BIN)/python -m tests.support.lower_bounds > $(LOWEST)/bounds.txt
 	cp constraints.txt $(LOWEST)/constraints.txt
 	$(RESOLVE) --python $(LOWEST)/bin/python -c $(LOWEST)/bounds.txt -o $(LOWEST)/constraints.txt
-	$(BIN)/uv pip install --quiet --python $(LOWEST)/bin/python --editable '.[test]' \
-		-c $(LOWEST)/constraints.txt -b $(LOWEST)/constraints.txt
+	$(call uv_install,$(LOWEST),$(LOWEST)/constraints.txt)
 	$(LOWEST)/bin/python $(call pytest,$(LIBRARY_USERS))
 
 test-newest: test-env
@@ -163,9 +166,11 @@ $(VENV)/.core: pyproject.toml constraints.txt | $(BIN)/python
 	$(PINNED) $(BIN)/python $(PIP) install --editable . anyio hypothesis paho-mqtt pytest pytest-timeout pytest-xdist trustme
 	touch $@ $(VENV)/.run
 
+# uv is a minute quicker than pip here, but it does not read pip's settings, such as a mirror or a proxy.
 # The tests import only a small part of these packages, so compiling all of them would waste time.
-$(VENV)/.test: pyproject.toml constraints.txt | $(BIN)/python
-	$(PINNED) $(BIN)/python $(PIP) install --no-compile --editable '.[test]'
+$(VENV)/.test: pyproject.toml constraints.txt | $(BIN)/uv
+	! $(BIN)/python -m pip config list | grep -qE 'index|proxy' && $(call uv_install,$(VENV),constraints.txt) || \
+		$(PINNED) $(BIN)/python $(PIP) install --no-compile --editable '.[test]'
 	touch $@ $(VENV)/.run $(VENV)/.core
 
 $(BIN)/uv: | $(BIN)/python
