@@ -148,7 +148,8 @@ def test_trim_and_delete(start, browser, tmp_path, kind, prefix, width):
     site = start("streams.topics=plant/#")
     site.publish_all([f"{prefix}plant/a", *[f"{prefix}plant/b?"] * 7])
     page = browser.new_page(viewport={"width": width, "height": 800})
-    page.on("dialog", lambda question: question.accept())
+    questions = []
+    page.on("dialog", lambda question: (questions.append(question.message), question.accept()))
     page.goto(f"{site.broker.http_address}/#queues")
     names = page.locator(f"#{kind}-list button")
     page.check(f"#{kind}-largest")
@@ -163,6 +164,7 @@ def test_trim_and_delete(start, browser, tmp_path, kind, prefix, width):
     assert page.evaluate("document.documentElement.scrollWidth") <= width
     page.get_by_role("button", name=f"Delete {kind}").click()
     expect(names).to_have_text(["plant/a"])
+    assert ("Delayed messages" in questions[-1]) == (kind == "queue")
     page.close()
 
 

@@ -111,7 +111,8 @@ onSubmit(trimForm, async ({ keep }) => {
 });
 onSubmit(deleteForm, async () => {
   const { kind, path } = selected;
-  if (!confirm(`Delete this ${kind} with all its messages?`)) return;
+  const exception = kind === "queue" ? " Delayed messages that are not due yet stay, and will create it again." : "";
+  if (!confirm(`Delete this ${kind} with its messages?${exception}`)) return;
   await call("DELETE", `${kind}s/${path}`);
   dialog.close();
   await refresh();
