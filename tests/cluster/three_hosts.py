@@ -35,6 +35,7 @@ GUIDE = ROOT / "docs" / "operations/cluster.md"
 TOKEN = os.urandom(24).hex()
 ENVIRONMENT = os.environ | {"PYTHONPATH": str(ROOT), "PATH": f"{os.environ['PATH']}:/usr/sbin"}
 PYBROKER = [sys.executable, "-m", "broker"]
+CATCH_UP_SECONDS = 30
 NATS_LOGIN = {"user": "pybroker", "pass": "node-secret"}
 
 
@@ -126,6 +127,9 @@ class Host(Endpoint):
     def live_nodes(self):
         return {each["name"] for each in self.api("nodes").get("items", ()) if each["state"] == "live"}
 
+    def count_missing_copies(self):
+        return float(re.search(r"(?m)^pybroker_cluster_missing_copies (\S+)", self.get("/metrics")[1])[1])
+
     def lose_power(self):
         """The link goes first, so that no peer is told."""
         run("ip", "link", "set", self.name, "down")
@@ -165,6 +169,17 @@ def is_served(endpoint):
     return False
 
 
+def wait_for_copies(returned, observer):
+    """Wait until the warning ends. NATS does not always catch up, and the guide then says to restart it."""
+    try:
+        wait_for(lambda: not observer.count_missing_copies(), timeout=CATCH_UP_SECONDS)
+    except AssertionError:
+        print(f"restarting the NATS server of {returned.name}")
+        returned.server.stop()
+        returned.server = HostServer(returned.program, returned)
+        wait_for(lambda: not observer.count_missing_copies(), "the server to catch up")
+
+
 def check_loss_of_a_host(hosts, balancer):
     traffic = Traffic(balancer, balancer)
 
@@ -200,6 +215,7 @@ def check_loss_of_a_host(hosts, balancer):
     lost.start_node()
     lost.node.wait_for_log("try: ")
     wait_for(lambda: len(lost.live_nodes()) == 3, "the host to return")
+    wait_for_copies(lost, survivors[0])
     check_messages_across_nodes(hosts)
 
 
@@ -207,15 +223,12 @@ def check_full_disk(hosts, balancer):
     """Another program fills a host's disk for a while. Then the operator follows the guide."""
     full, other, _ = hosts
 
-    def count_missing():
-        return float(re.search(r"(?m)^pybroker_cluster_missing_copies (\S+)", other.get("/metrics")[1])[1])
-
     full.server.stop()
     script = f"mount -t tmpfs -o size=256m disk /var/lib && cp -a {full.folder}/lib/. /var/lib"
     run(*full.prefix, "sh", "-c", script)
     full.server = HostServer(full.program, full)
     traffic = Traffic(balancer, balancer)
-    wait_for(lambda: not count_missing(), "all copies")
+    wait_for(lambda: not other.count_missing_copies(), "all copies")
     subprocess.run([*full.prefix, "sh", "-c", "cat /dev/zero > /var/lib/filler"], stderr=subprocess.DEVNULL)
     wait_for(lambda: f"NATS server '{full.name}' has no current" in other.get("/ready")[1], "a warning")
     run(*full.prefix, "rm", "/var/lib/filler")
@@ -223,7 +236,7 @@ def check_full_disk(hosts, balancer):
 
     full.server.kill()
     full.server = HostServer(full.program, full)
-    wait_for(lambda: not count_missing(), "the server to catch up")
+    wait_for_copies(full, other)
     other.server.stop()
     traffic.flow()
     traffic.verify()
