@@ -95,6 +95,8 @@ def test_sessions_move_120_times_while_republished_records_are_lost(replicated):
         index = (index + choices.choice((1, 2))) % 3
         traffic.move(traffic.subscribers if move % 4 else traffic.clients, nodes[index])
         time.sleep(choices.choice((0, 0.02, 0.15)))
+        # On a busy machine, each move would add to the backlogs and so slow down the next one.
+        traffic.wait(lambda: traffic.count_backlog() < 3000, "shorter backlogs")
     traffic.verify()
     assert proxy.discarded > 10
 

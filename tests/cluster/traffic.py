@@ -192,6 +192,12 @@ class Traffic:
             counts[client.name] = {qos: len(set(numbers)) for qos, numbers in client.numbers.items()}
         return f"{counts}, connected: {[client.name for client in self.clients if client.connected_port]}"
 
+    def count_backlog(self):
+        """Return the number of QoS 1 messages that the slower subscriber has yet to receive."""
+        return self.publishers[0].acknowledged - min(
+            max(one.numbers[1], default=0) for one in self.subscribers
+        )
+
     def flow(self, seconds=1.3):
         """Wait for that many seconds' worth of QoS 1 acknowledgements, and for progress at QoS 2."""
         first, second = self.publishers
