@@ -82,4 +82,9 @@ def check_state(cluster, facts):
     assert cluster.server.api("STREAM.INFO.MQ_LOG")["config"]["discard"] == "new"  # 0.2.0 refuses to join
     streams = node.broker._core.cluster.streams
     assert not node.run(streams.shared.list_subjects("mq.k.retained.*"))
-    assert len({each.split(".")[3] for each in node.run(streams.state.list_subjects("mq.s.retained.>"))}) == 1
+
+    def list_series():
+        return {each.split(".")[3] for each in node.run(streams.state.list_subjects("mq.s.retained.>"))}
+
+    # There are two while a node writes a snapshot.
+    wait_for(lambda: len(list_series()) == 1, lambda: f"one series of pages instead of {list_series()}")
