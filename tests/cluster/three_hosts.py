@@ -35,7 +35,6 @@ GUIDE = ROOT / "docs" / "operations/cluster.md"
 TOKEN = os.urandom(24).hex()
 ENVIRONMENT = os.environ | {"PYTHONPATH": str(ROOT), "PATH": f"{os.environ['PATH']}:/usr/sbin"}
 PYBROKER = [sys.executable, "-m", "broker"]
-CATCH_UP_SECONDS = 30
 NATS_LOGIN = {"user": "pybroker", "pass": "node-secret"}
 
 
@@ -169,17 +168,6 @@ def is_served(endpoint):
     return False
 
 
-def wait_for_copies(returned, observer):
-    """Wait until the warning ends. NATS does not always catch up, and the guide then says to restart it."""
-    try:
-        wait_for(lambda: not observer.count_missing_copies(), timeout=CATCH_UP_SECONDS)
-    except AssertionError:
-        print(f"restarting the NATS server of {returned.name}")
-        returned.server.stop()
-        returned.server = HostServer(returned.program, returned)
-        wait_for(lambda: not observer.count_missing_copies(), "the server to catch up")
-
-
 def check_loss_of_a_host(hosts, balancer):
     traffic = Traffic(balancer, balancer)
 
@@ -215,7 +203,7 @@ def check_loss_of_a_host(hosts, balancer):
     lost.start_node()
     lost.node.wait_for_log("try: ")
     wait_for(lambda: len(lost.live_nodes()) == 3, "the host to return")
-    wait_for_copies(lost, survivors[0])
+    wait_for(lambda: not survivors[0].count_missing_copies(), "its server to catch up")
     check_messages_across_nodes(hosts)
 
 
@@ -236,7 +224,7 @@ def check_full_disk(hosts, balancer):
 
     full.server.kill()
     full.server = HostServer(full.program, full)
-    wait_for_copies(full, other)
+    wait_for(lambda: not other.count_missing_copies(), "the server to catch up")
     other.server.stop()
     traffic.flow()
     traffic.verify()

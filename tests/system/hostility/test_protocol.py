@@ -112,9 +112,6 @@ def test_topic_aliases_that_are_long_and_change_all_the_time() -> None:
             for number, line in enumerate(lines):
                 names = [f"{number}/{change}/{alias}/" + "x" * 60_000 for alias in range(1, 65)]
                 line.push(*(wire.publish(n, properties=wire.alias(a)) for a, n in enumerate(names, 1)))
-                # Only the names are measured. A broker that fell behind would hold each client's input too.
-                if line.push(wire.pingreq()):
-                    line.until_end()
         gone = sum(line.push(wire.pingreq()) is False or line.until_end() for line in lines)
         assert s.peak() < bound(64 * MIB)
         assert 0 < gone < len(lines), "those for whose names there was no room"
