@@ -9,7 +9,7 @@ from tests.cluster.backlogs import SMALL, metric, payload_of, publish, receive_u
 from tests.cluster.commands import leave_subscribed, run
 from tests.cluster.sessions import expect_only, resume
 from tests.conformance import wire
-from tests.support.effort import case, quick_first
+from tests.support.effort import case
 from tests.support.nats import WAIT_SECONDS, wait_for
 
 
@@ -77,7 +77,7 @@ def fill_with_small_backlogs(node, devices, count):
     return publisher
 
 
-@pytest.mark.parametrize("moves", quick_first(1, [True, False]))
+@pytest.mark.parametrize("moves", [False, True])
 def test_small_backlogs_continue_in_nats_when_together_they_fill_the_memory(cluster, moves):
     node = cluster.node(SMALL)
     devices = [str(number) for number in range(150)]

@@ -12,7 +12,6 @@ from broker.core.service import Service
 from broker.packet.packets import Connect, Disconnect, Pubcomp, Publish, Pubrec, Pubrel, Will
 from tests.hook.made import boom, hook
 from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered, slow_disk, until
-from tests.support.effort import quick_first
 from tests.support.held_store import HeldStore
 from tests.support.peer import Clock, Peer, memory_broker, run_async
 from tests.support.wire import Most, counted_slices, turns
@@ -300,7 +299,7 @@ async def test_error_in_a_fan_out_is_reported_to_its_publisher(monkeypatch):
         assert await (await connect(broker, "p")).publish("all", b"x", 1) == 0x83
 
 
-@pytest.mark.parametrize("commits", quick_first(2, [1, 2, 0, 100]))
+@pytest.mark.parametrize("commits", [0, 1, 2, 100])
 @run_async
 async def test_qos_2_fan_out_is_exactly_once_across_a_kill(tmp_path, commits):
     """One subscriber is connected, and so is served ahead of the others."""

@@ -27,7 +27,7 @@ from paho.mqtt import client as mqtt
 from broker import AlreadyExists, BackgroundBroker, NotFound
 from broker.auth.hashes import hash_pbkdf2
 from broker.cli.main import main
-from tests.support.effort import case, quick_first
+from tests.support.effort import case
 
 NAMES = ("ann", "bob")
 PASSWORDS = ("one", "two")
@@ -312,7 +312,7 @@ def as_flags(rules):
     return [f"--{each.replace(' ', '=')}" for each in rules]
 
 
-@pytest.mark.parametrize("method", quick_first(2, EXTRA_SETTINGS))
+@pytest.mark.parametrize("method", EXTRA_SETTINGS)
 @pytest.mark.parametrize("examples", [case(4, quick=True), case(30, quick=False)])
 def test_access_follows_the_model(method, examples, tmp_path_factory, monkeypatch):
     monkeypatch.setattr(hash_pbkdf2, "__defaults__", (101, *hash_pbkdf2.__defaults__[1:]))

@@ -14,7 +14,6 @@ from spark.silver.doubts import Doubt, advice, find_doubts
 from spark.silver.rules import rules_of
 from spark.tools.samples import Options, messages
 from tests.spark.decoding import NOON, SECOND, decoded
-from tests.support.effort import quick_first
 
 T = NOON // SECOND - 60
 
@@ -180,9 +179,7 @@ def numbers_in(payload, doubts):
     return [] if isinstance(points, str) else [each[2] for each in points if isinstance(each[2], float)]
 
 
-@pytest.mark.parametrize(
-    "form", quick_first(3, ["{}", "E={} kWh", '{{"e":"{} W"}}', "{} kWh", "E: {}", "<e>{}</e>", "a;{}"])
-)
+@pytest.mark.parametrize("form", ["{}", "{} kWh", "E: {}", "E={} kWh", "<e>{}</e>", "a;{}", '{{"e":"{} W"}}'])
 @pytest.mark.parametrize(
     "readings",
     [

@@ -30,7 +30,7 @@ from broker.store.repair import verify
 from tests.mqtt.fastlane.support import VERSIONS
 from tests.mqtt.fastlane.twins import TURNS, Conversation, One, Side
 from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered, until
-from tests.support.effort import case, examples
+from tests.support.effort import examples
 from tests.support.peer import Clock, run_async
 
 PUBLISHER, READER, OTHER = 0, 1, 2
@@ -268,15 +268,8 @@ STORIES: dict[str, list[dict[str, Any]]] = {
 }
 
 
-@pytest.mark.parametrize(
-    ("most", "policy"),
-    [
-        (10, "drop_oldest"),
-        (150, "drop_newest"),
-        case(10, "drop_newest", quick=False),
-        case(150, "drop_oldest", quick=False),
-    ],
-)
+@pytest.mark.parametrize("policy", ["drop_newest", "drop_oldest"])
+@pytest.mark.parametrize("most", [10, 150])
 @pytest.mark.parametrize("story", STORIES)
 def test_a_story(story: str, most: int, policy: str, tmp_path: Path) -> None:
     limits = {"maximum_queued_messages": most, "queue_full": policy}

@@ -81,7 +81,7 @@ def test_the_broker_with_a_log_delivers_all_that_is_published() -> None:
 @pytest.mark.parametrize(
     ("setups", "row_count"),
     [
-        case("tls", 1, quick=True, id="one"),
+        case("tls pipelined-1", 2, quick=True, id="two"),
         case("", 17, quick=False, id="usual"),
         case(OPTIONAL_SETUPS, 7, quick=False, id="optional"),
     ],

@@ -177,10 +177,7 @@ SIGNALS = [signal.SIGKILL, signal.SIGTERM]
 
 
 @ROUNDS
-@pytest.mark.parametrize(
-    ("name", "command"),
-    [("fastapi_tenants", UVICORN), pytest.param("django_fleet", GUNICORN, marks=pytest.mark.full)],
-)
+@pytest.mark.parametrize(("name", "command"), [("fastapi_tenants", UVICORN), ("django_fleet", GUNICORN)])
 def test_stops_and_kills_lose_no_reading(name, command, rounds, make_site):
     site = make_site(name)
     devices = site.add_devices()

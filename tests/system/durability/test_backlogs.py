@@ -20,7 +20,7 @@ from tests.support.peer import Peer, memory_broker, message_bytes, run_async, se
 from tests.system.durability.backlogs import Reader, assert_nothing_is_left, away, count_rows
 
 SMALL = {"maximum_bytes": 1_000_000}  # the window is about 35 kB, and soon 0 for an offline session
-RESTARTS = pytest.mark.parametrize("restart", quick_first(2, ["none", "kill", "stop"]))
+RESTARTS = pytest.mark.parametrize("restart", ["none", "stop", "kill"])
 
 
 def numbered(count, size=1000, first=0):
@@ -340,7 +340,7 @@ async def test_shared_messages_on_disk_move_without_filling_the_memory(tmp_path,
         assert 0 < peak < 750_000  # from here, other clients' retained messages would be refused
 
 
-@pytest.mark.parametrize("restart", quick_first(1, ["kill", "stop"]))
+@pytest.mark.parametrize("restart", ["stop", "kill"])
 @pytest.mark.parametrize("count", [5, 300])
 @pytest.mark.parametrize("other_is_late", [False, True])
 @run_async

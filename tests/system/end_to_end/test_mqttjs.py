@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.support.effort import case, quick_first
+from tests.support.effort import quick_first
 from tests.support.tools import require, require_tool
 from tests.system.end_to_end.certificates import Certificates
 from tests.system.end_to_end.conftest import Serve
@@ -54,10 +54,8 @@ def run(running: Running, scenario: str, version: int, scheme: str = "tcp", ca: 
         return result(process)
 
 
-@pytest.mark.parametrize(
-    ("version", "scheme"),
-    [case(version, name, quick=version == 5 or name == "ws") for version in (3, 4, 5) for name in NAMES],
-)
+@pytest.mark.parametrize("version", [3, 4, 5], ids=["mqtt 3.1", "mqtt 3.1.1", "mqtt 5"])
+@pytest.mark.parametrize("scheme", NAMES)
 def test_messages_go_both_ways(serve: Serve, certificates: Certificates, version: int, scheme: str) -> None:
     got = run(serve(scheme), "messages", version, scheme, certificates.ca)
     assert got["granted"] == [0, 1, 2]

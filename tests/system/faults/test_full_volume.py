@@ -18,7 +18,6 @@ from broker.message_log.segment import open_lines
 from broker.store.base import Row, Table
 from broker.store.headroom import protected_bytes
 from tests.store.contents import FORMATS, message, write_store
-from tests.support.effort import quick_first
 from tests.support.ports import free_port
 from tests.support.volume import Volume, small_volume
 from tests.system.faults.scene import WAIT, Scene, Sender, rest, text, until
@@ -104,7 +103,7 @@ def delete_queue(scene: SmallScene, sender: Sender) -> None:
     [
         ("t", 50_000, "kill", drain),
         ("t", 3000, "stop", delete_session),  # these rows fill whole pages, so the deletion exceeds the WAL
-        pytest.param("$queue/jobs", 3000, "", delete_queue, marks=pytest.mark.full),
+        ("$queue/jobs", 3000, "", delete_queue),
         pytest.param("t", 3000, "stop", drain, marks=pytest.mark.full),
         pytest.param("t", 50_000, "", delete_session, marks=pytest.mark.full),
         pytest.param("$queue/jobs", 50_000, "kill", delete_queue, marks=pytest.mark.full),
@@ -228,7 +227,7 @@ def test_small_store_uses_the_space_that_a_large_one_would_keep_free(
     drain(scene, sender)
 
 
-@pytest.mark.parametrize("end", quick_first(1, ["kill", "stop"]))
+@pytest.mark.parametrize("end", ["stop", "kill"])
 def test_empty_store_starts_repeatedly_on_a_full_volume(new_scene: NewScene, end: str) -> None:
     scene = new_scene()
     scene.start()

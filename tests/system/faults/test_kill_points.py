@@ -227,11 +227,7 @@ MESSAGES: dict[Flow, dict[int, dict[str, str]]] = {
 @pytest.mark.parametrize(
     ("flow", "qos", "point", "left"),
     [
-        case(
-            *(flow, qos, point, left),
-            quick=point == "commit: after" and qos == 2,  # test_runs has the same flows with QoS 1
-            id=f"{flow.__name__}-QoS {qos}-{point}",
-        )
+        case(flow, qos, point, left, quick=point == "commit: after", id=f"{flow.__name__}-QoS {qos}-{point}")
         for flow, levels in MESSAGES.items()
         for qos, points in levels.items()
         for point, left in points.items()

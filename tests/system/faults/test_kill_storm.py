@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.effort import quick_first
 from tests.system.faults.daemon import MEMORY
 from tests.system.faults.storm import Plan, Report, storm
 
@@ -30,7 +29,7 @@ def test_what_was_acknowledged_survives(tmp_path: Path, rounds: int, paging: boo
     assert report.kills >= rounds
 
 
-@pytest.mark.parametrize("paging", quick_first(1, [True, False]))
+@pytest.mark.parametrize("paging", [False, True])
 def test_acknowledged_messages_survive_a_few_kills(tmp_path: Path, paging: bool) -> None:
     report = run(
         tmp_path / "storm.db", Plan(3, seed=1, early=0, stops=0, slow=0, shortest=0.6, paging=paging)

@@ -421,6 +421,7 @@ class Shortage:
     free: Callable = do_nothing
     settings: tuple = ()
     place: str = "disk"  # of the store: "disk", "volume" (a small one), "none" or "nats"
+    quick: bool = True
     nats_bytes: str = "64GB"  # the server's max_file_store
     link: Callable | None = None  # makes a proxy to NATS
 
@@ -429,8 +430,8 @@ def on_full_volume(create):
     return Shortage(partial(fill_volume_then, create=create), lambda site: site.volume.free(), place="volume")
 
 
-def in_cluster(fill, free=do_nothing, *settings, **options):
-    return Shortage(fill, free, settings, "nats", **options)
+def in_cluster(fill, free=do_nothing, *settings, quick=False, **options):
+    return Shortage(fill, free, settings, "nats", quick, **options)
 
 
 RECORD = 'streams.topics=["camera/#"]'
@@ -451,7 +452,9 @@ SHORTAGES = {
     "queue": Shortage(fill_queue, delete_queue, place="volume"),
     "history": Shortage(fill_history, settings=(RECORD,), place="volume"),
     "history, in memory": Shortage(fill_history, settings=(RECORD, SMALL_MEMORY), place="none"),
-    "history limit": Shortage(fill_history, settings=(RECORD, "streams.maximum_total_bytes=5MB")),
+    "history limit": Shortage(
+        fill_history, settings=(RECORD, "streams.maximum_total_bytes=5MB"), quick=False
+    ),
     "number of streams": Shortage(create_streams, settings=(RECORD, "streams.maximum_streams=100")),
     "message log": Shortage(fill_message_log, settings=("message_log.path={folder}/log",), place="volume"),
     "another program": on_full_volume(partial(create_sessions, user_name="u" * 400)),
@@ -469,7 +472,7 @@ SHORTAGES = {
     "a fleet expires": Shortage(expire_fleet, settings=("store.fsync=never",)),
     "one QoS 2 message for a fleet": Shortage(release_to_fleet, receive_notice_once, ("store.fsync=never",)),
     "cluster, wills": in_cluster(
-        partial(kill_node_with_wills, count=50), do_nothing, "capacity.grace_time=1", link=DISTANT
+        partial(kill_node_with_wills, count=50), do_nothing, "capacity.grace_time=1", link=DISTANT, quick=True
     ),
     "cluster, storm of wills": in_cluster(partial(kill_node_with_wills, count=2000), link=DISTANT),
     "cluster, backlog at 10 Mbit/s": in_cluster(
@@ -491,7 +494,7 @@ SHORTAGES = {
         create_sessions, delete_adopted_sessions, SMALL_LOG, nats_bytes="8MB"
     ),
     "cluster, retained": in_cluster(fill_retained_then_replace, delete_retained, SMALL_LOG, nats_bytes="8MB"),
-    "cluster, queue": in_cluster(fill_queue, delete_queue, LARGER_LOG, nats_bytes="32MB"),
+    "cluster, queue": in_cluster(fill_queue, delete_queue, LARGER_LOG, nats_bytes="32MB", quick=True),
     "cluster, stalled viewer": in_cluster(
         partial(stall_viewer, **PERSISTENT),
         lambda site: site.client("viewer"),
@@ -501,25 +504,6 @@ SHORTAGES = {
     ),
     "cluster, full node": in_cluster(fill_node, delete_adopted_sessions, SMALL_MEMORY),
 }
-# The short tests fill each resource in one way.
-QUICK = {
-    "one message for a fleet",
-    "abandoned backlogs, in memory",
-    "abandoned backlogs",
-    "abandoned sessions",
-    "retained",
-    "queue",
-    "history",
-    "number of streams",
-    "message log",
-    "another program, messages",
-    "slow readers",
-    "stalled viewer",
-    "broadcast of many objects",
-    "a fleet with wills drops",
-    "cluster, queue",
-}
-assert SHORTAGES.keys() >= QUICK
 
 
 def until(condition):
@@ -548,7 +532,7 @@ def stores_data(site):
     ("name", "end"),
     [
         # A killed node's sessions wait for its lease to end.
-        case(name, end, quick=name in QUICK and end == ("stop" if shortage.place == "nats" else "kill"))
+        case(name, end, quick=shortage.quick and end == ("stop" if shortage.place == "nats" else "kill"))
         for name, shortage in SHORTAGES.items()
         for end in ("kill", "stop")
     ],

@@ -93,7 +93,7 @@ def test_the_power_may_go_during_a_stop_that_follows_a_failed_sync(tmp_path: Pat
         assert breaches(found, folder.notes) == [], f"cut {folder.number}"
 
 
-@pytest.mark.parametrize("loss", quick_first(1, ["power", "kill"]))
+@pytest.mark.parametrize("loss", ["power", "kill"])
 def test_a_new_store_may_end_at_any_moment(tmp_path: Path, loss: str) -> None:
     """Every moment until it is open, several times each: the next start makes a whole one."""
     recording, rng, found = record(tmp_path, 3), random.Random(3), tmp_path / "found"
