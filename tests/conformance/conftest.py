@@ -60,7 +60,7 @@ def transport(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture
 def loop_thread() -> Iterator[LoopThread]:
     thread = LoopThread()
     yield thread

@@ -37,14 +37,18 @@ SECTIONS = {"limits": Limits, "capacity": Capacity, "protocol": Protocol, "webso
 
 
 class LoopThread:
-    """One event loop in one daemon thread, for all brokers of the test session."""
+    """One event loop in one daemon thread, for the brokers of one test."""
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
         self.errors: list[str] = []
         self.loop.set_exception_handler(self._failed)
-        self.thread = threading.Thread(target=self.loop.run_forever, name="broker loop", daemon=True)
+        self.thread = threading.Thread(target=self._serve, name="broker loop", daemon=True)
         self.thread.start()
+
+    def _serve(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self.loop):
+            self.loop.run_forever()
 
     def _failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         self.errors.append(f"event loop: {context.get('message')} {context.get('exception')!r}")
@@ -53,9 +57,10 @@ class LoopThread:
         return asyncio.run_coroutine_threadsafe(coro, self.loop).result(timeout)
 
     def stop(self) -> None:
+        """End the loop, with its remaining tasks and its worker threads."""
         self.loop.call_soon_threadsafe(self.loop.stop)
-        self.thread.join(5)
-        self.loop.close()
+        self.thread.join(60)
+        assert not self.thread.is_alive(), "the event loop did not stop"
 
 
 class Clock:
