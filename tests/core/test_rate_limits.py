@@ -12,35 +12,35 @@ from broker.core import rate_limits
 from broker.core.rate_limits import RateLimiter, TakeoverLimiter
 
 
-def test_no_limit() -> None:
+def test_rate_of_zero_allows_everything() -> None:
     rate = RateLimiter(0)
     assert all(rate.allow(0.0) for _ in range(10_000))
 
 
 @pytest.mark.parametrize("per_second", [1, 2, 10, 100])
-def test_so_many_at_once_then_so_many_a_second(per_second: int) -> None:
+def test_burst_and_refill_both_equal_the_rate(per_second: int) -> None:
     rate = RateLimiter(per_second)
     assert [rate.allow(5.0) for _ in range(per_second + 2)] == [True] * per_second + [False] * 2
     assert [rate.allow(6.0) for _ in range(per_second + 1)] == [True] * per_second + [False]
 
 
-def test_a_long_pause_saves_nothing_up() -> None:
+def test_long_pause_does_not_enlarge_the_burst() -> None:
     rate = RateLimiter(3)
     assert [rate.allow(1e6) for _ in range(4)] == [True] * 3 + [False]
     assert [rate.allow(2e6) for _ in range(4)] == [True] * 3 + [False]
 
 
-def test_between_two_seconds() -> None:
+def test_allowance_refills_between_whole_seconds() -> None:
     rate = RateLimiter(2)
     assert [rate.allow(now) for now in (0, 0, 0.25, 0.5, 0.75, 1.0)] == [True, True, False, True, False, True]
 
 
-def test_less_than_one_a_second() -> None:
+def test_rate_can_be_below_one_per_second() -> None:
     rate = RateLimiter(0.5)
     assert [rate.allow(now) for now in (0, 1, 1.999, 2, 3, 4)] == [True, False, False, True, False, True]
 
 
-def test_whoever_is_refused_does_not_lose_what_was_collected() -> None:
+def test_refusal_does_not_delay_the_refill() -> None:
     rate = RateLimiter(1)
     assert rate.allow(0)
     assert not any(rate.allow(tenth / 10) for tenth in range(1, 10))
@@ -62,21 +62,21 @@ def test_never_more_than_the_rate_and_one_burst(per_second: float, pauses: list[
 # ---- takeovers
 
 
-def test_no_limit_of_takeovers_remembers_nothing() -> None:
+def test_unlimited_takeovers_are_not_tracked() -> None:
     takeovers = TakeoverLimiter(0, 60)
     assert all(takeovers.allow("c", 0.0) for _ in range(1000))
     assert len(takeovers) == 0
 
 
 @pytest.mark.parametrize("most", [1, 2, 15])
-def test_so_many_takeovers_of_each_client_id(most: int) -> None:
+def test_takeovers_are_limited_per_client_id(most: int) -> None:
     takeovers = TakeoverLimiter(most, 60)
     for client_id in ("a", "b"):
         assert [takeovers.allow(client_id, 5.0) for _ in range(most + 2)] == [True] * most + [False] * 2
     assert takeovers.allow("c", 5.0)
 
 
-def test_a_storm_is_slowed_to_so_many_in_each_period() -> None:
+def test_takeover_storm_is_slowed_to_the_limit_per_period() -> None:
     takeovers = TakeoverLimiter(4, 60)
     allowed = [tenth / 10 for tenth in range(3000) if takeovers.allow("c", tenth / 10)]
     assert allowed[:4] == [0.0, 0.1, 0.2, 0.3]
@@ -89,7 +89,7 @@ def test_takeovers_that_are_far_apart_are_never_refused() -> None:
     assert all(takeovers.allow("c", 31.0 * number) for number in range(100))
 
 
-def test_a_storm_is_told_of_once_and_is_over_after_a_quiet_period() -> None:
+def test_takeover_storm_is_logged_once_and_ends_after_a_quiet_period() -> None:
     takeovers = TakeoverLimiter(2, 60)
     told = 0
     for second in range(600):
@@ -106,7 +106,7 @@ def test_refusals_do_not_make_a_storm_longer() -> None:
     assert takeovers.allow("c", 60.0)
 
 
-def test_what_is_over_is_forgotten() -> None:
+def test_takeovers_older_than_the_period_are_forgotten() -> None:
     takeovers = TakeoverLimiter(3, 60)
     for number in range(100):
         takeovers.allow(f"c{number}", float(number))
@@ -116,7 +116,7 @@ def test_what_is_over_is_forgotten() -> None:
     assert len(takeovers) == 1
 
 
-def test_a_limited_number_is_remembered_and_the_latest_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_takeover_table_evicts_the_oldest_client_id(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rate_limits, "MAX_TRACKED_CLIENT_IDS", 3)
     takeovers = TakeoverLimiter(1, 60)
     for client_id in "abcd":

@@ -121,7 +121,7 @@ async def test_filters_that_match_nothing_are_searched_in_slices(count: int) -> 
 
 
 @run_async
-async def test_feeds_that_wait_their_turn_have_not_begun() -> None:
+async def test_only_one_retained_search_per_client_is_open_at_a_time() -> None:
     async with memory_broker(by_hand()) as broker:
         walks = retained(broker, 2000, "a/b/c/d/{}")
         peer = Peer(broker)
@@ -138,7 +138,7 @@ async def test_feeds_that_wait_their_turn_have_not_begun() -> None:
 
 
 @run_async
-async def test_many_clients_that_are_fed_at_the_same_time_leave_turns_to_others() -> None:
+async def test_concurrent_retained_feeds_yield_to_other_clients() -> None:
     async with memory_broker(by_hand()) as broker:
         retained(broker, 2000)
         peers = [Peer(broker) for _ in range(40)]
@@ -218,7 +218,7 @@ async def test_retained_messages_fit_through_a_small_queue(
 
 
 @run_async
-async def test_what_is_kept_has_no_encoded_frames() -> None:
+async def test_retained_and_queued_messages_cache_no_encoded_frames() -> None:
     async with memory_broker(by_hand()) as broker:
         away = await offline(broker, "away", "a/#")
         for version in (V3, V5):  # connected, so that a live message is encoded before it is queued
@@ -257,7 +257,7 @@ async def test_expired_messages_make_room_in_a_full_queue() -> None:
 
 
 @run_async
-async def test_expired_messages_of_one_who_is_away_leave_the_budget_to_others() -> None:
+async def test_expired_messages_of_an_offline_session_release_their_budget() -> None:
     clock = Clock()
     async with memory_broker(by_hand(maximum_bytes=200_000), clock=clock) as broker:
         await offline(broker, "a", "to/a")
@@ -307,7 +307,7 @@ class Watched(deque[Any]):
 
 
 @pytest.mark.parametrize("policy", ["drop_newest", "drop_oldest", "disconnect"])
-def test_a_message_for_a_full_queue_does_not_look_through_it(policy: str) -> None:
+def test_publishing_to_a_full_queue_does_not_scan_the_queue(policy: str) -> None:
     bench = Bench(queue_full=policy, maximum_queued_messages=100, queue_qos_0=True)
     bench.session.ensure_backlog().entries = queue = Watched()
     for number in range(100):
@@ -407,7 +407,7 @@ def test_with_every_identifier_in_use_a_message_waits() -> None:
     assert (link.take(), bench.queued()) == ([], [b"late"])
 
 
-def test_what_is_in_flight_counts_for_the_bytes_of_a_session() -> None:
+def test_inflight_messages_count_towards_the_session_byte_limit() -> None:
     bench = Bench(maximum_queued_bytes=1000)
     link = bench.attach(window=65535)
     for _ in range(5):  # over as many connections
@@ -447,7 +447,7 @@ async def with_many_empty_messages(broker: Broker, peer: Peer) -> int:
 
 @pytest.mark.parametrize("make", [with_will, with_filters, with_names, with_many_empty_messages])
 @run_async
-async def test_what_a_session_holds_is_counted_while_it_lives(
+async def test_session_state_counts_in_the_budget_until_the_session_ends(
     make: Callable[[Broker, Peer], Awaitable[int]],
 ) -> None:
     clock = Clock()
@@ -466,7 +466,7 @@ async def test_what_a_session_holds_is_counted_while_it_lives(
 
 
 @run_async
-async def test_a_filter_is_given_back_with_its_subscription_and_refused_without_room() -> None:
+async def test_filter_needs_room_in_the_budget_and_releases_it_on_unsubscribe() -> None:
     async with memory_broker(by_hand()) as broker:
         budget, peer = broker._core.budget, Peer(broker)
         await peer.connect("c")
@@ -497,7 +497,7 @@ async def test_the_filters_of_one_packet_are_counted_together() -> None:
 
 
 @run_async
-async def test_a_will_is_given_back_when_it_is_replaced_or_deleted() -> None:
+async def test_replaced_or_deleted_will_releases_its_budget() -> None:
     async with memory_broker(by_hand()) as broker:
         budget, peer = broker._core.budget, Peer(broker)
         await peer.connect("c", properties=KEPT)
@@ -518,7 +518,7 @@ async def test_a_will_is_given_back_when_it_is_replaced_or_deleted() -> None:
 
 
 @run_async
-async def test_what_blocked_sockets_hold_is_in_the_budget() -> None:
+async def test_output_of_blocked_sockets_counts_in_the_budget() -> None:
     async with memory_broker(by_hand(maximum_bytes=1 << 20)) as broker:
         readers = [Peer(broker) for _ in range(10)]
         for number, reader in enumerate(readers):

@@ -81,7 +81,7 @@ class Bench:
 # ---- routing
 
 
-def test_everybody_who_matches_gets_it_once() -> None:
+def test_each_matching_subscriber_gets_the_message_once() -> None:
     bench = Bench()
     a, b, c = bench.add("a", "t/1"), bench.add("b", "t/#", "t/+", "t/1"), bench.add("c", "u")
     message = Message("t/1", b"x")
@@ -91,7 +91,7 @@ def test_everybody_who_matches_gets_it_once() -> None:
     assert a.got[0][0] is message, "the same object for all: its bytes are made once"
 
 
-def test_nobody_matches() -> None:
+def test_message_without_subscribers_is_not_counted_as_dropped() -> None:
     bench = Bench()
     bench.add("a", "t")
     assert bench.router.route(Message("u")) is False
@@ -108,7 +108,7 @@ def test_a_subscription_made_later_counts_from_then_on() -> None:
     assert not bench.router.route(Message("t")) and len(a.got) == 1
 
 
-def test_no_local_keeps_it_from_its_publisher_alone() -> None:
+def test_no_local_skips_only_the_publisher() -> None:
     bench = Bench()
     a, b = bench.add("a", "t", no_local=True), bench.add("b", "t", no_local=True)
     assert bench.router.route(Message("t", b"x", client_id="a")) is True, "a subscription did match"
@@ -117,7 +117,7 @@ def test_no_local_keeps_it_from_its_publisher_alone() -> None:
     assert (a.payloads(), b.payloads()) == ([b"y"], [b"x", b"y"]), "the program is no client"
 
 
-def test_no_local_of_one_of_two_overlapping_subscriptions() -> None:
+def test_no_local_leaves_an_overlapping_subscription_in_effect() -> None:
     bench = Bench()
     a = bench.add("a", "t", no_local=True, qos=2, identifiers=(1,))
     bench.subscribe(a, "#", qos=1, identifiers=(2,))
@@ -132,7 +132,7 @@ def test_no_local_of_one_of_two_overlapping_subscriptions() -> None:
 # ---- shared subscriptions
 
 
-def test_one_member_of_each_group_and_everybody_else() -> None:
+def test_message_reaches_one_member_per_group_and_every_plain_subscriber() -> None:
     bench = Bench()
     one, two = bench.add("1", "$share/g/t"), bench.add("2", "$share/g/t")
     three, plain = bench.add("3", "$share/h/t"), bench.add("4", "t")
@@ -143,7 +143,7 @@ def test_one_member_of_each_group_and_everybody_else() -> None:
     assert len(three.got) == len(plain.got) == 4
 
 
-def test_a_group_that_cannot_take_it() -> None:
+def test_message_is_dropped_if_no_group_member_accepts_it() -> None:
     bench = Bench()
     bench.add("1", "$share/g/t", says=MemberReadiness.REFUSES)
     assert bench.router.route(Message("t", b"x")) is True
@@ -151,7 +151,7 @@ def test_a_group_that_cannot_take_it() -> None:
 
 
 @pytest.mark.parametrize(("choice", "members"), [("round_robin", 3), ("sticky", 1), ("hash", 1)])
-def test_the_choice_is_a_setting(choice: str, members: int) -> None:
+def test_setting_decides_how_group_members_are_chosen(choice: str, members: int) -> None:
     bench = Bench(choice=choice)
     group = [bench.add(name, "$share/g/t") for name in "abc"]
     for _ in range(9):
@@ -163,7 +163,7 @@ def delivery(payload: bytes, share: str = "$share/g/t") -> Delivery:
     return Delivery(Message("t", payload, 1), 1, False, shared_filter=share)
 
 
-def test_what_a_member_gives_up_goes_to_the_others_in_order() -> None:
+def test_redistributed_messages_reach_other_members_in_order() -> None:
     bench = Bench()
     leaver, other = bench.add("leaver", "$share/g/t"), bench.add("other", "$share/g/t", qos=1)
     bench.router.redistribute_shared(leaver, [delivery(b"%d" % number) for number in range(5)])
@@ -172,7 +172,7 @@ def test_what_a_member_gives_up_goes_to_the_others_in_order() -> None:
 
 
 @pytest.mark.parametrize("others", [[], [MemberReadiness.REFUSES]])
-def test_with_nobody_else_it_stays_with_a_member_and_is_lost_with_the_last(others: list[int]) -> None:
+def test_shared_message_stays_with_the_last_member_and_is_dropped_when_it_leaves(others: list[int]) -> None:
     bench = Bench()
     leaver = bench.add("leaver", "$share/g/t")
     for number, says in enumerate(others):
@@ -184,7 +184,7 @@ def test_with_nobody_else_it_stays_with_a_member_and_is_lost_with_the_last(other
     assert bench.drops == [("leaver", b"2", "no_shared_member"), ("leaver", b"3", "no_shared_member")]
 
 
-def test_an_offline_member_takes_what_is_handed_on_only_if_nobody_is_connected() -> None:
+def test_redistribution_prefers_connected_members_to_offline_ones() -> None:
     bench = Bench()
     leaver = bench.add("leaver", "$share/g/t")
     away, here = (
@@ -195,7 +195,7 @@ def test_an_offline_member_takes_what_is_handed_on_only_if_nobody_is_connected()
     assert (away.payloads(), here.payloads()) == ([], [b"1", b"2"])
 
 
-def test_what_has_expired_meanwhile_is_not_handed_on() -> None:
+def test_expired_message_is_not_redistributed() -> None:
     bench = Bench()
     leaver, other = bench.add("leaver", "$share/g/t"), bench.add("other", "$share/g/t")
     gone, here = delivery(b"gone"), delivery(b"here")
@@ -242,7 +242,7 @@ def test_hooks_see_each_delivery_and_change_it_for_that_reader_alone() -> None:
 @pytest.mark.parametrize(
     ("boom", "reason"), [("can_read", "not_authorized"), ("on_publish_deliver", "hook_failed")]
 )
-def test_a_hook_that_fails_costs_the_delivery(boom: str, reason: str) -> None:
+def test_failing_delivery_hook_drops_the_delivery(boom: str, reason: str) -> None:
     bench = Bench(Censor(boom=boom))
     a, b = bench.add("a", "t"), bench.add("b", "$share/g/t")
     assert bench.router.route(Message("t", b"x")) is True
@@ -250,7 +250,7 @@ def test_a_hook_that_fails_costs_the_delivery(boom: str, reason: str) -> None:
     assert bench.drops == [("a", b"x", reason), ("b", b"x", reason)]
 
 
-def test_hooks_see_what_is_handed_on_too() -> None:
+def test_delivery_hooks_apply_to_redistributed_messages() -> None:
     bench = Bench(Censor(hidden_from="other"))
     leaver, other = bench.add("leaver", "$share/g/t"), bench.add("other", "$share/g/t")
     bench.router.redistribute_shared(leaver, [delivery(b"1")])
@@ -258,7 +258,7 @@ def test_hooks_see_what_is_handed_on_too() -> None:
     assert bench.drops == [("other", b"1", "not_authorized")]
 
 
-def test_what_is_handed_on_is_the_message_as_it_was_published() -> None:
+def test_redistribution_starts_from_the_original_message() -> None:
     bench = Bench(Censor())
     leaver = bench.add("leaver", "$share/g/t")
     bench.router.route(Message("t", b"x", 1))
@@ -277,7 +277,7 @@ def test_own_messages_go_through_the_hooks_as_well() -> None:
     assert a.payloads() == [b"x for a"]
 
 
-def test_without_such_hooks_nobody_is_asked() -> None:
+def test_message_is_not_copied_without_delivery_hooks() -> None:
     bench = Bench(HookBase())
     message = Message("t")
     assert bench.router.apply_delivery_hooks("a", message) is message
@@ -299,7 +299,7 @@ async def test_retain_stores_replaces_and_deletes() -> None:
 
 
 @run_async
-async def test_an_expired_one_deletes_and_is_not_stored() -> None:
+async def test_expired_retained_message_deletes_the_old_one_and_is_not_stored() -> None:
     bench = Bench()
     bench.router.retain_builtin(Message("t", b"old", retain=True))
     bench.router.retain_builtin(Message("t", b"new", retain=True, expires_at=bench.clock()))
@@ -307,7 +307,7 @@ async def test_an_expired_one_deletes_and_is_not_stored() -> None:
 
 
 @run_async
-async def test_what_cannot_be_stored_is_not_routed() -> None:
+async def test_message_over_the_retained_quota_is_not_routed() -> None:
     bench = Bench(messages=1)
     a = bench.add("a", "#")
     await bench.publish(Message("t", b"1", retain=True))
@@ -360,7 +360,7 @@ async def found(bench: Bench, topic_filter: str = "#") -> list[bytes]:
 
 
 @run_async
-async def test_a_hook_that_keeps_them_takes_the_place_of_the_store() -> None:
+async def test_retained_hook_replaces_the_builtin_store() -> None:
     hook = Elsewhere()
     bench = Bench(hook)
     empty = Message("t", b"", retain=True)
@@ -382,7 +382,9 @@ async def test_a_hook_that_keeps_them_takes_the_place_of_the_store() -> None:
     ],
 )
 @run_async
-async def test_a_hook_that_cannot_keep_it(error: Exception, reason: str) -> None:
+async def test_failing_retained_hook_refuses_a_publish_but_routes_a_will(
+    error: Exception, reason: str
+) -> None:
     bench = Bench(Elsewhere(error))
     a = bench.add("a", "#")
     with pytest.raises(MqttError):
@@ -394,7 +396,7 @@ async def test_a_hook_that_cannot_keep_it(error: Exception, reason: str) -> None
 
 
 @run_async
-async def test_found_by_filter() -> None:
+async def test_retained_messages_are_found_by_filter() -> None:
     bench = Bench()
     for name in ("a/1", "a/2", "b"):
         bench.router.retain_builtin(Message(name, name.encode(), retain=True))

@@ -54,7 +54,7 @@ def test_a_fresh_broker_counts_from_zero() -> None:
     assert not any("dropped/" in name.removeprefix("$SYS/broker/publish/messages/") for name in values)
 
 
-def test_every_counter_is_told() -> None:
+def test_every_counter_is_published_in_sys() -> None:
     """One that is added later must not be forgotten in `$SYS`."""
     told = {*sys_values(counted(), {}, 100.0).values()}
     for name in counters(counted()):

@@ -58,7 +58,7 @@ async def test_provider_refuses_one_filter(step):
 
 @pytest.mark.parametrize("share", ["", "$share/g/"])
 @run_async
-async def test_life_of_a_provided_subscription(share, tmp_path):
+async def test_provider_is_notified_of_subscribe_restore_and_unsubscribe(share, tmp_path):
     tenant = hook(
         on_subscribe=lambda client, request: replace(request, topic_filter=f"acme/{request.topic_filter}")
     )

@@ -46,7 +46,7 @@ def test_a_hook_provides_what_it_overrides() -> None:
 
 
 @run_async
-async def test_in_the_order_given() -> None:
+async def test_hooks_run_in_the_order_given() -> None:
     calls: list[str] = []
     hooks = [recorder(calls, name, "on_publish", "on_publish_received", "can_read") for name in "ab"]
     async with memory_broker(hooks=hooks) as broker:
@@ -62,7 +62,7 @@ async def test_in_the_order_given() -> None:
 
 
 @run_async
-async def test_init_before_the_first_listener() -> None:
+async def test_init_runs_before_the_first_listener_starts() -> None:
     seen: list[Any] = []
 
     async def init(broker: Broker) -> None:
@@ -86,7 +86,9 @@ async def test_init_that_raises_stops_the_start() -> None:
 
 
 @run_async
-async def test_stop_last_first_after_the_last_connection(caplog: pytest.LogCaptureFixture) -> None:
+async def test_hooks_stop_in_reverse_order_after_the_last_connection(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     order: list[str] = []
     hooks = [
         hook(stop=lambda: order.append("a"), on_disconnect=lambda *args: order.append("gone")),
@@ -100,7 +102,7 @@ async def test_stop_last_first_after_the_last_connection(caplog: pytest.LogCaptu
 
 
 @run_async
-async def test_a_plain_function_will_do() -> None:
+async def test_async_events_accept_plain_functions() -> None:
     calls: list[str] = []
     waits = [event for event in EVENTS if event not in ("on_auth", "get_retained", *NEVER_WAITS, *GROUPS)]
     async with memory_broker(hooks=[recorder(calls, "a", *waits)]) as broker:
@@ -120,7 +122,7 @@ async def test_a_plain_function_will_do() -> None:
 
 @pytest.mark.filterwarnings("ignore:coroutine:RuntimeWarning")
 @run_async
-async def test_once_per_delivery_never_waits() -> None:
+async def test_delivery_hook_that_returns_a_coroutine_drops_the_delivery() -> None:
     async def late(*args: Any) -> Any:
         return args[-1]
 
@@ -137,7 +139,7 @@ async def test_once_per_delivery_never_waits() -> None:
 
 
 @run_async
-async def test_a_coroutine_that_is_told_of_a_drop_has_failed(caplog: pytest.LogCaptureFixture) -> None:
+async def test_coroutine_from_on_dropped_is_logged_as_a_failure(caplog: pytest.LogCaptureFixture) -> None:
     async with memory_broker(hooks=[hook(on_dropped=lambda *args: hangs())]) as broker:
         peer = Peer(broker)
         await peer.connect("c", properties={"maximum_packet_size": 20})
@@ -148,7 +150,7 @@ async def test_a_coroutine_that_is_told_of_a_drop_has_failed(caplog: pytest.LogC
 
 
 @run_async
-async def test_a_coroutine_has_its_time(caplog: pytest.LogCaptureFixture) -> None:
+async def test_hanging_hook_times_out_and_refuses_the_publish(caplog: pytest.LogCaptureFixture) -> None:
     async with memory_broker(QUICK, hooks=[hook(on_publish=hangs)]) as broker:
         peer = Peer(broker)
         await peer.connect("c")
@@ -159,7 +161,7 @@ async def test_a_coroutine_has_its_time(caplog: pytest.LogCaptureFixture) -> Non
 @pytest.mark.parametrize("event", [e for e in EVENTS if e not in (*OF_THE_STORE, "sys_values", "still_held")])
 @pytest.mark.parametrize("failure", [boom, hangs])
 @pytest.mark.filterwarnings("ignore:coroutine:RuntimeWarning")
-def test_a_hook_that_fails_touches_nobody_else(
+def test_failing_hook_affects_no_other_client(
     event: str, failure: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Client "bad" alone meets the failure; the bystander's service goes on before, during and after."""
@@ -202,7 +204,7 @@ def test_a_hook_that_fails_touches_nobody_else(
 
 
 @run_async
-async def test_only_the_client_it_was_called_for_waits() -> None:
+async def test_slow_hook_delays_only_its_own_client() -> None:
     gate = asyncio.Event()
 
     async def slow(client: Any, message: Message) -> None:
@@ -220,7 +222,7 @@ async def test_only_the_client_it_was_called_for_waits() -> None:
 
 
 @run_async
-async def test_one_packet_after_the_other() -> None:
+async def test_hooks_handle_one_packet_of_a_client_at_a_time() -> None:
     seen: list[str] = []
 
     async def slow(client: Any, message: Message) -> None:

@@ -35,7 +35,7 @@ from tests.support.peer import Peer, memory_broker, run_async, settle
 
 
 @run_async
-async def test_on_connect_fails_fast_and_early() -> None:
+async def test_on_connect_refusal_skips_later_hooks_and_the_takeover() -> None:
     calls: list[str] = []
 
     def judge(client: Any, packet: Connect) -> None:
@@ -69,7 +69,9 @@ async def test_on_connect_fails_fast_and_early() -> None:
     ],
 )
 @run_async
-async def test_the_code_in_connack(raised: ReasonCode, in_5: int, in_3: int | None) -> None:
+async def test_on_connect_error_sets_the_connack_code_for_each_version(
+    raised: ReasonCode, in_5: int, in_3: int | None
+) -> None:
     error = MqttError("no", raised)
     async with memory_broker(hooks=[hook(on_connect=refusing(error))]) as broker:
         assert (await Peer(broker).connect("c")).reason_code == in_5
@@ -92,7 +94,7 @@ async def test_on_connect_that_fails_refuses(failure: Any) -> None:
 
 
 @run_async
-async def test_anonymous_only_where_nobody_authenticates() -> None:
+async def test_anonymous_never_admits_only_clients_that_a_hook_authenticates() -> None:
     never = Config(protocol=Protocol(anonymous="never"))
     async with memory_broker(never) as broker:
         assert (await Peer(broker).connect("c")).reason_code == ReasonCode.NOT_AUTHORIZED
@@ -108,7 +110,7 @@ async def test_anonymous_only_where_nobody_authenticates() -> None:
 
 
 @run_async
-async def test_another_client_id() -> None:
+async def test_on_connect_can_assign_another_client_id() -> None:
     def rename(client: Any, packet: Connect) -> None:
         packet.client_id = "given"
 
@@ -119,7 +121,7 @@ async def test_another_client_id() -> None:
 
 
 @run_async
-async def test_user_properties_and_attributes() -> None:
+async def test_on_connect_can_set_user_properties_and_attributes() -> None:
     seen: list[Any] = []
 
     def greet(client: Any, packet: Connect) -> None:
@@ -134,7 +136,7 @@ async def test_user_properties_and_attributes() -> None:
 
 
 @run_async
-async def test_on_auth_first_provider() -> None:
+async def test_on_auth_uses_the_first_hook_that_knows_the_method() -> None:
     asked: list[Any] = []
 
     def step(name: str, known: str) -> Any:
@@ -234,7 +236,9 @@ async def test_on_publish_once_per_message_and_for_wills() -> None:
     ],
 )
 @run_async
-async def test_a_refused_publish(raised: ReasonCode, in_5: int, goes_on_in_3: bool) -> None:
+async def test_refused_publish_gets_its_reason_code_and_is_not_delivered(
+    raised: ReasonCode, in_5: int, goes_on_in_3: bool
+) -> None:
     error = MqttError("no", raised)
     async with memory_broker(hooks=[hook(on_publish=refusing(error))]) as broker:
         peer, watcher, old = Peer(broker), Peer(broker), Peer(broker, Version.MQTT_3_1_1)

@@ -149,7 +149,7 @@ async def test_on_subscribed_and_on_unsubscribed_with_their_codes() -> None:
 
 
 @run_async
-async def test_sys_values_of_hooks(caplog: pytest.LogCaptureFixture) -> None:
+async def test_hooks_add_sys_values_even_if_one_fails(caplog: pytest.LogCaptureFixture) -> None:
     hooks = [hook(sys_values=lambda: {"log/written": 5}), hook(sys_values=boom)]
     async with memory_broker(hooks=hooks) as broker:
         peer = Peer(broker)
@@ -161,7 +161,7 @@ async def test_sys_values_of_hooks(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @run_async
-async def test_the_mark_of_a_message_is_there_when_it_is_heard_of_again() -> None:
+async def test_message_mark_survives_until_on_delivered() -> None:
     seen: list[Any] = []
 
     def mark(client: Any, message: Message, dup: bool, origin: str) -> None:
@@ -189,7 +189,7 @@ async def peer_publish(peer: Peer) -> int:
 
 
 @run_async
-async def test_what_is_known_of_a_connection_that_has_ended() -> None:
+async def test_on_disconnect_sees_who_ended_the_connection_and_its_counters() -> None:
     seen: dict[str, Any] = {}
 
     def note(info: Any, reason: int, text: str) -> None:

@@ -76,7 +76,7 @@ async def test_on_accepted_refuses(failure: Any, code: int) -> None:
 
 @pytest.mark.parametrize("event", ["on_publish", "on_publish_received", "on_accepted"])
 @run_async
-async def test_acknowledge_only(event: str, tmp_path: Path) -> None:
+async def test_acknowledge_only_acknowledges_without_routing(event: str, tmp_path: Path) -> None:
     later: list[Any] = []
 
     def once(client: Any, message: Message) -> Any:
@@ -102,7 +102,7 @@ async def test_acknowledge_only(event: str, tmp_path: Path) -> None:
 
 
 @run_async
-async def test_an_acknowledgement_waits_for_what_is_on_its_way(tmp_path: Path) -> None:
+async def test_duplicate_is_acknowledged_only_after_the_original_is_stored(tmp_path: Path) -> None:
     """The first try of the same message may have been on another connection, and not be stored yet."""
 
     def copies(client: Any, message: Message) -> None:
@@ -146,7 +146,7 @@ async def test_a_copy_at_qos_2_ends_its_flow_after_a_restart(tmp_path: Path) -> 
 
 
 @run_async
-async def test_on_taken_back_once_for_what_is_refused_after_all(tmp_path: Path) -> None:
+async def test_on_taken_back_is_called_once_per_message_refused_after_acceptance(tmp_path: Path) -> None:
     accepted: list[bytes] = []
     taken_back: list[Any] = []
     note = hook(
@@ -186,7 +186,7 @@ async def test_store_retained_gets_only_retained_messages():
 
 
 @run_async
-async def test_what_store_retained_refuses_is_taken_back() -> None:
+async def test_refusal_by_store_retained_calls_on_taken_back() -> None:
     taken_back: list[bytes] = []
 
     async def full(message: Message) -> None:
@@ -207,7 +207,7 @@ async def test_what_store_retained_refuses_is_taken_back() -> None:
 
 @pytest.mark.parametrize(("failure", "code"), [(refusing(QuotaExceeded("full")), 0x97), (boom, 0x83)])
 @run_async
-async def test_what_a_hook_behind_it_refuses_is_taken_back(failure: Any, code: int) -> None:
+async def test_refusal_by_a_later_hook_calls_on_taken_back_of_earlier_hooks(failure: Any, code: int) -> None:
     """But not for those that were not told, or that an AcknowledgeOnly follows."""
     taken_back: list[str] = []
 
@@ -263,7 +263,7 @@ async def test_notes_are_committed_with_the_message(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_notes_without_a_store() -> None:
+async def test_notes_work_in_memory_without_a_store() -> None:
     async with memory_broker() as broker:
         before = broker._core.budget.used
         notes = broker.notes("mine")

@@ -75,7 +75,7 @@ async def test_on_disconnect_after_the_will_of_a_connection_that_was_taken_over(
 
 
 @run_async
-async def test_created_or_resumed_before_connected() -> None:
+async def test_session_is_created_or_resumed_before_on_connected() -> None:
     calls: list[str] = []
     events = ("on_session_created", "on_session_resumed", "on_connected")
     async with memory_broker(hooks=[recorder(calls, "a", *events)]) as broker:

@@ -49,7 +49,7 @@ class Asked(list[str]):
 
 @pytest.mark.parametrize("fast_lane", [True, False])
 @run_async
-async def test_asked_before_on_publish_whatever_the_qos(fast_lane: bool) -> None:
+async def test_may_publish_runs_before_on_publish_at_every_qos(fast_lane: bool) -> None:
     asked = Asked()
     calls: list[str] = []
 
@@ -78,7 +78,7 @@ async def test_asked_before_on_publish_whatever_the_qos(fast_lane: bool) -> None
 
 @pytest.mark.parametrize("fast_lane", [True, False])
 @run_async
-async def test_a_topic_alias_is_the_name_it_stands_for(fast_lane: bool) -> None:
+async def test_may_publish_gets_the_topic_name_behind_an_alias(fast_lane: bool) -> None:
     asked = Asked()
     async with memory_broker(config(fast_lane), hooks=[hook(may_publish=asked)]) as broker:
         peer, watcher = Peer(broker), Peer(broker)
@@ -114,7 +114,7 @@ def late(*args: Any) -> Any:
 )
 @pytest.mark.filterwarnings("error::RuntimeWarning", "error::pytest.PytestUnraisableExceptionWarning")
 @run_async
-async def test_all_must_say_true(fast_lane: bool, verdict: Any, code: int) -> None:
+async def test_every_may_publish_hook_must_return_true(fast_lane: bool, verdict: Any, code: int) -> None:
     hooks = [hook(may_publish=lambda *args: True), hook(may_publish=verdict)]
     async with memory_broker(config(fast_lane), hooks=hooks) as broker:
         peer, watcher = Peer(broker), Peer(broker)
@@ -143,7 +143,7 @@ async def test_a_hook_that_forgets_to_return_something_is_named(caplog: pytest.L
 
 
 @run_async
-async def test_a_refusal_says_who_and_where() -> None:
+async def test_refusal_names_the_client_and_the_topic() -> None:
     async with memory_broker(hooks=[hook(may_publish=lambda *args: False)]) as broker:
         peer, old = Peer(broker), Peer(broker, Version.MQTT_3_1_1)
         await peer.connect("ada")
@@ -155,7 +155,7 @@ async def test_a_refusal_says_who_and_where() -> None:
 
 @pytest.mark.parametrize("fast_lane", [True, False])
 @run_async
-async def test_asked_once_for_a_connection_and_a_topic(fast_lane: bool) -> None:
+async def test_permission_is_checked_once_per_connection_and_topic(fast_lane: bool) -> None:
     asked = Asked()
     async with memory_broker(config(fast_lane), hooks=[hook(may_publish=asked)]) as broker:
         for _ in range(2):
@@ -178,7 +178,7 @@ async def test_asked_once_for_a_connection_and_a_topic(fast_lane: bool) -> None:
 
 @pytest.mark.parametrize("end", ["disconnect", "drop", "program", "takeover", "error"])
 @run_async
-async def test_forgotten_when_the_connection_ends(end: str) -> None:
+async def test_cached_permissions_end_with_the_connection(end: str) -> None:
     async with memory_broker(hooks=[hook(may_publish=lambda *args: True)]) as broker:
         peer, other = Peer(broker), Peer(broker)
         await peer.connect("p")
@@ -203,7 +203,7 @@ async def test_forgotten_when_the_connection_ends(end: str) -> None:
 
 @pytest.mark.parametrize("fast_lane", [True, False])
 @run_async
-async def test_ask_again(fast_lane: bool) -> None:
+async def test_ask_again_clears_cached_permissions(fast_lane: bool) -> None:
     rules = Asked()
     async with memory_broker(config(fast_lane), hooks=[hook(may_publish=rules)]) as broker:
         one, two = Peer(broker), Peer(broker)
@@ -229,7 +229,7 @@ async def test_ask_again(fast_lane: bool) -> None:
 
 
 @run_async
-async def test_what_hooks_are_saying_at_that_moment_is_not_remembered() -> None:
+async def test_permission_is_not_cached_if_ask_again_runs_during_the_check() -> None:
     """The second hook changes what the first has said already."""
     asked = Asked()
     again: list[int] = [1]
@@ -251,7 +251,7 @@ async def test_what_hooks_are_saying_at_that_moment_is_not_remembered() -> None:
 
 @pytest.mark.parametrize("fast_lane", [True, False])
 @run_async
-async def test_a_long_name_is_asked_about_each_time(fast_lane: bool) -> None:
+async def test_permission_for_a_long_topic_is_not_cached(fast_lane: bool) -> None:
     asked = Asked()
     long, longer = "l" * MAX_CACHED_TOPIC_BYTES, "l" * (MAX_CACHED_TOPIC_BYTES + 1)
     async with memory_broker(config(fast_lane), hooks=[hook(may_publish=asked)]) as broker:
@@ -264,7 +264,7 @@ async def test_a_long_name_is_asked_about_each_time(fast_lane: bool) -> None:
     assert asked.count(f"p {long}") == 1 and asked.count(f"p {longer}") >= 3
 
 
-def test_memory_is_bounded() -> None:
+def test_permission_cache_is_bounded() -> None:
     asked = Asked()
     hooks = Hooks([hook(may_publish=asked)])
     permissions = PermissionCache(hooks.may_publish.handlers, hooks.caller)
@@ -291,7 +291,7 @@ def test_memory_is_bounded() -> None:
 
 
 @run_async
-async def test_a_refusal_is_asked_for_again() -> None:
+async def test_refusal_is_not_cached() -> None:
     asked = Asked("no")
     async with memory_broker(config(True), hooks=[hook(may_publish=asked)]) as broker:
         peer = Peer(broker)
@@ -340,7 +340,7 @@ async def test_a_will_is_asked_about_at_connect_as_well() -> None:
 
 
 @run_async
-async def test_the_chain_of_a_will_goes_on_after_it() -> None:
+async def test_on_publish_can_refuse_a_will_that_may_publish_allowed() -> None:
     calls: list[str] = []
     hooks = [
         recorder(calls, "a", "on_publish_received", "may_publish"),
@@ -356,7 +356,7 @@ async def test_the_chain_of_a_will_goes_on_after_it() -> None:
 
 
 @run_async
-async def test_it_leaves_the_fast_lane_open() -> None:
+async def test_may_publish_keeps_the_fast_lane_enabled() -> None:
     asked = Asked("no")
     async with memory_broker(config(True), hooks=[hook(may_publish=asked)]) as broker:
         peer, reader = Peer(broker), Peer(broker)

@@ -11,7 +11,7 @@ from tests.support.peer import Clock, Peer, memory_broker, run_async
 
 
 @run_async
-async def test_store_retained_first_provider() -> None:
+async def test_store_retained_uses_the_first_provider() -> None:
     stored: list[Any] = []
 
     async def store(message: Message) -> None:
@@ -43,7 +43,7 @@ async def test_store_retained_first_provider() -> None:
 
 
 @run_async
-async def test_get_retained_first_provider() -> None:
+async def test_get_retained_uses_the_first_provider() -> None:
     clock = Clock()
 
     async def find(topic_filter: str) -> list[Message]:
@@ -65,7 +65,7 @@ async def test_get_retained_first_provider() -> None:
 
 
 @run_async
-async def test_the_program_is_not_asked() -> None:
+async def test_program_publish_runs_only_delivery_hooks() -> None:
     asked: list[str] = []
     events = ("on_publish", "on_publish_received", "can_read", "on_publish_deliver")
     async with memory_broker(hooks=[recorder(asked, "a", *events)]) as broker:

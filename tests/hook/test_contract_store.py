@@ -15,7 +15,7 @@ from tests.support.peer import Peer, memory_broker, run_async
 
 
 @run_async
-async def test_told_once_when_it_fails_and_once_when_it_works_again(tmp_path: Path) -> None:
+async def test_store_failure_and_recovery_are_each_reported_once(tmp_path: Path) -> None:
     seen: list[Any] = []
     told = hook(
         on_store_failed=lambda failure: seen.append((type(failure), failure.full, str(failure))),
@@ -41,7 +41,7 @@ async def test_told_once_when_it_fails_and_once_when_it_works_again(tmp_path: Pa
 @pytest.mark.parametrize("failure", [boom, lambda *_: hangs()])
 @pytest.mark.filterwarnings("ignore:coroutine:RuntimeWarning")
 @run_async
-async def test_one_that_fails_is_logged(
+async def test_failing_store_event_hook_is_logged(
     failure: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     events = dict.fromkeys(OF_THE_STORE, failure)

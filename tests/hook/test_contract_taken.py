@@ -28,7 +28,7 @@ from tests.support.peer import Peer, memory_broker, run_async, settle
 
 
 @run_async
-async def test_on_taken_after_all_others_and_before_anybody_is_sent_it() -> None:
+async def test_on_taken_runs_after_other_publish_hooks_and_before_delivery() -> None:
     calls: list[str] = []
     accepted: list[Any] = []
 
@@ -72,7 +72,7 @@ async def test_on_taken_after_all_others_and_before_anybody_is_sent_it() -> None
 
 @pytest.mark.parametrize("failure", [refusing(QuotaExceeded("full")), boom, lambda *args: "no Hold"])
 @run_async
-async def test_it_may_refuse_what_a_client_or_the_program_published(failure: Any) -> None:
+async def test_on_taken_can_refuse_client_and_program_messages(failure: Any) -> None:
     async with memory_broker(hooks=[hook(on_taken=failure)]) as broker:
         peer, watcher = Peer(broker), Peer(broker)
         await watcher.connect("w")
@@ -96,7 +96,7 @@ def peer_session(broker: Broker, client_id: str) -> Any:
 
 
 @run_async
-async def test_acknowledgements_wait_in_order_and_the_client_is_read_on() -> None:
+async def test_held_acknowledgements_keep_their_order_while_reading_continues() -> None:
     futures: dict[str, asyncio.Future[None]] = {}
 
     def hold(client: Any, message: Message, dup: bool, origin: str) -> Any:
@@ -125,7 +125,7 @@ async def test_acknowledgements_wait_in_order_and_the_client_is_read_on() -> Non
 
 @pytest.mark.parametrize("version", [Version.MQTT_5, Version.MQTT_3_1_1])
 @run_async
-async def test_an_error_refuses_what_was_held(version: Version) -> None:
+async def test_failed_hold_refuses_the_message(version: Version) -> None:
     held: list[asyncio.Future[None]] = []
 
     def hold(client: Any, message: Message, dup: bool, origin: str) -> Any:
@@ -150,7 +150,7 @@ async def test_an_error_refuses_what_was_held(version: Version) -> None:
 
 
 @run_async
-async def test_a_repeated_qos_2_message_waits_for_what_the_first_waited_for() -> None:
+async def test_repeated_qos_2_message_waits_for_the_original_hold() -> None:
     held: list[asyncio.Future[None]] = []
     hold = hook(on_taken=lambda *args: Hold(acknowledgement=held[0]))
     async with memory_broker(hooks=[hold]) as broker:
@@ -168,7 +168,7 @@ async def test_a_repeated_qos_2_message_waits_for_what_the_first_waited_for() ->
 
 
 @run_async
-async def test_the_program_waits_as_well_and_cancels_nothing() -> None:
+async def test_program_publish_waits_for_a_hold_and_never_cancels_it() -> None:
     held: list[asyncio.Future[None]] = []
     hold = hook(on_taken=lambda *args: Hold(acknowledgement=held[0], reading=held[0]))
     async with memory_broker(hooks=[hold]) as broker:
@@ -185,7 +185,7 @@ async def test_the_program_waits_as_well_and_cancels_nothing() -> None:
 
 
 @run_async
-async def test_a_client_that_must_wait_is_not_read() -> None:
+async def test_reading_hold_pauses_the_client() -> None:
     futures: list[asyncio.Future[None]] = []
     seen: list[str] = []
 
@@ -213,7 +213,7 @@ async def test_a_client_that_must_wait_is_not_read() -> None:
 
 @pytest.mark.parametrize("holds", [False, True])
 @run_async
-async def test_runs_of_the_fast_lane_in_order_with_the_rest(holds: bool) -> None:
+async def test_on_taken_run_and_on_taken_see_messages_in_order(holds: bool) -> None:
     seen: list[Any] = []
 
     def single(client: Any, message: Message, dup: bool, origin: str) -> None:
@@ -283,7 +283,7 @@ async def test_still_held_is_asked_before_a_copy_is_acknowledged(
 
 
 @run_async
-async def test_still_held_is_asked_before_the_store_speaks_of_a_message(tmp_path: Path) -> None:
+async def test_still_held_delays_the_pubrec_of_a_stored_message(tmp_path: Path) -> None:
     kept = asyncio.get_running_loop().create_future()
     path = tmp_path / "broker.db"
     keeping: dict[str, Any] = {"clean_start": False, "properties": {"session_expiry_interval": 60}}

@@ -91,7 +91,7 @@ async def test_on_publish_deliver_that_fails_drops_the_copy(failure: Any) -> Non
     assert drops == [("c", "hook_failed")]
 
 
-def test_a_changed_message_is_another_one() -> None:
+def test_changed_copy_leaves_the_original_message_and_its_frame_intact() -> None:
     message = Message("t", b"x")
     head, _ = message.frame(Version.MQTT_5, 0, False)
     changed = message.with_(payload=b"y")

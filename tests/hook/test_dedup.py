@@ -68,17 +68,17 @@ def answer(dedup: Dedup, claim: str, client: ClientInfo = ADA) -> str:
         ),
     ],
 )
-def test_what_a_claim_looks_like(claim: str, found: Any) -> None:
+def test_producer_claim_is_parsed(claim: str, found: Any) -> None:
     assert claim_of(message(claim)) == found
 
 
-def test_two_claims_in_one_message_are_none() -> None:
+def test_message_with_two_claims_is_refused() -> None:
     with pytest.raises(ImplementationSpecificError, match="2 user properties producer") as caught:
         Dedup().on_accepted(ADA, message("q/0:1:0", ("producer", "q/0:1:1")))
     assert caught.value.reason_string == "2 user properties producer"
 
 
-def test_copies_news_and_gaps() -> None:
+def test_sequence_numbers_distinguish_duplicates_new_messages_and_gaps() -> None:
     dedup = Dedup()
     missing = "q/0:{} must come before {}; begin the batch again".format
     script = (
@@ -135,7 +135,7 @@ def test_a_producer_belongs_to_its_user() -> None:
     assert answer(dedup, "q/0:1:0", ClientInfo("elsewhere", user_name="ada")) == "copy"
 
 
-def test_what_is_of_another_shape_is_left_alone_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_malformed_claim_is_ignored_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     dedup = Dedup()
     for _ in range(2):
         assert answer(dedup, "acme") == "routed"
@@ -144,7 +144,7 @@ def test_what_is_of_another_shape_is_left_alone_and_logged_once(caplog: pytest.L
     assert caplog.text.count("ignoring producer 'acme' of 'a'") == 1
 
 
-def test_the_oldest_is_forgotten_and_counted(caplog: pytest.LogCaptureFixture) -> None:
+def test_oldest_producer_is_evicted_and_counted(caplog: pytest.LogCaptureFixture) -> None:
     dedup = Dedup(maximum_producers=3)
     for producer in "abc":
         assert answer(dedup, f"{producer}/0:1:0") == "routed"
@@ -156,7 +156,7 @@ def test_the_oldest_is_forgotten_and_counted(caplog: pytest.LogCaptureFixture) -
     assert "more than 3 producers" in caplog.text
 
 
-def test_who_makes_many_producers_pays_for_it_alone() -> None:
+def test_user_with_many_producers_evicts_only_its_own() -> None:
     dedup = Dedup(maximum_producers=10)
     for number in range(3):
         answer(dedup, f"q/{number}:1:0")
@@ -203,7 +203,7 @@ def test_a_batch_that_comes_again_must_be_the_same(sent: int, first_other: int, 
     assert [send(dedup, f"q/0:1:{n}", f"row {n}") for n in range(sent)] == ["copy"] * sent
 
 
-def test_another_topic_is_another_message() -> None:
+def test_repeated_claim_with_another_topic_is_refused() -> None:
     dedup = Dedup()
     assert send(dedup, "q/0:1:0", "x") == "routed"
     assert send(dedup, "q/0:1:0", "x", "other") == "refused"
@@ -227,7 +227,7 @@ def test_two_tries_at_once_are_not_compared() -> None:
     assert said == ["copy"] * 8 + ["routed", "copy"]
 
 
-def test_what_was_taken_back_is_not_compared_with() -> None:
+def test_revoked_messages_can_be_resent_with_other_content() -> None:
     dedup = Dedup()
     for n in range(6):
         send(dedup, f"q/0:1:{n}", str(n))
@@ -265,7 +265,7 @@ async def pair(broker: Any) -> tuple[Peer, Peer]:
 
 @pytest.mark.parametrize("qos", [1, 2])
 @run_async
-async def test_a_copy_is_acknowledged_and_goes_nowhere(qos: int) -> None:
+async def test_duplicate_is_acknowledged_but_not_routed(qos: int) -> None:
     dedup = Dedup()
     async with memory_broker(hooks=[Gate(), dedup]) as broker:
         producer, reader = await pair(broker)
@@ -287,7 +287,7 @@ async def test_a_copy_is_acknowledged_and_goes_nowhere(qos: int) -> None:
 
 
 @run_async
-async def test_only_what_is_allowed_counts() -> None:
+async def test_unauthorized_message_does_not_advance_the_sequence() -> None:
     """A message that may not be published leaves no mark; repeated where it may, it is routed."""
     async with memory_broker(hooks=[Gate(), Dedup()]) as broker:
         producer, reader = await pair(broker)
@@ -298,7 +298,7 @@ async def test_only_what_is_allowed_counts() -> None:
 
 
 @run_async
-async def test_what_a_limit_refuses_is_not_lost_behind_the_mark() -> None:
+async def test_message_refused_by_a_quota_can_be_resent() -> None:
     config = Config(capacity=Capacity(maximum_retained_bytes=60))
     async with memory_broker(config, hooks=[Dedup()]) as broker:
         producer, reader = await pair(broker)
@@ -324,7 +324,7 @@ async def test_a_refusal_says_what_is_missing() -> None:
 
 
 @run_async
-async def test_marks_outlive_the_broker(tmp_path: Path) -> None:
+async def test_producer_positions_survive_a_restart(tmp_path: Path) -> None:
     config = Config(dedup=Settings(enabled=True, maximum_producers=3))
     path = tmp_path / "broker.db"
     async with memory_broker(config, store=path) as broker:
@@ -346,7 +346,7 @@ async def test_marks_outlive_the_broker(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_a_store_that_fails_takes_the_mark_back(tmp_path: Path) -> None:
+async def test_store_failure_rolls_back_the_producer_position(tmp_path: Path) -> None:
     """What was refused is repeated and routed, whatever was on its way behind it."""
     async with memory_broker(hooks=[Dedup()], store=tmp_path / "broker.db") as broker:
         producer, reader = await pair(broker)
@@ -376,7 +376,7 @@ async def test_a_store_that_fails_takes_the_mark_back(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_retained_by_a_hook_that_refuses() -> None:
+async def test_refusal_by_store_retained_rolls_back_the_producer_position() -> None:
     class Full(HookBase):
         async def store_retained(self, message: Message) -> None:
             if message.payload == b"full":
@@ -389,7 +389,7 @@ async def test_retained_by_a_hook_that_refuses() -> None:
         assert await producer.publish("t", b"", 1, retain=True, **claims("q/0:1:0")) == 0
 
 
-def test_the_setting_makes_the_hook(caplog: pytest.LogCaptureFixture) -> None:
+def test_dedup_setting_installs_the_hook(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR)
     assert memory_broker()._core.hooks.on_accepted.is_handled is False
     broker = memory_broker(Config(dedup=Settings(enabled=True, maximum_producers=7)))

@@ -54,7 +54,7 @@ async def renames(client: ClientInfo, message: Message) -> Message:
 
 
 @pytest.mark.parametrize("answer", [None, True, "text", 5], ids=str)
-def test_whatever_on_publish_returns_it_allows(answer: Any) -> None:
+def test_on_publish_result_does_not_replace_the_message(answer: Any) -> None:
     message = Message("t", b"x")
     assert inspected(message, hook(on_publish=lambda *_: answer)) is message
 
@@ -68,7 +68,7 @@ def test_a_coroutine_that_does_not_wait_needs_no_loop(changes: Any) -> None:
 
 @pytest.mark.parametrize("second", [lambda *_: asyncio.sleep(0, None), waits])
 @run_async
-async def test_who_waits_is_waited_for_and_the_order_holds(second: Any) -> None:
+async def test_suspended_hook_is_awaited_before_later_hooks_run(second: Any) -> None:
     calls: list[str] = []
 
     def note(name: str) -> Callable[..., Any]:
@@ -91,7 +91,9 @@ async def test_who_waits_is_waited_for_and_the_order_holds(second: Any) -> None:
 @pytest.mark.parametrize("error", [StopIteration, RuntimeError, asyncio.CancelledError, ZeroDivisionError])
 @pytest.mark.parametrize("kind", ["plain", "coroutine", "later"])
 @run_async
-async def test_whatever_is_raised_refuses(event: str, error: type[BaseException], kind: str) -> None:
+async def test_any_exception_in_a_publish_hook_refuses_the_message(
+    event: str, error: type[BaseException], kind: str
+) -> None:
     def plain(*args: Any) -> Any:
         raise error
 
@@ -114,7 +116,7 @@ async def test_whatever_is_raised_refuses(event: str, error: type[BaseException]
 
 @pytest.mark.parametrize("late", [False, True])
 @run_async
-async def test_a_refusal_is_the_hooks_own(late: bool) -> None:
+async def test_refusal_propagates_and_skips_later_hooks(late: bool) -> None:
     async def refuse(*args: Any) -> None:
         if late:
             await asyncio.sleep(0)
@@ -144,7 +146,7 @@ IN_PLACE: dict[str, Any] = {
 @pytest.mark.parametrize("when", ["on_publish", "on_publish_received"])
 @pytest.mark.parametrize("first", [None, waits])
 @run_async
-async def test_what_is_changed_in_place_is_looked_at(field: str, value: Any, when: str, first: Any) -> None:
+async def test_message_changed_in_place_is_validated(field: str, value: Any, when: str, first: Any) -> None:
     def change(who: ClientInfo, message: Message) -> Message:
         setattr(message, field, value)
         return message
@@ -187,7 +189,7 @@ def test_properties_that_are_changed_in_place_are_sent(event: str, change: Calla
     assert copied(BLOCK) == {"payload_format_indicator": 1, "user_property": [("a", "b")]}
 
 
-def test_a_message_that_nobody_changed_keeps_its_block() -> None:
+def test_unchanged_message_keeps_its_encoded_properties() -> None:
     message = inspected(with_properties(), hook(on_publish=passes), hook(on_publish_received=passes))
     assert message.block is BLOCK
 
@@ -196,7 +198,7 @@ def test_a_message_that_nobody_changed_keeps_its_block() -> None:
 @pytest.mark.filterwarnings("error::RuntimeWarning")
 @pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 @run_async
-async def test_an_answer_that_nobody_waits_for_is_closed(in_place: bool) -> None:
+async def test_closing_an_unawaited_result_closes_the_hook_coroutine(in_place: bool) -> None:
     seen: list[str] = []
 
     async def look(who: ClientInfo, message: Message) -> None:
@@ -217,7 +219,7 @@ async def test_an_answer_that_nobody_waits_for_is_closed(in_place: bool) -> None
 
 @pytest.mark.parametrize("event", ["on_publish", "on_publish_received"])
 @pytest.mark.parametrize("field", ["payload", "topic_name", "properties"])
-def test_the_same_message_comes_out_only_if_nobody_changed_it(event: str, field: str) -> None:
+def test_message_object_is_reused_only_if_unchanged(event: str, field: str) -> None:
     value: Any = {"payload": b"new", "topic_name": "new", "properties": {"content_type": "new"}}[field]
 
     def change(who: ClientInfo, message: Message) -> Message:
@@ -283,7 +285,7 @@ def conversation(coroutine: Any, begun: bool, said: list[Any]) -> list[Any]:
     st.booleans(),
     st.lists(st.integers() | st.just(None) | st.builds(ValueError), max_size=6),
 )
-def test_begun_goes_on_as_await_would(steps: int, stubborn: bool, said: list[Any]) -> None:
+def test_started_coroutine_behaves_like_a_plain_await(steps: int, stubborn: bool, said: list[Any]) -> None:
     one = conversation(converses(steps, stubborn), False, said)
     assert conversation(converses(steps, stubborn), True, said) == one
 

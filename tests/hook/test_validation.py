@@ -59,7 +59,7 @@ async def watching(broker: Any, client_id: str, topic_filter: str = "#") -> Peer
 
 @pytest.mark.parametrize("change", RUBBISH_MESSAGES)
 @run_async
-async def test_a_rubbish_copy_is_dropped_and_the_others_get_theirs(change: Any) -> None:
+async def test_invalid_copy_is_dropped_for_its_subscriber_only(change: Any) -> None:
     spoil = hook(on_publish_deliver=lambda who, message: change(message) if who == "bad" else message)
     drops: list[Any] = []
     watch = hook(on_dropped=lambda who, message, reason: drops.append((who, reason)))
@@ -81,7 +81,7 @@ def in_place(message: Message) -> Message:
 
 @pytest.mark.parametrize("change", [*RUBBISH_MESSAGES, in_place])
 @run_async
-async def test_a_rubbish_message_is_refused_neither_sent_nor_stored(change: Any) -> None:
+async def test_invalid_message_is_refused_and_neither_sent_nor_stored(change: Any) -> None:
     async with memory_broker(hooks=[hook(on_publish_received=lambda who, m: change(m))]) as broker:
         watcher, publisher = await watching(broker, "w"), Peer(broker)
         await publisher.connect("p")
@@ -94,7 +94,7 @@ async def test_a_rubbish_message_is_refused_neither_sent_nor_stored(change: Any)
 
 @pytest.mark.parametrize("change", [*RUBBISH_MESSAGES, in_place])
 @run_async
-async def test_a_will_that_becomes_rubbish_is_not_published(change: Any) -> None:
+async def test_will_made_invalid_by_a_hook_is_not_published(change: Any) -> None:
     async with memory_broker(hooks=[hook(on_publish_received=lambda who, m: change(m))]) as broker:
         watcher, leaver = await watching(broker, "w"), Peer(broker)
         await leaver.connect("p", will=Will("will", b"x", retain=True))
@@ -116,7 +116,7 @@ async def test_a_will_that_becomes_rubbish_is_not_published(change: Any) -> None
     ],
 )
 @run_async
-async def test_rubbish_for_retained_messages_brings_none(found: Any) -> None:
+async def test_invalid_get_retained_result_delivers_nothing(found: Any) -> None:
     async with memory_broker(hooks=[hook(get_retained=found)]) as broker:
         peer = Peer(broker)
         await peer.connect("s")
@@ -134,7 +134,7 @@ async def test_rubbish_for_retained_messages_brings_none(found: Any) -> None:
     ],
 )
 @run_async
-async def test_a_rubbish_request_refuses_that_filter(rubbish: Any) -> None:
+async def test_invalid_subscribe_request_from_a_hook_refuses_that_filter(rubbish: Any) -> None:
     def change(client: Any, request: SubscribeRequest) -> SubscribeRequest:
         return rubbish() if request.topic_filter == "bad" else request
 
@@ -148,7 +148,7 @@ async def test_a_rubbish_request_refuses_that_filter(rubbish: Any) -> None:
 
 @pytest.mark.parametrize("topic_filter", [None, "", "a/#/b", "a\0"])
 @run_async
-async def test_a_rubbish_filter_refuses_it(topic_filter: Any) -> None:
+async def test_invalid_filter_from_a_hook_is_refused(topic_filter: Any) -> None:
     change = hook(on_subscribe=lambda client, request: SubscribeRequest(topic_filter, 0))
     async with memory_broker(hooks=[change]) as broker:
         peer = Peer(broker)
@@ -222,7 +222,7 @@ class Willing(HookBase):
     ],
 )
 @run_async
-async def test_a_rubbish_will_refuses_and_leaves_no_session(will: Any) -> None:
+async def test_invalid_will_refuses_the_connection_and_leaves_no_session(will: Any) -> None:
     async with memory_broker(hooks=[Willing(will)]) as broker:
         peer, good = Peer(broker), Peer(broker)
         assert (await peer.connect("bad")).reason_code in RUBBISH
@@ -251,7 +251,7 @@ async def test_response_information_longer_than_a_string_is_left_out(length: int
 
 @pytest.mark.parametrize("user_name", [b"bytes", 5, WITH_NUL, "\udc80", TOO_LONG])
 @run_async
-async def test_a_rubbish_user_name_is_refused(user_name: Any, tmp_path: Path) -> None:
+async def test_invalid_user_name_is_refused(user_name: Any, tmp_path: Path) -> None:
     def give(client: Any, packet: Connect) -> None:
         if packet.client_id == "bad":
             client.user_name = user_name
@@ -274,7 +274,9 @@ async def test_a_rubbish_user_name_is_refused(user_name: Any, tmp_path: Path) ->
     [("payload", "text"), ("qos", 3), ("topic_name", 5), ("properties", {"will_delay_interval": "long"})],
 )
 @run_async
-async def test_a_will_that_becomes_rubbish_before_it_is_kept(name: str, value: Any, tmp_path: Path) -> None:
+async def test_will_made_invalid_in_on_connect_never_reaches_the_store(
+    name: str, value: Any, tmp_path: Path
+) -> None:
     def change(client: Any, packet: Connect) -> None:
         if packet.will is not None:
             setattr(packet.will, name, value)

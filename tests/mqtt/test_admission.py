@@ -32,7 +32,7 @@ from tests.support.wire import Wire, turns, until
 
 
 @run_async
-async def test_maximum_connections() -> None:
+async def test_maximum_connections_is_enforced() -> None:
     async with memory_broker(config(maximum_connections=2)) as broker:
         peers = [Peer(broker) for _ in range(4)]
         codes = [(await peer.connect(f"c{number}")).reason_code for number, peer in enumerate(peers)]
@@ -61,7 +61,7 @@ def from_address(address: str) -> Wire:
 
 
 @run_async
-async def test_maximum_connections_per_address() -> None:
+async def test_maximum_connections_per_address_is_enforced() -> None:
     async with memory_broker(config(maximum_connections_per_address=2)) as broker:
         addresses = [
             *("10.0.0.1:5001", "10.0.0.1:5002", "10.0.0.1:5003", "10.0.0.2:5001"),
@@ -86,7 +86,7 @@ async def test_maximum_connections_per_address() -> None:
 
 
 @run_async
-async def test_maximum_connections_per_user() -> None:
+async def test_maximum_connections_per_user_is_enforced() -> None:
     async with memory_broker(config(maximum_connections_per_user=1)) as broker:
         codes = []
         for client_id, user_name in (
@@ -106,7 +106,7 @@ async def test_maximum_connections_per_user() -> None:
 
 
 @run_async
-async def test_maximum_sessions() -> None:
+async def test_maximum_sessions_is_enforced() -> None:
     clock = Clock()
     async with memory_broker(config(maximum_sessions=2), clock=clock) as broker:
         for client_id in ("a", "b"):
@@ -142,7 +142,7 @@ async def test_new_sessions_are_refused_before_the_byte_budget_is_spent() -> Non
 
 
 @run_async
-async def test_the_byte_budget_of_the_process_refuses() -> None:
+async def test_exhausted_byte_budget_refuses_messages_until_released() -> None:
     async with memory_broker(config()) as broker:
         away, peer, budget = Peer(broker), Peer(broker), broker._core.budget
         await away.connect("away", properties=KEPT)
@@ -177,7 +177,7 @@ async def test_the_byte_budget_of_the_process_refuses() -> None:
 
 @pytest.mark.parametrize("event", ["on_publish", "on_subscribe", "on_connected", "on_session_created"])
 @run_async
-async def test_takeover_while_a_hook_of_the_old_connection_hangs(event: str) -> None:
+async def test_takeover_succeeds_while_a_hook_of_the_old_connection_hangs(event: str) -> None:
     hook = hangs(event)
     stopped = False
     inner = getattr(type(hook), event)

@@ -99,7 +99,7 @@ async def test_newest_attempt_keeps_its_session(step, seed, tmp_path, monkeypatc
     ids=["gives up", "health check", "does not wait"],
 )
 @run_async
-async def test_client_that_closes_during_its_login(transport, has_will, rest, reason, retained, tmp_path):
+async def test_abandoned_login_publishes_no_will(transport, has_will, rest, reason, retained, tmp_path):
     """The device may be back under another ClientID, so the abandoned attempt must not publish its will."""
     steps = Steps()
     observer = Observer()

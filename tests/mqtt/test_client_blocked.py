@@ -28,7 +28,7 @@ from tests.support.wire import turns, until
     ],
 )
 @run_async
-async def test_what_is_dropped_for_a_socket_that_takes_no_more(
+async def test_blocked_socket_drops_only_qos_0(
     blocked: bool, packets: int, spent: bool, reason: str | None
 ) -> None:
     async with running(maximum_outbound_packets=10) as (bench, _):
@@ -71,7 +71,7 @@ async def test_a_burst_within_one_read_drops_nothing() -> None:
 
 
 @run_async
-async def test_a_reader_that_stops_loses_qos_0_alone_and_nobody_else_notices() -> None:
+async def test_stalled_subscriber_loses_only_qos_0_and_affects_no_other_client() -> None:
     config = Config(capacity=BY_HAND.capacity, limits=Limits(maximum_outbound_bytes=200_000))
     async with memory_broker(config) as broker:
         sleeper, bystander = Peer(broker), Peer(broker)
@@ -151,7 +151,7 @@ async def test_a_peer_that_does_not_read_its_answers_is_not_read() -> None:
 
 
 @run_async
-async def test_while_memory_is_short_few_answers_are_left_unread() -> None:
+async def test_memory_pressure_lowers_the_limit_of_unread_replies() -> None:
     async with memory_broker(BY_HAND) as broker:
         peer = Peer(broker)
         await peer.connect("greedy")
@@ -169,9 +169,7 @@ async def test_while_memory_is_short_few_answers_are_left_unread() -> None:
 
 @pytest.mark.parametrize(("short", "qos", "seconds"), [(False, 0, 30), (True, 0, 2), (True, 1, 30)])
 @run_async
-async def test_while_memory_is_short_a_socket_that_takes_nothing_has_a_moment(
-    short: bool, qos: int, seconds: int
-) -> None:
+async def test_memory_pressure_shortens_the_send_timeout(short: bool, qos: int, seconds: int) -> None:
     async with timed(send_timeout=30) as (broker, clock, peer):
         await peer.connect("c")
         await peer.subscribe("big", qos=qos)

@@ -40,7 +40,7 @@ async def test_an_unfinished_packet_is_in_the_byte_budget_until_it_is_whole_or_t
 
 @pytest.mark.parametrize("connected", [True, False])
 @run_async
-async def test_after_a_breach_nothing_of_what_was_read_is_held(connected: bool) -> None:
+async def test_protocol_error_releases_buffered_input(connected: bool) -> None:
     """Not even until the garbage collector comes: the error is kept, and has frames to hold."""
     bench = Bench()
     task = asyncio.create_task(bench.live())
@@ -162,7 +162,7 @@ def traced() -> tracemalloc.Snapshot:
 
 
 @run_async
-async def test_what_was_needed_for_messages_is_given_back_by_who_is_idle() -> None:
+async def test_idle_client_releases_buffers() -> None:
     clock = Clock()
     async with memory_broker(BY_HAND, clock=clock) as broker:
         peer = Peer(broker)
@@ -276,7 +276,7 @@ def acknowledge_all(broker: Broker, wire: Wire, qos: int) -> bytes:
 
 
 @run_async
-async def test_publishing_as_the_program_makes_none_either() -> None:
+async def test_program_publish_creates_no_task_or_future() -> None:
     async with memory_broker(BY_HAND) as broker:
         wire = await joined(broker, "s", Subscribe(1, [SubscribeRequest("t/+", 0)]))
         with Counting() as counted:

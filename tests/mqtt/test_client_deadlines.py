@@ -21,7 +21,7 @@ class Challenging(HookBase):
 
 @pytest.mark.parametrize("beginning", [b"", b"\x10", encode(Connect("c"), V5)[:-1]])
 @run_async
-async def test_connect_timeout(beginning: bytes) -> None:
+async def test_connect_timeout_closes_the_connection(beginning: bytes) -> None:
     async with timed(connect_timeout=10) as (broker, clock, peer):
         peer.send_raw(beginning)
         await turns()
@@ -40,7 +40,7 @@ async def test_connect_timeout_is_over_with_connect() -> None:
 
 
 @run_async
-async def test_authentication_timeout() -> None:
+async def test_authentication_timeout_closes_the_connection() -> None:
     async with timed((Challenging(),), connect_timeout=10, authentication_timeout=30) as (
         broker,
         clock,
@@ -56,7 +56,9 @@ async def test_authentication_timeout() -> None:
 @pytest.mark.parametrize(("keep_alive", "seconds"), [(1, 1.5), (2, 3), (10, 15), (65535, 98302.5)])
 @pytest.mark.parametrize("version", [V5, V3])
 @run_async
-async def test_keep_alive(version: Version, keep_alive: int, seconds: float) -> None:
+async def test_keep_alive_timeout_closes_the_connection(
+    version: Version, keep_alive: int, seconds: float
+) -> None:
     async with timed(version=version) as (broker, clock, peer):
         await peer.connect("c", keep_alive=keep_alive)
         await to_the_border(broker, clock, seconds)
@@ -80,7 +82,7 @@ async def test_keep_alive_counts_from_the_last_whole_packet() -> None:
 
 
 @run_async
-async def test_no_keep_alive_no_end() -> None:
+async def test_keep_alive_of_zero_never_times_out() -> None:
     async with timed() as (broker, clock, peer):
         await peer.connect("c", keep_alive=0)
         await passes(broker, clock, 1e7)
@@ -89,7 +91,7 @@ async def test_no_keep_alive_no_end() -> None:
 
 @pytest.mark.parametrize("version", [V5, V3])
 @run_async
-async def test_partial_packet_timeout(version: Version) -> None:
+async def test_partial_packet_timeout_closes_the_connection(version: Version) -> None:
     async with timed(version=version, partial_packet_timeout=30) as (broker, clock, peer):
         await peer.connect("c")
         await passes(broker, clock, 1000)
@@ -104,7 +106,7 @@ async def test_partial_packet_timeout(version: Version) -> None:
 
 
 @run_async
-async def test_drops_of_bytes_do_not_stretch_the_time_for_a_packet_but_whole_packets_do() -> None:
+async def test_only_whole_packets_reset_the_partial_packet_timeout() -> None:
     async with timed(partial_packet_timeout=30) as (broker, clock, peer):
         await peer.connect("c")
         ping, whole = b"\xc0\x00", encode(Publish("t", b"1" * 50), V5)
@@ -128,7 +130,7 @@ async def test_drops_of_bytes_do_not_stretch_the_time_for_a_packet_but_whole_pac
 
 @pytest.mark.parametrize(("connected", "short_of"), [(False, "low"), (True, "low"), (True, "spent")])
 @run_async
-async def test_who_stops_half_way_while_memory_is_short_has_a_moment(connected: bool, short_of: str) -> None:
+async def test_memory_pressure_shortens_the_partial_packet_timeout(connected: bool, short_of: str) -> None:
     async with timed() as (broker, clock, peer):
         budget = broker._core.budget
         if connected:

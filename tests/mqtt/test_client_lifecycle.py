@@ -56,9 +56,7 @@ SECONDS: dict[str, Callable[[Client], None]] = {
 @pytest.mark.parametrize("version", [V5, V3])
 @pytest.mark.parametrize(("first", "second"), [*product(ENDS, SECONDS)])
 @run_async
-async def test_the_first_end_decides_and_a_second_does_nothing(
-    first: str, second: str, version: Version
-) -> None:
+async def test_second_close_changes_nothing(first: str, second: str, version: Version) -> None:
     bench = Bench(version)
     bench.connected()
     if first == "refuse":
@@ -98,7 +96,7 @@ async def test_after_the_end_nothing_is_sent(end: str) -> None:
 
 @pytest.mark.parametrize("end", [name for name in ENDS if name != "finish"])
 @run_async
-async def test_the_read_loop_stops_where_it_stands(end: str) -> None:
+async def test_close_ends_the_read_loop_without_cancelling_its_task(end: str) -> None:
     async with running() as (bench, task):
         bench.client.phase = Phase.AUTHENTICATING if end == "refuse" else Phase.CONNECTED
         ENDS[end](bench.client)
@@ -110,7 +108,7 @@ async def test_the_read_loop_stops_where_it_stands(end: str) -> None:
 
 
 @run_async
-async def test_what_collected_leaves_before_the_disconnect() -> None:
+async def test_buffered_packets_are_sent_before_disconnect() -> None:
     bench = Bench()
     bench.connected()
     bench.client.send(Pingresp())
@@ -120,7 +118,7 @@ async def test_what_collected_leaves_before_the_disconnect() -> None:
 
 @pytest.mark.parametrize("flush", [False, True])
 @run_async
-async def test_what_waits_for_a_socket_that_takes_no_more_is_thrown_away(flush: bool) -> None:
+async def test_close_releases_the_output_of_a_blocked_socket(flush: bool) -> None:
     async with running() as (bench, _):
         bench.wire.stuck = True
         bench.client.send(Pingresp())
@@ -138,7 +136,7 @@ async def test_what_waits_for_a_socket_that_takes_no_more_is_thrown_away(flush: 
 
 
 @run_async
-async def test_a_packet_behind_the_end_is_not_handled() -> None:
+async def test_packets_after_close_are_not_handled() -> None:
     async with running() as (bench, task):
 
         async def ending(client: Client, packet: Packet) -> None:
@@ -164,7 +162,7 @@ async def test_the_end_of_the_stream_and_a_network_failure_are_told_apart() -> N
 
 
 @run_async
-async def test_cancelled_from_outside_it_says_so_and_stays_cancelled() -> None:
+async def test_cancelled_client_sends_disconnect_and_propagates_the_cancellation() -> None:
     async def wait(client: Client, packet: Packet) -> None:
         await asyncio.Event().wait()
 
@@ -269,7 +267,7 @@ def test_a_bug_in_the_write_loop_is_logged_and_ends_that_client_alone(
     assert "'bad'" in record.getMessage()
 
 
-def test_a_bug_in_the_write_loop_while_a_hook_waits(caplog: pytest.LogCaptureFixture) -> None:
+def test_write_loop_bug_cancels_a_waiting_hook_and_disconnects(caplog: pytest.LogCaptureFixture) -> None:
     def failing() -> Iterator[int]:
         raise ZeroDivisionError("a bug of ours")
         yield 1
@@ -338,7 +336,7 @@ WAITERS: list[Packet] = [
     "packet", WAITERS, ids=lambda packet: f"{type(packet).__name__}{getattr(packet, 'qos', '')}"
 )
 @run_async
-async def test_a_client_that_is_ended_while_a_hook_waits(
+async def test_client_closed_during_a_hook_leaves_no_message_or_subscription(
     packet: Packet, how: str, stubborn: bool, expiry: int
 ) -> None:
     hook = Waiting(stubborn)

@@ -242,7 +242,7 @@ async def episode(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(int(FIRST), int(END or int(FIRST) + 1)))
-def test_nothing_of_a_conversation_stays(seed: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_finished_conversation_leaves_no_state(seed: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR, "broker")
     try:
         asyncio.run(episode(seed))

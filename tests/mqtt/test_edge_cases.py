@@ -36,7 +36,7 @@ class Exclaim(HookBase):
 
 
 @run_async
-async def test_a_shared_message_that_comes_back_was_changed_once() -> None:
+async def test_returned_shared_message_is_transformed_only_once() -> None:
     async with memory_broker(hooks=[Exclaim()]) as broker:
         member = Peer(broker)
         await member.connect("m", properties=ONE_AT_A_TIME)
@@ -80,7 +80,7 @@ async def test_a_shared_message_that_expired_is_not_handed_to_another_member() -
 @pytest.mark.parametrize("now", [1234.567, 4321.1, 87654.3217, 0.1])
 @pytest.mark.parametrize("interval", [1, 10, 30, 100, 4294967295])
 @run_async
-async def test_the_interval_sent_is_never_above_the_one_received(now: float, interval: int) -> None:
+async def test_expiry_interval_sent_never_exceeds_the_one_received(now: float, interval: int) -> None:
     clock = Clock(now)
     async with memory_broker(clock=clock) as broker:
         subscriber, publisher = Peer(broker), Peer(broker)
@@ -95,7 +95,7 @@ async def test_the_interval_sent_is_never_above_the_one_received(now: float, int
 
 @pytest.mark.parametrize(("asked", "in_force"), [(10_000, 60), (None, 60), (30, 30)])
 @run_async
-async def test_the_longest_life_holds_for_wills_and_the_program_too(asked: int | None, in_force: int) -> None:
+async def test_expiry_limit_applies_to_wills_and_program_messages(asked: int | None, in_force: int) -> None:
     properties = {} if asked is None else {"message_expiry_interval": asked}
     async with memory_broker(Config(limits=Limits(message_expiry_interval=60)), clock=Clock()) as broker:
         leaver, later = Peer(broker), Peer(broker)
@@ -152,18 +152,18 @@ async def test_suback_comes_before_all_that_the_subscription_brings() -> None:
         ([], None),
     ],
 )
-def test_an_alternative_name_is_a_text_or_none(
+def test_user_name_from_an_alternative_name_is_text_or_none(
     names: list[tuple[str, object]], user_name: str | None
 ) -> None:
     assert user_name_from_certificate({"subjectAltName": tuple(names)}, "san") == user_name
 
 
 @pytest.mark.parametrize(("field", "user_name"), [("common_name", "hub"), ("first_common_name", "sensor")])
-def test_a_certificate_with_two_common_names(field: str, user_name: str) -> None:
+def test_setting_chooses_between_two_common_names(field: str, user_name: str) -> None:
     subject = ((("commonName", "sensor"),), (("commonName", "hub"),))
     assert user_name_from_certificate({"subject": subject}, field) == user_name
 
 
-def test_a_certificate_without_names() -> None:
+def test_certificate_without_names_gives_no_user_name() -> None:
     assert user_name_from_certificate({}, "san") is None
     assert user_name_from_certificate({}, "cn") is None

@@ -51,7 +51,7 @@ async def running(**limits: Any) -> AsyncIterator[Bench]:
 
 
 @run_async
-async def test_what_collects_in_one_turn_is_one_write() -> None:
+async def test_packets_of_one_loop_iteration_share_one_write() -> None:
     async with running() as bench:
         for number in range(1000):
             bench.output.put(b"%d;" % number)
@@ -92,7 +92,7 @@ async def test_a_long_burst_does_not_collect_without_bound() -> None:
 
 
 @run_async
-async def test_a_burst_for_a_socket_that_is_slow_for_one_turn_is_no_block() -> None:
+async def test_socket_slow_for_one_iteration_is_not_marked_blocked() -> None:
     async with running() as bench:
         bench.wire.stuck = True
         bench.output.put(b"a")
@@ -119,7 +119,7 @@ async def test_flush_writes_now_and_nothing_twice() -> None:
 
 
 @run_async
-async def test_blocked_and_free_again() -> None:
+async def test_blocked_output_is_buffered_until_the_socket_drains() -> None:
     async with running() as bench:
         await bench.block()
         for number in range(10):
@@ -147,7 +147,9 @@ async def test_blocked_and_free_again() -> None:
     ],
 )
 @run_async
-async def test_full(packets: int, size: int, limits: dict[str, int], full: bool) -> None:
+async def test_blocked_output_is_full_at_its_packet_or_byte_limit(
+    packets: int, size: int, limits: dict[str, int], full: bool
+) -> None:
     async with running(**limits) as bench:
         await bench.block()
         for _ in range(packets):
@@ -160,7 +162,7 @@ async def test_full(packets: int, size: int, limits: dict[str, int], full: bool)
 
 
 @run_async
-async def test_while_the_socket_takes_everything_it_is_never_full() -> None:
+async def test_output_is_never_full_while_the_socket_keeps_up() -> None:
     async with running() as bench:
         for _ in range(10_000):
             bench.output.put(b"x" * 100)
@@ -181,7 +183,7 @@ async def test_a_connection_that_holds_the_allowed_bytes_is_blocked_within_the_t
 
 
 @run_async
-async def test_blocked_again_by_what_had_waited() -> None:
+async def test_flushing_the_buffer_can_block_the_socket_again() -> None:
     async with running() as bench:
         await bench.block()
         bench.output.put(b"second")
@@ -198,7 +200,7 @@ async def test_blocked_again_by_what_had_waited() -> None:
 
 @pytest.mark.parametrize("end", ["discard", "close"])
 @run_async
-async def test_what_is_thrown_away_is_given_back(end: str) -> None:
+async def test_discarded_output_releases_its_budget(end: str) -> None:
     async with running() as bench:
         await bench.block()
         for _ in range(20):
@@ -243,7 +245,7 @@ def begin_packet(client: Client) -> None:
 @pytest.mark.parametrize("before", DOINGS)
 @pytest.mark.parametrize("after", DOINGS)
 @run_async
-async def test_who_has_ended_takes_nothing_of_the_budget(before: str, after: str, turn: int) -> None:
+async def test_closed_client_uses_no_budget(before: str, after: str, turn: int) -> None:
     """Whatever its loops are in the middle of, or is asked of it later, though bytes are still to leave."""
     bench = Bench()
     bench.wire.stuck = True
@@ -265,7 +267,7 @@ async def test_who_has_ended_takes_nothing_of_the_budget(before: str, after: str
 
 
 @run_async
-async def test_control_packets_are_taken_however_full_it_is() -> None:
+async def test_full_output_still_accepts_control_packets() -> None:
     async with running(maximum_outbound_packets=2) as bench:
         await bench.block()
         for number in range(100):
@@ -278,7 +280,7 @@ async def test_control_packets_are_taken_however_full_it_is() -> None:
 
 
 @run_async
-async def test_too_many_unread_acknowledgements_swamp_it() -> None:
+async def test_too_many_unread_acknowledgements_pause_reading() -> None:
     async with running() as bench:
         ack = b"\x40\x02\x00\x01"
         for _ in range(MAX_UNREAD_CONTROL_BYTES):
@@ -300,7 +302,7 @@ async def test_too_many_unread_acknowledgements_swamp_it() -> None:
 
 
 @run_async
-async def test_data_alone_does_not_swamp_it() -> None:
+async def test_unread_messages_do_not_pause_reading() -> None:
     async with running() as bench:
         await bench.block()
         bench.output.put(b"x" * 10 * MAX_UNREAD_CONTROL_BYTES)
@@ -309,7 +311,7 @@ async def test_data_alone_does_not_swamp_it() -> None:
 
 
 @run_async
-async def test_close_ends_the_wait_of_a_swamped_one() -> None:
+async def test_close_ends_the_wait_to_resume_reading() -> None:
     async with running() as bench:
         await bench.block()
         bench.output.put_control(b"x" * (MAX_UNREAD_CONTROL_BYTES + 1))
@@ -350,7 +352,7 @@ async def test_stalled_when_nothing_is_taken_for_the_whole_send_timeout() -> Non
 
 
 @run_async
-async def test_every_byte_that_is_taken_begins_the_time_anew() -> None:
+async def test_any_send_progress_resets_the_send_timeout() -> None:
     async with running(send_timeout=30) as bench:
         await bench.block(b"x" * 100)
         began = bench.clock()
@@ -362,7 +364,7 @@ async def test_every_byte_that_is_taken_begins_the_time_anew() -> None:
 
 
 @run_async
-async def test_bytes_that_collect_meanwhile_are_no_progress() -> None:
+async def test_buffering_more_bytes_does_not_reset_the_send_timeout() -> None:
     async with running(send_timeout=30) as bench:
         await bench.block(b"x" * 100)
         for _ in range(10):
@@ -373,7 +375,7 @@ async def test_bytes_that_collect_meanwhile_are_no_progress() -> None:
 
 
 @run_async
-async def test_a_new_block_begins_a_new_time() -> None:
+async def test_each_block_starts_a_new_send_timeout() -> None:
     async with running(send_timeout=30) as bench:
         await bench.block(b"x" * 100)
         bench.clock.now += 29
@@ -429,7 +431,7 @@ async def test_a_feed_is_sent_little_by_little_and_others_run_between() -> None:
 
 
 @run_async
-async def test_dear_steps_count_for_more() -> None:
+async def test_costly_feed_steps_run_fewer_times_per_iteration() -> None:
     async with running() as bench:
         given = 0
 
@@ -456,7 +458,7 @@ async def test_live_packets_leave_during_a_feed() -> None:
 
 
 @run_async
-async def test_a_feed_waits_without_being_asked_all_the_time_and_goes_on_when_told() -> None:
+async def test_paused_feed_is_not_polled_until_resumed() -> None:
     async with running() as bench:
         feeding = Feeding(bench, "a", 3).start()
         feeding.wait = True

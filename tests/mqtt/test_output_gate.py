@@ -79,7 +79,7 @@ def pack(*numbered: tuple[bytes, int]) -> bytes:
 
 
 @run_async
-async def test_what_promises_leaves_after_the_commit() -> None:
+async def test_acknowledgements_are_sent_after_the_commit() -> None:
     async with running() as bench:
         bench.after(bench.change(), PUBACK % 1, PUBACK % 2)
         assert await bench.sent() == b""
@@ -91,7 +91,7 @@ async def test_what_promises_leaves_after_the_commit() -> None:
 
 
 @run_async
-async def test_it_leaves_in_the_order_in_which_it_came() -> None:
+async def test_gated_packets_keep_their_order() -> None:
     """What has to wait for nothing waits behind what does."""
     async with running() as bench:
         first = bench.change()
@@ -109,7 +109,7 @@ async def test_it_leaves_in_the_order_in_which_it_came() -> None:
 
 
 @run_async
-async def test_what_promises_nothing_passes() -> None:
+async def test_ping_and_qos_0_bypass_the_gate() -> None:
     async with running() as bench:
         bench.after(bench.change(), PUBACK % 1)
         bench.output.put_control(PING)
@@ -120,7 +120,7 @@ async def test_what_promises_nothing_passes() -> None:
 
 
 @run_async
-async def test_it_leaves_into_a_socket_that_takes_no_more() -> None:
+async def test_gate_opens_into_a_blocked_socket_and_counts_only_acks_as_control_bytes() -> None:
     """Acknowledgements count there as such, and messages do not."""
     async with running() as bench:
         batch = bench.change()
@@ -137,7 +137,7 @@ async def test_it_leaves_into_a_socket_that_takes_no_more() -> None:
 
 
 @run_async
-async def test_a_peer_with_too_many_promises_is_not_read() -> None:
+async def test_too_many_gated_acknowledgements_pause_reading() -> None:
     async with running() as bench:
         batch = bench.change()
         for _ in range(MAX_GATED_ACKS):
@@ -154,7 +154,7 @@ async def test_a_peer_with_too_many_promises_is_not_read() -> None:
 
 
 @run_async
-async def test_close_lets_a_peer_go_that_waits_at_the_gate() -> None:
+async def test_close_releases_a_client_paused_by_the_gate() -> None:
     async with running() as bench:
         batch = bench.change()
         for _ in range(MAX_GATED_ACKS + 1):
@@ -172,7 +172,7 @@ async def test_close_lets_a_peer_go_that_waits_at_the_gate() -> None:
 
 
 @run_async
-async def test_what_is_held_keeps_its_place_and_what_waits_for_nothing_is_not_the_journals() -> None:
+async def test_held_acknowledgement_keeps_its_place_without_waiting_for_the_journal() -> None:
     async with running() as bench:
         until = asyncio.get_running_loop().create_future()
         bench.after(-1, PUBACK % 1, about=HeldAck(until, None))
@@ -191,7 +191,7 @@ async def test_what_is_held_keeps_its_place_and_what_waits_for_nothing_is_not_th
 
 @pytest.mark.parametrize("held_first", [True, False])
 @run_async
-async def test_what_is_stored_and_held_waits_for_both(held_first: bool) -> None:
+async def test_acknowledgement_waits_for_both_commit_and_hold(held_first: bool) -> None:
     async with running() as bench:
         until = asyncio.get_running_loop().create_future()
         bench.after(bench.change(), PUBACK % 1, about=HeldAck(until, None))
@@ -206,7 +206,7 @@ async def test_what_is_stored_and_held_waits_for_both(held_first: bool) -> None:
 
 @pytest.mark.parametrize("error", [QuotaExceeded("full"), OSError("gone"), None])
 @run_async
-async def test_what_is_held_in_vain_is_refused_in_its_place(error: Exception | None) -> None:
+async def test_failed_hold_sends_a_refusal_in_place_of_the_acknowledgement(error: Exception | None) -> None:
     async with running() as bench:
         until = asyncio.get_running_loop().create_future()
         bench.after(-1, PUBACK % 1, about=HeldAck(until, Message("one")))
@@ -222,7 +222,7 @@ async def test_what_is_held_in_vain_is_refused_in_its_place(error: Exception | N
 
 
 @run_async
-async def test_a_store_that_fails_refuses_what_is_held_no_more_than_once() -> None:
+async def test_store_failure_refuses_a_held_message_only_once() -> None:
     async with running() as bench:
         until = asyncio.get_running_loop().create_future()
         bench.after(-1, PUBACK % 1, about=HeldAck(until, Message("held alone")))
@@ -238,7 +238,7 @@ async def test_a_store_that_fails_refuses_what_is_held_no_more_than_once() -> No
 
 @pytest.mark.parametrize("how", ["closed", "refused"])
 @run_async
-async def test_a_hook_that_never_answers_stops_the_reading_until_the_end(how: str) -> None:
+async def test_unresolved_holds_pause_reading_until_the_connection_ends(how: str) -> None:
     async with running(ends=True) as bench:
         until = asyncio.get_running_loop().create_future()
         for _ in range(MAX_GATED_ACKS + 1):
@@ -277,7 +277,7 @@ async def test_puback_and_pubrec_are_refused_in_their_place() -> None:
 
 
 @run_async
-async def test_all_else_is_owed_and_stays_in_order() -> None:
+async def test_qos_2_packets_wait_in_order_through_a_failed_commit() -> None:
     async with running() as bench:
         batch = bench.change()
         bench.after(batch, PUBREL % 1, PUBCOMP % 2, QOS_2 % 3)
@@ -294,7 +294,7 @@ async def test_all_else_is_owed_and_stays_in_order() -> None:
 
 
 @run_async
-async def test_qos_1_goes_out_all_the_same() -> None:
+async def test_qos_1_delivery_is_sent_despite_a_failed_commit() -> None:
     """To send it promises nothing: what was stored is delivered while nothing can be."""
     async with running() as bench:
         batch = bench.change()
@@ -307,7 +307,7 @@ async def test_qos_1_goes_out_all_the_same() -> None:
 
 
 @run_async
-async def test_what_waits_for_a_later_batch_is_not_refused_yet() -> None:
+async def test_failed_commit_does_not_refuse_a_later_batch() -> None:
     async with running() as bench:
         first = bench.change()
         bench.after(first, PUBACK % 1)
@@ -340,7 +340,7 @@ async def test_a_refusal_that_ends_the_connection_harms_nobody_else() -> None:
 
 
 @run_async
-async def test_it_may_fail_again_and_again() -> None:
+async def test_gate_keeps_its_order_through_repeated_commit_failures() -> None:
     async with running() as bench:
         bench.after(bench.change(), PUBCOMP % 1)
         for number in range(2, 5):
@@ -377,7 +377,7 @@ async def test_nothing_leaves_a_corked_socket() -> None:
 
 
 @run_async
-async def test_a_cork_of_nothing_is_none() -> None:
+async def test_cork_without_a_batch_does_not_block() -> None:
     async with running() as bench:
         bench.output.cork(0)
         bench.output.put(b"x")
@@ -385,7 +385,7 @@ async def test_a_cork_of_nothing_is_none() -> None:
 
 
 @run_async
-async def test_the_gate_opens_behind_the_cork() -> None:
+async def test_packets_released_by_the_gate_still_wait_for_the_cork() -> None:
     async with running() as bench:
         bench.after(bench.change(), PUBACK % 1)
         await bench.turn()
@@ -398,7 +398,7 @@ async def test_the_gate_opens_behind_the_cork() -> None:
 
 
 @run_async
-async def test_corks_wait_for_the_latest() -> None:
+async def test_cork_waits_for_the_latest_batch() -> None:
     async with running() as bench:
         bench.output.cork(bench.change())
         bench.output.put_control(b"1")
@@ -413,7 +413,7 @@ async def test_corks_wait_for_the_latest() -> None:
 
 
 @run_async
-async def test_a_corked_socket_is_full_like_one_that_takes_no_more() -> None:
+async def test_corked_output_has_the_limits_of_a_blocked_socket() -> None:
     async with running(maximum_outbound_packets=5) as bench:
         bench.output.cork(bench.change())
         for number in range(5):
@@ -426,7 +426,7 @@ async def test_a_corked_socket_is_full_like_one_that_takes_no_more() -> None:
 
 
 @run_async
-async def test_a_feed_begins_behind_the_cork() -> None:
+async def test_retained_feed_waits_for_the_cork() -> None:
     async with running() as bench:
         bench.output.cork(bench.change())
         bench.output.put_control(b"SUBACK")
@@ -447,7 +447,7 @@ async def test_a_feed_begins_behind_the_cork() -> None:
 
 @pytest.mark.parametrize("low", [False, True])
 @run_async
-async def test_a_socket_that_was_full_when_it_was_corked_goes_on(low: bool) -> None:
+async def test_socket_corked_while_full_resumes_after_the_commit(low: bool) -> None:
     """What was flushed by the cork is more than the socket takes at once."""
     async with running(maximum_outbound_bytes=1024) as bench:
         bench.wire.stuck = True
@@ -485,7 +485,7 @@ async def test_a_commit_that_fails_ends_a_corked_connection() -> None:
 
 
 @run_async
-async def test_close_while_corked() -> None:
+async def test_close_discards_corked_output_and_releases_its_budget() -> None:
     async with running() as bench:
         bench.output.cork(bench.change())
         bench.output.put_control(b"CONNACK")

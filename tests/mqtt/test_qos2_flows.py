@@ -64,7 +64,7 @@ async def release(broker: Broker, *packet_ids: int) -> None:
 @pytest.mark.parametrize("alike", [False, True])
 @pytest.mark.parametrize("publisher", [V3, V5])
 @run_async
-async def test_each_gets_its_qos_and_its_version(publisher: Version, alike: bool) -> None:
+async def test_each_subscriber_gets_its_own_qos_and_protocol_version(publisher: Version, alike: bool) -> None:
     numbers = range(1, 21)
     async with memory_broker(by_hand()) as broker:
         wires: dict[tuple[Version, int], Wire] = {}
@@ -110,7 +110,9 @@ async def test_each_gets_its_qos_and_its_version(publisher: Version, alike: bool
     ],
 )
 @run_async
-async def test_answers_that_come_in_pieces(recs: tuple[int, ...], comps: tuple[int, ...]) -> None:
+async def test_pubrecs_and_pubcomps_can_span_several_reads(
+    recs: tuple[int, ...], comps: tuple[int, ...]
+) -> None:
     async with memory_broker(by_hand()) as broker:
         wire = await joined(broker, "s", "t", qos=2)
         await joined(broker, "p")
@@ -129,7 +131,7 @@ async def test_answers_that_come_in_pieces(recs: tuple[int, ...], comps: tuple[i
 
 
 @run_async
-async def test_pubrels_in_pieces() -> None:
+async def test_pubrels_across_several_reads_release_messages_in_order() -> None:
     async with memory_broker(by_hand()) as broker:
         wire = await joined(broker, "s", "t", qos=2)
         await joined(broker, "p")
@@ -143,7 +145,7 @@ async def test_pubrels_in_pieces() -> None:
 
 
 @run_async
-async def test_somebody_of_two_audiences_gets_all_in_order() -> None:
+async def test_subscriber_of_two_topics_gets_all_messages_in_order() -> None:
     """One hears both topics, two hear one of them each: the audiences share a member."""
     async with memory_broker(by_hand()) as broker:
         both = await joined(broker, "s", "#", qos=2)
@@ -189,7 +191,7 @@ async def test_recipients_are_chosen_at_pubrel(why: str) -> None:
 
 @pytest.mark.parametrize("order", ["reversed", "skipped", "twice", "unknown first"])
 @run_async
-async def test_pubrels_in_another_order(order: str) -> None:
+async def test_messages_are_released_in_pubrel_order(order: str) -> None:
     numbers = [*range(1, 16)]
     orders: dict[str, Any] = {
         "reversed": numbers[::-1],
@@ -213,7 +215,7 @@ async def test_pubrels_in_another_order(order: str) -> None:
 
 
 @run_async
-async def test_what_is_held_and_what_was_sent_outlive_the_connection() -> None:
+async def test_inbound_and_outbound_flows_survive_a_reconnect() -> None:
     later = {"session_expiry_interval": 60}
     async with memory_broker(by_hand()) as broker:
         wire = await joined(broker, "s", "t", qos=2, properties=later)
@@ -259,7 +261,7 @@ async def test_pubcomp_lets_retained_messages_go_on() -> None:
 
 @pytest.mark.parametrize("why", ["room", "window", "blocked", "queue"])
 @run_async
-async def test_one_of_several_audiences_has_no_room(why: str) -> None:
+async def test_full_subscriber_does_not_hold_up_another_topic(why: str) -> None:
     async with memory_broker(by_hand()) as broker:
         wires = [await joined(broker, f"s{topic}", topic, qos=2) for topic in "tu"]
         await joined(broker, "p")

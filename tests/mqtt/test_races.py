@@ -261,7 +261,7 @@ async def test_a_takeover_takes_no_notification_from_the_old_connection(kept: bo
 
 @pytest.mark.parametrize("event", ["on_session_created", "on_session_resumed", "on_connected"])
 @run_async
-async def test_a_hook_may_disconnect_its_own_client_while_it_is_told_of_it(event: str) -> None:
+async def test_hook_can_disconnect_its_own_client_during_a_notification(event: str) -> None:
     """Were it to wait for the end of the connection, which waits for it, only the grace time would end it."""
     returned: list[bool] = []
 
@@ -390,7 +390,7 @@ async def test_a_re_authentication_that_is_cut_off_changes_no_count(data: bytes)
 
 
 @run_async
-async def test_a_client_counts_for_the_user_that_it_came_as_whatever_a_hook_calls_it_later() -> None:
+async def test_client_counts_for_its_original_user_after_a_hook_renames_it() -> None:
     async with memory_broker(config()) as broker:
         peer = Peer(broker)
         await peer.connect("c", user_name="alice")
@@ -481,7 +481,7 @@ class Leaving(HookBase):
 
 
 @run_async
-async def test_cancelled_twice_it_still_stops_the_hooks_and_ends_every_task() -> None:
+async def test_serve_cancelled_twice_still_stops_hooks_and_ends_every_task() -> None:
     hook = Leaving()
     broker = memory_broker(config(sweep_interval=60), hooks=[hook])
     serving = asyncio.create_task(broker.serve())

@@ -75,7 +75,7 @@ def test_the_table_has_every_failure() -> None:
 
 
 @pytest.mark.parametrize(("code", "in_5", "in_3", "leaving"), TABLE)
-def test_the_bytes(code: int, in_5: str, in_3: str, leaving: str) -> None:
+def test_refusal_is_encoded_for_each_protocol_version(code: int, in_5: str, in_3: str, leaving: str) -> None:
     error = MqttError("for our own log", code)
     assert raw(encode_connack_refusal(error, V5, None, QUIET)) == in_5
     assert raw(encode_connack_refusal(error, V311, None, QUIET)) == in_3
@@ -105,7 +105,7 @@ def test_a_success_in_disconnect_has_no_reason_string() -> None:
     )
 
 
-def test_what_a_hook_says_goes_along() -> None:
+def test_refusal_carries_the_reason_string_and_user_properties_of_a_hook() -> None:
     error = MqttError("log", 0x87, reason_string="ask Ada", user_properties=[("a", "1"), ("a", "2")])
     properties = {"reason_string": "ask Ada", "user_property": [("a", "1"), ("a", "2")]}
     assert error_properties(error, Protocol()) == properties
@@ -141,7 +141,7 @@ def said(data: bytes | None) -> Connack | Disconnect:
         (5, set()),  # the shortest CONNACK there is
     ],
 )
-def test_it_fits_the_clients_maximum_packet_size(limit: int | None, left: set[str]) -> None:
+def test_refusal_fits_the_client_maximum_packet_size(limit: int | None, left: set[str]) -> None:
     error = MqttError("", 0x87, reason_string="because", user_properties=[("key", "value")])
     data = encode_connack_refusal(error, V5, limit, Protocol())
     assert data is not None and (limit is None or len(data) <= limit)
@@ -149,7 +149,7 @@ def test_it_fits_the_clients_maximum_packet_size(limit: int | None, left: set[st
 
 
 @pytest.mark.parametrize("limit", range(1, 60))
-def test_nothing_above_the_limit_ever_leaves(limit: int) -> None:
+def test_refusal_is_omitted_if_it_cannot_fit_the_packet_size_limit(limit: int) -> None:
     error = MqttError("", 0x9C, reason_string="r" * 9, user_properties=[("k", "v")], server_reference="s" * 9)
     for data, shortest in (
         (encode_connack_refusal(error, V5, limit, Protocol()), 5),
@@ -176,13 +176,13 @@ def test_nothing_above_the_limit_ever_leaves(limit: int) -> None:
         (6, False, "20 02 00 01"),  # the newest form that is served
     ],
 )
-def test_a_version_that_is_not_served(level: int, five: bool, expected: str) -> None:
+def test_unsupported_version_gets_a_suitable_connack(level: int, five: bool, expected: str) -> None:
     error = UnsupportedProtocolVersion("", level)
     for version in (None, V311, V5):
         assert raw(encode_connack_refusal(error, version, 5, Protocol(mqtt_5=five))) == expected
 
 
-def test_another_protocol_hears_nothing() -> None:
+def test_unknown_protocol_gets_no_connack() -> None:
     for version in (None, V311, V5):
         assert encode_connack_refusal(UnknownProtocol(), version, None, Protocol()) is None
 

@@ -57,7 +57,7 @@ def arrive(broker: Broker, data: bytes) -> tuple[Wire, Client]:
 
 @pytest.mark.usefixtures("no_time_slice")
 @run_async
-async def test_what_waits_for_nothing_gets_no_task() -> None:
+async def test_connection_that_never_suspends_creates_no_task() -> None:
     async with memory_broker() as broker:
         tasks, peer = count_tasks(), Peer(broker)
         await peer.connect("c")
@@ -71,7 +71,7 @@ async def test_what_waits_for_nothing_gets_no_task() -> None:
 
 @pytest.mark.usefixtures("no_time_slice")
 @run_async
-async def test_an_end_without_disconnect_gets_one() -> None:
+async def test_dropped_connection_is_cleaned_up_in_one_task() -> None:
     async with memory_broker() as broker:
         tasks, peer = count_tasks(), Peer(broker)
         await peer.connect("c")
@@ -82,7 +82,7 @@ async def test_an_end_without_disconnect_gets_one() -> None:
 
 @pytest.mark.usefixtures("no_time_slice")
 @run_async
-async def test_what_waits_goes_on_in_a_task_and_what_comes_later_behind_it() -> None:
+async def test_suspended_handler_continues_in_a_task_before_later_packets() -> None:
     async with memory_broker() as broker:
         tasks = count_tasks()
         async with broker._core.turns.lock("c"):
@@ -94,7 +94,7 @@ async def test_what_waits_goes_on_in_a_task_and_what_comes_later_behind_it() -> 
 
 
 @run_async
-async def test_ended_before_its_task_has_begun() -> None:
+async def test_client_closed_before_its_task_starts_is_cleaned_up() -> None:
     async with memory_broker() as broker:
         async with broker._core.turns.lock("c"):
             wire, client = arrive(broker, CONNECT)
@@ -175,7 +175,7 @@ async def test_plain_hooks_need_no_task() -> None:
 
 
 @run_async
-async def test_a_hook_that_gave_a_coroutine_is_not_called_after_the_end() -> None:
+async def test_hook_coroutine_does_not_start_after_the_client_closes() -> None:
     async with memory_broker(hooks=[Gives()]) as broker:
         wire, client = arrive(broker, CONNECT)
         client.end(MqttError("ended at once"))
@@ -184,7 +184,7 @@ async def test_a_hook_that_gave_a_coroutine_is_not_called_after_the_end() -> Non
 
 
 @run_async
-async def test_what_all_share_while_they_have_none_stays_empty() -> None:
+async def test_shared_empty_containers_stay_empty() -> None:
     async with memory_broker() as broker:
         peer, other = Peer(broker), Peer(broker)
         await peer.connect("c")
@@ -198,7 +198,7 @@ async def test_what_all_share_while_they_have_none_stays_empty() -> None:
         assert NO_PACKETS == [] and NO_HELD == {} and not NO_DELIVERIES
 
 
-def test_what_hooks_keep_with_a_connection() -> None:
+def test_client_info_keeps_its_own_attributes_and_user_properties() -> None:
     info = ClientInfo("c")
     info.attributes["mine"] = 7
     info.user_properties.append(("a", "b"))
@@ -217,7 +217,7 @@ class Cancelled(HookBase):
 
 
 @run_async
-async def test_a_plain_hook_that_lets_a_cancellation_out_has_failed() -> None:
+async def test_cancelled_error_from_a_plain_hook_counts_as_a_failure() -> None:
     async with memory_broker(hooks=[Cancelled()]) as broker:
         subscriber, publisher = Peer(broker), Peer(broker)
         await subscriber.connect("s")
@@ -243,7 +243,7 @@ async def test_a_cancellation_from_anywhere_leaves_no_connection(monkeypatch: py
     assert broker._core.budget.used == 0
 
 
-def test_what_another_loop_left_to_be_flushed_does_not_hold_up_the_next() -> None:
+def test_pending_flush_of_a_closed_loop_does_not_block_a_restart() -> None:
     broker = memory_broker(Config(capacity=Capacity(sweep_interval=0)))
     first = asyncio.new_event_loop()
 
@@ -269,7 +269,7 @@ def test_what_another_loop_left_to_be_flushed_does_not_hold_up_the_next() -> Non
 
 
 @run_async
-async def test_a_connection_counts_as_much_as_its_kind_takes() -> None:
+async def test_connection_reserves_the_memory_cost_of_its_transport() -> None:
     """Epoll a fifth of asyncio, and TLS and WebSocket what is below them and more."""
 
     def raw(cost: int) -> Wire:
@@ -293,7 +293,7 @@ async def test_a_connection_counts_as_much_as_its_kind_takes() -> None:
 
 
 @run_async
-async def test_what_a_turn_brings_is_written_before_the_loop_goes_on() -> None:
+async def test_replies_are_written_in_the_iteration_that_read_the_request() -> None:
     """By each listener of a broker, also when it was started again."""
     config = Config(capacity=Capacity(sweep_interval=0, sys_interval=0), listen=("tcp://127.0.0.1:0",) * 2)
     broker = Broker(config)

@@ -14,7 +14,9 @@ from broker.store.order import Action
     ("used", "size", "fits"),
     [(0, 0, True), (0, 10, True), (0, 11, False), (9, 1, True), (9, 2, False), (10, 0, True)],
 )
-def test_take_and_has_agree_and_a_refusal_reserves_nothing(used: int, size: int, fits: bool) -> None:
+def test_try_reserve_agrees_with_has_room_and_a_refusal_reserves_nothing(
+    used: int, size: int, fits: bool
+) -> None:
     budget = ByteBudget(10)
     assert budget.try_reserve(used)
     assert budget.has_room(size) is fits
@@ -23,7 +25,7 @@ def test_take_and_has_agree_and_a_refusal_reserves_nothing(used: int, size: int,
     assert budget.used == (used + size if fits else used)
 
 
-def test_what_must_not_be_lost_goes_above_the_maximum() -> None:
+def test_reserve_can_exceed_the_maximum() -> None:
     budget = ByteBudget(10)
     budget.reserve(25)
     is_full = not budget.allows(Action.LARGE_PACKET)
@@ -43,7 +45,7 @@ def test_what_must_not_be_lost_goes_above_the_maximum() -> None:
     [(699, False, False, False), (700, True, False, False), (749, True, False, False),
      (750, True, True, False), (799, True, True, False), (800, True, True, True), (900, True, True, True)],
 )  # fmt: skip
-def test_what_can_be_done_without_goes_first(used: int, low: bool, scarce: bool, spent: bool) -> None:
+def test_least_important_actions_are_refused_first(used: int, low: bool, scarce: bool, spent: bool) -> None:
     budget = ByteBudget(800)
     budget.reserve(used)
     actions = (Action.KEEP_QOS_0, Action.NEW_SESSION, Action.LARGE_PACKET)
@@ -62,7 +64,7 @@ def test_what_can_be_done_without_goes_first(used: int, low: bool, scarce: bool,
         pytest.param(900_000, 1, 1, False, id="and only one"),
     ],
 )
-def test_who_keeps_up_has_a_reserve(used: int, size: int, held: int, taken: bool) -> None:
+def test_only_a_small_backlog_may_overdraw_the_budget(used: int, size: int, held: int, taken: bool) -> None:
     budget = ByteBudget(80_000)
     budget.reserve(used)
     assert budget.try_overdraw(size, held) is taken
@@ -70,13 +72,13 @@ def test_who_keeps_up_has_a_reserve(used: int, size: int, held: int, taken: bool
 
 
 @pytest.mark.parametrize("maximum", [1, 7, 15, 17])
-def test_the_smallest_budgets_are_not_short_of_anything_while_empty(maximum: int) -> None:
+def test_empty_budget_allows_every_action_however_small(maximum: int) -> None:
     budget = ByteBudget(maximum)
     assert all(map(budget.allows, Action))
 
 
 @given(st.lists(st.tuples(st.sampled_from(["try_reserve", "reserve"]), st.integers(0, 40)), max_size=30))
-def test_what_was_taken_can_be_given_back(steps: list[tuple[str, int]]) -> None:
+def test_releasing_all_reservations_empties_the_budget(steps: list[tuple[str, int]]) -> None:
     budget, taken = ByteBudget(100), []
     for method, size in steps:
         if getattr(budget, method)(size) is not False:

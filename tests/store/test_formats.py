@@ -44,7 +44,7 @@ def written_in(old: Path) -> int:
     return int(old.stem)
 
 
-def test_each_format_has_a_file_and_a_way_to_the_next() -> None:
+def test_each_format_has_a_sample_file_and_a_migration() -> None:
     assert {file.name for file in FORMATS.glob("*.db")} == {f"{number}.db" for number in EVERY}
     assert set(MIGRATIONS) == set(EVERY) - {1}
     assert [step for step, statements in MIGRATIONS.items() if not statements] == [5]  # only a new meaning
@@ -53,7 +53,7 @@ def test_each_format_has_a_file_and_a_way_to_the_next() -> None:
             assert db.execute("PRAGMA user_version").fetchone() == (number,)
 
 
-def test_its_rows_are_those_that_were_written(old: Path) -> None:
+def test_old_format_opens_with_all_its_rows(old: Path) -> None:
     store = SqliteStore(str(old))
     assert store.open() == NOTED
     assert {table: dict(store.read(table)) for table in Table} == fixed_of(written_in(old))
@@ -61,7 +61,7 @@ def test_its_rows_are_those_that_were_written(old: Path) -> None:
     assert repair.verify(str(old)).problems == []
 
 
-def test_commands_that_only_look_leave_it_as_old_as_it_is(old: Path, tmp_path: Path) -> None:
+def test_read_only_commands_do_not_migrate_the_file(old: Path, tmp_path: Path) -> None:
     before, new = old.read_bytes(), tmp_path / "new.db"
     verdict = repair.verify(str(old))
     assert verdict.problems == []
@@ -78,7 +78,7 @@ def test_commands_that_only_look_leave_it_as_old_as_it_is(old: Path, tmp_path: P
     assert old.read_bytes() == before
 
 
-def test_a_new_store_is_the_same_as_an_old_one_now(old: Path, tmp_path: Path) -> None:
+def test_migrated_store_has_the_schema_of_a_new_one(old: Path, tmp_path: Path) -> None:
     new = tmp_path / "new.db"
     write_fixed(new)
     for opened in (SqliteStore(str(old)), SqliteStore(str(new))):
@@ -95,7 +95,7 @@ def test_a_new_store_is_the_same_as_an_old_one_now(old: Path, tmp_path: Path) ->
 
 
 @run_async
-async def test_a_broker_goes_on_with_it(old: Path) -> None:
+async def test_broker_restores_sessions_and_retained_messages_from_each_format(old: Path) -> None:
     async with memory_broker(store=old) as broker:
         reader = Peer(broker)
         connack = await reader.connect("reader", clean_start=False, user_name="ada")
@@ -171,7 +171,9 @@ def version_of(path: Path) -> int:
         return int(db.execute("PRAGMA user_version").fetchone()[0])
 
 
-def test_the_next_format(newest: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_migration_to_a_future_format_works_and_older_code_refuses_the_file(
+    newest: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     next_format(monkeypatch)
     for _ in range(2):  # the second time there is nothing to be done
         store = SqliteStore(str(newest))
@@ -191,7 +193,7 @@ def test_the_next_format(newest: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("before", range(len(STEPS) + 1))
-def test_a_migration_that_breaks_off_leaves_what_was(
+def test_failed_migration_leaves_the_store_unchanged(
     newest: Path, monkeypatch: pytest.MonkeyPatch, before: int
 ) -> None:
     """At each place between its statements."""
@@ -206,7 +208,9 @@ def test_a_migration_that_breaks_off_leaves_what_was(
     store.close()
 
 
-def test_a_kill_in_a_migration_leaves_what_was(newest: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kill_during_a_migration_leaves_the_store_unchanged(
+    newest: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """As the files are at each moment of it: a commit that is not complete is none."""
     next_format(monkeypatch)
     snapshots: list[Path] = []
@@ -260,14 +264,14 @@ def test_a_newer_format_is_refused(newest: Path, number: int) -> None:
 
 
 @pytest.mark.parametrize("number", [0, -1])
-def test_a_format_that_never_was_is_damage(newest: Path, number: int) -> None:
+def test_impossible_format_number_is_reported_as_damage(newest: Path, number: int) -> None:
     with closing(sqlite3.connect(newest)) as db:
         db.execute(f"PRAGMA user_version = {number}")
     with pytest.raises(StoreError, match=r"damaged .*salvage"):
         SqliteStore(str(newest)).open()
 
 
-def test_properties_are_those_of_a_publish() -> None:
+def test_stored_properties_use_the_publish_encoding() -> None:
     """What FIXED says in hexadecimal."""
     message = rows.message_of(FIXED[Table.MESSAGE][22], 0.0)
     assert rows.message_row(message, 0.0).blobs[1] == PROPERTIES

@@ -12,7 +12,7 @@ from tests.store.make import Bench, row_of, with_bench
 
 
 @with_bench()
-async def test_what_changes_in_one_turn_is_one_batch(bench: Bench) -> None:
+async def test_changes_of_one_loop_iteration_share_a_batch(bench: Bench) -> None:
     for number in range(100):
         bench.put(number)
     assert bench.writer.batch is None, "nothing is handed over before the turn ends"
@@ -22,7 +22,7 @@ async def test_what_changes_in_one_turn_is_one_batch(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_it_collects_while_the_writer_is_busy(bench: Bench) -> None:
+async def test_changes_accumulate_while_the_writer_is_busy(bench: Bench) -> None:
     bench.put(1)
     await bench.turn()
     for number in range(2, 50):
@@ -35,7 +35,7 @@ async def test_it_collects_while_the_writer_is_busy(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_a_row_is_what_its_source_is_when_the_batch_is_closed(bench: Bench) -> None:
+async def test_row_is_encoded_when_its_batch_closes(bench: Bench) -> None:
     source = ["early"]
     bench.journal.put(Table.SESSION, 1, lambda found: row_of(found[0]), source, new=True)
     source[0] = "late"
@@ -60,7 +60,7 @@ async def test_put_and_deleted_in_one_batch_is_never_written(bench: Bench) -> No
 
 
 @with_bench()
-async def test_it_leaves_no_level_behind(bench: Bench) -> None:
+async def test_cancelled_change_does_not_raise_the_fsync_level_of_the_next_batch(bench: Bench) -> None:
     bench.put(1)
     bench.journal.require_commit(-1)
     bench.journal.delete(Table.SESSION, 1)
@@ -70,7 +70,7 @@ async def test_it_leaves_no_level_behind(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_who_waits_for_it_while_the_writer_is_busy_is_told(bench: Bench) -> None:
+async def test_waiter_for_a_cancelled_change_is_notified_when_the_writer_finishes(bench: Bench) -> None:
     bench.put(1)
     await bench.turn()
     bench.put(2)
@@ -81,7 +81,7 @@ async def test_who_waits_for_it_while_the_writer_is_busy_is_told(bench: Bench) -
 
 
 @with_bench()
-async def test_with_other_changes_it_is_left_out(bench: Bench) -> None:
+async def test_cancelled_change_is_left_out_of_its_batch(bench: Bench) -> None:
     bench.put(1)
     bench.put(2)
     bench.journal.delete(Table.SESSION, 1)
@@ -89,7 +89,7 @@ async def test_with_other_changes_it_is_left_out(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_what_is_on_its_way_is_deleted_by_the_next_batch(bench: Bench) -> None:
+async def test_row_being_written_is_deleted_by_the_next_batch(bench: Bench) -> None:
     bench.put(1)
     await bench.turn()
     bench.journal.delete(Table.SESSION, 1)
@@ -101,7 +101,7 @@ async def test_what_is_on_its_way_is_deleted_by_the_next_batch(bench: Bench) -> 
 
 
 @with_bench()
-async def test_put_again_after_it_was_deleted(bench: Bench) -> None:
+async def test_deleted_row_can_be_put_again(bench: Bench) -> None:
     bench.put(1)
     await bench.quiet()
     bench.journal.delete(Table.SESSION, 1)
@@ -143,7 +143,7 @@ async def test_a_message_has_one_row_for_all_that_hold_it(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_a_message_that_all_let_go_before_the_commit_costs_nothing(bench: Bench) -> None:
+async def test_message_released_before_the_commit_is_not_written(bench: Bench) -> None:
     message = Message("t", b"x", 1)
     for _ in range(3):
         bench.journal.add_reference(message)
@@ -155,7 +155,7 @@ async def test_a_message_that_all_let_go_before_the_commit_costs_nothing(bench: 
 
 @pytest.mark.parametrize("stored", [False, True])
 @with_bench()
-async def test_a_message_that_is_taken_up_again_is_there(bench: Bench, stored: bool) -> None:
+async def test_message_referenced_again_keeps_its_row(bench: Bench, stored: bool) -> None:
     """PUBREL: it leaves the publisher's session and enters the subscribers'."""
     message = Message("t", b"x", 2)
     number = bench.journal.add_reference(message)
@@ -174,7 +174,7 @@ async def test_a_message_that_is_taken_up_again_is_there(bench: Bench, stored: b
 
 
 @with_bench()
-async def test_a_message_that_is_taken_up_again_while_its_end_is_on_the_way(bench: Bench) -> None:
+async def test_message_referenced_during_its_deletion_is_stored_again(bench: Bench) -> None:
     message = Message("t", b"x", 2)
     number = bench.journal.add_reference(message)
     await bench.quiet()
@@ -186,7 +186,7 @@ async def test_a_message_that_is_taken_up_again_while_its_end_is_on_the_way(benc
 
 
 @with_bench()
-async def test_a_message_whose_end_failed_and_that_was_taken_up_again_has_an_end(bench: Bench) -> None:
+async def test_message_referenced_during_a_failed_deletion_can_still_be_deleted(bench: Bench) -> None:
     message = Message("t", b"x", 2)
     bench.journal.add_reference(message)
     await bench.quiet()
@@ -203,7 +203,7 @@ async def test_a_message_whose_end_failed_and_that_was_taken_up_again_has_an_end
 
 @pytest.mark.parametrize("fails", [False, True])
 @with_bench()
-async def test_a_message_that_wanders_keeps_its_row(bench: Bench, fails: bool) -> None:
+async def test_repeatedly_released_and_referenced_message_keeps_its_row(bench: Bench, fails: bool) -> None:
     message = Message("t", b"x", 1)
     number = bench.journal.add_reference(message)
     if fails:

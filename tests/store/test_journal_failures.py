@@ -32,7 +32,7 @@ async def test_a_batch_that_failed_is_tried_again(bench: Bench) -> None:
 @pytest.mark.parametrize("first", ["put", "delete"])
 @pytest.mark.parametrize("stored", [False, True])
 @with_bench()
-async def test_what_changed_since_goes_over_what_failed(
+async def test_newer_changes_override_those_of_a_failed_batch(
     bench: Bench, stored: bool, first: str, then: str
 ) -> None:
     if stored:
@@ -58,7 +58,7 @@ async def test_what_changed_since_goes_over_what_failed(
 
 
 @with_bench()
-async def test_the_level_of_a_batch_that_failed_is_kept(bench: Bench) -> None:
+async def test_retry_keeps_the_fsync_level_of_the_failed_batch(bench: Bench) -> None:
     bench.put(1)
     bench.journal.require_commit(-1)
     assert (await bench.commit(fail=True)).fsync is Fsync.ALWAYS
@@ -66,7 +66,7 @@ async def test_the_level_of_a_batch_that_failed_is_kept(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_it_is_tried_at_once_and_then_every_second(bench: Bench) -> None:
+async def test_failed_batch_is_retried_at_once_and_then_every_second(bench: Bench) -> None:
     bench.store.fail()
     bench.put(1)
     await bench.turn()
@@ -87,7 +87,7 @@ async def test_it_is_tried_at_once_and_then_every_second(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_each_is_told_of_the_failure_of_its_batch_and_no_other(bench: Bench) -> None:
+async def test_waiter_is_notified_only_of_the_failure_of_its_own_batch(bench: Bench) -> None:
     bench.put(1)
     number = bench.journal.require_commit(-1)
     first, second = bench.wait("first", number), bench.wait("second", number)
@@ -101,7 +101,7 @@ async def test_each_is_told_of_the_failure_of_its_batch_and_no_other(bench: Benc
 
 
 @with_bench()
-async def test_one_that_waits_on_is_told_when_it_works_again(bench: Bench) -> None:
+async def test_waiter_that_outlasts_failures_is_notified_of_the_commit(bench: Bench) -> None:
     class Patient(type(bench.wait("x", 0))):  # type: ignore[misc]
         def on_commit_failed(self, number: int, failure: Exception) -> bool:
             return True
@@ -138,7 +138,7 @@ async def test_failure_and_recovery_are_told_once(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_it_works_again_without_anything_to_write(bench: Bench) -> None:
+async def test_journal_recovers_with_no_changes_left_to_write(bench: Bench) -> None:
     """Everything was taken back: a probe is written all the same, or the state would stay for ever."""
     bench.put(1)
     await bench.commit(fail=True)
@@ -150,7 +150,7 @@ async def test_it_works_again_without_anything_to_write(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_a_message_is_taken_back_from_all_that_hold_it(bench: Bench) -> None:
+async def test_refused_message_is_revoked_from_every_holder(bench: Bench) -> None:
     message, other = Message("t", b"x", 1), Message("t", b"y", 1)
     mine = [hold(bench, message), hold(bench, message.bare()), hold(bench, message, Table.BACKLOG)]
     others = [hold(bench, other)]
@@ -175,7 +175,7 @@ async def test_a_message_is_taken_back_from_all_that_hold_it(bench: Bench) -> No
 
 
 @with_bench()
-async def test_one_that_changed_in_the_next_batch_too_is_taken_back(bench: Bench) -> None:
+async def test_delivery_changed_again_in_the_next_batch_is_still_revoked(bench: Bench) -> None:
     message = Message("t", b"x", 1)
     held = hold(bench, message)
     bench.wait("a", bench.journal.require_commit(-1)).on_commit_failed = (  # type: ignore[method-assign]

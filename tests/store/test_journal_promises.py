@@ -18,7 +18,7 @@ from tests.support.peer import Clock, run_async
 
 
 @with_bench()
-async def test_nothing_changed_is_nothing_to_wait_for(bench: Bench) -> None:
+async def test_no_change_requires_no_commit(bench: Bench) -> None:
     journal = bench.journal
     assert journal.require_commit(journal.change_count) == 0
     bench.put(1)
@@ -26,7 +26,7 @@ async def test_nothing_changed_is_nothing_to_wait_for(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_a_promise_is_for_the_batch_with_the_change(bench: Bench) -> None:
+async def test_require_commit_returns_the_batch_with_the_change(bench: Bench) -> None:
     journal = bench.journal
     before = journal.change_count
     bench.put(1)
@@ -57,7 +57,7 @@ LEVELS = (
     ],
 )
 @with_bench(fsync="always", fsync_for=LEVELS)
-async def test_how_durable(bench: Bench, topic_name: str | None, level: Fsync) -> None:
+async def test_topic_decides_the_fsync_level(bench: Bench, topic_name: str | None, level: Fsync) -> None:
     bench.put(1)
     bench.journal.require_commit(-1, topic_name)
     assert (await bench.commit()).fsync is level
@@ -67,7 +67,7 @@ async def test_how_durable(bench: Bench, topic_name: str | None, level: Fsync) -
 
 
 @with_bench(fsync="normal", fsync_for=("a=always", "b=never"))
-async def test_a_batch_is_as_durable_as_the_most_careful_in_it(bench: Bench) -> None:
+async def test_batch_uses_the_highest_fsync_level_requested(bench: Bench) -> None:
     for number, names in enumerate((["b"], ["b", "a"], ["a", "b"], [None, "b"], [])):
         bench.put(number)
         for name in names:
@@ -91,11 +91,11 @@ async def test_a_batch_is_as_durable_as_the_most_careful_in_it(bench: Bench) -> 
         ("always", ("#=never",), Fsync.NORMAL),
     ],
 )
-def test_the_lowest_level_of_all(fsync: str, fsync_for: tuple[str, ...], lowest: Fsync) -> None:
+def test_fsync_policy_reports_its_lowest_level(fsync: str, fsync_for: tuple[str, ...], lowest: Fsync) -> None:
     assert parse_fsync_policy(fsync, fsync_for).lowest is lowest
 
 
-def test_the_levels_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fsync_level_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.store.base.MAX_CACHED_TOPICS", 10)
     levels = parse_fsync_policy("always", ("a/+=never",))
     for number in range(100):
@@ -108,7 +108,7 @@ def test_the_levels_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPa
 
 
 @with_bench()
-async def test_they_are_told_in_order_after_the_commit_and_not_before(bench: Bench) -> None:
+async def test_waiters_are_notified_in_order_after_the_commit(bench: Bench) -> None:
     bench.put(1)
     first = bench.journal.open_batch
     for name in "abc":
@@ -126,14 +126,14 @@ async def test_they_are_told_in_order_after_the_commit_and_not_before(bench: Ben
 
 
 @with_bench()
-async def test_who_waits_for_nothing_that_is_on_its_way_is_told_soon(bench: Bench) -> None:
+async def test_waiter_on_an_empty_batch_is_notified_without_a_write(bench: Bench) -> None:
     bench.wait("a", bench.journal.open_batch)
     await bench.turn()
     assert bench.told == [("a", "committed")] and bench.writer.batch is None
 
 
 @with_bench()
-async def test_one_that_is_told_may_begin_to_wait_again(bench: Bench) -> None:
+async def test_notified_waiter_can_wait_again(bench: Bench) -> None:
     class Again:
         rounds = 0
 
@@ -154,7 +154,7 @@ async def test_one_that_is_told_may_begin_to_wait_again(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_settle_returns_after_the_commit(bench: Bench) -> None:
+async def test_wait_committed_returns_after_the_commit(bench: Bench) -> None:
     await bench.journal.wait_committed(0)
     bench.put(1)
     settling = asyncio.ensure_future(bench.journal.wait_committed(bench.journal.require_commit(-1)))
@@ -167,7 +167,7 @@ async def test_settle_returns_after_the_commit(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_whoever_settles_may_give_up(bench: Bench) -> None:
+async def test_cancelling_wait_committed_does_not_cancel_the_write(bench: Bench) -> None:
     bench.put(1)
     settling = asyncio.ensure_future(bench.journal.wait_committed(bench.journal.require_commit(-1)))
     await bench.turn()
@@ -178,7 +178,7 @@ async def test_whoever_settles_may_give_up(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_settle_raises_when_it_fails(bench: Bench) -> None:
+async def test_wait_committed_raises_when_the_commit_fails(bench: Bench) -> None:
     bench.put(1)
     settling = asyncio.ensure_future(bench.journal.wait_committed(bench.journal.require_commit(-1)))
     await bench.commit(fail=True)
@@ -188,7 +188,7 @@ async def test_settle_raises_when_it_fails(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_settle_does_not_mind_the_failure_of_an_earlier_batch(bench: Bench) -> None:
+async def test_wait_committed_ignores_the_failure_of_an_earlier_batch(bench: Bench) -> None:
     bench.put(1)
     await bench.turn()
     bench.put(2)
@@ -205,7 +205,7 @@ async def test_settle_does_not_mind_the_failure_of_an_earlier_batch(bench: Bench
 
 @pytest.mark.parametrize("full", [False, True])
 @with_bench()
-async def test_what_settles_is_taken_back_when_it_fails(bench: Bench, full: bool) -> None:
+async def test_wait_committed_revokes_its_message_when_the_commit_fails(bench: Bench, full: bool) -> None:
     message = Message("t", b"x", 1)
     delivery = hold(bench, message)
     settling = asyncio.ensure_future(bench.journal.wait_committed(bench.journal.require_commit(-1), message))
@@ -221,7 +221,7 @@ async def test_what_settles_is_taken_back_when_it_fails(bench: Bench, full: bool
 
 
 @with_bench()
-async def test_one_that_breaks_keeps_no_other_from_hearing_it(bench: Bench) -> None:
+async def test_waiter_that_raises_does_not_affect_other_waiters(bench: Bench) -> None:
     class Breaks:
         def on_commit(self, number: int) -> bool:
             raise RuntimeError("a bug")
@@ -241,7 +241,7 @@ async def test_one_that_breaks_keeps_no_other_from_hearing_it(bench: Bench) -> N
 
 
 @with_bench()
-async def test_a_row_that_cannot_be_made_keeps_no_other_from_the_file(bench: Bench) -> None:
+async def test_row_that_cannot_be_encoded_does_not_block_other_rows(bench: Bench) -> None:
     def breaks(source: Any) -> Any:
         raise TypeError("a hook gave this")
 
@@ -266,7 +266,7 @@ async def test_the_clock_of_a_new_store_is_the_time_of_day(bench: Bench) -> None
 
 @pytest.mark.parametrize(("wall", "down"), [(5000.0, 1000.0), (4000.0, 0.0), (3000.0, 0.0)])
 @with_bench(started=False)
-async def test_the_time_in_between_counts(bench: Bench, wall: float, down: float) -> None:
+async def test_store_clock_includes_downtime(bench: Bench, wall: float, down: float) -> None:
     """*down*: a wall clock that went back while nobody looked counts as no time."""
     bench.store.noted = StoreClock(70_000.0, 4000.0)
     bench.wall.now = wall
@@ -278,7 +278,7 @@ async def test_the_time_in_between_counts(bench: Bench, wall: float, down: float
 
 
 @with_bench()
-async def test_it_is_noted_once_a_second_at_most(bench: Bench) -> None:
+async def test_clock_is_recorded_at_most_once_a_second(bench: Bench) -> None:
     noted = []
     for number in range(10):
         bench.put(number)
@@ -317,7 +317,7 @@ async def test_no_timer_runs_while_all_is_well(bench: Bench) -> None:
 
 
 @with_bench(at_once=True)
-async def test_stop_writes_what_is_open_and_the_time(bench: Bench) -> None:
+async def test_stop_writes_the_open_batch_and_the_clock(bench: Bench) -> None:
     bench.put(1)
     bench.clock.now += 0.1
     await bench.journal.stop()
@@ -328,7 +328,7 @@ async def test_stop_writes_what_is_open_and_the_time(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_stop_waits_for_what_is_on_its_way(bench: Bench) -> None:
+async def test_stop_waits_for_the_batch_being_written(bench: Bench) -> None:
     bench.put(1)
     await bench.turn()
     bench.put(2)
@@ -343,7 +343,7 @@ async def test_stop_waits_for_what_is_on_its_way(bench: Bench) -> None:
 
 
 @with_bench(at_once=True)
-async def test_stop_without_room_tells_what_is_lost(bench: Bench) -> None:
+async def test_stop_on_a_full_disk_closes_the_store_and_records_the_failure(bench: Bench) -> None:
     bench.put(1)
     bench.store.fail()
     await bench.journal.stop()
@@ -351,7 +351,7 @@ async def test_stop_without_room_tells_what_is_lost(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_a_disk_that_never_answers_does_not_keep_the_broker(bench: Bench) -> None:
+async def test_stop_times_out_on_a_hanging_disk(bench: Bench) -> None:
     bench.put(1)
     await bench.turn()
     stop = asyncio.ensure_future(bench.journal.stop())
@@ -363,7 +363,7 @@ async def test_a_disk_that_never_answers_does_not_keep_the_broker(bench: Bench) 
 
 
 @with_bench(at_once=True)
-async def test_after_the_stop_nobody_waits_in_vain(bench: Bench) -> None:
+async def test_wait_committed_raises_after_stop(bench: Bench) -> None:
     await bench.journal.stop()
     bench.put(1)
     with pytest.raises(BrokerError):
@@ -392,7 +392,7 @@ class Keeper:
 
 @pytest.mark.parametrize("table", list(Table))
 @with_bench()
-async def test_what_lets_a_copy_be_acknowledged_waits_for_hooks(bench: Bench, table: Table) -> None:
+async def test_notes_and_held_rows_wait_for_hook_holds(bench: Bench, table: Table) -> None:
     keeper = Keeper(bench)
     until = keeper.hold()
     bench.put(1, table=table)
@@ -428,7 +428,7 @@ async def test_slow_hook_is_not_taken_for_a_hanging_disk(bench, monkeypatch):
 
 
 @with_bench()
-async def test_what_hooks_cannot_keep_is_not_committed_until_they_can(bench: Bench) -> None:
+async def test_failed_hook_hold_blocks_the_commit_until_it_clears(bench: Bench) -> None:
     keeper = Keeper(bench)
     until = keeper.hold()
     bench.put(1, table=Table.NOTE)

@@ -46,7 +46,9 @@ def rows_of(pages: PageFile, width: int, table: str = "t") -> list[tuple[Any, ..
 @given(st.dictionaries(st.integers(-(1 << 63), (1 << 63) - 1), st.tuples(CELLS, CELLS), max_size=60),
        st.sampled_from([512, 1024, 4096, 65536]), st.booleans())  # fmt: skip
 @settings(max_examples=examples(60))
-def test_what_sqlite_writes(rows: dict[int, tuple[Any, Any]], size: int, wal: bool) -> None:
+def test_page_reader_returns_the_rows_that_sqlite_wrote(
+    rows: dict[int, tuple[Any, Any]], size: int, wal: bool
+) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "a"
         with closing(sqlite3.connect(path, isolation_level=None)) as db:
@@ -65,7 +67,7 @@ def test_what_sqlite_writes(rows: dict[int, tuple[Any, Any]], size: int, wal: bo
                 assert (pages.uncommitted_frames, pages.missing) == (0, 0)
 
 
-def test_a_tree_of_three_levels(tmp_path: Path) -> None:
+def test_tree_of_three_levels_is_read_completely(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "a", isolation_level=None)) as db:
         db.execute("PRAGMA page_size = 512")
         db.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, one)")
@@ -81,7 +83,7 @@ def test_a_tree_of_three_levels(tmp_path: Path) -> None:
 
 
 @given(st.lists(PLAIN | st.binary(max_size=50), max_size=20))
-def test_a_record(values: list[Any]) -> None:
+def test_record_written_by_sqlite_is_decoded(values: list[Any]) -> None:
     """Made by SQLite as a row of an index-like table."""
     columns = [f"c{number}" for number in range(len(values) + 1)]
     with tempfile.TemporaryDirectory() as folder:
@@ -110,7 +112,7 @@ def test_a_record(values: list[Any]) -> None:
         ("c08080808080808000", -(1 << 63)),
     ],
 )
-def test_numbers(data: str, value: int) -> None:
+def test_varint_is_decoded_and_a_truncated_one_raises(data: str, value: int) -> None:
     assert read_varint(bytes.fromhex(data), 0) == (value, len(data) // 2)
     with pytest.raises(IndexError):
         read_varint(bytes.fromhex(data)[:-1], 0)
@@ -120,7 +122,7 @@ def test_numbers(data: str, value: int) -> None:
     "data",
     ["", "00", "03 01", "02 0a", "02 0b", "02 01", "02 00 00", "02 07 00", "02 0f 80", "03 01 80", "ff" * 9],
 )
-def test_records_that_are_none(data: str) -> None:
+def test_invalid_record_raises(data: str) -> None:
     with pytest.raises((ValueError, IndexError, struct.error)):
         if decode_record(bytes.fromhex(data)) == []:
             raise BadPage("an empty one is not written")
@@ -156,14 +158,14 @@ def sqlite_says(path: Path) -> list[int]:
         return [number for (number,) in db.execute("SELECT id FROM t")]
 
 
-def test_commits_in_the_wal_count(crashed: tuple[Path, list[int]]) -> None:
+def test_commits_in_the_wal_are_read(crashed: tuple[Path, list[int]]) -> None:
     path, _ = crashed
     assert numbers(path) == list(range(1, 21))
     Path(f"{path}-wal").write_bytes(b"")
     assert numbers(path) == []
 
 
-def test_a_wal_that_was_begun_anew(tmp_path: Path) -> None:
+def test_stale_frames_of_a_restarted_wal_are_ignored(tmp_path: Path) -> None:
     """Behind the new frames are old ones, of another salt."""
     path = tmp_path / "a"
     with closing(sqlite3.connect(path, isolation_level=None)) as db:
@@ -177,7 +179,7 @@ def test_a_wal_that_was_begun_anew(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_torn_or_damaged_wal_says_what_sqlite_says(crashed: tuple[Path, list[int]], seed: int) -> None:
+def test_damaged_wal_yields_the_same_rows_as_in_sqlite(crashed: tuple[Path, list[int]], seed: int) -> None:
     (path, sizes), rng = crashed, random.Random(seed)
     wal = bytearray(Path(f"{path}-wal").read_bytes())
     at = rng.randrange(32, len(wal))
@@ -195,7 +197,7 @@ def test_a_torn_or_damaged_wal_says_what_sqlite_says(crashed: tuple[Path, list[i
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_wal_without_its_head_is_none(crashed: tuple[Path, list[int]], seed: int) -> None:
+def test_wal_with_a_damaged_header_is_ignored(crashed: tuple[Path, list[int]], seed: int) -> None:
     path, _ = crashed
     wal = bytearray(Path(f"{path}-wal").read_bytes())
     wal[seed * 4] ^= 0x40
@@ -207,7 +209,7 @@ def test_a_wal_without_its_head_is_none(crashed: tuple[Path, list[int]], seed: i
 
 
 @given(st.binary(max_size=3000), st.binary(max_size=3000), st.booleans())
-def test_anything_can_be_read(data: bytes, wal: bytes, head: bool) -> None:
+def test_arbitrary_bytes_do_not_crash_the_page_reader(data: bytes, wal: bytes, head: bool) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "a"
         path.write_bytes(b"SQLite format 3\0\2\0\1\1\0\x40\x20\x20" * head + data)
@@ -221,7 +223,7 @@ def test_anything_can_be_read(data: bytes, wal: bytes, head: bool) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_spoilt_file_can_be_read(tmp_path: Path, seed: int) -> None:
+def test_damaged_file_does_not_crash_the_page_reader(tmp_path: Path, seed: int) -> None:
     """What comes may be wrong, but it ends, and there is no other error."""
     path, rng = tmp_path / "a", random.Random(seed)
     with closing(sqlite3.connect(path, isolation_level=None)) as db:

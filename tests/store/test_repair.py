@@ -49,14 +49,14 @@ every_command = pytest.mark.parametrize("command", COMMANDS.values(), ids=COMMAN
 
 
 @every_command
-def test_no_such_file(tmp_path: Path, command: Callable[[Path], object]) -> None:
+def test_missing_file_is_reported_and_not_created(tmp_path: Path, command: Callable[[Path], object]) -> None:
     with pytest.raises(StoreError, match="nothing here: there is no such file"):
         command(tmp_path / "nothing here")
     assert os.listdir(tmp_path) == []
 
 
 @every_command
-def test_a_database_of_somebody_else(tmp_path: Path, command: Callable[[Path], object]) -> None:
+def test_foreign_database_is_refused_and_unchanged(tmp_path: Path, command: Callable[[Path], object]) -> None:
     path = tmp_path / "broker.db"
     change(path, "CREATE TABLE precious (data)", "INSERT INTO precious VALUES (1)")
     before = snapshot(path)
@@ -66,7 +66,9 @@ def test_a_database_of_somebody_else(tmp_path: Path, command: Callable[[Path], o
 
 
 @every_command
-def test_no_database(tmp_path: Path, command: Callable[[Path], object]) -> None:
+def test_file_that_is_not_a_database_is_reported_and_unchanged(
+    tmp_path: Path, command: Callable[[Path], object]
+) -> None:
     path = tmp_path / "broker.db"
     path.write_bytes(b"a text that is no database. " * 1000)
     before = snapshot(path)
@@ -81,7 +83,7 @@ def test_no_database(tmp_path: Path, command: Callable[[Path], object]) -> None:
 
 
 @pytest.mark.parametrize("name", ["verify", "dump"])
-def test_beside_a_store_that_is_open(fixed: Path, name: str) -> None:
+def test_read_only_commands_work_on_an_open_store(fixed: Path, name: str) -> None:
     """What is committed is seen, nothing is changed, and the other goes on."""
     store = SqliteStore(str(fixed))
     store.open()
@@ -105,7 +107,7 @@ def test_beside_a_store_that_is_open(fixed: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["compact", "salvage"])
-def test_only_when_nobody_has_it_open(fixed: Path, name: str) -> None:
+def test_exclusive_commands_refuse_an_open_store(fixed: Path, name: str) -> None:
     store = SqliteStore(str(fixed))
     store.open()
     with pytest.raises(StoreError, match=f"in use by process {os.getpid()}; stop it"):
@@ -126,7 +128,9 @@ def test_a_closed_store_is_not_touched(fixed: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["verify", "dump"])
-def test_in_a_folder_that_may_not_be_written(fixed: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_only_commands_work_in_a_read_only_folder(
+    fixed: Path, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """As on a disk that is mounted to be read: a database without a WAL needs nothing beside it."""
     os.unlink(f"{fixed}-lock")
     os.unlink(f"{fixed}-reserve")
@@ -136,7 +140,7 @@ def test_in_a_folder_that_may_not_be_written(fixed: Path, name: str, monkeypatch
 
 
 @pytest.mark.parametrize("name", ["verify", "dump"])
-def test_a_store_that_changes_while_it_is_read_as_a_closed_one(
+def test_store_that_changes_during_an_unlocked_read_is_reported(
     fixed: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (verification, export):
@@ -148,7 +152,7 @@ def test_a_store_that_changes_while_it_is_read_as_a_closed_one(
 # ---- verify
 
 
-def test_a_good_store(fixed: Path) -> None:
+def test_verify_reports_facts_and_no_problems_for_a_valid_store(fixed: Path) -> None:
     verdict = verify(str(fixed))
     assert verdict.problems == []
     made = verdict.facts.pop(1)
@@ -171,7 +175,7 @@ def test_a_good_store(fixed: Path) -> None:
     ]
 
 
-def test_one_that_was_not_closed(fixed: Path) -> None:
+def test_verify_reports_an_unclosed_store(fixed: Path) -> None:
     store = SqliteStore(str(fixed))
     store.open()
     assert "in use, or not closed properly" in verify(str(fixed)).facts
@@ -253,13 +257,15 @@ BROKEN = {
 }
 
 
-def test_part_whose_packet_identifiers_pass_65535(fixed):
+def test_verify_reports_packet_identifiers_above_65535(fixed):
     change(fixed, "UPDATE part SET packet_id = 65535, count = 2 WHERE id = 82")
     assert any("count 2 is too large" in problem for problem in verify(str(fixed)).problems)
 
 
 @pytest.mark.parametrize("statement", BROKEN)
-def test_rows_that_do_not_belong_together(fixed: Path, new: Path, statement: str) -> None:
+def test_inconsistent_rows_are_reported_and_left_out_by_salvage(
+    fixed: Path, new: Path, statement: str
+) -> None:
     """They are found, and a salvage leaves them out and says so."""
     change(fixed, statement)
     assert verify(str(fixed)).problems == BROKEN[statement]
@@ -271,11 +277,11 @@ def test_rows_that_do_not_belong_together(fixed: Path, new: Path, statement: str
     assert found_in(new).keys() <= found_in(fixed).keys()
 
 
-def test_every_rule_is_tried() -> None:
+def test_every_consistency_rule_has_a_test_case() -> None:
     assert all(any(rule.problem in str(problems) for problems in BROKEN.values()) for rule in RULES)
 
 
-def test_wills_in_a_store_without_messages(tmp_path: Path) -> None:
+def test_session_without_a_will_is_valid_in_a_store_without_messages(tmp_path: Path) -> None:
     row = Row(("a", None, 5, 100, 1, 0, None, None, 0, None))
     write_store(tmp_path / "broker.db", {Table.SESSION: {1: row}})
     assert verify(str(tmp_path / "broker.db")).problems == []
@@ -309,7 +315,9 @@ def test_a_will_that_is_lost_does_not_take_the_session_along(fixed: Path, new: P
         ("UPDATE meta SET value = 'noon' WHERE key = 'time'", "meta time is not a valid time"),
     ],
 )
-def test_rows_that_make_no_sense(fixed: Path, new: Path, statement: str, words: str) -> None:
+def test_invalid_rows_are_reported_and_left_out_by_salvage(
+    fixed: Path, new: Path, statement: str, words: str
+) -> None:
     change(fixed, statement)
     problems = verify(str(fixed)).problems
     assert len(problems) == 1 and problems[0].startswith(words)
@@ -318,7 +326,7 @@ def test_rows_that_make_no_sense(fixed: Path, new: Path, statement: str, words: 
     assert verify(str(new)).problems == []
 
 
-def test_many_problems_are_not_all_told(tmp_path: Path) -> None:
+def test_number_of_reported_problems_is_bounded(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     rows = {number: Row(("a", 1, 0, "", None), (b"", b"")) for number in range(1, 200)}
     write_store(path, {Table.MESSAGE: rows})
@@ -351,7 +359,7 @@ def binary(column: str, value: object) -> object:
     return base64.b64decode(value["base64"]) if isinstance(value, dict) else str(value).encode()
 
 
-def test_blobs_that_are_texts_are_texts(fixed: Path) -> None:
+def test_dump_shows_blobs_as_text_or_base64(fixed: Path) -> None:
     by_id = {line["id"]: line for line in map(json.loads, dump(str(fixed))) if line["table"] == "message"}
     assert by_id[24]["payload"] == "warm ☀"
     assert by_id[25]["payload"] == by_id[25]["properties"] == ""
@@ -359,7 +367,7 @@ def test_blobs_that_are_texts_are_texts(fixed: Path) -> None:
     assert by_id[22]["properties"] == PROPERTIES.decode()
 
 
-def test_a_dump_is_lines_for_any_terminal(fixed: Path) -> None:
+def test_dump_is_printable_ascii(fixed: Path) -> None:
     change(fixed, "UPDATE message SET payload = CAST(char(27, 10, 13, 127, 155, 8232) AS BLOB) WHERE id = 25")
     for line in dump(str(fixed)):
         assert line.isascii() and line.isprintable()
@@ -373,7 +381,7 @@ def test_a_dump_does_not_hold_everything_in_memory(fixed: Path) -> None:
     lines.close()
 
 
-def test_a_dump_shows_one_moment(fixed: Path) -> None:
+def test_dump_is_a_consistent_snapshot(fixed: Path) -> None:
     store = SqliteStore(str(fixed))
     store.open()
     lines = dump(str(fixed))
@@ -387,7 +395,7 @@ def test_a_dump_shows_one_moment(fixed: Path) -> None:
 # ---- compact
 
 
-def test_what_is_free_goes_back_to_the_disk(tmp_path: Path) -> None:
+def test_compact_shrinks_the_file_and_keeps_every_row(tmp_path: Path) -> None:
     path, rows = tmp_path / "broker.db", random_rows(random.Random(1))
     gone = sorted(rows[Table.MESSAGE])[:200]
     write_store(path, rows, without(rows, gone))
@@ -404,7 +412,7 @@ def test_what_is_free_goes_back_to_the_disk(tmp_path: Path) -> None:
     store.close()
 
 
-def test_the_tables_stay_where_they_are_looked_for(tmp_path: Path, new: Path) -> None:
+def test_compacted_store_can_be_salvaged_without_page_1(tmp_path: Path, new: Path) -> None:
     """Salvage knows where they are made; a store that was compacted has them there as well."""
     path, rows = tmp_path / "broker.db", random_rows(random.Random(2))
     write_store(path, rows, without(rows, sorted(rows[Table.MESSAGE])[:100]))

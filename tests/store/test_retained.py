@@ -73,7 +73,7 @@ def test_the_last_message_of_a_topic_is_kept() -> None:
     assert (kept.size, budget.used) == (4, 4), "a shorter one gives bytes back"
 
 
-def test_delete() -> None:
+def test_delete_is_idempotent_and_releases_the_budget() -> None:
     kept, budget = store()
     kept.put(message("a"))
     kept.put(message("b"))
@@ -107,7 +107,7 @@ def test_what_is_stored_is_a_copy_without_cached_frames() -> None:
         ("c", ""),
     ],
 )
-def test_found_by_filter(topic_filter: str, expected: str) -> None:
+def test_messages_are_found_by_filter(topic_filter: str, expected: str) -> None:
     kept, _ = store()
     for name in ("a", "a/b", "a/b/c", "b", "$SYS/x"):
         kept.put(message(name))
@@ -117,7 +117,7 @@ def test_found_by_filter(topic_filter: str, expected: str) -> None:
 # ---- limits
 
 
-def test_the_limit_of_messages() -> None:
+def test_message_limit_refuses_new_topics_but_allows_replacement() -> None:
     kept, budget = store(messages=2)
     kept.put(message("a"))
     kept.put(message("b"))
@@ -131,7 +131,7 @@ def test_the_limit_of_messages() -> None:
     assert sorted(found(kept)) == ["a", "c"]
 
 
-def test_the_limit_of_bytes() -> None:
+def test_byte_limit_refuses_growth() -> None:
     kept, _ = store(size=6)
     kept.put(message("a", b"12"))
     kept.check_quota(message("b", b"12"))
@@ -146,7 +146,7 @@ def test_the_limit_of_bytes() -> None:
     assert kept.size == 5
 
 
-def test_the_byte_budget_of_the_process() -> None:
+def test_byte_budget_refuses_growth_but_allows_shrinking() -> None:
     kept, budget = store(budget=16)  # retained messages may grow up to three quarters of it
     budget.try_reserve(8)
     kept.put(message("a", b"123"))
@@ -205,7 +205,7 @@ def test_the_sweep_deletes_what_has_expired_and_gives_the_bytes_back() -> None:
         ([10.0, 10.0], False),
     ],
 )
-def test_the_deadline_of_the_last_message_counts(moves: list[float | None], alive_at_15: bool) -> None:
+def test_replacement_sets_the_expiry_time(moves: list[float | None], alive_at_15: bool) -> None:
     kept, budget = store()
     for when in moves:
         kept.put(message("a", expires_at=when))
@@ -270,7 +270,7 @@ def test_a_walk_takes_a_small_step_at_a_time(topic_filter: str, matches: int) ->
     assert count == matches
 
 
-def test_what_is_put_after_the_call_is_not_given() -> None:
+def test_walk_skips_messages_stored_after_it_began() -> None:
     kept, _ = store()
     for name in ("a", "b", "c"):
         kept.put(message(name))
@@ -281,7 +281,7 @@ def test_what_is_put_after_the_call_is_not_given() -> None:
     assert len(names(walk(kept, "#", 0))) == 4
 
 
-def test_changes_between_two_steps() -> None:
+def test_walk_skips_messages_changed_between_steps() -> None:
     kept, _ = store(messages=1000)
     for name in ("a", "b", "c", "d", "e"):
         kept.put(message(name))
@@ -297,7 +297,7 @@ def test_changes_between_two_steps() -> None:
     assert names(steps) == [rest[2]]
 
 
-def test_deleted_and_stored_again_is_newer() -> None:
+def test_walk_skips_a_message_deleted_and_stored_again() -> None:
     kept, _ = store()
     kept.put(message("a"))
     steps = walk(kept, "#", 0)

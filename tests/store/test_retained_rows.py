@@ -93,7 +93,7 @@ async def test_a_topic_keeps_its_row_while_it_has_a_message(bench: Bench) -> Non
 
 
 @with_bench()
-async def test_many_in_one_batch_cost_one_row(bench: Bench) -> None:
+async def test_replacements_in_one_batch_write_one_row(bench: Bench) -> None:
     kept = Kept(bench)
     for number in range(100):
         kept.put(b"%d" % number)
@@ -103,7 +103,7 @@ async def test_many_in_one_batch_cost_one_row(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_one_that_comes_and_goes_costs_nothing(bench: Bench) -> None:
+async def test_message_deleted_before_the_commit_is_not_written(bench: Bench) -> None:
     kept = Kept(bench)
     kept.put(b"x")
     kept.store.delete("t")
@@ -114,7 +114,9 @@ async def test_one_that_comes_and_goes_costs_nothing(bench: Bench) -> None:
 @pytest.mark.parametrize("before", [None, b"old"])
 @pytest.mark.parametrize("count", [1, 2, 3])
 @with_bench()
-async def test_refused_ones_leave_what_was_there(bench: Bench, count: int, before: bytes | None) -> None:
+async def test_refused_replacements_restore_the_previous_message(
+    bench: Bench, count: int, before: bytes | None
+) -> None:
     kept = Kept(bench)
     if before is not None:
         kept.put(before)
@@ -126,7 +128,7 @@ async def test_refused_ones_leave_what_was_there(bench: Bench, count: int, befor
 
 
 @with_bench()
-async def test_one_that_was_not_refused_stays(bench: Bench) -> None:
+async def test_qos_0_and_qos_2_messages_survive_a_failed_commit(bench: Bench) -> None:
     """QoS 0 has no promise to be taken back, and QoS 2 is owned."""
     for qos in (0, 2):
         kept = Kept(bench)
@@ -143,7 +145,7 @@ async def test_one_that_was_not_refused_stays(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_one_that_was_committed_stays(bench: Bench) -> None:
+async def test_failed_commit_restores_the_last_committed_message(bench: Bench) -> None:
     kept = Kept(bench)
     kept.put(b"old")
     await bench.quiet()
@@ -156,7 +158,7 @@ async def test_one_that_was_committed_stays(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_two_batches_that_fail_one_after_the_other(bench: Bench) -> None:
+async def test_two_failed_batches_restore_the_original_message(bench: Bench) -> None:
     kept = Kept(bench)
     kept.put(b"old")
     await bench.quiet()
@@ -174,7 +176,7 @@ async def test_two_batches_that_fail_one_after_the_other(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_one_that_was_deleted_meanwhile_does_not_come_back(bench: Bench) -> None:
+async def test_failed_commit_does_not_restore_a_deleted_message(bench: Bench) -> None:
     kept = Kept(bench)
     kept.put(b"old")
     await bench.quiet()
@@ -188,7 +190,7 @@ async def test_one_that_was_deleted_meanwhile_does_not_come_back(bench: Bench) -
 
 
 @with_bench()
-async def test_nothing_is_remembered_of_what_is_stored(bench: Bench) -> None:
+async def test_rollback_state_is_released_after_the_commit(bench: Bench) -> None:
     kept: Any = Kept(bench)
     for number in range(50):
         kept.put(b"x", topic_name=f"t/{number}")

@@ -36,21 +36,21 @@ def changed(table: Table, column: str, value: Any) -> Row:
 
 
 @pytest.mark.parametrize("table", Table)
-def test_a_row_that_a_broker_wrote(table: Table) -> None:
+def test_valid_row_has_no_problem(table: Table) -> None:
     assert find_row_problem(table, 1, SOUND[table]) == ""
     assert find_row_problem(table, LAST_ID, SOUND[table]) == ""
 
 
 @pytest.mark.parametrize("table", Table)
 @pytest.mark.parametrize("number", [0, -1, LAST_ID + 1, (1 << 63) - 1])
-def test_an_identifier_that_leaves_no_room_for_others(table: Table, number: int) -> None:
+def test_identifier_out_of_range_is_a_problem(table: Table, number: int) -> None:
     assert "identifier" in find_row_problem(table, number, SOUND[table])
 
 
 @pytest.mark.parametrize(
     ("table", "column"), [(table, column) for table in Table for column in column_names(table)], ids=str
 )
-def test_every_cell_has_one_type(table: Table, column: str) -> None:
+def test_cell_of_the_wrong_type_is_a_problem(table: Table, column: str) -> None:
     right = dict(zip(column_names(table), (*SOUND[table].blobs, *SOUND[table].values), strict=True))[column]
     for wrong in ("x\0y", b"\xff", 1 << 63, -1, 0.5, float("inf"), float("nan")):
         if type(wrong) is not type(right) or isinstance(wrong, int | float):
@@ -83,7 +83,7 @@ def test_every_cell_has_one_type(table: Table, column: str) -> None:
         pytest.param(Table.HELD, "packet_id", 65536, id="packet identifier too large"),
     ],
 )
-def test_what_no_broker_has_written(table: Table, column: str, value: Any) -> None:
+def test_impossible_value_is_a_problem(table: Table, column: str, value: Any) -> None:
     assert find_row_problem(table, 1, changed(table, column, value))
 
 

@@ -50,7 +50,7 @@ def test_a_good_store_is_copied(fixed: Path, new: Path) -> None:
     store.close()
 
 
-def test_a_file_that_is_there_already_stays(fixed: Path, new: Path) -> None:
+def test_existing_target_is_not_overwritten(fixed: Path, new: Path) -> None:
     new.write_bytes(b"precious")
     with pytest.raises(StoreError, match=r"new\.db: already exists"):
         salvage(str(fixed), str(new))
@@ -60,12 +60,14 @@ def test_a_file_that_is_there_already_stays(fixed: Path, new: Path) -> None:
     assert found_in(fixed) == as_found(FIXED)
 
 
-def test_a_place_where_no_file_can_be(fixed: Path, tmp_path: Path) -> None:
+def test_missing_target_folder_is_reported(fixed: Path, tmp_path: Path) -> None:
     with pytest.raises(StoreError, match=r"nowhere/new\.db: No such file"):
         salvage(str(fixed), str(tmp_path / "nowhere" / "new.db"))
 
 
-def test_a_disk_that_is_full(fixed: Path, new: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_reported_and_leaves_no_partial_file(
+    fixed: Path, new: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Nothing half done is left."""
 
     def small(path: str, mode: str = "rwc") -> sqlite3.Connection:
@@ -141,7 +143,7 @@ def untouched(places: Places, whole: Found, spoilt: set[int]) -> Found:
 
 @pytest.mark.full
 @pytest.mark.parametrize("part", range(4))
-def test_any_page_that_is_lost_costs_what_is_on_it(
+def test_damaged_page_loses_only_its_own_rows(
     large: tuple[Path, Found], places: Places, tmp_path: Path, part: int
 ) -> None:
     """Every fourth page of the file, one after the other: verify finds it if it costs a row."""
@@ -165,7 +167,7 @@ def unsound(path: Path) -> bool:
         return "damaged" in str(error)
 
 
-def test_below_a_root_that_is_lost_everything_is_found(large: tuple[Path, Found], tmp_path: Path) -> None:
+def test_all_rows_below_a_damaged_root_are_recovered(large: tuple[Path, Found], tmp_path: Path) -> None:
     """Deleted rows stand on free pages, and stay there."""
     source, whole = large
     with closing(sqlite3.connect(source)) as db:
@@ -190,7 +192,9 @@ def root_of(path: Path, name: str) -> int:
     return int(found[0])
 
 
-def test_a_border_that_is_wrong(large: tuple[Path, Found], tmp_path: Path, new: Path) -> None:
+def test_wrong_key_in_an_interior_page_loses_no_rows(
+    large: tuple[Path, Found], tmp_path: Path, new: Path
+) -> None:
     """A page that has its rows, but is said to have others, has them still."""
     source, whole = large
     for name in ("message", "delivery"):
@@ -208,7 +212,7 @@ def test_a_border_that_is_wrong(large: tuple[Path, Found], tmp_path: Path, new: 
 
 
 @pytest.mark.parametrize("to", ["another row's", "its own", "nowhere"])
-def test_a_long_row_that_goes_on_elsewhere(
+def test_row_with_a_wrong_overflow_pointer_is_left_out(
     large: tuple[Path, Found], places: Places, tmp_path: Path, new: Path, to: str
 ) -> None:
     """It is lost rather than taken with what belongs to another."""
@@ -256,7 +260,7 @@ def emptied(tmp_path: Path) -> tuple[Path, Found, list[int]]:
     return path, found_in(path), stale
 
 
-def test_what_is_deleted_does_not_come_back(emptied: tuple[Path, Found, list[int]], new: Path) -> None:
+def test_deleted_rows_are_not_recovered(emptied: tuple[Path, Found, list[int]], new: Path) -> None:
     """Nobody knows which pages are free, and there is a gap: others than what is missing is not taken."""
     path, whole, _ = emptied
     data = bytearray(path.read_bytes())
@@ -270,7 +274,9 @@ def test_what_is_deleted_does_not_come_back(emptied: tuple[Path, Found, list[int
     assert ("delivery", 10) in found_in(new)
 
 
-def test_a_page_that_leads_to_a_free_one(emptied: tuple[Path, Found, list[int]], new: Path) -> None:
+def test_pointer_to_a_free_page_recovers_no_stale_rows(
+    emptied: tuple[Path, Found, list[int]], new: Path
+) -> None:
     """What stands there was deleted; what should stand there is found elsewhere."""
     path, whole, stale = emptied
     data = bytearray(path.read_bytes())
@@ -284,7 +290,9 @@ def test_a_page_that_leads_to_a_free_one(emptied: tuple[Path, Found, list[int]],
         new.unlink()
 
 
-def test_several_roots_and_the_first_page(large: tuple[Path, Found], tmp_path: Path, new: Path) -> None:
+def test_rows_are_recovered_without_page_1_and_several_roots(
+    large: tuple[Path, Found], tmp_path: Path, new: Path
+) -> None:
     """Without page 1 nobody knows which pages are free: what was deleted may come back with its own."""
     source, whole = large
     path = Path(shutil.copy(source, tmp_path / "broker.db"))
@@ -301,7 +309,7 @@ def test_several_roots_and_the_first_page(large: tuple[Path, Found], tmp_path: P
     assert done.lost, "nobody can be sure"
 
 
-def test_lost_root_in_a_file_without_pointer_maps(large, tmp_path, new):
+def test_lost_root_is_recovered_in_a_file_without_pointer_maps(large, tmp_path, new):
     source, whole = large
     path = Path(shutil.copy(source, tmp_path / "broker.db"))
     with closing(sqlite3.connect(path)) as db:
@@ -322,7 +330,7 @@ def test_without_page_1_nothing_is_lost(large: tuple[Path, Found], tmp_path: Pat
         new.unlink()
 
 
-def test_without_the_clock_it_begins_anew(fixed: Path, new: Path) -> None:
+def test_lost_clock_is_reported_and_reset(fixed: Path, new: Path) -> None:
     spoil(fixed, 3, random.Random(1))
     done = salvage(str(fixed), str(new))
     assert [line for line in done.lost if "clock" in line] == done.lost != []
@@ -333,7 +341,7 @@ def test_without_the_clock_it_begins_anew(fixed: Path, new: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_any_bytes_that_are_lost(
+def test_random_damage_loses_no_rows_of_intact_pages(
     large: tuple[Path, Found], places: Places, tmp_path: Path, new: Path, seed: int
 ) -> None:
     """Some at a time, anywhere, header and all: what stands on pages that nobody touched is found."""
@@ -354,7 +362,7 @@ def test_any_bytes_that_are_lost(
 
 
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
-def test_the_end_of_the_file_is_lost(
+def test_truncated_file_is_salvaged_and_reported(
     large: tuple[Path, Found], tmp_path: Path, new: Path, share: float
 ) -> None:
     source, whole = large
@@ -366,7 +374,7 @@ def test_the_end_of_the_file_is_lost(
     assert unsound(path)
 
 
-def test_a_file_of_nothing(tmp_path: Path, new: Path) -> None:
+def test_empty_or_zeroed_file_gives_an_empty_store(tmp_path: Path, new: Path) -> None:
     for data in (b"", b"\0" * 100_000):
         path = tmp_path / "broker.db"
         path.write_bytes(data)
@@ -397,7 +405,7 @@ def killed(tmp_path: Path) -> tuple[Path, Found]:
     return tmp_path / "killed" / "broker.db", found_in(source)
 
 
-def test_the_wal_counts(killed: tuple[Path, Found], new: Path) -> None:
+def test_commits_in_the_wal_are_salvaged(killed: tuple[Path, Found], new: Path) -> None:
     path, whole = killed
     before = snapshot(path)
     done = check(path, new, whole)
@@ -406,14 +414,14 @@ def test_the_wal_counts(killed: tuple[Path, Found], new: Path) -> None:
     assert snapshot(path) == before
 
 
-def test_the_wal_mends_what_is_damaged_below_it(killed: tuple[Path, Found], new: Path) -> None:
+def test_wal_pages_replace_damaged_pages_of_the_file(killed: tuple[Path, Found], new: Path) -> None:
     path, whole = killed
     path.write_bytes(random.Random(1).randbytes(path.stat().st_size))
     check(path, new, whole)
     assert found_in(new) == whole
 
 
-def test_a_wal_that_is_cut_off(killed: tuple[Path, Found], new: Path) -> None:
+def test_truncated_wal_is_salvaged_up_to_its_last_whole_commit(killed: tuple[Path, Found], new: Path) -> None:
     path, _ = killed
     wal = Path(f"{path}-wal")
     os.truncate(wal, wal.stat().st_size - 1)
@@ -427,7 +435,7 @@ def test_a_wal_that_is_cut_off(killed: tuple[Path, Found], new: Path) -> None:
 # ---- a disk that cannot read
 
 
-def test_pages_that_the_disk_cannot_read(
+def test_pages_with_read_errors_are_skipped(
     large: tuple[Path, Found], tmp_path: Path, new: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source, whole = large

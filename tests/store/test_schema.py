@@ -36,13 +36,13 @@ def test_salvage_can_tell_tables_apart_by_column_types() -> None:
 
 
 @pytest.mark.parametrize("table", Table)
-def test_blobs_come_first(table: Table) -> None:
+def test_blob_columns_come_first(table: Table) -> None:
     blobs, plain = COLUMNS[table]
     assert all(column.endswith(" BLOB") for column in blobs)
     assert not any(column.endswith(" BLOB") for column in plain)
 
 
-def test_the_statements_make_them() -> None:
+def test_create_statements_match_the_declared_columns() -> None:
     with closing(sqlite3.connect(":memory:")) as db:
         for statement in create_statements():
             db.execute(statement)
@@ -78,7 +78,7 @@ messages = st.builds(
 )
 
 
-def test_all_properties_that_travel_are_tried() -> None:
+def test_test_values_cover_every_stored_property() -> None:
     travelling = {row.name for row in PROPERTIES if Place.PUBLISH in row.where}
     assert travelling == {*values, "topic_alias", "subscription_identifier"}
 
@@ -93,7 +93,7 @@ def test_a_message_comes_back_as_it_was(message: Message, offset: float) -> None
 
 
 @pytest.mark.parametrize("block", ["ff", "11 00000001", "03 00ff 61", "01 02 01 03"])
-def test_properties_that_make_no_sense(block: str) -> None:
+def test_invalid_stored_properties_raise(block: str) -> None:
     row = Row(("a", 0, 0, "", None), (b"", bytes.fromhex(block)))
     with pytest.raises((MqttError, ValueError)):
         message_of(row, 0.0)
@@ -113,19 +113,19 @@ def tables_in(text: str) -> dict[str, list[list[str]]]:
 
 
 @pytest.mark.parametrize("table", Table)
-def test_the_document_has_its_columns(table: Table) -> None:
+def test_format_document_lists_every_column(table: Table) -> None:
     rows = tables_in(DOCUMENT)[table.name.lower()]
     assert [(row[0].strip("`"), row[1]) for row in rows] == declared(table)
     assert all(len(row) == 3 and row[2] for row in rows[1:])
 
 
-def test_the_document_has_the_marks_of_a_file() -> None:
+def test_format_document_gives_the_version_and_application_id() -> None:
     assert f"Version {schema.FORMAT}." in DOCUMENT
     assert f"`PRAGMA application_id` is {schema.APPLICATION_ID:#x}" in DOCUMENT
     assert f"version of the format, {schema.FORMAT}." in DOCUMENT
 
 
-def test_the_document_has_the_keys_of_meta() -> None:
+def test_format_document_lists_the_meta_keys() -> None:
     keys = {key for row in tables_in(DOCUMENT)["meta"] for key in re.findall(r"`(\w+)`", row[0])}
     folder = Path(schema.__file__).parent
     program = (folder / "sqlite.py").read_text() + (folder / "statements.py").read_text()
@@ -134,7 +134,7 @@ def test_the_document_has_the_keys_of_meta() -> None:
     assert all(f"'{key}'" in program or f'"{key}"' in program for key in keys)
 
 
-def test_the_document_has_the_states() -> None:
+def test_format_document_lists_the_delivery_states() -> None:
     (row,) = [row for row in tables_in(DOCUMENT)["delivery"] if row[0] == "`state`"]
     told = {int(number): words for number, words in re.findall(r"(\d) ([a-zA-Z ]+)", row[2])}
     assert {number: words.split()[-1].upper() for number, words in told.items()} == {

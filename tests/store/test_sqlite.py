@@ -50,7 +50,7 @@ def test_a_clean_stop_leaves_the_file_its_lock_and_its_reserve(path: Path) -> No
     }
 
 
-def test_the_clock_is_given_as_it_was_noted_last(path: Path) -> None:
+def test_open_returns_the_last_recorded_clock(path: Path) -> None:
     with opened(path) as store:
         put(store, clock=StoreClock(1.25, 2.5))
         put(store, 2, clock=StoreClock(3.25, 1_700_000_000.123456))
@@ -60,7 +60,7 @@ def test_the_clock_is_given_as_it_was_noted_last(path: Path) -> None:
     store.close()
 
 
-def test_no_clock_was_noted_yet(path: Path) -> None:
+def test_open_returns_none_without_a_recorded_clock(path: Path) -> None:
     with opened(path):
         pass
     store = SqliteStore(str(path))
@@ -68,12 +68,12 @@ def test_no_clock_was_noted_yet(path: Path) -> None:
     store.close()
 
 
-def test_the_program_is_noted(path: Path) -> None:
+def test_program_version_is_recorded(path: Path) -> None:
     with opened(path, Fsync.NORMAL, "pybroker 7"), closing(sqlite3.connect(path)) as db:
         assert sqlite.read_meta(db)["program"] == "pybroker 7"
 
 
-def test_names_that_a_uri_would_read_otherwise(tmp_path: Path) -> None:
+def test_file_name_can_contain_uri_characters(tmp_path: Path) -> None:
     for name in ("a b", "a?mode=ro", "a#b", "a%20b", "ü☀", "a&b"):
         with opened(tmp_path / name) as store:
             put(store)
@@ -90,7 +90,7 @@ def test_names_that_a_uri_would_read_otherwise(tmp_path: Path) -> None:
         (lambda path: path.with_name("broker.db-lock").mkdir(), "cannot be opened: Is a directory"),
     ],
 )
-def test_what_is_no_store(path: Path, make: Any, words: str) -> None:
+def test_path_that_is_not_a_store_is_refused_and_unchanged(path: Path, make: Any, words: str) -> None:
     make(path)
     before = path.read_bytes() if path.is_file() else b""
     with pytest.raises(StoreError, match=f"{re.escape(str(path))}.*{words}"):
@@ -98,7 +98,7 @@ def test_what_is_no_store(path: Path, make: Any, words: str) -> None:
     assert (path.read_bytes() if path.is_file() else b"") == before
 
 
-def test_no_such_folder(tmp_path: Path) -> None:
+def test_missing_folder_is_reported(tmp_path: Path) -> None:
     with pytest.raises(StoreError, match=r"No such file or directory .*; choose a file in a folder that"):
         SqliteStore(str(tmp_path / "nowhere" / "broker.db")).open()
 
@@ -122,7 +122,7 @@ def test_an_empty_file_is_a_new_store(path: Path) -> None:
     assert numbers(path) == [1]
 
 
-def test_a_first_start_that_was_cut_off(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_opens_after_an_interrupted_first_start(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Between the header in WAL mode and the tables."""
     monkeypatch.setattr(sqlite, "create_statements", lambda: ["CREATE TABLE one (a)", "NO STATEMENT"])
     with pytest.raises(StoreError):
@@ -169,7 +169,7 @@ def test_after_a_clean_stop_a_small_file_is_checked(
         assert len(checks) == looked
 
 
-def test_after_another_stop_everything_is_checked(
+def test_unclean_stop_triggers_a_full_check(
     path: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with opened(path) as store:
@@ -215,7 +215,7 @@ def test_damage_after_a_clean_stop_is_found(path: Path, monkeypatch: pytest.Monk
         list(store.read(Table.MESSAGE))
 
 
-def test_a_text_that_is_none_is_damage(path: Path) -> None:
+def test_invalid_utf_8_is_reported_as_damage(path: Path) -> None:
     write_fixed(path)
     with closing(sqlite3.connect(path)) as db:
         db.execute("UPDATE session SET client_id = CAST(x'ff' AS TEXT)")
@@ -251,7 +251,7 @@ changes = st.fixed_dictionaries(
 
 @given(st.lists(changes, min_size=1, max_size=4))
 @settings(max_examples=examples(60))
-def test_what_is_read_is_what_was_written(batches: list[dict[Table, dict[int, Row | None]]]) -> None:
+def test_written_rows_are_read_back_unchanged(batches: list[dict[Table, dict[int, Row | None]]]) -> None:
     expected: dict[Table, dict[int, Row]] = {table: {} for table in Table}
     with tempfile.TemporaryDirectory() as folder:
         with opened(Path(folder) / "broker.db") as store:
@@ -272,7 +272,7 @@ def test_what_is_read_is_what_was_written(batches: list[dict[Table, dict[int, Ro
     ["", "1", "1.0", "null", "true", '"', "\\", "\\u0000", "'; DROP TABLE session; --", "[1]", "{}",
      "a\nb\t\x01\x7f", "\ufeff\uffff\U0010ffff", "e\u0301", "ﬀ", "😀" * 100, "x" * 65_535],
 )  # fmt: skip
-def test_odd_strings(path: Path, text: str) -> None:
+def test_unusual_strings_round_trip(path: Path, text: str) -> None:
     with opened(path) as store:
         store.write(Batch(1, rows={Table.MESSAGE: {1: Row((text, 1, 0, text, None), (text.encode(), b""))}}))
         ((_, row),) = store.read(Table.MESSAGE)
@@ -280,7 +280,7 @@ def test_odd_strings(path: Path, text: str) -> None:
 
 
 @pytest.mark.parametrize("blobs", [(b"", b""), (b"", b"p"), (b"p", b""), (b"\0", b"\0\0")])
-def test_an_empty_blob_is_not_nothing(path: Path, blobs: tuple[bytes, bytes]) -> None:
+def test_empty_blobs_round_trip(path: Path, blobs: tuple[bytes, bytes]) -> None:
     with opened(path) as store:
         put(store, 1, Row(("a", 1, 0, "", None), blobs))
         ((_, row),) = store.read(Table.MESSAGE)
@@ -288,14 +288,14 @@ def test_an_empty_blob_is_not_nothing(path: Path, blobs: tuple[bytes, bytes]) ->
 
 
 @pytest.mark.parametrize("number", [1, 0, 2**31, 2**53 + 1, 2**63 - 1, -1, -(2**53) - 1])
-def test_integers(path: Path, number: int) -> None:
+def test_integers_round_trip(path: Path, number: int) -> None:
     with opened(path) as store:
         store.write(Batch(1, rows={Table.HELD: {5: Row((number, 1, number))}}))
         assert list(store.read(Table.HELD)) == [(5, Row((number, 1, number)))]
 
 
 @pytest.mark.parametrize("seconds", [0.0, 1.0, 0.1, 1e-6, 1_700_000_000.123456, 2.0**53, 4e9 + 1e-6])
-def test_times(path: Path, seconds: float) -> None:
+def test_times_round_trip_as_floats(path: Path, seconds: float) -> None:
     with opened(path) as store:
         put(store, 1, Row(("a", 1, 0, "", seconds), (b"", b"")), clock=StoreClock(seconds, seconds))
         ((_, row),) = store.read(Table.MESSAGE)
@@ -319,7 +319,7 @@ def test_a_batch_may_be_larger_than_one_statement(path: Path, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 4, 5, 6, 7, 97, 383, 384, 511, 512, 513, 1000, 1025])
-def test_any_number_of_rows(path: Path, count: int) -> None:
+def test_batch_of_any_size_is_written_and_deleted_exactly(path: Path, count: int) -> None:
     """Statements are made for powers of two: what does not fill one leaves no rows behind."""
     rows = {number: message(f"{number}") for number in range(1, count + 1)}
     held = {number: Row((number, 1, number)) for number in rows}
@@ -349,7 +349,7 @@ def test_a_batch_that_fails_leaves_nothing(path: Path, monkeypatch: pytest.Monke
     assert repair.verify(str(path)).facts
 
 
-def test_reading_sees_one_moment(path: Path) -> None:
+def test_read_is_a_consistent_snapshot(path: Path) -> None:
     with opened(path) as store:
         for number in range(1, 300):
             put(store, number, message("x" * 100))
@@ -360,7 +360,7 @@ def test_reading_sees_one_moment(path: Path) -> None:
         assert sum(1 for _ in store.read(Table.MESSAGE)) == 99
 
 
-def test_writing_is_for_another_thread(path: Path) -> None:
+def test_another_thread_can_write(path: Path) -> None:
     with opened(path) as store:
         thread = threading.Thread(target=put, args=(store,))
         thread.start()
@@ -382,7 +382,7 @@ def test_writing_is_for_another_thread(path: Path) -> None:
         (Fsync.NEVER, Fsync.ALWAYS, 2),
     ],
 )
-def test_the_level_of_each_batch(path: Path, lowest: Fsync, asked: Fsync, level: int) -> None:
+def test_each_batch_sets_its_own_fsync_level(path: Path, lowest: Fsync, asked: Fsync, level: int) -> None:
     with opened(path, lowest) as store:
         for fsync in (Fsync.NEVER, asked, Fsync.ALWAYS, asked):
             put(store, fsync=fsync)
@@ -471,7 +471,9 @@ def test_rewritten_pages_do_not_hasten_a_checkpoint(path: Path, stride: int, is_
 
 
 @pytest.mark.parametrize("step", [1, 2, 64, 1000], ids=lambda step: f"every {step}")
-def test_what_the_wal_grows_by_is_about_right(path: Path, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
+def test_wal_growth_estimate_is_close_to_the_real_size(
+    path: Path, monkeypatch: pytest.MonkeyPatch, step: int
+) -> None:
     """Rows that are near to each other share pages; those that are far apart do not."""
     monkeypatch.setattr(sqlite, "CHECKPOINT_PAGES", 1 << 30)
     with opened(path) as store:
@@ -506,14 +508,14 @@ def test_full_is_told_from_other_errors(path: Path) -> None:
 
 
 @pytest.mark.usefixtures("full_volume")
-def test_a_stop_while_it_cannot_be_written_is_no_clean_one(path: Path) -> None:
+def test_stop_after_a_failed_write_is_marked_unclean(path: Path) -> None:
     with opened(path) as store, pytest.raises(StoreError):
         put(store, 1, message("x" * 5_000_000))
     with closing(sqlite3.connect(path)) as db:
         assert sqlite.read_meta(db)["clean"] == 0
 
 
-def test_another_program_that_writes(path: Path) -> None:
+def test_write_lock_of_another_program_is_reported(path: Path) -> None:
     with opened(path) as store, closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
         with pytest.raises(StoreError, match="locked by another program; close that") as caught:
@@ -524,7 +526,7 @@ def test_another_program_that_writes(path: Path) -> None:
         assert [number for number, _ in store.read(Table.MESSAGE)] == [1]
 
 
-def test_a_file_that_may_not_be_written(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_only_file_is_reported(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As it is for whoever is not root."""
     write_fixed(path)
     monkeypatch.setattr(sqlite.os, "open", os.open)
@@ -534,7 +536,7 @@ def test_a_file_that_may_not_be_written(path: Path, monkeypatch: pytest.MonkeyPa
         SqliteStore(str(path)).open()
 
 
-def test_closing_twice_and_without_opening(path: Path) -> None:
+def test_close_is_safe_twice_and_before_open(path: Path) -> None:
     store = SqliteStore(str(path))
     store.close()
     store.open()
@@ -544,6 +546,6 @@ def test_closing_twice_and_without_opening(path: Path) -> None:
         put(store)
 
 
-def test_the_fixed_store_is_what_it_says(path: Path) -> None:
+def test_sample_store_contains_its_declared_rows(path: Path) -> None:
     write_fixed(path)
     assert found_in(path) == as_found(FIXED)

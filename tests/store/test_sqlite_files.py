@@ -43,7 +43,7 @@ def test_the_files_are_for_their_owner_alone(path: Path) -> None:
 # ---- the lock
 
 
-def test_a_second_one_is_told_who_has_it(path: Path) -> None:
+def test_second_open_names_the_process_that_holds_the_lock(path: Path) -> None:
     with opened(path) as store:
         with pytest.raises(StoreError, match=rf"in use by process {os.getpid()}; stop it, or"):
             SqliteStore(str(path)).open()
@@ -66,7 +66,9 @@ else:
 """
 
 
-def test_a_second_process(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_excludes_other_processes_until_its_holder_ends(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     command = [sys.executable, "-c", OPEN_IT, str(path)]
     with opened(path):
         ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=WAIT)
@@ -97,7 +99,7 @@ def test_a_process_that_is_just_ending_is_waited_for(path: Path, monkeypatch: py
     assert path.exists()
 
 
-def test_a_link_has_the_lock_of_what_it_leads_to(
+def test_symlink_shares_the_lock_of_its_target(
     path: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "elsewhere").mkdir()
@@ -126,7 +128,7 @@ def remove(path: Path, *names: str) -> None:
     ids=lambda names: ",".join(names) or "db",
 )
 @pytest.mark.parametrize("noted", [True, False], ids=["with the clock", "at once"])
-def test_what_is_removed_is_there_again_before_the_commit_is_reported(
+def test_removed_files_are_restored_before_the_commit_is_reported(
     path: Path, tmp_path: Path, names: tuple[str, ...], noted: bool
 ) -> None:
     with opened(path) as store:
@@ -147,7 +149,7 @@ def test_what_is_removed_is_there_again_before_the_commit_is_reported(
     assert {file.name for file in path.parent.glob("broker.db?*")} == {"broker.db-lock", "broker.db-reserve"}
 
 
-def test_it_is_removed_again_and_again(path: Path, tmp_path: Path) -> None:
+def test_store_survives_repeated_removal_of_its_files(path: Path, tmp_path: Path) -> None:
     with opened(path) as store:
         for number in range(1, 6):
             put(store, number, clock=CLOCK)
@@ -166,7 +168,7 @@ def test_a_copy_that_was_left_half_done_is_thrown_away(path: Path) -> None:
     assert not Path(f"{path}-pybroker-tmp").exists()
 
 
-def test_a_file_that_takes_its_place_is_not_written_to(path: Path, tmp_path: Path) -> None:
+def test_file_that_replaces_the_store_is_not_overwritten(path: Path, tmp_path: Path) -> None:
     with opened(path) as store:
         put(store, 1)
         path.rename(tmp_path / "mine")
@@ -183,7 +185,7 @@ def test_a_file_that_takes_its_place_is_not_written_to(path: Path, tmp_path: Pat
     assert numbers(path)[-1] == 3
 
 
-def test_a_lock_that_somebody_else_has_taken_meanwhile(path: Path) -> None:
+def test_write_fails_while_another_broker_holds_a_recreated_lock(path: Path) -> None:
     """Its file was removed, and another broker made a new one: there must not be two that write."""
     with opened(path) as store:
         put(store, 1)
@@ -197,7 +199,7 @@ def test_a_lock_that_somebody_else_has_taken_meanwhile(path: Path) -> None:
             SqliteStore(str(path)).open()
 
 
-def test_a_folder_that_is_gone(tmp_path: Path) -> None:
+def test_write_fails_until_a_removed_folder_is_back(tmp_path: Path) -> None:
     folder = tmp_path / "data"
     folder.mkdir()
     with opened(folder / "broker.db") as store:

@@ -38,7 +38,7 @@ from broker.transport.address import Address, parse_address
         ("unix:here.sock", Address(scheme="unix", path="here.sock")),
     ],
 )
-def test_good_addresses(url: str, address: Address) -> None:
+def test_valid_addresses_are_parsed(url: str, address: Address) -> None:
     assert parse_address(url) == address
     assert parse_address(str(address)) == address
 
@@ -67,7 +67,7 @@ def test_good_addresses(url: str, address: Address) -> None:
         ("unix:/" + "a" * 107, "at most 107 bytes"),
     ],
 )
-def test_bad_addresses(url: str, way_out: str) -> None:
+def test_invalid_addresses_are_rejected(url: str, way_out: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_address(url)
     assert repr(url) in str(caught.value)
@@ -84,7 +84,7 @@ def test_bad_addresses(url: str, way_out: str) -> None:
         ("unix:/s", False, False),
     ],
 )
-def test_what_a_scheme_means(url: str, encrypted: bool, websocket: bool) -> None:
+def test_scheme_selects_tls_and_websocket(url: str, encrypted: bool, websocket: bool) -> None:
     address = parse_address(url)
     assert (address.encrypted, address.websocket) == (encrypted, websocket)
 

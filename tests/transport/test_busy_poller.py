@@ -67,14 +67,14 @@ class World:
         raise AssertionError("it never looks")
 
 
-def test_who_never_slept_shortly_never_looks() -> None:
+def test_polling_never_starts_without_short_sleeps() -> None:
     world = World()
     assert not any(world.answer(after) for after in repeat(SHORT_SLEEP_SECONDS * 1.01, 5 * MIN_TRIAL_GAP))
     assert world.looked == 0
 
 
 @pytest.mark.parametrize(("lasts", "cores"), [(0.0, 2), (LASTS, 1), (LASTS, None)])
-def test_it_is_off_at_0_and_where_nobody_else_could_run(
+def test_polling_is_off_at_zero_or_on_a_single_core(
     lasts: float, cores: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "cpu_count", lambda: cores)
@@ -83,7 +83,7 @@ def test_it_is_off_at_0_and_where_nobody_else_could_run(
     assert world.looked == 0
 
 
-def test_after_some_short_sleeps_it_looks_and_goes_on_while_that_pays() -> None:
+def test_polling_starts_after_short_sleeps_and_continues_while_it_succeeds() -> None:
     world = World()
     assert world.until_trial(LASTS / 2) == MIN_TRIAL_GAP
     slept = world.sleeps
@@ -91,7 +91,7 @@ def test_after_some_short_sleeps_it_looks_and_goes_on_while_that_pays() -> None:
     assert world.sleeps == slept
 
 
-def test_who_slept_because_we_did_is_late_once() -> None:
+def test_trial_allows_for_a_late_first_reply() -> None:
     """As long as we sleep others fall asleep, too: the first answer takes longer than those behind it."""
     world = World()
     for _ in range(MIN_TRIAL_GAP):
@@ -100,7 +100,7 @@ def test_who_slept_because_we_did_is_late_once() -> None:
     assert all(world.answer(LASTS / 2, anew=True) for _ in range(100))
 
 
-def test_what_never_comes_in_time_is_given_up() -> None:
+def test_polling_stops_if_replies_are_always_late() -> None:
     world = World()
     world.until_trial(SHORT_SLEEP_SECONDS * 0.9)
     looked = world.looked
@@ -112,7 +112,7 @@ def test_what_never_comes_in_time_is_given_up() -> None:
     assert world.looked == before
 
 
-def test_trials_in_vain_are_ever_rarer_until_one_pays() -> None:
+def test_failed_trials_back_off_until_one_succeeds() -> None:
     world, pauses = World(), list[int]()
     for _ in range(10):
         pauses.append(world.until_trial(SHORT_SLEEP_SECONDS * 0.9))
@@ -127,7 +127,7 @@ def test_trials_in_vain_are_ever_rarer_until_one_pays() -> None:
     assert world.until_trial(SHORT_SLEEP_SECONDS * 0.9) < 2 * MIN_TRIAL_GAP
 
 
-def test_who_is_sure_bears_with_a_few_that_are_late() -> None:
+def test_established_polling_tolerates_a_few_late_replies() -> None:
     world = World()
     world.until_trial(LASTS / 2)
     assert all(world.answer(LASTS / 2, anew=True) for _ in range(2 * MAX_CREDIT))
@@ -139,7 +139,7 @@ def test_who_is_sure_bears_with_a_few_that_are_late() -> None:
     assert world.looked - before == pytest.approx(LASTS, rel=0.1)
 
 
-def test_nobody_is_ever_more_than_sure() -> None:
+def test_polling_credit_is_capped() -> None:
     world = World()
     world.until_trial(LASTS / 2)
     for _ in range(100 * MAX_CREDIT):
@@ -152,7 +152,7 @@ def test_nobody_is_ever_more_than_sure() -> None:
 
 
 @pytest.mark.parametrize("lasts", [0.0, 30e-6])
-def test_the_setting_says_for_how_long(lasts: float) -> None:
+def test_stay_awake_sets_the_polling_time(lasts: float) -> None:
     broker, world = Broker(Config(capacity=Capacity(stay_awake=lasts))), World()
     world.poller = broker._mqtt_server.loop_iteration.busy_poller
     world.poller._monotonic = lambda: world.now  # with the real clock, any short pause would end the polling
@@ -169,7 +169,7 @@ def gaps(pattern: list[float]) -> Iterator[float]:
 
 @settings(deadline=None, max_examples=30)
 @given(pattern=st.lists(st.floats(2.1 * LASTS, 5 * SHORT_SLEEP_SECONDS), min_size=1, max_size=6))
-def test_where_it_is_in_vain_it_takes_next_to_no_time(pattern: list[float]) -> None:
+def test_useless_polling_takes_at_most_one_percent_of_the_time(pattern: list[float]) -> None:
     world, come = World(), gaps(pattern)
     for _ in range(2 * MAX_TRIAL_GAP):
         world.answer(next(come))
@@ -179,7 +179,7 @@ def test_where_it_is_in_vain_it_takes_next_to_no_time(pattern: list[float]) -> N
     assert world.looked <= 0.01 * (world.now - begun)
 
 
-def test_all_else_in_the_loop_has_its_turn_after_a_while() -> None:
+def test_polling_yields_to_the_loop_after_its_time_limit() -> None:
     world = World()
     world.until_trial(LASTS / 2)
     for _ in range(3):
@@ -189,7 +189,7 @@ def test_all_else_in_the_loop_has_its_turn_after_a_while() -> None:
         assert world.now - begun >= MAX_POLLING_SECONDS
 
 
-def test_it_gives_what_was_found_and_nothing_else() -> None:
+def test_inactive_poller_returns_nothing_without_polling() -> None:
     poller, now = BusyPoller(LASTS, iter(range(1000)).__next__), list[int]()
     assert list(poller.poll(lambda: now)) == [], "nobody is asked: it may sleep"
 

@@ -30,7 +30,7 @@ def count() -> dict[str, int]:
 @pytest.mark.parametrize("engine", ["epoll", "asyncio"])
 @pytest.mark.parametrize("scheme", BEGINNINGS)
 @run_async
-async def test_a_reset_leaves_no_circles(scheme: str, engine: str) -> None:
+async def test_reset_leaves_no_reference_cycles(scheme: str, engine: str) -> None:
     config = Config(transport=Transport(engine=engine))  # type: ignore[arg-type]
     async with Broker(config, listen=f"{scheme}://127.0.0.1:0") as broker:
         host, port = broker.addresses[0].split("/")[2].rsplit(":", 1)

@@ -54,7 +54,7 @@ def reset(sock: socket.socket) -> None:
 
 @pytest.mark.parametrize(("engine", "kind"), [("epoll", EpollConnection), ("asyncio", TcpConnection)])
 @run
-async def test_the_engine_is_chosen(engine: str, kind: type) -> None:
+async def test_engine_setting_selects_the_connection_class(engine: str, kind: type) -> None:
     for name in (engine, "auto") if kind is EpollConnection else (engine,):
         async with serving(engine=name) as server:
             connection, sock = await server.pair()
@@ -62,7 +62,7 @@ async def test_the_engine_is_chosen(engine: str, kind: type) -> None:
             assert type(connection) is kind
 
 
-def test_a_system_without_epoll(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_epoll_setting_is_refused_on_a_system_without_epoll(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(select, "epoll")
     with pytest.raises(ConfigError, match="this system has no epoll; choose auto or asyncio"):
         listen("tcp://127.0.0.1:0", TransportOptions(engine="epoll"), Connection.abort)
@@ -70,7 +70,7 @@ def test_a_system_without_epoll(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @run
-async def test_what_the_peer_said_before_it_went_is_read_though_a_write_failed() -> None:
+async def test_received_bytes_can_be_read_after_a_failed_write() -> None:
     async with serving(engine="epoll") as server:
         connection, sock = await server.pair()
         await send(sock, b"last words")
@@ -87,7 +87,7 @@ async def test_what_the_peer_said_before_it_went_is_read_though_a_write_failed()
 
 
 @run
-async def test_a_write_that_fails_when_nothing_more_can_come_is_the_end() -> None:
+async def test_failed_write_after_end_of_stream_closes_the_connection() -> None:
     async with serving(engine="epoll") as server:
         connection, sock = await server.pair()
         sock.shutdown(socket.SHUT_WR)
@@ -140,7 +140,7 @@ async def test_no_connection_takes_more_of_a_turn_than_one_full_read() -> None:
     ],
 )
 @run
-async def test_who_is_ready_by_then_is_read_in_the_same_turn(
+async def test_newly_ready_connection_is_read_in_the_same_iteration(
     name: str, most: int, expected: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(poller, name, most)
@@ -179,7 +179,7 @@ class Wakeful(BusyPoller):
 
 
 @run
-async def test_what_comes_while_it_stays_awake_is_read_by_the_same_call_but_in_another_turn() -> None:
+async def test_data_found_by_busy_polling_starts_a_new_iteration_in_the_same_call() -> None:
     happened = list[str]()
     async with serving(engine="epoll", loop_iteration=(turn := LoopIteration())) as server:
         connection, sock = await server.pair()
@@ -218,7 +218,7 @@ async def test_polls_for_replies_from_a_few_clients_but_not_from_a_crowd() -> No
 
 @pytest.mark.parametrize("how", ["leaves", "serving", "nobody"])
 @run
-async def test_it_falls_asleep_at_once_where_a_task_has_something_to_do(how: str) -> None:
+async def test_busy_polling_is_skipped_when_a_task_has_work(how: str) -> None:
     """Who is served by a task, or reads by itself, waits for the loop."""
     async with serving(engine="epoll", loop_iteration=(turn := LoopIteration())) as server:
         connection, sock = await server.pair()
@@ -241,7 +241,7 @@ async def test_it_falls_asleep_at_once_where_a_task_has_something_to_do(how: str
 
 
 @run
-async def test_outside_of_a_turn_its_end_is_that_of_the_loop_s() -> None:
+async def test_at_end_uses_the_event_loop_outside_an_iteration() -> None:
     turn, happened = LoopIteration(), list[str]()
     turn.at_end(lambda: happened.append("later"))
     assert happened == []
@@ -317,7 +317,7 @@ class Flood:
 
 
 @run
-async def test_who_is_done_with_a_full_read_gets_long_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_consuming_a_full_read_enables_long_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     flood = Flood(monkeypatch)
     connection, reader = flood.connection()
     for most in (READ_BYTES - 1, 1 << 30, 1 << 30, READ_BYTES // 4, 1 << 30, READ_BYTES // 4 - 1, 1 << 30):
@@ -336,7 +336,7 @@ async def test_who_is_done_with_a_full_read_gets_long_ones(monkeypatch: pytest.M
 
 
 @run
-async def test_who_leaves_some_or_is_not_done_with_it_gets_none(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_busy_reader_or_leftover_bytes_disable_long_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     flood = Flood(monkeypatch)
     connection, reader = flood.connection()
     reader.read_state = True
@@ -361,7 +361,7 @@ async def test_who_leaves_some_or_is_not_done_with_it_gets_none(monkeypatch: pyt
 
 @pytest.mark.parametrize("engine", ["epoll", "asyncio"])
 @run
-async def test_memory_is_kept_from_the_first_full_read_on(
+async def test_first_full_read_raises_the_malloc_threshold(
     engine: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kept: list[bool] = []
@@ -380,7 +380,7 @@ async def test_memory_is_kept_from_the_first_full_read_on(
 
 
 @run
-async def test_who_does_not_take_what_is_written_gets_none(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pending_output_disables_long_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     flood = Flood(monkeypatch)
     connection, reader = flood.connection()
     connection.receive()
@@ -393,7 +393,7 @@ async def test_who_does_not_take_what_is_written_gets_none(monkeypatch: pytest.M
 
 
 @run
-async def test_behind_a_long_read_nothing_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unconsumed_long_read_pauses_reading(monkeypatch: pytest.MonkeyPatch) -> None:
     flood = Flood(monkeypatch)
     connection, reader = flood.connection()
     connection.receive()
@@ -406,7 +406,7 @@ async def test_behind_a_long_read_nothing_is_read(monkeypatch: pytest.MonkeyPatc
 
 
 @run
-async def test_few_hold_much_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_long_readers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Those that hold nothing make room for others; those that do, do not."""
     monkeypatch.setattr(epoll, "MAX_LONG_READERS", 2)
     flood = Flood(monkeypatch)
@@ -433,7 +433,7 @@ async def test_few_hold_much_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @run
-async def test_who_comes_again_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_returning_long_reader_is_counted_once(monkeypatch: pytest.MonkeyPatch) -> None:
     flood = Flood(monkeypatch)
     connection, reader = flood.connection()
     for most in (1 << 30, 1) * 2:
@@ -444,7 +444,7 @@ async def test_who_comes_again_counts_once(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @run
-async def test_nobody_who_is_gone_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_closed_connection_is_not_counted_as_a_long_reader(monkeypatch: pytest.MonkeyPatch) -> None:
     flood = Flood(monkeypatch)
     connection, _ = flood.connection()
     connection.attach(Eager(connection, lambda connection, data: connection.abort()))
@@ -459,7 +459,7 @@ async def test_nobody_who_is_gone_counts(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @run
-async def test_what_has_frames_around_it_gets_no_long_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_framed_transport_gets_no_long_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is unread there is the business of whoever takes the frames off."""
     flood = Flood(monkeypatch, long=False)
     connection, reader = flood.connection()
@@ -474,7 +474,9 @@ async def test_what_has_frames_around_it_gets_no_long_reads(monkeypatch: pytest.
 
 
 @run
-async def test_one_may_end_others_within_a_turn(caplog: pytest.LogCaptureFixture) -> None:
+async def test_reader_can_close_other_connections_within_an_iteration(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     connections: list[Connection] = []
     taken: list[Connection] = []
 
@@ -519,7 +521,7 @@ async def test_a_reader_that_raises_harms_no_other(caplog: pytest.LogCaptureFixt
 
 
 @run
-async def test_more_connections_than_one_turn_looks_at() -> None:
+async def test_connections_beyond_the_event_limit_are_all_served() -> None:
     async with serving(engine="epoll", backlog=2 * MAX_EVENTS) as server:
         pairs = [await server.pair() for _ in range(MAX_EVENTS + 50)]
         for connection, _ in pairs:
@@ -532,7 +534,7 @@ async def test_more_connections_than_one_turn_looks_at() -> None:
 
 
 @run
-async def test_nothing_is_watched_without_need() -> None:
+async def test_epoll_watches_only_the_events_that_are_needed() -> None:
     """Reading stops at 64 KiB, at the end of the stream, and writing is watched only while it is blocked."""
     async with serving(engine="epoll", linger=FOREVER) as server:
         connection, sock = await server.pair()
@@ -558,7 +560,7 @@ async def test_nothing_is_watched_without_need() -> None:
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
 @run
-async def test_its_address_is_known_after_its_end_whoever_has_its_descriptor_then(host: str) -> None:
+async def test_peer_address_survives_close_and_descriptor_reuse(host: str) -> None:
     async with serving(f"tcp://{host}:0", engine="epoll") as server:
         addresses = []
         for _ in range(2):  # the second gets the descriptor of the first
@@ -571,7 +573,7 @@ async def test_its_address_is_known_after_its_end_whoever_has_its_descriptor_the
 
 
 @run
-async def test_the_end_of_the_peer_that_is_here_already_needs_no_linger_time() -> None:
+async def test_close_does_not_linger_if_the_peer_has_already_closed() -> None:
     async with serving(engine="epoll", linger=FOREVER) as server:
         connection, sock = await server.pair()
         await send(sock, b"DISCONNECT")

@@ -81,7 +81,7 @@ def invalid(events: list[Event]) -> CloseCode | None:
         pytest.param(masked(0x88) + masked(0x82, b"x"), [Close(1005, "")], id="nothing after a Close"),
     ],
 )
-def test_frames(raw: bytes, events: list[Event]) -> None:
+def test_valid_frames_are_decoded(raw: bytes, events: list[Event]) -> None:
     assert FrameReader(MAXIMUM).feed(raw) == events
 
 
@@ -119,7 +119,7 @@ def test_frames(raw: bytes, events: list[Event]) -> None:
         pytest.param(masked(0x88, b"\x03\xe8\xed\xa0\x80"), 1007, id="reason with a surrogate"),
     ],
 )
-def test_breaches(raw: bytes, code: int) -> None:
+def test_invalid_frames_give_a_close_code(raw: bytes, code: int) -> None:
     reader = FrameReader(MAXIMUM)
     assert invalid(reader.feed(raw)) == code
     assert reader.feed(masked(0x82, b"x")) == []
@@ -132,7 +132,7 @@ def test_breaches(raw: bytes, code: int) -> None:
 @pytest.mark.parametrize(
     "code", [1000, 1001, 1002, 1003, 1007, 1008, 1009, 1010, 1011, 1012, 1014, 3000, 4999]
 )
-def test_close_codes_that_may_be_sent(code: int) -> None:
+def test_valid_close_codes_are_accepted(code: int) -> None:
     assert FrameReader(MAXIMUM).feed(masked(0x88, code.to_bytes(2, "big"))) == [Close(code, "")]
 
 
@@ -142,12 +142,12 @@ def test_a_message_of_the_largest_size_passes() -> None:
     assert events == [Binary(b"x" * 60_000, False), Binary(b"x" * 40_000, True), Binary(b"y" * MAXIMUM, True)]
 
 
-def test_a_breach_is_told_with_its_first_byte() -> None:
+def test_protocol_error_is_reported_at_its_first_byte() -> None:
     assert invalid(FrameReader(MAXIMUM).feed(b"\xf2")) == 1002
     assert invalid(FrameReader(MAXIMUM).feed(b"\x82\x05")) == 1002
 
 
-def test_a_payload_is_told_as_it_comes() -> None:
+def test_payload_is_delivered_as_it_arrives() -> None:
     raw, reader = masked(0x82, b"abcdef"), FrameReader(MAXIMUM)
     assert reader.feed(raw[:9]) == [Binary(b"abc", False)]
     assert reader.feed(raw[9:]) == [Binary(b"def", True)]
@@ -214,7 +214,7 @@ def test_any_bytes_give_events_or_a_close_code(raw: bytes, step: int) -> None:
         (encode_close(1003, "é" * 100), "887c03ebc3a9"),
     ],
 )
-def test_encoded_frames(frame: bytes, head: str) -> None:
+def test_encoded_frames_have_the_expected_header(frame: bytes, head: str) -> None:
     assert frame.hex().startswith(head)
 
 
@@ -250,7 +250,7 @@ some_frames = st.one_of(
 
 
 @given(st.lists(some_frames, max_size=8).map(b"".join), st.data(), st.sampled_from([60, 1 << 20]))
-def test_the_quick_way_finds_what_feed_finds(raw: bytes, data: st.DataObject, maximum: int) -> None:
+def test_feed_binary_agrees_with_feed(raw: bytes, data: st.DataObject, maximum: int) -> None:
     cuts = data.draw(st.lists(st.integers(0, len(raw)), max_size=8))
     borders = sorted({0, *cuts, len(raw)})
     plain, quick = FrameReader(maximum), FrameReader(maximum)
@@ -261,7 +261,7 @@ def test_the_quick_way_finds_what_feed_finds(raw: bytes, data: st.DataObject, ma
     assert stream(events) == stream([event for a, b in pairwise(borders) for event in plain.feed(raw[a:b])])
 
 
-def test_the_quick_way_takes_all_that_is_ordinary() -> None:
+def test_feed_binary_consumes_ordinary_frames() -> None:
     payloads = [b"x" * size for size in (1, 2, 5, 125, 126, 127, 3000, 65535)]
     raw, reader = b"".join(masked(0x82, payload) for payload in payloads), FrameReader(MAXIMUM)
     assert reader.feed_binary(raw) == (b"".join(payloads), b"")
@@ -285,7 +285,7 @@ def test_the_quick_way_takes_all_that_is_ordinary() -> None:
     ],
 )
 @pytest.mark.parametrize("maximum", [5_000, 70_000])
-def test_the_quick_way_leaves_what_is_not(raw: bytes, maximum: int) -> None:
+def test_feed_binary_leaves_unusual_frames_to_feed(raw: bytes, maximum: int) -> None:
     for cut in (0, 20, 70, len(raw) - 5):
         plain, quick = FrameReader(maximum), FrameReader(maximum)
         events: list[Event] = []

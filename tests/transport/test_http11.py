@@ -18,7 +18,7 @@ def read(raw: bytes, maximum: int = 16384, headers: int = 100) -> Request | None
     return HeadReader(maximum, headers).feed(raw)
 
 
-def test_a_request() -> None:
+def test_request_is_parsed_and_trailing_bytes_are_kept() -> None:
     reader = HeadReader(16384)
     assert reader.feed(HEAD + b"\x82\x00rest") == Request(
         method="GET",
@@ -45,7 +45,7 @@ def test_a_request() -> None:
         ("host:443", "host:443", ""),
     ],
 )
-def test_targets(target: str, path: str, query: str) -> None:
+def test_target_is_split_into_path_and_query(target: str, path: str, query: str) -> None:
     request = read(f"GET {target} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
     assert request is not None
     assert (request.target, request.path, request.query) == (target, path, query)
@@ -114,7 +114,7 @@ def lines(*more: str, first: str = "GET / HTTP/1.1", host: str = "Host: x") -> b
         pytest.param(b"GET / HTTP/1.1\r\n" + b"A: b\r\n" * 3000, 431, id="large head, not finished"),
     ],
 )
-def test_refusals(raw: bytes, status: int) -> None:
+def test_invalid_request_gets_its_error_status(raw: bytes, status: int) -> None:
     with pytest.raises(HttpError) as caught:
         read(raw)
     assert caught.value.status == status
@@ -159,7 +159,7 @@ def test_a_bare_cr_between_chunks_is_refused_at_once(first: str) -> None:
         pytest.param(lines("A:" + " " * 8000 + "b"), id="many blanks"),
     ],
 )
-def test_accepted(raw: bytes) -> None:
+def test_valid_request_variants_are_accepted(raw: bytes) -> None:
     assert read(raw) is not None
 
 
@@ -194,7 +194,7 @@ def test_any_bytes_give_a_request_nothing_or_a_status(raw: bytes) -> None:
         (response(404, body=b"x", head_only=True), b"HTTP/1.1 404 Not Found\r\nContent-Length: 1\r\n\r\n"),
     ],
 )
-def test_responses(given_response: bytes, raw: bytes) -> None:
+def test_responses_are_encoded(given_response: bytes, raw: bytes) -> None:
     assert given_response == raw
 
 

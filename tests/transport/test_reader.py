@@ -139,7 +139,7 @@ def reading(connection: Connection) -> asyncio.Task[bytes]:
 
 @pytest.mark.parametrize("kind", KINDS)
 @run
-async def test_the_reader_is_first_and_read_waits_on(lines: Lines, kind: str) -> None:
+async def test_attached_reader_gets_data_first_and_read_gets_the_rest(lines: Lines, kind: str) -> None:
     async with lines.open(kind) as (connection, line):
         tap = Tap()
         connection.attach(tap)
@@ -160,7 +160,7 @@ async def test_the_reader_is_first_and_read_waits_on(lines: Lines, kind: str) ->
 
 @pytest.mark.parametrize("kind", KINDS)
 @run
-async def test_the_end_of_the_stream(lines: Lines, kind: str) -> None:
+async def test_end_of_stream_reaches_read_after_the_reader_got_the_data(lines: Lines, kind: str) -> None:
     async with lines.open(kind) as (connection, line):
         tap = Tap()
         connection.attach(tap)
@@ -199,7 +199,7 @@ async def test_the_reader_may_end_the_connection(lines: Lines, kind: str, end: s
 
 @pytest.mark.parametrize("kind", NETWORK)
 @run
-async def test_a_reset(lines: Lines, kind: str) -> None:
+async def test_reset_raises_in_read_while_a_reader_is_attached(lines: Lines, kind: str) -> None:
     async with lines.open(kind) as (connection, line):
         connection.attach(Tap())
         waiting = reading(connection)
@@ -214,7 +214,9 @@ async def test_a_reset(lines: Lines, kind: str) -> None:
 @pytest.mark.parametrize("left", [b"", b"left"])
 @pytest.mark.parametrize("kind", ["ws", "wss"])
 @run
-async def test_a_websocket_that_ends_behind_the_reader(lines: Lines, kind: str, left: bytes) -> None:
+async def test_websocket_close_or_error_reaches_read_after_the_data(
+    lines: Lines, kind: str, left: bytes
+) -> None:
     for opcode in (CLOSE, TEXT):
         async with lines.open(kind, linger=0.1) as (connection, line):
             tap = Tap(lambda data: left)
@@ -235,7 +237,7 @@ async def test_a_websocket_that_ends_behind_the_reader(lines: Lines, kind: str, 
 
 @pytest.mark.parametrize("left", [b"", b"left"])
 @run
-async def test_tls_that_ends_behind_the_reader(lines: Lines, left: bytes) -> None:
+async def test_tls_close_or_error_reaches_read_after_the_data(lines: Lines, left: bytes) -> None:
     for ending in ("notify", "noise"):
         async with lines.open("tls") as (connection, line):
             tap = Tap(lambda data: left)
@@ -264,7 +266,7 @@ async def test_tls_that_ends_behind_the_reader(lines: Lines, left: bytes) -> Non
 
 
 @run
-async def test_a_reader_that_is_detached_within_the_call(lines: Lines) -> None:
+async def test_reader_that_detaches_itself_leaves_the_rest_to_read(lines: Lines) -> None:
     """What TLS has decrypted by then, and has not, goes to `read`."""
     for kind in KINDS:
         async with lines.open(kind) as (connection, line):
@@ -405,7 +407,7 @@ async def test_a_reader_is_told_of_the_end(lines: Lines, kind: str, end: str) ->
 
 @pytest.mark.parametrize("kind", KINDS)
 @run
-async def test_what_comes_behind_unread_bytes_passes_the_reader_by(lines: Lines, kind: str) -> None:
+async def test_data_behind_unread_bytes_bypasses_the_reader(lines: Lines, kind: str) -> None:
     async with lines.open(kind) as (connection, line):
         tap = Tap(lambda data: data)
         connection.attach(tap)
@@ -422,7 +424,7 @@ async def test_what_comes_behind_unread_bytes_passes_the_reader_by(lines: Lines,
 
 
 @run
-async def test_close_notify_alone_is_something_to_read(lines: Lines) -> None:
+async def test_close_notify_alone_wakes_the_reader(lines: Lines) -> None:
     async with lines.open("tls") as (connection, line):
         reader = Seldom(connection)
         connection.attach(reader)

@@ -58,7 +58,7 @@ async def fill(sock: socket.socket, sent: int, limit: int) -> int:
 
 
 @run
-async def test_bytes_both_ways(url: str) -> None:
+async def test_bytes_travel_in_both_directions(url: str) -> None:
     async with serving(url) as server:
         connection, sock = await server.pair()
         with sock:
@@ -72,7 +72,7 @@ async def test_bytes_both_ways(url: str) -> None:
 
 
 @run
-async def test_a_view_is_written_as_what_it_shows(url: str) -> None:
+async def test_memoryview_slice_is_written_exactly(url: str) -> None:
     async with serving(url) as server:
         connection, sock = await server.pair()
         with sock:
@@ -84,7 +84,7 @@ async def test_a_view_is_written_as_what_it_shows(url: str) -> None:
 
 
 @run
-async def test_who_the_peer_is(url: str) -> None:
+async def test_peer_reports_its_transport_address_and_listener(url: str) -> None:
     async with serving(url) as server:
         connection, sock = await server.pair()
         with sock:
@@ -338,7 +338,7 @@ async def test_abort_after_close_does_not_linger() -> None:
 
 
 @run
-async def test_what_is_diverted_is_left_after_the_linger_time(url: str) -> None:
+async def test_diverted_connection_closes_after_the_linger_time(url: str) -> None:
     async with serving(url, linger=0.1) as server:
         connection, sock = await server.pair()
         raw: Any = connection
@@ -355,7 +355,7 @@ async def test_what_is_diverted_is_left_after_the_linger_time(url: str) -> None:
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @run
-async def test_what_is_diverted_ends_with_the_peer(url: str, when: str) -> None:
+async def test_diverted_connection_closes_when_the_peer_does(url: str, when: str) -> None:
     async with serving(url, linger=FOREVER) as server:
         connection, sock = await server.pair()
         raw: Any = connection
@@ -407,7 +407,7 @@ async def test_the_bound_address_can_be_read(url: str, shown: str, local: bool) 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "no-such-host.invalid"])
 @run
-async def test_an_address_that_is_not_here(host: str) -> None:
+async def test_listening_on_a_foreign_address_is_an_error(host: str) -> None:
     with pytest.raises(OSError, match=f"cannot listen on tcp://{host}:1883: "):
         await listen(f"tcp://{host}", TransportOptions(), Connection.abort).start()
 
@@ -502,7 +502,7 @@ async def test_no_descriptors_left_is_a_pause(
 
 
 @run
-async def test_many_connections() -> None:
+async def test_many_concurrent_connections_are_served() -> None:
     async def echo(server: Server, text: bytes) -> bytes:
         with await server.dial() as sock:
             await send(sock, text)
@@ -569,13 +569,13 @@ async def test_stop_unlinks_no_file_but_its_own(tmp_path: Path) -> None:
 
 
 @run
-async def test_a_folder_that_does_not_exist(tmp_path: Path) -> None:
+async def test_missing_folder_of_a_unix_socket_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError, match="cannot listen on unix:"):
         await listen(f"unix:{tmp_path}/none/s", TransportOptions(), Connection.abort).start()
 
 
 @run
-async def test_nothing_of_all_this_is_an_error_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+async def test_writing_to_a_reset_connection_logs_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         async with serving(linger=0.05) as server:
             connection, sock = await server.pair()

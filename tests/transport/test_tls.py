@@ -113,7 +113,9 @@ def client_context(files: Files, certificate: trustme.LeafCert | None = None) ->
         ({"ciphers": "NONSENSE"}, "no known cipher in 'NONSENSE'"),
     ],
 )
-def test_what_cannot_be_used_is_named(files: Files, settings: dict[str, Any], problem: str) -> None:
+def test_invalid_tls_setting_is_named_in_the_error(
+    files: Files, settings: dict[str, Any], problem: str
+) -> None:
     with pytest.raises(ConfigError, match=problem):
         context(files, **settings)
 
@@ -130,7 +132,7 @@ def test_what_cannot_be_used_is_named(files: Files, settings: dict[str, Any], pr
         {"client_ca": "ca.pem", "client_certificates": "optional"},
     ],
 )
-def test_contexts_that_work(files: Files, settings: dict[str, Any]) -> None:
+def test_contexts_require_tls_1_2_and_forbid_renegotiation(files: Files, settings: dict[str, Any]) -> None:
     made = context(files, **settings)
     assert made.minimum_version >= ssl.TLSVersion.TLSv1_2
     assert made.options & ssl.OP_NO_RENEGOTIATION
@@ -147,7 +149,7 @@ def test_an_encrypted_address_needs_a_context(url: str) -> None:
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 @run
-async def test_bytes_both_ways(files: Files, version: ssl.TLSVersion) -> None:
+async def test_bytes_travel_in_both_directions(files: Files, version: ssl.TLSVersion) -> None:
     async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         assert server.listener.encrypted
         client = client_context(files)
@@ -170,7 +172,7 @@ async def test_bytes_both_ways(files: Files, version: ssl.TLSVersion) -> None:
     ("offered", "chosen"), [(["mqtt"], "mqtt"), (["h2", "mqtt"], "mqtt"), (["h2"], None), ([], None)]
 )
 @run
-async def test_alpn(files: Files, offered: list[str], chosen: str | None) -> None:
+async def test_alpn_protocol_is_negotiated(files: Files, offered: list[str], chosen: str | None) -> None:
     async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         client = client_context(files)
         if offered:
@@ -259,7 +261,7 @@ async def test_close_sends_close_notify_and_then_ends_tcp(files: Files) -> None:
 
 
 @run
-async def test_records_in_pieces(files: Files) -> None:
+async def test_split_record_is_reassembled(files: Files) -> None:
     async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         sock, client = await handshaken(server, client_context(files))
         connection = await server.accepted.get()
@@ -273,7 +275,7 @@ async def test_records_in_pieces(files: Files) -> None:
 
 @pytest.mark.parametrize("how", ["close_notify", "end of TCP"])
 @run
-async def test_the_peer_ends(files: Files, how: str) -> None:
+async def test_peer_close_ends_the_stream_after_its_last_bytes(files: Files, how: str) -> None:
     async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         sock, client = await handshaken(server, client_context(files))
         connection = await server.accepted.get()
@@ -351,7 +353,9 @@ async def test_a_silent_peer_is_closed_and_holds_nobody_up(files: Files) -> None
 
 
 @run
-async def test_a_peer_that_leaves_in_the_handshake(files: Files, caplog: pytest.LogCaptureFixture) -> None:
+async def test_peer_that_leaves_during_the_handshake_logs_no_warning(
+    files: Files, caplog: pytest.LogCaptureFixture
+) -> None:
     with caplog.at_level(logging.WARNING):
         async with serving("tls://127.0.0.1:0", ssl_context=context(files), linger=FOREVER) as server:
             with await server.dial() as sock:
@@ -361,7 +365,7 @@ async def test_a_peer_that_leaves_in_the_handshake(files: Files, caplog: pytest.
 
 
 @run
-async def test_too_many_handshakes_at_once(files: Files) -> None:
+async def test_connection_above_the_handshake_limit_is_closed(files: Files) -> None:
     async with serving(
         "tls://127.0.0.1:0", ssl_context=context(files), maximum_handshakes=1, handshake_timeout=FOREVER
     ) as server:
@@ -409,7 +413,7 @@ def foreign_certificate(files: Files) -> trustme.LeafCert:
     ],
 )
 @run
-async def test_client_certificates(
+async def test_client_certificate_mode_is_enforced(
     files: Files,
     mode: Any,
     certificate: Callable[[Files], trustme.LeafCert | None],

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.usefixtures("engine")
 
 
 @run
-async def test_the_answer_to_an_upgrade() -> None:
+async def test_upgrade_is_answered_with_101_and_the_required_headers() -> None:
     async with serving(URL) as server:
         with await server.dial() as sock:
             await send(sock, upgrade())
@@ -53,7 +53,7 @@ async def test_the_answer_to_an_upgrade() -> None:
     ],
 )
 @run
-async def test_upgrades_that_are_accepted(request_head: bytes) -> None:
+async def test_valid_upgrade_is_accepted_without_extensions(request_head: bytes) -> None:
     async with serving(URL) as server:
         answer = await ask(server, request_head)
         assert answer.status == 101
@@ -93,7 +93,7 @@ async def test_upgrades_that_are_accepted(request_head: bytes) -> None:
     ],
 )
 @run
-async def test_upgrades_that_are_refused(
+async def test_invalid_upgrade_gets_a_plain_text_error(
     request_head: bytes, status: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING):
@@ -125,7 +125,7 @@ async def test_upgrades_that_are_refused(
     ],
 )
 @run
-async def test_subprotocols(offers: list[str], chosen: str | None) -> None:
+async def test_mqtt_subprotocol_is_negotiated(offers: list[str], chosen: str | None) -> None:
     """MQTT-6.0.0-3, MQTT-6.0.0-4."""
     lines = [f"Sec-WebSocket-Protocol: {offer}" for offer in offers]
     request_head = upgrade(*lines, drop="Sec-WebSocket-Protocol")
@@ -159,7 +159,7 @@ async def test_subprotocols(offers: list[str], chosen: str | None) -> None:
     ],
 )
 @run
-async def test_origins(origin: str | None, status: int) -> None:
+async def test_origin_is_checked_against_the_allowed_list(origin: str | None, status: int) -> None:
     allowed = ("https://good.example", "https://also.example:8443")
     async with serving(URL, websocket_origins=allowed) as server:
         request_head = upgrade() if origin is None else upgrade(f"Origin: {origin}")
@@ -178,7 +178,7 @@ async def test_origins(origin: str | None, status: int) -> None:
     ],
 )
 @run
-async def test_paths(url: str, path: str, status: int) -> None:
+async def test_request_path_is_checked_against_the_listener_path(url: str, path: str, status: int) -> None:
     async with serving(url) as server:
         answer = await ask(server, upgrade(first=f"GET {path} HTTP/1.1"))
         assert answer.status == status
@@ -204,7 +204,7 @@ async def test_a_browser_gets_a_helpful_answer() -> None:
 
 
 @run
-async def test_a_head_in_pieces_and_frames_right_behind_it() -> None:
+async def test_split_head_and_early_frames_are_accepted() -> None:
     async with serving(URL) as server:
         with await server.dial() as sock:
             for byte in upgrade():
@@ -228,7 +228,7 @@ async def test_a_slow_head_is_closed(sent: bytes) -> None:
 
 
 @run
-async def test_a_peer_that_leaves_before_the_upgrade() -> None:
+async def test_peer_that_leaves_before_the_upgrade_is_not_accepted() -> None:
     async with serving(URL, linger=FOREVER) as server:
         with await server.dial() as sock:
             await send(sock, b"GET / ")
@@ -241,7 +241,7 @@ async def test_a_peer_that_leaves_before_the_upgrade() -> None:
 
 
 @run
-async def test_a_path_may_lead_elsewhere() -> None:
+async def test_path_can_have_its_own_http_handler() -> None:
     seen: list[tuple[str, bytes]] = []
 
     async def health(request: Request, raw: RawConnection, rest: bytes) -> None:
@@ -275,6 +275,6 @@ async def test_a_path_may_lead_elsewhere() -> None:
         assert (await ask(server, upgrade())).status == 101
 
 
-def test_the_key_of_the_standard() -> None:
+def test_sample_key_gives_the_accept_value_of_the_standard() -> None:
     digest = hashlib.sha1(KEY.encode() + b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11").digest()
     assert base64.b64encode(digest) == b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo="

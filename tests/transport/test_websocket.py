@@ -32,7 +32,7 @@ BIG = bytes(range(256)) * (4 << 10)  # 1 MiB
 
 
 @run
-async def test_binary_frames_both_ways() -> None:
+async def test_binary_frames_travel_in_both_directions() -> None:
     """MQTT-6.0.0-1."""
     async with connected() as (connection, client):
         await client.frame(BINARY, b"ping")
@@ -48,7 +48,7 @@ async def test_binary_frames_both_ways() -> None:
 
 
 @run
-async def test_frames_have_no_meaning_for_the_stream() -> None:
+async def test_frame_boundaries_do_not_affect_the_stream() -> None:
     """MQTT-6.0.0-2: fragments, empty frames and control frames between them."""
     async with connected() as (connection, client):
         await client.frame(BINARY, b"")
@@ -77,7 +77,7 @@ async def test_an_empty_frame_is_not_the_end() -> None:
 
 
 @run
-async def test_a_large_message_in_any_chunks() -> None:
+async def test_large_message_arrives_whole_in_any_chunks() -> None:
     async with connected() as (connection, client):
         sending = asyncio.create_task(client.frame(BINARY, BIG))
         pieces = []
@@ -132,7 +132,7 @@ async def test_pongs_for_a_peer_that_does_not_read_are_bounded() -> None:
     ],
 )
 @run
-async def test_what_breaks_the_rules_is_closed_with_a_code(raw: bytes, code: int) -> None:
+async def test_protocol_error_closes_with_its_code(raw: bytes, code: int) -> None:
     async with connected(websocket_maximum_message_size=1000, linger=FOREVER) as (connection, client):
         await client.frame(BINARY, b"before")
         await send(client.sock, raw)
@@ -196,7 +196,7 @@ async def test_close_waits_for_the_close_of_the_peer(reading: bool) -> None:
 
 
 @run
-async def test_a_peer_that_does_not_answer_our_close() -> None:
+async def test_unanswered_close_ends_after_the_linger_time() -> None:
     async with connected(linger=1.0) as (connection, client):
         connection.close()
         assert await client.receive() == (CLOSE, b"\x03\xe8")
@@ -209,7 +209,7 @@ async def test_a_peer_that_does_not_answer_our_close() -> None:
 
 
 @run
-async def test_a_peer_that_ends_tcp_instead_of_answering_our_close() -> None:
+async def test_tcp_close_completes_an_unanswered_close() -> None:
     async with connected(linger=FOREVER) as (connection, client):
         connection.close()
         assert await client.receive() == (CLOSE, b"\x03\xe8")
@@ -219,7 +219,7 @@ async def test_a_peer_that_ends_tcp_instead_of_answering_our_close() -> None:
 
 
 @run
-async def test_closes_that_cross() -> None:
+async def test_simultaneous_closes_end_the_connection() -> None:
     async with connected(linger=FOREVER) as (connection, client):
         await client.frame(BINARY, b"unread")
         await client.frame(CLOSE, b"\x03\xe8")
@@ -256,7 +256,7 @@ async def test_the_end_of_tcp_is_the_end_of_the_stream() -> None:
 
 
 @run
-async def test_abort() -> None:
+async def test_abort_wakes_a_read_and_sends_nothing() -> None:
     async with connected(linger=FOREVER) as (connection, client):
         waiting = asyncio.create_task(connection.read())
         await turns()
@@ -300,7 +300,7 @@ async def open_wss(
 
 
 @run
-async def test_wss(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
+async def test_wss_carries_data_and_closes_cleanly(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
     async with serving("wss://127.0.0.1:0/mqtt", ssl_context=contexts[0], linger=FOREVER) as server:
         assert server.listener.encrypted
         connection, reader, writer = await open_wss(server, contexts[1])
@@ -323,7 +323,9 @@ async def test_wss(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
 
 
 @run
-async def test_wss_peers_that_end(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
+async def test_wss_connection_closes_however_the_peer_ends(
+    contexts: tuple[ssl.SSLContext, ssl.SSLContext],
+) -> None:
     async with serving("wss://127.0.0.1:0/mqtt", ssl_context=contexts[0], linger=0.2) as server:
         connection, _, writer = await open_wss(server, contexts[1])
         connection.close()
@@ -344,7 +346,9 @@ async def test_wss_peers_that_end(contexts: tuple[ssl.SSLContext, ssl.SSLContext
 
 @pytest.mark.parametrize("end", ["a Close read too far ahead", "close_notify"])
 @run
-async def test_wss_and_the_end_of_the_peer(contexts: tuple[ssl.SSLContext, ssl.SSLContext], end: str) -> None:
+async def test_wss_sends_its_close_frame_after_the_peer_has_ended(
+    contexts: tuple[ssl.SSLContext, ssl.SSLContext], end: str
+) -> None:
     async with serving("wss://127.0.0.1:0/mqtt", ssl_context=contexts[0], linger=FOREVER) as server:
         sock, client = await handshaken(server, contexts[1])
         await send(sock, client.records(upgrade()))

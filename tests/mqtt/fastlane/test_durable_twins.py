@@ -218,7 +218,7 @@ async def refuse(sides: tuple[DurableSide, ...], talk: Conversation, event: dict
     policy=st.sampled_from(("drop_newest", "drop_oldest")),
     is_v5=st.booleans(),
 )
-def test_what_is_stored_is_the_same(
+def test_both_lanes_store_the_same_state(
     happening: list[dict[str, Any]], most: int, policy: str, is_v5: bool
 ) -> None:
     limits = {"maximum_queued_messages": most, "queue_full": policy}
@@ -271,13 +271,15 @@ STORIES: dict[str, list[dict[str, Any]]] = {
 @pytest.mark.parametrize("policy", ["drop_newest", "drop_oldest"])
 @pytest.mark.parametrize("most", [10, 150])
 @pytest.mark.parametrize("story", STORIES)
-def test_a_story(story: str, most: int, policy: str, tmp_path: Path) -> None:
+def test_both_lanes_store_the_same_state_in_scripted_scenarios(
+    story: str, most: int, policy: str, tmp_path: Path
+) -> None:
     limits = {"maximum_queued_messages": most, "queue_full": policy}
     asyncio.run(compare(STORIES[story], limits, tmp_path, True))
 
 
 @run_async
-async def test_what_was_sent_is_sent_again_with_the_same_identifiers(tmp_path: Path) -> None:
+async def test_inflight_messages_are_resent_with_the_same_identifiers(tmp_path: Path) -> None:
     async with Machine(tmp_path, Config(capacity=Capacity(sweep_interval=0, fast_lane=True))) as machine:
         reader, publisher = machine.peer(), machine.peer()
         await reader.connect("r", properties={"session_expiry_interval": 1000})

@@ -49,7 +49,7 @@ def judged(broker: Broker) -> hook_precheck.HookPrecheck:
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_what_is_let_pass_is_taken(qos: int) -> None:
+async def test_lane_routes_messages_that_hooks_allow(qos: int) -> None:
     looks = Looks()
     async with memory_broker(by_hand(), hooks=[looks]) as broker:
         wire = await joined(broker, "s", "#", qos=1)
@@ -81,7 +81,7 @@ LEFT: dict[str, bytes] = {
 
 @pytest.mark.parametrize("what", LEFT)
 @run_async
-async def test_nobody_is_asked_about_what_is_left(what: str) -> None:
+async def test_packets_left_by_the_lane_are_not_prechecked(what: str) -> None:
     looks = Looks()
     async with memory_broker(by_hand(), hooks=[looks]) as broker:
         wire = await joined(broker, "s", "#", qos=1)
@@ -93,7 +93,7 @@ async def test_nobody_is_asked_about_what_is_left(what: str) -> None:
 
 
 @run_async
-async def test_other_packets_between_them_are_served_in_their_turn() -> None:
+async def test_packets_between_publishes_are_handled_in_order() -> None:
     looks = Looks()
     async with memory_broker(by_hand(), hooks=[looks]) as broker:
         wire = await joined(broker, "p", "#", qos=1)
@@ -193,7 +193,7 @@ ENDS: dict[str, tuple[Callable[[Message], Any], list[str]]] = {
 @pytest.mark.parametrize("qos", [0, 1])
 @pytest.mark.parametrize("what", ENDS)
 @run_async
-async def test_what_was_said_of_a_message_counts_whoever_serves_it(what: str, qos: int) -> None:
+async def test_precheck_result_is_reused_outside_the_lane(what: str, qos: int) -> None:
     """It is left, and nobody is asked again."""
     then, expected = ENDS[what]
     looks = Looks()
@@ -221,7 +221,7 @@ async def test_what_was_said_of_a_message_counts_whoever_serves_it(what: str, qo
 @pytest.mark.filterwarnings("error::RuntimeWarning")
 @pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 @run_async
-async def test_what_was_to_begin_for_a_client_that_goes_never_does() -> None:
+async def test_pending_hook_never_starts_after_its_client_is_aborted() -> None:
     looks, begun = Looks(), list[str]()
 
     async def later(message: Message) -> Message:
@@ -246,7 +246,7 @@ async def test_what_was_to_begin_for_a_client_that_goes_never_does() -> None:
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_what_cannot_be_taken_is_not_asked_about_again(qos: int) -> None:
+async def test_fallback_from_the_lane_does_not_run_hooks_twice(qos: int) -> None:
     """Who subscribes has no room, say: the readable lane has the messages, in their order."""
     looks = Looks()
     async with memory_broker(by_hand(), hooks=[looks]) as broker:
@@ -264,7 +264,7 @@ async def test_what_cannot_be_taken_is_not_asked_about_again(qos: int) -> None:
 
 @pytest.mark.parametrize("last_word", ["on_accepted", "on_taken"])
 @run_async
-async def test_who_has_the_last_word_is_asked_by_the_handler(last_word: str) -> None:
+async def test_acceptance_hooks_disable_the_precheck(last_word: str) -> None:
     hooks = [Looks(), hook(**{last_word: lambda *args: None, "on_taken_run": lambda *args: None})]
     async with memory_broker(by_hand(), hooks=hooks) as broker:
         await joined(broker, "s", "#")
@@ -278,7 +278,7 @@ async def test_who_has_the_last_word_is_asked_by_the_handler(last_word: str) -> 
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_what_a_hook_publishes_comes_behind_what_was_let_pass_before(qos: int) -> None:
+async def test_message_published_by_a_hook_follows_earlier_messages(qos: int) -> None:
     class Publishes(Looks):
         async def on_publish_received(self, client: ClientInfo, message: Message) -> Message:
             if message.topic_name == "u":
@@ -295,7 +295,7 @@ async def test_what_a_hook_publishes_comes_behind_what_was_let_pass_before(qos: 
 
 
 @run_async
-async def test_a_hook_sees_what_became_of_those_before() -> None:
+async def test_hook_sees_counters_that_include_earlier_messages() -> None:
     looks, seen = Looks(), list[tuple[int, int]]()
     async with memory_broker(by_hand(), hooks=[looks]) as broker:
         await joined(broker, "s", "#")
@@ -308,7 +308,7 @@ async def test_a_hook_sees_what_became_of_those_before() -> None:
 
 
 @run_async
-async def test_a_hook_that_subscribes_hears_the_message_itself_and_what_comes_behind() -> None:
+async def test_subscription_made_in_a_hook_gets_the_current_and_later_messages() -> None:
     looks, made = Looks(), list[LocalSubscription]()
     async with memory_broker(by_hand(), hooks=[looks]) as broker:
         wire = await joined(broker, "s", "#")
@@ -332,7 +332,7 @@ async def test_a_hook_that_subscribes_hears_the_message_itself_and_what_comes_be
 @pytest.mark.parametrize("whom", ["p", "s"])
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_a_hook_that_ends_a_connection(whom: str, qos: int) -> None:
+async def test_disconnect_from_a_hook_keeps_messages_already_allowed(whom: str, qos: int) -> None:
     """What was let pass before is delivered, and the message itself; then nothing of who is gone."""
 
     class Ends(Looks):
@@ -356,7 +356,7 @@ async def test_a_hook_that_ends_a_connection(whom: str, qos: int) -> None:
 
 
 @run_async
-async def test_a_hook_that_has_another_client_served_meanwhile() -> None:
+async def test_client_read_during_a_hook_does_not_overtake_earlier_messages() -> None:
     """It is read by the readable lane, behind what was let pass before."""
     looks = Looks()
     async with memory_broker(by_hand(), hooks=[looks]) as broker:
@@ -384,7 +384,7 @@ async def test_a_mark_stays_with_the_message() -> None:
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_who_hears_of_runs_beside_it_hears_of_what_was_let_pass(qos: int) -> None:
+async def test_on_taken_run_gets_prechecked_messages_as_one_run(qos: int) -> None:
     looks, told = Looks(), list[int]()
     log = hook(
         on_taken=lambda *args: told.append(1), on_taken_run=lambda client, data, count: told.append(count)

@@ -46,7 +46,7 @@ class Indifferent(HookBase):
         ((), {"maximum_packet_size": 1000}, False),
     ],
 )
-def test_who_wants_to_see_every_message_closes_it(
+def test_hooks_and_limits_decide_whether_the_lane_is_enabled(
     hooks: tuple[HookBase, ...], limits: dict[str, int], is_open: bool
 ) -> None:
     broker = memory_broker(by_hand(**limits), hooks=hooks)
@@ -54,7 +54,7 @@ def test_who_wants_to_see_every_message_closes_it(
 
 
 @run_async
-async def test_who_sees_what_is_published_leaves_it_all_else() -> None:
+async def test_lane_handles_acknowledgements_and_pings_despite_a_publish_hook() -> None:
     watching = Watching()
     async with memory_broker(by_hand(), hooks=[watching]) as broker:
         await joined(broker, "s", "t", qos=2)
@@ -106,7 +106,7 @@ async def test_who_sees_what_is_published_leaves_it_all_else() -> None:
     ],
 )
 @run_async
-async def test_what_it_takes(data: bytes, left: bytes) -> None:
+async def test_lane_consumes_supported_packets_and_leaves_the_rest(data: bytes, left: bytes) -> None:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "t", "u", qos=1)
         await joined(broker, "p")
@@ -129,7 +129,7 @@ async def test_a_packet_in_two_pieces_is_taken_whole() -> None:
 @pytest.mark.parametrize("topics", ["ttttt", "tutut"])
 @pytest.mark.parametrize("cut", [0, 1, 5000])
 @run_async
-async def test_much_at_once_arrives_as_it_came(cut: int, topics: str) -> None:
+async def test_long_read_is_delivered_intact_to_both_versions(cut: int, topics: str) -> None:
     """Most of a long read is handed on as it lies there, to clients of its own version."""
     async with memory_broker(by_hand()) as broker:
         is_v5, three = await joined(broker, "s", "t", "u"), await joined(broker, "s3", "t", "u", version=V3)
@@ -146,7 +146,7 @@ async def test_much_at_once_arrives_as_it_came(cut: int, topics: str) -> None:
 
 @pytest.mark.usefixtures("no_time_slice")
 @run_async
-async def test_within_a_long_read_nobody_collects_answers_without_end() -> None:
+async def test_unread_replies_stay_bounded_within_a_long_read() -> None:
     async with memory_broker(by_hand()) as broker:
         wire = await joined(broker, "p")
         client, wire.stuck, pings = broker.clients["p"], True, 131_072
@@ -181,7 +181,7 @@ async def test_a_long_read_of_pings_takes_no_more_memory_than_its_answer() -> No
 
 
 @run_async
-async def test_what_the_read_loop_is_busy_with_comes_first() -> None:
+async def test_lane_consumes_nothing_while_the_read_loop_is_busy() -> None:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "t")
         await joined(broker, "p")
@@ -192,7 +192,7 @@ async def test_what_the_read_loop_is_busy_with_comes_first() -> None:
 
 
 @run_async
-async def test_a_long_beginning_is_the_reader_s() -> None:
+async def test_long_partial_packet_is_left_to_the_packet_reader() -> None:
     async with memory_broker(by_hand()) as broker:
         wire = await joined(broker, "p")
         data = publishes("t", payload=b"x" * 60_000)
@@ -205,7 +205,7 @@ async def test_a_long_beginning_is_the_reader_s() -> None:
 @pytest.mark.parametrize("why", ["blocked", "corked"])
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_a_member_that_takes_nothing_is_the_readable_lane_s(why: str, qos: int) -> None:
+async def test_blocked_or_corked_subscriber_bypasses_the_lane(why: str, qos: int) -> None:
     """It counts what waits for a socket or for a commit, and drops what is too much."""
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "t", qos=1)
@@ -219,7 +219,7 @@ async def test_a_member_that_takes_nothing_is_the_readable_lane_s(why: str, qos:
 
 @pytest.mark.parametrize("why", ["memory is short", "it does not read its answers", "it is ending"])
 @run_async
-async def test_it_steps_aside(why: str) -> None:
+async def test_lane_is_bypassed_under_pressure_or_while_the_client_closes(why: str) -> None:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "t")
         await joined(broker, "p")
@@ -235,7 +235,7 @@ async def test_it_steps_aside(why: str) -> None:
 
 
 @run_async
-async def test_it_has_no_qos_that_the_broker_has_not() -> None:
+async def test_lane_leaves_packets_above_the_maximum_qos() -> None:
     async with memory_broker(by_hand(maximum_qos=0)) as broker:
         await joined(broker, "s", "t")
         await joined(broker, "p")
@@ -269,7 +269,9 @@ EXPIRY, TYPE = b"\x02\0\0\0\x3c", b"\x03\0\1x"
 )
 @pytest.mark.parametrize("others", [False, True])
 @run_async
-async def test_properties_that_travel(data: bytes, sent: bytes, others: bool) -> None:
+async def test_lane_forwards_supported_properties_and_leaves_other_packets(
+    data: bytes, sent: bytes, others: bool
+) -> None:
     config = Config(
         capacity=BY_HAND,
         limits=Limits(maximum_user_properties=2, topic_alias_maximum=5),
@@ -287,7 +289,7 @@ async def test_properties_that_travel(data: bytes, sent: bytes, others: bool) ->
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_aliases_that_are_known_are_names(qos: int) -> None:
+async def test_lane_expands_known_topic_aliases(qos: int) -> None:
     async with memory_broker(by_hand(topic_alias_maximum=5)) as broker:
         wire = await joined(broker, "s", "#", qos=1)
         peer = Peer(broker)
@@ -319,7 +321,7 @@ async def test_aliases_that_are_known_are_names(qos: int) -> None:
 
 
 @run_async
-async def test_what_it_takes_keeps_the_connection_alive() -> None:
+async def test_lane_traffic_resets_the_keep_alive() -> None:
     clock = Clock()
     async with memory_broker(by_hand(), clock=clock) as broker:
         peer = Peer(broker)
@@ -334,7 +336,7 @@ async def test_what_it_takes_keeps_the_connection_alive() -> None:
 
 
 @run_async
-async def test_a_packet_of_another_kind_has_its_time_too() -> None:
+async def test_partial_packet_timeout_applies_to_a_trickled_subscribe() -> None:
     """A SUBSCRIBE that comes byte by byte: each look at it is not a new beginning."""
     clock = Clock()
     async with memory_broker(by_hand(partial_packet_timeout=30), clock=clock) as broker:
@@ -352,7 +354,7 @@ async def test_a_packet_of_another_kind_has_its_time_too() -> None:
 
 
 @run_async
-async def test_a_beginning_without_an_end_has_its_time() -> None:
+async def test_partial_packet_timeout_applies_to_an_unfinished_publish() -> None:
     clock = Clock()
     async with memory_broker(by_hand(partial_packet_timeout=30), clock=clock) as broker:
         peer = Peer(broker)
@@ -379,7 +381,7 @@ async def test_a_beginning_without_an_end_has_its_time() -> None:
 
 
 @run_async
-async def test_a_bug_in_it_costs_its_client_the_connection_and_nobody_else(
+async def test_lane_bug_disconnects_only_its_own_client(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with memory_broker(by_hand()) as broker:

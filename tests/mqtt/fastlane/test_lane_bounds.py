@@ -26,7 +26,7 @@ from tests.support.wire import turns
 
 @pytest.mark.parametrize("mixed", [False, True])
 @run_async
-async def test_one_read_for_many_is_left_after_a_while(mixed: bool) -> None:
+async def test_fan_out_work_per_read_is_bounded(mixed: bool) -> None:
     async with memory_broker(by_hand()) as broker:
         for number in range(50):
             await joined(broker, f"s{number}", "t", "u", qos=1)
@@ -41,7 +41,7 @@ async def test_one_read_for_many_is_left_after_a_while(mixed: bool) -> None:
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_names_that_take_long_to_be_matched_are_left_to_others(qos: int) -> None:
+async def test_topic_matching_time_per_read_is_bounded(qos: int) -> None:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "#", qos=1)
         await joined(broker, "p")
@@ -67,7 +67,7 @@ async def test_a_topic_with_its_own_route_is_cached_on_its_second_use() -> None:
 
 
 @run_async
-async def test_what_is_remembered_and_what_is_not_come_in_order() -> None:
+async def test_cached_and_uncached_topics_keep_their_order() -> None:
     async with memory_broker(by_hand()) as broker:
         wire = await joined(broker, "s", *"tuvw", qos=1)
         await joined(broker, "p")
@@ -88,7 +88,7 @@ async def test_what_is_remembered_and_what_is_not_come_in_order() -> None:
 @pytest.mark.parametrize("before", ["", "a", "b", "ab", "aab", "aabb"])
 @pytest.mark.parametrize("away", [True, False])
 @run_async
-async def test_no_more_in_two_topics_than_there_is_room_for(before: str, away: bool) -> None:
+async def test_two_topics_share_the_capacity_of_one_session(before: str, away: bool) -> None:
     """However often either topic came before."""
     limits = {"maximum_queued_messages": 10, "outbound_receive_maximum": 10}
     async with memory_broker(by_hand(**limits)) as broker:
@@ -112,7 +112,7 @@ async def test_no_more_in_two_topics_than_there_is_room_for(before: str, away: b
 
 @pytest.mark.parametrize("equal", [True, False])
 @run_async
-async def test_no_more_than_the_receiver_allows(equal: bool) -> None:
+async def test_lane_respects_the_receive_maximum(equal: bool) -> None:
     async with memory_broker(by_hand()) as broker:
         subscriber, publisher = Peer(broker), Peer(broker)
         await subscriber.connect("s", properties={"receive_maximum": 10})
@@ -135,7 +135,7 @@ async def test_no_more_than_the_receiver_allows(equal: bool) -> None:
 
 
 @run_async
-async def test_who_gets_a_message_now_and_then_keeps_no_table_of_them() -> None:
+async def test_occasional_message_allocates_no_inflight_table() -> None:
     async with memory_broker(by_hand()) as broker:
         subscriber, publisher = Peer(broker), Peer(broker)
         await subscriber.connect("s")
@@ -175,7 +175,7 @@ async def test_two_subscriptions_of_one_session_take_its_room_twice() -> None:
 
 
 @run_async
-async def test_no_more_than_the_byte_budget_has() -> None:
+async def test_lane_respects_the_byte_budget() -> None:
     capacity = Capacity(sweep_interval=0, sys_interval=0, fast_lane=True, maximum_bytes=400_000)
     config = Config(capacity=capacity)
     async with memory_broker(config) as broker:
@@ -189,7 +189,7 @@ async def test_no_more_than_the_byte_budget_has() -> None:
 
 
 @run_async
-async def test_many_members_get_their_own_numbers_little_by_little() -> None:
+async def test_renumbered_packets_per_read_are_bounded() -> None:
     async with memory_broker(by_hand()) as broker:
         for number in range(40):
             await joined(broker, f"s{number}", "t", qos=1)
@@ -209,7 +209,7 @@ def run_of(inflight: Inflight, count: int) -> None:
     inflight.add_qos1_run(SentRun(inflight.next_packet_id(), count, b"", 0, "p", True, 0.0))
 
 
-def test_identifiers_begin_again_and_pass_by_those_in_use() -> None:
+def test_packet_identifiers_wrap_and_skip_those_in_use() -> None:
     inflight = Inflight()
     inflight.open(65535)
     run_of(inflight, 10)
@@ -278,7 +278,7 @@ async def test_a_message_of_a_run_expires_like_any_other() -> None:
 
 @pytest.mark.parametrize("order", ["reversed", "again", "resumed"])
 @run_async
-async def test_runs_become_deliveries_when_somebody_has_to_know(order: str) -> None:
+async def test_runs_expand_into_deliveries_for_irregular_acknowledgements(order: str) -> None:
     async with memory_broker(by_hand()) as broker:
         publisher, subscriber = Peer(broker), Peer(broker)
         await publisher.connect("p")

@@ -66,7 +66,9 @@ POLICIES = ("drop_newest", "drop_oldest", "disconnect")
 
 @settings(max_examples=examples(400))
 @given(data=st.data(), few=st.booleans(), policy=st.sampled_from(POLICIES))
-def test_who_is_away_finds_the_same(data: st.DataObject, few: bool, policy: str) -> None:
+def test_offline_session_gets_the_same_messages_from_both_lanes(
+    data: st.DataObject, few: bool, policy: str
+) -> None:
     """Queues in runs; *few*: to the byte, where those to whom the fast lane sends are counted by packets."""
     limits: dict[str, Any] = {
         "queue_full": policy,
@@ -110,7 +112,7 @@ async def compare_away(
 
 
 @pytest.mark.parametrize("online", [True, False])
-def test_what_a_3_1_1_client_was_sent_comes_with_properties_when_it_is_one_of_5(online: bool) -> None:
+def test_message_sent_over_3_1_1_keeps_its_properties_when_resent_over_5(online: bool) -> None:
     def back(version: Version) -> dict[str, Any]:
         return {"do": "connect", "who": 3, "version": version, "clean": False, "window": 65535}
 

@@ -22,7 +22,7 @@ from tests.support.wire import turns
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_who_hears_several_topics_hears_them_in_order(qos: int) -> None:
+async def test_subscriber_of_several_topics_gets_messages_in_order(qos: int) -> None:
     async with memory_broker(by_hand()) as broker:
         everything, some = Peer(broker), Peer(broker)
         await everything.connect("everything")
@@ -38,7 +38,7 @@ async def test_who_hears_several_topics_hears_them_in_order(qos: int) -> None:
 
 
 @run_async
-async def test_what_waits_goes_first() -> None:
+async def test_lane_does_not_overtake_queued_messages() -> None:
     async with memory_broker(by_hand(queue_qos_0=True)) as broker:
         await joined(broker, "p")
         peer = Peer(broker)
@@ -72,7 +72,7 @@ async def test_copies_for_two_subscriptions_come_one_after_the_other(qos: int) -
 
 
 @run_async
-async def test_identifiers_of_qos_2_messages_are_looked_at_by_others() -> None:
+async def test_qos_1_bypasses_the_lane_while_a_qos_2_flow_is_open() -> None:
     async with memory_broker(by_hand()) as broker:
         peer = Peer(broker)
         await peer.connect("p")
@@ -83,7 +83,7 @@ async def test_identifiers_of_qos_2_messages_are_looked_at_by_others() -> None:
 
 
 @run_async
-async def test_where_topics_are_not_equally_durable_the_readable_lane_tells_the_store(tmp_path: Path) -> None:
+async def test_stored_messages_bypass_the_lane_if_fsync_differs_by_topic(tmp_path: Path) -> None:
     for levels, left in (((), b""), (("a/#=never",), publishes("lasting", qos=1))):
         store = Store(path=str(tmp_path / f"{len(levels)}.db"), fsync_for=levels)
         config = Config(capacity=BY_HAND, store=store)
@@ -103,7 +103,7 @@ async def test_where_topics_are_not_equally_durable_the_readable_lane_tells_the_
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_who_comes_and_goes_is_known_at_once(qos: int) -> None:
+async def test_routes_follow_subscribes_and_disconnects_at_once(qos: int) -> None:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "p")
         first = await joined(broker, "first", "t", qos=1)
@@ -125,7 +125,7 @@ async def test_who_comes_and_goes_is_known_at_once(qos: int) -> None:
 
 
 @run_async
-async def test_one_who_was_away_is_served_again() -> None:
+async def test_lane_serves_a_resumed_session() -> None:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "p")
         peer = Peer(broker)
@@ -160,7 +160,9 @@ async def test_one_who_was_away_is_served_again() -> None:
     ],
 )
 @run_async
-async def test_subscribers_that_need_a_decision(options: dict[str, Any], properties: dict[str, Any]) -> None:
+async def test_subscribers_with_per_message_rules_bypass_the_lane(
+    options: dict[str, Any], properties: dict[str, Any]
+) -> None:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "p")
         peer = Peer(broker)
@@ -179,7 +181,7 @@ async def test_subscribers_that_need_a_decision(options: dict[str, Any], propert
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_what_it_remembers_is_bounded(qos: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_route_cache_is_bounded(qos: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(route_cache, "MAX_CACHED_TOPICS", 10)
     async with memory_broker(by_hand()) as broker:
         for number in range(30):

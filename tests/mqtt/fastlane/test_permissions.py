@@ -46,7 +46,7 @@ def kinds(*names: str) -> list[bytes]:
     return [publishes(*names), publishes(*names, qos=1), publishes(*names, qos=2), retained]
 
 
-def test_nobody_asks_where_no_hook_is() -> None:
+def test_permission_cache_exists_only_with_a_may_publish_hook() -> None:
     broker = memory_broker(by_hand(), hooks=[HookBase()])
     hooks = broker._core.hooks
     assert broker._core.access.permissions is None and not hooks.checks_publish
@@ -57,7 +57,7 @@ def test_nobody_asks_where_no_hook_is() -> None:
 
 @pytest.mark.parametrize("kind", [0, 1, 3])
 @run_async
-async def test_what_is_allowed_is_taken_and_asked_about_once(kind: int) -> None:
+async def test_allowed_topic_uses_the_lane_and_is_checked_once(kind: int) -> None:
     rules = Rules()
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
         wire = await joined(broker, "s", "t", "u", qos=1)
@@ -75,7 +75,7 @@ async def test_what_is_allowed_is_taken_and_asked_about_once(kind: int) -> None:
 
 @pytest.mark.parametrize("kind", [0, 1, 3])
 @run_async
-async def test_what_is_refused_is_left_from_there_on(kind: int) -> None:
+async def test_lane_stops_at_the_first_refused_packet(kind: int) -> None:
     rules = Rules("u")
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
         wire = await joined(broker, "s", "t", "u", qos=1)
@@ -111,7 +111,7 @@ async def test_a_hook_that_fails_is_a_refusal(kind: int, what: Any) -> None:
 
 
 @run_async
-async def test_each_connection_is_asked_about() -> None:
+async def test_permission_is_checked_for_each_connection() -> None:
     rules = Rules()
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
         await joined(broker, "s", "t", qos=1)
@@ -126,7 +126,7 @@ async def test_each_connection_is_asked_about() -> None:
 
 @pytest.mark.parametrize("kind", [0, 1, 3])
 @run_async
-async def test_what_one_may_is_not_what_another_may(kind: int) -> None:
+async def test_cached_route_grants_no_permission_to_another_client(kind: int) -> None:
     """The topic is known, and who hears it: that says nothing of who may publish there."""
     rules = Rules()
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
@@ -144,7 +144,7 @@ async def test_what_one_may_is_not_what_another_may(kind: int) -> None:
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_nobody_is_asked_twice_for_a_thousand_messages(qos: int) -> None:
+async def test_thousand_messages_need_one_check_per_topic(qos: int) -> None:
     rules = Rules()
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
         await joined(broker, "s", "t", "u")
@@ -156,7 +156,7 @@ async def test_nobody_is_asked_twice_for_a_thousand_messages(qos: int) -> None:
 
 
 @run_async
-async def test_a_topic_that_nobody_accepts_is_not_asked_about() -> None:
+async def test_invalid_topic_never_reaches_may_publish() -> None:
     rules = Rules()
     async with memory_broker(by_hand(maximum_topic_levels=2), hooks=[rules]) as broker:
         await joined(broker, "s", "#")
@@ -182,7 +182,7 @@ async def test_a_repeated_publish_is_not_asked_about() -> None:
 
 
 @run_async
-async def test_a_long_name_is_the_readable_lane_s() -> None:
+async def test_topic_too_long_to_cache_bypasses_the_lane() -> None:
     rules = Rules()
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
         await joined(broker, "s", "#")
@@ -193,7 +193,7 @@ async def test_a_long_name_is_the_readable_lane_s() -> None:
 
 
 @run_async
-async def test_when_too_much_is_remembered_all_are_asked_about_anew() -> None:
+async def test_full_permission_cache_is_cleared_for_all_clients() -> None:
     rules = Rules()
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
         await joined(broker, "s", "#")
@@ -213,7 +213,7 @@ async def test_when_too_much_is_remembered_all_are_asked_about_anew() -> None:
 
 
 @run_async
-async def test_a_read_of_new_topics_has_its_time() -> None:
+async def test_permission_checks_per_read_are_bounded() -> None:
     """Hooks are asked a bounded number of times for one read; then others have a turn."""
     rules = Rules()
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
@@ -227,7 +227,7 @@ async def test_a_read_of_new_topics_has_its_time() -> None:
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_an_alias_is_its_name(qos: int) -> None:
+async def test_alias_is_checked_under_its_topic_name(qos: int) -> None:
     rules = Rules("no")
     async with memory_broker(by_hand(topic_alias_maximum=5), hooks=[rules]) as broker:
         wire = await joined(broker, "s", "#", qos=1)
@@ -251,7 +251,7 @@ async def test_an_alias_is_its_name(qos: int) -> None:
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_a_hook_that_ends_the_publisher(qos: int) -> None:
+async def test_lane_stops_when_a_hook_disconnects_the_publisher(qos: int) -> None:
     rules = Rules()
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
         wire = await joined(broker, "s", "#", qos=1)
@@ -273,7 +273,7 @@ async def test_a_hook_that_ends_the_publisher(qos: int) -> None:
 
 @pytest.mark.parametrize("kind", [0, 1, 3])
 @run_async
-async def test_a_hook_that_ends_a_subscriber(kind: int) -> None:
+async def test_lane_continues_when_a_hook_disconnects_a_subscriber(kind: int) -> None:
     rules = Rules()
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
         gone, stays = await joined(broker, "g", "#", qos=1), await joined(broker, "s", "#", qos=1)
@@ -289,7 +289,7 @@ async def test_a_hook_that_ends_a_subscriber(kind: int) -> None:
 
 @pytest.mark.parametrize("kind", [0, 1, 3])
 @run_async
-async def test_a_hook_that_subscribes_hears_what_it_was_asked_about(kind: int) -> None:
+async def test_subscription_made_in_may_publish_gets_the_checked_message(kind: int) -> None:
     """What was handed over before is not for it; what comes behind is, from that packet on."""
     rules, made = Rules(), []
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
@@ -311,7 +311,7 @@ async def test_a_hook_that_subscribes_hears_what_it_was_asked_about(kind: int) -
 
 @pytest.mark.parametrize("kind", [0, 1, 3])
 @run_async
-async def test_who_hears_a_topic_is_found_anew_after_a_hook_was_asked(kind: int) -> None:
+async def test_routes_are_refreshed_after_may_publish_runs(kind: int) -> None:
     rules, made = Rules(), []
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
         wire = await joined(broker, "s", "#", qos=1)
@@ -327,7 +327,7 @@ async def test_who_hears_a_topic_is_found_anew_after_a_hook_was_asked(kind: int)
 @pytest.mark.parametrize("whom", [None, "p", "q"])
 @pytest.mark.parametrize("kind", [0, 1, 3])
 @run_async
-async def test_a_hook_that_has_all_asked_again(kind: int, whom: str | None) -> None:
+async def test_ask_again_from_a_hook_delivers_each_message_once_in_order(kind: int, whom: str | None) -> None:
     """Each message is served once, in order, whoever serves it."""
     rules = Rules()
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
@@ -348,7 +348,7 @@ async def test_a_hook_that_has_all_asked_again(kind: int, whom: str | None) -> N
 
 
 @run_async
-async def test_who_is_told_of_runs_hears_of_what_was_allowed() -> None:
+async def test_on_taken_run_sees_each_allowed_message_once_in_order() -> None:
     """`on_taken_run` beside it: each message once, in order, in runs or alone."""
     rules, told = Rules("no"), []
 

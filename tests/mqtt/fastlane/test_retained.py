@@ -33,7 +33,7 @@ def retained(broker: Broker) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_it_is_its_message(size: int) -> None:
+def test_retained_packet_is_equivalent_to_its_message(size: int) -> None:
     message = Message("some/topic", b"x" * size, 0, True, client_id="c")
     plain = publish("some/topic", b"x" * size), "some/topic", "c"
     assert as_message(plain) == message and as_message(message) is message
@@ -43,7 +43,7 @@ def test_it_is_its_message(size: int) -> None:
             assert retained_packets(many, version) == retained_packets([message] * len(many), version)
 
 
-def test_room() -> None:
+def test_free_slots_respect_count_size_and_budget_limits() -> None:
     budget = ByteBudget(10_000)
     kept = MemoryRetainedStore(5, 2_000, budget, None, 1_000)
     assert kept.free_slots(100) == 5
@@ -57,7 +57,7 @@ def test_room() -> None:
 
 
 @run_async
-async def test_a_name_that_is_too_long_here_is_left() -> None:
+async def test_topic_over_the_length_limit_bypasses_the_lane() -> None:
     async with memory_broker(by_hand(maximum_topic_bytes=10)) as broker:
         await joined(broker, "p")
         data = [publish("t" * size, b"x", Version.MQTT_5) for size in (10, 11)]
@@ -65,7 +65,7 @@ async def test_a_name_that_is_too_long_here_is_left() -> None:
 
 
 @run_async
-async def test_one_read_stores_so_many_and_no_more() -> None:
+async def test_retained_messages_stored_per_read_are_bounded() -> None:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "p")
         packets = [
@@ -77,7 +77,7 @@ async def test_one_read_stores_so_many_and_no_more() -> None:
 
 
 @run_async
-async def test_where_somebody_hears_some_of_it_names_are_matched_in_time() -> None:
+async def test_matching_time_for_retained_messages_is_bounded() -> None:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "else/#")
         await joined(broker, "p")
@@ -89,7 +89,7 @@ async def test_where_somebody_hears_some_of_it_names_are_matched_in_time() -> No
 
 
 @run_async
-async def test_what_is_replaced_while_it_is_sent_comes_once() -> None:
+async def test_replaced_or_deleted_retained_packet_is_no_longer_current() -> None:
     """A walk holds messages that the next read replaces: they are current no more."""
     async with memory_broker(by_hand(maximum_outbound_packets=10_000)) as broker:
         publisher = Peer(broker, Version.MQTT_3_1_1)
@@ -109,7 +109,7 @@ async def test_what_is_replaced_while_it_is_sent_comes_once() -> None:
 @pytest.mark.parametrize("no_local", [False, True])
 @pytest.mark.parametrize("version", [Version.MQTT_3_1_1, Version.MQTT_5])
 @run_async
-async def test_who_subscribes_gets_all_of_it(version: Version, no_local: bool, size: int) -> None:
+async def test_new_subscriber_gets_every_retained_packet(version: Version, no_local: bool, size: int) -> None:
     """More than one piece has room for; and nobody his own, if he does not want it."""
     async with memory_broker(by_hand(maximum_outbound_packets=10_000)) as broker:
         publisher, subscriber = Peer(broker, version), Peer(broker, version)

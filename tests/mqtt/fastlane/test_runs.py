@@ -49,7 +49,7 @@ def version(is_v5: bool) -> Version:
     st.lists(st.tuples(topics, payloads, packet_ids, st.sampled_from(PROPERTIES)), min_size=1, max_size=8),
     *(st.booleans(), st.booleans(), st.sampled_from(((0, 0), (1, 0), (1, 1), (2, 0), (2, 1), (2, 2)))),
 )
-def test_rewritten_is_decoded_changed_and_encoded(
+def test_converting_packets_equals_decoding_and_reencoding(
     messages: list[tuple[str, bytes, int, dict[str, object]]],
     is_v5: bool,
     to_five: bool,
@@ -74,7 +74,7 @@ def test_rewritten_is_decoded_changed_and_encoded(
     st.lists(st.tuples(topics, payloads), min_size=1, max_size=8), st.booleans(), st.booleans(),
     st.integers(1, 65535 - 8),
 )  # fmt: skip
-def test_a_stretch_with_new_identifiers(
+def test_renumbered_stretch_keeps_its_topics_and_payloads(
     messages: list[tuple[str, bytes]], is_v5: bool, to_five: bool, first: int
 ) -> None:
     heads, tails = [], []
@@ -95,7 +95,9 @@ def test_a_stretch_with_new_identifiers(
 
 
 @given(st.lists(packet_ids, min_size=1, max_size=40), st.booleans(), st.booleans(), st.integers(1, 60_000))
-def test_a_run_with_new_identifiers(identifiers: list[int], is_v5: bool, to_five: bool, first: int) -> None:
+def test_renumbered_run_keeps_its_payloads(
+    identifiers: list[int], is_v5: bool, to_five: bool, first: int
+) -> None:
     packets = [
         encode(Publish("t", b"%5d" % number, 1, packet_id=number), version(is_v5)) for number in identifiers
     ]
@@ -109,13 +111,13 @@ def test_a_run_with_new_identifiers(identifiers: list[int], is_v5: bool, to_five
 
 
 @pytest.mark.parametrize(("identifiers", "right"), [((1, 256, 513), True), ((1, 0, 2), False), ((0,), False)])
-def test_a_run_with_the_identifier_0_is_none_of_ours(identifiers: tuple[int, ...], right: bool) -> None:
+def test_run_with_packet_identifier_0_is_not_acknowledged(identifiers: tuple[int, ...], right: bool) -> None:
     packets = [b"\x32\x06\0\1t" + number.to_bytes(2, "big") + b"x" for number in identifiers]
     assert bool(UniformRun(b"".join(packets), 8, 5, False, "p").encode_pubacks()) is right
 
 
 @given(st.lists(st.sampled_from((b"abcd", b"abce", b"xbcd", b"abc")), max_size=600), st.integers(1, 4))
-def test_equal_packets_are_counted_and_never_more(packets: list[bytes], length: int) -> None:
+def test_count_uniform_never_overcounts(packets: list[bytes], length: int) -> None:
     data = b"".join(packets)
     beginning = b"abcd"[:length]
     pieces = [data[at : at + 4] for at in range(0, len(data) - 3, 4)]
@@ -132,14 +134,14 @@ def test_all_of_a_long_run_are_counted(count: int) -> None:
         assert count_uniform(b"abcd" * count + b"xxxx", 0, 4, b"abc") == 256
 
 
-def test_every_acknowledgement_stands_where_its_number_says() -> None:
+def test_puback_table_is_indexed_by_packet_identifier() -> None:
     table = puback_table()
     assert len(table) == 4 * 65536
     for number in (1, 2, 255, 256, 65535):
         assert table[4 * number : 4 * number + 4] == encode(Puback(number), V3)
 
 
-def test_aliases_of_long_names_are_rewritten_little_by_little() -> None:
+def test_alias_expansion_per_call_is_bounded() -> None:
     """A thousand bytes must not become a million."""
     data = b"\x30\x08\0\0\x03\x23\0\1xy" * 1000
     packets, end = expand_topic_aliases(data, {1: "n" * 4000}, lambda raw: (1, b"\0"))
@@ -162,7 +164,7 @@ def test_aliases_of_long_names_are_rewritten_little_by_little() -> None:
         (b"\x30\x80\x80\1", (0, 0)),
     ],
 )
-def test_bounds(data: bytes, found: tuple[int, int]) -> None:
+def test_packet_bounds_are_found_at_any_offset(data: bytes, found: tuple[int, int]) -> None:
     assert packet_bounds(data, 0) == found
     start, end = packet_bounds(b"--" + data, 2)
     assert (start, end) == (found[0] + 2 if found[1] else 0, found[1] + 2 if found[1] else 0)
@@ -173,7 +175,7 @@ def test_bounds(data: bytes, found: tuple[int, int]) -> None:
 @given(
     st.integers(0, 3 * MIN_VIEW_BYTES), st.integers(0, 3 * MIN_VIEW_BYTES), st.integers(0, 3 * MIN_VIEW_BYTES)
 )
-def test_a_part_is_a_view_only_of_most_of_it(size: int, begin: int, end: int) -> None:
+def test_memoryview_is_used_only_for_most_of_a_large_buffer(size: int, begin: int, end: int) -> None:
     begin, end, size = sorted((size, begin, end))
     data = bytes(size)
     found = slice_or_view(data, begin, end)

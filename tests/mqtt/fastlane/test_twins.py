@@ -178,7 +178,7 @@ class Chances:
     retained=st.sampled_from(({}, {"maximum_retained_messages": 2}, {"maximum_retained_bytes": 300})),
     refused=st.sampled_from((None, None, *REFUSED)),
 )
-def test_the_same_with_and_without_it(
+def test_both_lanes_behave_alike(
     happening: list[dict[str, Any]],
     hear: list[int],
     limits: dict[str, Any],
@@ -194,7 +194,7 @@ LONG = quick_first(12, range(int(os.environ.get("TWINS", 120))))
 
 
 @pytest.mark.parametrize("seed", LONG)
-def test_the_same_in_long_conversations(seed: int) -> None:
+def test_both_lanes_behave_alike_in_long_conversations(seed: int) -> None:
     talk_at_length(Chances(seed), None)
 
 
@@ -209,7 +209,7 @@ class Changes(Chances):
 
 
 @pytest.mark.parametrize("seed", LONG[::3])
-def test_the_same_where_a_hook_says_who_may_publish(seed: int) -> None:
+def test_both_lanes_behave_alike_with_may_publish(seed: int) -> None:
     chances = Changes(seed)
     talk_at_length(chances, chances.random.choice(REFUSED))
 
@@ -238,7 +238,7 @@ def judge_of(chances: Chances, hook: type[Judge]) -> Judge:
 
 @pytest.mark.parametrize("hook", [Plain, Coroutines, Logged])
 @pytest.mark.parametrize("seed", LONG[::3])
-def test_the_same_where_hooks_look_at_each_message(seed: int, hook: type[Judge]) -> None:
+def test_both_lanes_behave_alike_with_publish_hooks(seed: int, hook: type[Judge]) -> None:
     """Each hook is asked about the same messages in the same order, once, and sees the same counters."""
     chances = Simple(seed)
     refused = chances.random.choice((None, None, *REFUSED))

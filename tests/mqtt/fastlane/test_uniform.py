@@ -62,7 +62,7 @@ def reads(draw: st.DrawFn) -> list[dict[str, Any]]:
     st.sampled_from(("#", "#", "$share/g/#")),
 )  # fmt: skip
 @run_async
-async def test_with_the_lane_and_without(
+async def test_both_lanes_deliver_uniform_runs_alike(
     events: list[dict[str, Any]],
     hear: list[int],
     window: int,
@@ -93,7 +93,7 @@ def packets(qos: int, count: int, version: Version, topic: str = "t") -> bytes:
 @pytest.mark.parametrize("qos", [0, 1])
 @pytest.mark.parametrize("count", [1, 2, 10, 300])
 @run_async
-async def test_a_read_that_is_one_run_needs_nothing_else(
+async def test_uniform_read_skips_per_packet_parsing(
     qos: int, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with memory_broker(by_hand()) as broker:
@@ -110,7 +110,7 @@ async def test_a_read_that_is_one_run_needs_nothing_else(
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_what_is_out_of_date_is_looked_up_again(qos: int) -> None:
+async def test_new_subscriber_invalidates_the_cached_route(qos: int) -> None:
     async with memory_broker(by_hand()) as broker:
         one = await joined(broker, "one", "t", qos=1)
         await joined(broker, "p")
@@ -122,7 +122,7 @@ async def test_what_is_out_of_date_is_looked_up_again(qos: int) -> None:
 
 
 @run_async
-async def test_identifier_0_behind_others_is_left() -> None:
+async def test_run_stops_before_packet_identifier_0() -> None:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "t", qos=1)
         await joined(broker, "p")
@@ -145,7 +145,7 @@ async def known(broker: Broker, qos: int) -> None:
 
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
-async def test_one_more_subscription_of_somebody_who_is_there(qos: int) -> None:
+async def test_new_subscription_of_a_connected_client_invalidates_the_cached_route(qos: int) -> None:
     async with memory_broker(by_hand()) as broker:
         other = await joined(broker, "other")
         await known(broker, qos)
@@ -156,7 +156,7 @@ async def test_one_more_subscription_of_somebody_who_is_there(qos: int) -> None:
 
 
 @run_async
-async def test_no_more_are_sent_than_there_is_room_for() -> None:
+async def test_run_stops_at_the_outbound_receive_maximum() -> None:
     async with memory_broker(by_hand(outbound_receive_maximum=5)) as broker:
         await known(broker, 1)
         nine = packets(1, 9, V5)
@@ -164,7 +164,7 @@ async def test_no_more_are_sent_than_there_is_room_for() -> None:
 
 
 @run_async
-async def test_properties_behind_packets_without_any_are_looked_at() -> None:
+async def test_run_stops_before_a_packet_of_equal_length_with_properties() -> None:
     """The same length and the same beginning, but it has expired."""
     async with memory_broker(by_hand()) as broker:
         for qos in (0, 1):

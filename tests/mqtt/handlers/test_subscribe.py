@@ -68,7 +68,7 @@ async def received(peer: Peer, count: int) -> list[Publish]:
 @pytest.mark.parametrize("version", [V4, V5])
 @pytest.mark.parametrize("properties", [None, {"content_type": "c", "user_property": [("a", "b")]}])
 @run_async
-async def test_all_come_once_with_all_that_they_carry(version: Version, properties: Any) -> None:
+async def test_retained_messages_arrive_once_with_their_properties(version: Version, properties: Any) -> None:
     async with memory_broker() as broker:
         await fill(broker, 3000, b"x" * 150, properties=properties or {})
         peer = await subscribed(broker, version)
@@ -82,7 +82,7 @@ async def test_all_come_once_with_all_that_they_carry(version: Version, properti
 
 
 @run_async
-async def test_what_goes_alone_comes_too() -> None:
+async def test_retained_messages_with_mixed_qos_and_expiry_all_arrive() -> None:
     """Every second one has QoS 1, every third expires."""
     clock = Clock()
     async with memory_broker(clock=clock) as broker:
@@ -114,7 +114,7 @@ class Slow(HookBase):
 
 
 @run_async
-async def test_hooks_see_each_of_them() -> None:
+async def test_delivery_hooks_see_each_retained_message() -> None:
     watcher, denier = Slow(), hook(can_read=lambda who, topic_name: topic_name != "r/7")
     async with memory_broker(hooks=[watcher, denier]) as broker:
         await fill(broker, 50)
@@ -134,7 +134,9 @@ async def test_hooks_see_each_of_them() -> None:
     ],
 )
 @run_async
-async def test_packets_that_are_this_clients_alone(connect: Any, options: Any, config: Config) -> None:
+async def test_retained_messages_follow_the_client_packet_size_and_aliases(
+    connect: Any, options: Any, config: Config
+) -> None:
     async with memory_broker(config) as broker:
         await fill(broker, 20)
         broker._core.publishing.distribute(PROGRAM, Message("r/large", b"x" * 100, retain=True))
@@ -147,7 +149,7 @@ async def test_packets_that_are_this_clients_alone(connect: Any, options: Any, c
 
 
 @run_async
-async def test_no_local_holds_for_retained_ones() -> None:
+async def test_no_local_applies_to_retained_messages() -> None:
     async with memory_broker() as broker:
         await fill(broker, 5, client_id="s")
         broker._core.publishing.distribute(PROGRAM, Message("other", b"x", retain=True, client_id="p"))
@@ -159,7 +161,7 @@ async def test_no_local_holds_for_retained_ones() -> None:
 @pytest.mark.parametrize("change", [b"new", b""], ids=["replaced", "deleted"])
 @pytest.mark.parametrize("feeders", quick_first(1, [1, 9]))
 @run_async
-async def test_nothing_old_comes_after_something_newer(change: bytes, feeders: int) -> None:
+async def test_stale_retained_message_never_follows_a_newer_one(change: bytes, feeders: int) -> None:
     """All are changed while they are on their way; each topic ends with what is true now."""
     count = 2 * FIRST
     async with memory_broker() as broker:
@@ -181,7 +183,7 @@ async def test_nothing_old_comes_after_something_newer(change: bytes, feeders: i
 
 
 @run_async
-async def test_what_waits_for_acknowledgements_is_looked_at_again() -> None:
+async def test_retained_messages_deleted_while_waiting_for_room_are_not_sent() -> None:
     """All are deleted while most of them wait for room in the session: only what had room comes still."""
     async with memory_broker(Config(limits=Limits(maximum_queued_messages=4))) as broker:
         await fill(broker, 50, qos=1)
@@ -211,7 +213,9 @@ async def until_pong(peer: Peer) -> list[Publish]:
 
 @pytest.mark.parametrize(("packets", "version", "most"), [(False, V5, 256), (True, V5, 256), (True, V4, 512)])
 @run_async
-async def test_others_have_their_turn(packets: bool, version: Version, most: int) -> None:
+async def test_live_message_gets_through_a_long_retained_feed(
+    packets: bool, version: Version, most: int
+) -> None:
     """Between two pieces of a long feed, of *most* messages, a live one of somebody else gets through."""
     async with memory_broker() as broker:
         if packets:
@@ -230,7 +234,7 @@ async def test_others_have_their_turn(packets: bool, version: Version, most: int
 
 @pytest.mark.parametrize("packets", [False, True])
 @run_async
-async def test_large_ones_do_not_pile_up(packets: bool) -> None:
+async def test_large_retained_messages_are_written_in_bounded_pieces(packets: bool) -> None:
     """No more than a piece is made of them before it is written."""
     async with memory_broker() as broker:
         if packets:
@@ -245,7 +249,7 @@ async def test_large_ones_do_not_pile_up(packets: bool) -> None:
 
 
 @run_async
-async def test_unsubscribe_ends_what_is_on_its_way() -> None:
+async def test_unsubscribe_stops_the_retained_feed() -> None:
     async with memory_broker() as broker:
         await fill(broker, 4 * FIRST)
         peer = await subscribed(broker)
