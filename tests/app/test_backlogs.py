@@ -26,8 +26,9 @@ from broker import (
     Router,
 )
 from broker.queues import lane_window
-from tests.app.support import ANY_PORT, application, start_application, until
+from tests.app.support import ANY_PORT, application, start_application
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 FORMS = pytest.mark.parametrize("form", ["embedded", "remote"])
 

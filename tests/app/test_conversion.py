@@ -16,9 +16,9 @@ import pytest
 import typing_extensions
 
 from broker import Broker, Message
-from tests.app.support import until
 from tests.support.peer import run_async
 from tests.support.tools import require_tool
+from tests.support.waiting import until
 
 
 class Mode(Enum):

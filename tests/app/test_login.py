@@ -9,8 +9,9 @@ import pytest
 
 from broker import Auth, Broker, BrokerError, Config, HookBase, LoginHook, Permissions, Unavailable
 from broker.auth.hashes import hash_pbkdf2
-from tests.app.support import ANY_PORT, device, receive, until
+from tests.app.support import ANY_PORT, device, receive
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 V311 = aiomqtt.ProtocolVersion.V311
 

@@ -9,11 +9,12 @@ import sys
 import pytest
 
 from broker import Broker, RemoteBroker
-from tests.app.support import ANY_PORT, until
+from tests.app.support import ANY_PORT
 from tests.support.peer import run_async
 from tests.support.ports import free_port
 from tests.support.releases import ROOT, unpack_release
 from tests.support.tools import require_tool
+from tests.support.waiting import until
 
 RELEASE_0_4_0 = "61cd20dc"
 

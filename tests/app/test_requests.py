@@ -9,10 +9,11 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
 from broker import Broker, BrokerError, Permissions, RemoteBroker
-from tests.app.support import ANY_PORT, application, device, receive, start_application, until
+from tests.app.support import ANY_PORT, application, device, receive, start_application
 from tests.auth.acl.support import serving
 from tests.support.peer import run_async
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 FORMS = pytest.mark.parametrize("form", ["embedded", "remote"])
 

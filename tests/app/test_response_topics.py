@@ -5,10 +5,11 @@ import pytest
 from broker import Broker, Permissions
 from broker.config import Bridge, BridgeTopic, Config
 from broker.packet.packets import Puback, Publish, Will
-from tests.app.support import ANY_PORT, until
+from tests.app.support import ANY_PORT
 from tests.auth.acl.support import KEEP, leave, login, serving
 from tests.hook.made import hook
 from tests.support.peer import Clock, run_async
+from tests.support.waiting import until
 
 ASK = "pattern write ask\n"
 

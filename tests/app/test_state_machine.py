@@ -13,8 +13,9 @@ from broker import Broker, Capacity, Config, Message, Reject, RemoteBroker, Rout
 from broker.app import remote, schedule
 from broker.queues import handler_consumer
 from broker.runtime.backoff import Backoff
-from tests.app.support import ANY_PORT, until
+from tests.app.support import ANY_PORT
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 DEVICES = "abcde"
 TOPICS = ["site/{device}/+", "site/{device}/#", "+/{device}/+"]

@@ -11,8 +11,9 @@ from fastapi import Depends
 
 from broker import Broker, BrokerError, Message, RemoteBroker, Router, Unavailable
 from broker.testing import MqttBroker
-from tests.app.support import ANY_PORT, application, device, start_application, until
+from tests.app.support import ANY_PORT, application, device, start_application
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 FORMS = pytest.mark.parametrize("form", ["embedded", "remote"])
 

@@ -3,7 +3,6 @@
 import asyncio
 import getpass
 import subprocess
-import time
 from contextlib import ExitStack
 
 import pytest
@@ -14,17 +13,11 @@ from broker.operations.sys_topics import current_values
 from tests.bridge.remote import Remote
 from tests.support.ports import free_port as free_port
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 from tests.system.end_to_end.conftest import certificates as certificates
 from tests.system.end_to_end.conftest import loop_thread as loop_thread
 from tests.system.end_to_end.paho import Paho
 from tests.system.end_to_end.running import Relay, Running
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def gauge(running, name):

@@ -3,7 +3,7 @@
 import pytest
 
 from broker import HookBase
-from tests.bridge.conftest import wait_until
+from tests.support.waiting import wait_until
 
 
 class Drops(HookBase):

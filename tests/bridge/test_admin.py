@@ -7,10 +7,11 @@ import pytest
 from broker import Config, Http
 from broker.cli.main import main
 from broker.config import Bridge, Store
-from tests.bridge.conftest import free_port, gauge, topic, wait_until
+from tests.bridge.conftest import free_port, gauge, topic
 from tests.operations.admin.chromium import MARKUP
 from tests.operations.admin.chromium import browser as browser
 from tests.operations.admin.support import Site
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

@@ -1,16 +1,16 @@
 """A remote broker that limits the rate, disconnects for a request, or ignores No Local."""
 
 import random
-import time
 
 import pytest
 
 from broker.packet.packets import Disconnect, Puback, Publish, Subscribe, Unsubscribe
 from tests.auth.support import problems
 from tests.bridge.cloud import Bucket, Cloud, Window
-from tests.bridge.conftest import full, gauge, topic, wait_until
+from tests.bridge.conftest import full, gauge, topic
 from tests.bridge.support import TEN, Drops, hurry, let_pass, publish_all
 from tests.bridge.support import frequent_ticks as frequent_ticks
+from tests.support.waiting import wait_until
 
 
 def send_backlog(edge, count, topics, **options):
@@ -22,13 +22,6 @@ def send_backlog(edge, count, topics, **options):
 
     edge.run(publish())
     return {f"t/{number % topics}": b"%d" % number for number in range(count)}
-
-
-def wait_until_sent(edge, seconds):
-    deadline = time.monotonic() + seconds
-    while gauge(edge, "queued"):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 @pytest.mark.parametrize(
@@ -60,7 +53,7 @@ def test_a_backlog_passes_a_rate_limit_whole_and_ends_with_the_newest_values(
     wait_until(lambda: not gauge(edge, "connected"))
     newest = send_backlog(edge, count, topics, qos=1, retain=True)
     cloud.refuse_connect = lambda packet: 0
-    wait_until_sent(edge, 250)
+    wait_until(lambda: not gauge(edge, "queued"), timeout=250, interval=0.05)
     assert set(cloud.accepted) == {b"%d" % number for number in range(count)}
     assert cloud.last == cloud.retained == newest
     assert gauge(edge, "set_aside") == 0

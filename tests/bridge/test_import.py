@@ -7,8 +7,9 @@ import pytest
 
 from broker.cli.main import main
 from broker.config import load
-from tests.bridge.conftest import free_port, full, wait_until
+from tests.bridge.conftest import free_port, full
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 
 STATE = "$SYS/broker/connection/edge/state"
 

@@ -6,9 +6,10 @@ import pytest
 
 from broker.config import Capacity
 from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel
-from tests.bridge.conftest import full, gauge, topic, wait_until
+from tests.bridge.conftest import full, gauge, topic
 from tests.bridge.support import TEN, hurry, let_pass, publish_all
 from tests.bridge.support import frequent_ticks as frequent_ticks
+from tests.support.waiting import wait_until
 
 FAULTS = [0x80, 0x83, 0x91, 0x97, "close", "ignore", "hang", Disconnect(0x97), Disconnect(0x82)]
 

@@ -12,7 +12,8 @@ from broker.config import Limits, Store
 from broker.errors import StoreError
 from broker.packet.packets import Connect, Puback, Pubcomp, Publish, Pubrec, Pubrel, Subscribe
 from broker.store.sqlite import SqliteStore
-from tests.bridge.conftest import full, gauge, topic, wait_until
+from tests.bridge.conftest import full, gauge, topic
+from tests.support.waiting import wait_until
 from tests.system.end_to_end.paho import session
 from tests.system.end_to_end.process import FREE, daemon
 

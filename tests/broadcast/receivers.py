@@ -23,9 +23,3 @@ async def following(queue, node="a", **options):
         yield received.get
         task.cancel()
     assert received.empty()
-
-
-async def until(condition):
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not condition():
-            await asyncio.sleep(0.02)

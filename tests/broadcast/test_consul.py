@@ -15,10 +15,11 @@ from broker import BrokerError, ConfigError, NotAuthorized
 from broker.broadcast import BroadcastQueue, NodeStatus, PublishTimeout, QueueUnavailable, ReceiverActive
 from broker.broadcast.consul.settings import parse_address
 from broker.errors import PacketTooLarge
-from tests.broadcast.receivers import following, receive, until
+from tests.broadcast.receivers import following, receive
 from tests.broadcast.servers import Consul, Proxy
 from tests.support.effort import case
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 GUIDE = Path(__file__).parents[2] / "docs" / "messaging/broadcast-queue.md"
 WRITE = b'"cas"'
@@ -143,7 +144,7 @@ async def test_unclear_writes_take_effect_once(consul, faults):
         proxy.faults += faults
         async with following(queue) as next_message:
             assert [await next_message(), await next_message()] == [(1, b"x"), (2, b"y")]
-            await until(lambda: consul.get("bq-delivered/a") == b"2")
+            await until(lambda: consul.get("bq-delivered/a") == b"2", interval=0.02)
             for request in proxy.lost_requests:
                 assert (await proxy.forward(request)).startswith(b"HTTP/1.1 409")
         assert not proxy.faults
@@ -224,7 +225,7 @@ async def test_lock_lost_while_processing(consul, taken_over):
 async def test_closing_the_queue_frees_locks(consul, cancel):
     async with connect(consul) as queue:
         task = asyncio.create_task(receive(queue, 1))
-        await until(lambda: consul.keys("bq-receiver/"))
+        await until(lambda: consul.keys("bq-receiver/"), interval=0.02)
         if cancel:
             task.cancel()
     assert consul.json("GET", "session/list") == []
@@ -236,9 +237,9 @@ async def test_closing_the_queue_frees_locks(consul, cancel):
 @run_async
 async def test_idle_receiver_replaces_and_renews_its_session(consul):
     async with connect(consul) as queue, following(queue) as next_message:
-        await until(lambda: consul.keys("bq-receiver/"))
+        await until(lambda: consul.keys("bq-receiver/"), interval=0.02)
         consul.destroy_sessions()
-        await until(lambda: consul.keys("bq-receiver/"))
+        await until(lambda: consul.keys("bq-receiver/"), interval=0.02)
         lock = consul.json("GET", "kv/bq-receiver/a")
         await asyncio.sleep(22)
         assert consul.json("GET", "kv/bq-receiver/a") == lock
@@ -253,12 +254,12 @@ async def test_server_restart_and_snapshot_restore(tmp_path):
         async with connect(consul) as queue, following(queue) as next_message:
             await queue.publish(b"first")
             assert await next_message() == (1, b"first")
-            await until(lambda: consul.get("bq-delivered/a") == b"1")
+            await until(lambda: consul.get("bq-delivered/a") == b"1", interval=0.02)
             snapshot = consul.request("GET", "snapshot")
             consul.kill()
             await asyncio.gather(queue.publish(b"during"), asyncio.to_thread(consul.start))
             assert await next_message() == (2, b"during")
-            await until(lambda: consul.get("bq-delivered/a") == b"2")
+            await until(lambda: consul.get("bq-delivered/a") == b"2", interval=0.02)
             consul.request("PUT", "snapshot", snapshot)
             await queue.publish(b"restored")
             assert await next_message() == (2, b"restored")

@@ -15,9 +15,10 @@ from broker import BroadcastConfig, Broker, BrokerError, Config, Store, StoreErr
 from broker.broadcast import NodeStatus, QueueStatus, ReceiverActive
 from broker.config import load
 from broker.store.sqlite import SqliteStore
-from tests.broadcast.receivers import following, receive, until
+from tests.broadcast.receivers import following, receive
 from tests.support.peer import memory_broker, run_async
 from tests.support.tools import require_tool
+from tests.support.waiting import until
 
 GUIDE = Path(__file__).parents[2] / "docs" / "messaging/broadcast-queue.md"
 LISTEN = "tcp://127.0.0.1:0"

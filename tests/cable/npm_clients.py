@@ -6,8 +6,9 @@ from collections import defaultdict
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from tests.cable.support import pubsub, until
+from tests.cable.support import pubsub
 from tests.support.tools import require, require_tool
+from tests.support.waiting import until
 
 SCRIPTS = Path(__file__).parents[1] / "system/end_to_end" / "js"
 

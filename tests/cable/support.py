@@ -38,12 +38,6 @@ def goodbye(reason, reconnect):
     return {"type": "disconnect", "reason": reason, "reconnect": reconnect}
 
 
-async def until(condition):
-    async with asyncio.timeout(WAIT):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
 class Client:
     def __init__(self, socket):
         self.socket = socket

@@ -11,8 +11,9 @@ from broker import Broker, CableConfig, Config, ConfigError, HookBase, NotAuthor
 from broker.cable import Controller, sign_stream_name
 from broker.config import Acl
 from broker.outgoing.websocket import UpgradeRefused
-from tests.cable.support import EXTENDED, PROXIED, SECRET, goodbye, pubsub, serve, summary, until
+from tests.cable.support import EXTENDED, PROXIED, SECRET, goodbye, pubsub, serve, summary
 from tests.support.peer import Peer, run_async
+from tests.support.waiting import until
 
 UNAUTHORIZED = goodbye("unauthorized", False)
 ADA = "username=ada&password=right"

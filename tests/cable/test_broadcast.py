@@ -8,9 +8,10 @@ import pytest
 
 from broker import AcknowledgeOnly, HookBase, Limits
 from broker.packet.packets import Puback, Publish
-from tests.cable.support import PROXIED, pubsub, serve, summary, until
+from tests.cable.support import PROXIED, pubsub, serve, summary
 from tests.support.durable import slow_disk
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 GOOD = {"stream": "s", "data": "x"}
 

@@ -13,9 +13,10 @@ from aiohttp.test_utils import RawTestServer
 from broker import Capacity
 from broker.cable import Controller
 from tests.auth.support import problems
-from tests.cable.support import SECRET, serve, until
+from tests.cable.support import SECRET, serve
 from tests.support.peer import run_async
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 PATIENT = 30  # a `cable.rpc_timeout` that no test reaches
 

@@ -11,8 +11,9 @@ from aiohttp.test_utils import RawTestServer
 
 from broker import HookBase, NotAuthorized
 from broker.cable import Controller
-from tests.cable.support import PROXIED, Server, goodbye, serve, summary, until
+from tests.cable.support import PROXIED, Server, goodbye, serve, summary
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 WELCOME = {"status": 1, "transmissions": ['{"type":"welcome"}'], "env": None}
 CONFIRM = {

@@ -12,9 +12,10 @@ from aiohttp.test_utils import RawTestServer
 
 from broker import HookBase
 from broker.outgoing.websocket import ClientSocket
-from tests.cable.support import WAIT, Proxy, serve, until
+from tests.cable.support import WAIT, Proxy, serve
 from tests.support.peer import run_async
 from tests.support.tools import require_tool
+from tests.support.waiting import until
 
 PAGE = Path(__file__).parents[2] / "examples" / "cable_sensors.html"
 FLAGS = (

@@ -8,9 +8,10 @@ import pytest
 from broker import Capacity
 from broker.config import Streams
 from tests.cable.npm_clients import subscriber
-from tests.cable.support import Proxy, serve, until
+from tests.cable.support import Proxy, serve
 from tests.support.durable import broken_disk, recovered
 from tests.support.peer import Clock, run_async
+from tests.support.waiting import until
 
 CONFIRM = "confirm_history"
 REJECT = "reject_history"

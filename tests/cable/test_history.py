@@ -8,9 +8,10 @@ import pytest
 from broker import Capacity
 from broker.config import Streams
 from broker.packet.packets import Publish
-from tests.cable.support import PROXIED, after, goodbye, pubsub, serve, summary, until
+from tests.cable.support import PROXIED, after, goodbye, pubsub, serve, summary
 from tests.support.durable import broken_disk, recovered
 from tests.support.peer import Clock, run_async
+from tests.support.waiting import until
 
 CONFIRM = "confirm_history"
 REJECT = "reject_history"

@@ -8,8 +8,9 @@ import pytest
 from broker import Capacity, HookBase, Limits
 from broker.packet.packets import Publish
 from broker.transport.frames import Opcode
-from tests.cable.support import EXTENDED, goodbye, pubsub, serve, summary, until
+from tests.cable.support import EXTENDED, goodbye, pubsub, serve, summary
 from tests.support.peer import Clock, run_async
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,9 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from broker.config.loading import load
-from tests.cable.support import PROXIED, goodbye, serve, until
+from tests.cable.support import PROXIED, goodbye, serve
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 # The secret that the gem generates for development is short.
 pytestmark = pytest.mark.filterwarnings("ignore:The HMAC key is")

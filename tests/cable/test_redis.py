@@ -10,7 +10,7 @@ from broker.cable.redis_limit import SKIPPED, ReplyFilter
 from tests.auth.support import problems
 from tests.cable.redis_server import KEY, RedisServer
 from tests.cable.redis_server import redis as redis
-from tests.cable.support import Proxy, goodbye, serve, until
+from tests.cable.support import Proxy, goodbye, serve
 from tests.outgoing.support import NAME
 from tests.outgoing.support import private_authority as private_authority
 from tests.outgoing.support import silent_address as silent_address
@@ -18,6 +18,7 @@ from tests.outgoing.support import two_addresses as two_addresses
 from tests.support.durable import broken_disk, committed
 from tests.support.peer import run_async
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 
 @run_async
@@ -28,7 +29,7 @@ async def test_broadcasts_bad_entries_and_a_restart_of_redis(redis, caplog):
         redis.call("XADD", KEY, "*", "payload", "not JSON")
         redis.broadcast(3)
         assert await client.take(3) == [1, 2, 3]
-        await until(redis.is_empty)
+        await until(redis.is_empty, interval=0.02)
         assert caplog.text.count("removed:") == 1
         redis.kill()
         redis.start()
@@ -42,7 +43,7 @@ async def test_broadcasts_bad_entries_and_a_restart_of_redis(redis, caplog):
 async def test_channel_broadcasts_bad_messages_and_a_restart_of_redis(redis, caplog):
     async with serve(redis_url=redis.url) as server:
         client = await server.subscriber(query="username=ada")
-        await until(redis.subscribers)
+        await until(redis.subscribers, interval=0.02)
         redis.publish(1, 2)
         redis.call("PUBLISH", KEY, "not JSON")
         redis.call("-r", "250", "PUBLISH", KEY, '{"stream":"s","data":"3"}')
@@ -50,7 +51,7 @@ async def test_channel_broadcasts_bad_messages_and_a_restart_of_redis(redis, cap
         assert "dropped a broadcast" in caplog.text
         redis.kill()
         redis.start()
-        await until(redis.subscribers)
+        await until(redis.subscribers, interval=0.02)
         redis.call("PUBLISH", KEY, '{"command":"disconnect","payload":{"identifier":"ada"}}')
         assert await client.receive() == goodbye("remote", False)
 
@@ -67,14 +68,14 @@ async def test_broadcasts_follow_a_failover(redis, tmp_path):
             serve(redis_url=address.url.replace("ws:", "redis:").removesuffix("/cable")) as server,
         ):
             client = await server.subscriber()
-            await until(lambda: replica.call("EXISTS", KEY) == "1")
+            await until(lambda: replica.call("EXISTS", KEY) == "1", interval=0.02)
             replica.call("REPLICAOF", "NO", "ONE")
             redis.call("REPLICAOF", "127.0.0.1", replica.port)
             await until(lambda: any("read only" in text for text in problems(server.broker)))
             address.target = int(replica.port)
             replica.broadcast(1)
             assert await client.take(1) == [1]
-            await until(lambda: "link_status:up" in redis.call("INFO", "replication"))
+            await until(lambda: "link_status:up" in redis.call("INFO", "replication"), interval=0.02)
             replica.publish("2")
             assert await client.take(1) == [2]
             await until(lambda: not problems(server.broker))
@@ -91,7 +92,7 @@ async def test_private_authority_behind_a_silent_address(two_addresses, private_
     try:
         async with serve(redis_url=f"rediss://{NAME}:{port}") as server:
             client = await server.subscriber()
-            await until(lambda: redis.call("EXISTS", KEY) == "1")
+            await until(lambda: redis.call("EXISTS", KEY) == "1", interval=0.02)
             redis.broadcast(1)
             assert await client.take(1) == [1]
     finally:
@@ -110,7 +111,7 @@ async def test_entries_stay_in_redis_until_they_are_stored(redis, tmp_path, capl
             redis.broadcast(2)
             assert redis.call("XLEN", KEY) == "2"
         assert await client.take(2) == [1, 2]
-        await until(redis.is_empty)
+        await until(redis.is_empty, interval=0.02)
 
 
 @run_async
@@ -121,7 +122,7 @@ async def test_entries_of_a_dead_consumer_are_claimed(redis):
     redis.call("XCLAIM", KEY, "bx", "dead", "0", entry, "IDLE", "31000")
     redis.broadcast(2)
     async with serve(redis_url=redis.url) as server:
-        await until(redis.is_empty)
+        await until(redis.is_empty, interval=0.02)
         client = await server.connect()
         assert await client.subscribe(history={"since": 1})
         assert await client.take(3) == [1, 2, "confirm_history"]
@@ -144,7 +145,7 @@ async def test_oversized_broadcast_is_not_buffered(redis, caplog, command):
             assert tracemalloc.get_traced_memory()[1] < 18_000_000
         finally:
             tracemalloc.stop()
-        await until(lambda: command[0] == "PUBLISH" or redis.is_empty())
+        await until(lambda: command[0] == "PUBLISH" or redis.is_empty(), interval=0.02)
         assert "too large (limits.maximum_packet_size" in caplog.text
 
 

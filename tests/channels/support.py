@@ -74,9 +74,3 @@ async def serving(*settings, scheme="ws", **options):
                 socket.abort()
     if not broker._core.sessions:
         assert broker._core.budget.used == 0
-
-
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.005)

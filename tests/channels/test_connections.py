@@ -8,8 +8,9 @@ import trustme
 
 from broker import Broker, ChannelsConfig, Config, ConfigError, HookBase, NotAuthorized
 from broker.outgoing.websocket import UpgradeRefused
-from tests.channels.support import serving, until
+from tests.channels.support import serving
 from tests.support.peer import Peer, run_async
+from tests.support.waiting import until
 from tests.transport.web import masked, upgrade
 
 LIST = '{"type":"list_by_role","role":"é"}'.encode()

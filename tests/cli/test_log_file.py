@@ -18,8 +18,9 @@ from broker.core.login_log import MAX_LINES_PER_HOST, LoginLog
 from broker.packet.packets import Unsubscribe
 from tests.operations.admin.conftest import start as start
 from tests.operations.admin.support import TOKEN
-from tests.operations.migration.support import Wire, wait_until
+from tests.operations.migration.support import Wire
 from tests.support.peer import Clock
+from tests.support.waiting import wait_until
 from tests.system.end_to_end.process import daemon
 
 DOCUMENT = (Path(__file__).parents[2] / "docs" / "operations/monitoring.md").read_text()

@@ -16,7 +16,8 @@ from tests.cluster.cable_nodes import LISTEN, serving
 from tests.cluster.harness import KEPT, ROOT, EmbeddedNode
 from tests.cluster.sessions import resume
 from tests.conformance import wire
-from tests.support.nats import WAIT_SECONDS, Process, wait_for
+from tests.support.nats import WAIT_SECONDS, Process
+from tests.support.waiting import wait_until
 
 FRONT_ENDS = {"cable.enabled": True, "http.listen": "127.0.0.1:0", "capacity.sweep_interval": 0.1}
 BACKLOG = [b"%04d" % number * (1 + number % 700) for number in range(1500)]  # 2 MB
@@ -63,7 +64,7 @@ def paho(node, client_id):
     client.connect("127.0.0.1", node.port())
     client.loop_start()
     try:
-        wait_for(client.is_connected)
+        wait_until(client.is_connected)
         yield client, payloads
     finally:
         client.disconnect()
@@ -130,7 +131,7 @@ def _populate_queues(node, publisher):
     for client in (billing, worker, reader):
         client.disconnect()
     publisher.publish("readings", "unread", 1)
-    wait_for(lambda: node.run(node.broker.queues.dead_letters("jobs")))
+    wait_until(lambda: node.run(node.broker.queues.dead_letters("jobs")))
     leave_subscribed(node, "timer", "$queue/delayed")
     for payload, seconds in (("later", "3000"), ("soon", "2")):
         publisher.publish("$queue/delayed", payload, 1, user_property=[("queue-delay", seconds)])
@@ -154,7 +155,7 @@ def check(node, facts):
     publisher.publish("work", "new", 1)
     publisher.publish("backlog/new", "new", 1)
     with paho(node, "paho") as (_, payloads):
-        wait_for(lambda: b"new" in payloads)
+        wait_until(lambda: b"new" in payloads)
         assert payloads == [*BACKLOG, b"new"]
     for name in ("lamp1", "lamp2"):
         packet, _ = receive(resume(node, name), payload=FIRMWARE, content_type="bin")

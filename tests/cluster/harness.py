@@ -22,16 +22,9 @@ from broker.config.loading import load
 from tests.conformance.client import Raw
 from tests.conformance.server import LoopThread
 from tests.conformance.transports import Tcp
-from tests.support.nats import (
-    WAIT_SECONDS,
-    NatsProxy,
-    NatsServer,
-    Process,
-    find_server,
-    wait_for,
-    wait_for_replication,
-)
+from tests.support.nats import WAIT_SECONDS, NatsProxy, NatsServer, Process, find_server, wait_for_replication
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 from tests.system.end_to_end.process import ROOT
 
 TCP = ("tcp://127.0.0.1:0",)
@@ -206,7 +199,7 @@ class Cluster:
             info = next(iter(running.values())).api(f"STREAM.INFO.{stream}")
             return running.get(info.get("cluster", {}).get("leader"))
 
-        return wait_for(find, f"a leader of {stream}")
+        return wait_until(find, f"a leader of {stream}")
 
     def check_logs(self):
         """Print the daemons' logs for pytest's report, and fail if a node had an unhandled exception."""

@@ -23,7 +23,8 @@ from tests.cluster.devices import QUEUE, Devices
 from tests.cluster.harness import KEPT
 from tests.cluster.three_hosts import NATS_LOGIN, HostServer, isolate, run, start_hosts
 from tests.cluster.workers import Workers
-from tests.support.nats import VERSIONS, WAIT_SECONDS, wait_for
+from tests.support.nats import VERSIONS, WAIT_SECONDS
+from tests.support.waiting import wait_until
 
 STREAMS = ["MQ_SHARED", "MQ_SHARED", "MQ_LOG", "MQ_STATE", "MQ_STREAMS"]  # the first holds the leases
 DEVICES = 48
@@ -107,7 +108,7 @@ def is_whole(hosts):
 def spread(hosts, devices):
     """Bring devices to all nodes, and return the name of each one's host."""
     while True:
-        wait_for(lambda: devices.count_connected() == DEVICES, "the devices")
+        wait_until(lambda: devices.count_connected() == DEVICES, "the devices")
         clients = hosts[0].api("clients?search=device").get("items", ())
         places = {each["client_id"]: each["node"] for each in clients}
         if len(places) == DEVICES and len(set(places.values())) == len(hosts):
@@ -147,7 +148,7 @@ def run_seed(seed, hosts, devices, workers, load, jobs):
     seconds = choices.uniform(*FAULT_SECONDS)
     places = spread(hosts, devices)
     drain(hosts[0], "wills")
-    leader = wait_for(lambda: describe_group(hosts, stream).get("leader"), f"the leader of {stream}")
+    leader = wait_until(lambda: describe_group(hosts, stream).get("leader"), f"the leader of {stream}")
     host = next(each for each in hosts if each.name == leader)
     healthy = [each for each in devices.all if fault not in NODE_FAULTS or places[each.name] != leader]
     cuts = {device: device.cuts for device in devices.all}
@@ -156,17 +157,17 @@ def run_seed(seed, hosts, devices, workers, load, jobs):
     time.sleep(choices.uniform(0.5, 1.5))
     with fault(host):
         time.sleep(seconds)
-    wait_for(lambda: is_whole(hosts), "the cluster to be whole", 3 * WAIT_SECONDS)
+    wait_until(lambda: is_whole(hosts), "the cluster to be whole", 3 * WAIT_SECONDS)
     load.verify()
     for publisher in load.publishers:
         publisher.limit = sys.maxsize
     devices.is_publishing = False
-    wait_for(
+    wait_until(
         lambda: devices.count_connected() == DEVICES and not any(each.unacknowledged for each in devices.all),
         "the last acknowledgements",
     )
     with suppress(AssertionError):
-        wait_for(lambda: not devices.count_undelivered() and devices.queued_payloads() <= workers.payloads)
+        wait_until(lambda: not devices.count_undelivered() and devices.queued_payloads() <= workers.payloads)
     jobs.update(packet.payload for packet in drain(hosts[0], "worker"))
     wills = {packet.topic_name for packet in drain(hosts[0], "wills") if packet.payload == b"offline"}
     counts = Counter(

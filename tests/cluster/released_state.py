@@ -15,7 +15,7 @@ from tests.cluster.cable_nodes import LISTEN, serving
 from tests.cluster.sessions import expect_only, resume
 from tests.cluster.support import replay
 from tests.queues.helpers import progress, take
-from tests.support.nats import wait_for
+from tests.support.waiting import wait_until
 
 
 def restore_release(cluster, monkeypatch, version="0.2.0"):
@@ -66,7 +66,7 @@ def check_state(cluster, facts):
     node.run(check_queues(node))
     publisher = node.connect("publisher")
     expect_only(resume(node, "replayed"), publisher, *map(str, range(20)), topic_name="late")
-    assert wait_for(lambda: node.run(node.broker.get_retained("will"))).payload == b"gone"
+    assert wait_until(lambda: node.run(node.broker.get_retained("will"))).payload == b"gone"
     backlog = [b"%02d" % number * 10_000 for number in range(60)]
     expect_only(resume(node, "offline"), publisher, *backlog, topic_name="backlog")
     expect_only(resume(node, "member"), publisher, b"for the group", topic_name="work")
@@ -87,4 +87,4 @@ def check_state(cluster, facts):
         return {each.split(".")[3] for each in node.run(streams.state.list_subjects("mq.s.retained.>"))}
 
     # There are two while a node writes a snapshot.
-    wait_for(lambda: len(list_series()) == 1, lambda: f"one series of pages instead of {list_series()}")
+    wait_until(lambda: len(list_series()) == 1, lambda: f"one series of pages instead of {list_series()}")

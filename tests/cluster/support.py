@@ -2,7 +2,8 @@
 
 from tests.conformance import wire
 from tests.queues.helpers import take
-from tests.support.nats import WAIT_SECONDS, wait_for
+from tests.support.nats import WAIT_SECONDS
+from tests.support.waiting import wait_until
 
 # The permissions that the guide names.
 ACCOUNT = """
@@ -18,7 +19,7 @@ def kill_leaders(cluster):
     for name in ("MQ_LOG", "MQ_SHARED", "MQ_STATE", "MQ_STREAMS"):
         leader = cluster.leader(name)
         cluster.server.api(f"STREAM.LEADER.STEPDOWN.{name}")
-        wait_for(lambda: cluster.leader(name) is not leader)  # noqa: B023
+        wait_until(lambda: cluster.leader(name) is not leader)  # noqa: B023
     cluster.servers[-1].kill()
     for name in ("MQ_LOG", "MQ_SHARED", "MQ_STATE", "MQ_STREAMS"):
         cluster.leader(name)
@@ -46,7 +47,7 @@ def gauge(node, name):
 
 
 def wait_rejoined(node):
-    wait_for(lambda: gauge(node, "fences") and gauge(node, "state") == "ready", "the node to rejoin")
+    wait_until(lambda: gauge(node, "fences") and gauge(node, "state") == "ready", "the node to rejoin")
 
 
 async def replay(node, topic_name, count, start="oldest"):

@@ -10,8 +10,9 @@ from broker.cli.main import main
 from tests.auth.support import entry
 from tests.cluster.admin import Admin
 from tests.cluster.harness import KEPT
-from tests.support.nats import WAIT_SECONDS, wait_for
+from tests.support.nats import WAIT_SECONDS
 from tests.support.releases import unpack_release
+from tests.support.waiting import wait_until
 
 ANN = {"user_name": "ann", "password": b"ann-secret"}
 
@@ -33,7 +34,7 @@ def test_change_applies_on_all_nodes(cluster, tmp_path, capsys, second_folder):
     assert added == (200, {"status": "added", "nodes": ["a", "b"], "warnings": []})
     other.connect("lamp", user_name="eve", password=b"x")
     assert "removed ann on a, b" in admin.ctl(capsys, "user", "delete", "ann").out
-    wait_for(lambda: admin.column("clients", "client_id") == ["lamp"], "the removed user to leave")
+    wait_until(lambda: admin.column("clients", "client_id") == ["lamp"], "the removed user to leave")
 
 
 def users_of(node):
@@ -196,7 +197,7 @@ def test_ban_reaches_present_and_later_nodes(cluster, capsys):
     admin = Admin(cluster)
     cluster.node(name="b").connect("plug")
     admin.ctl(capsys, "ban", "--client", "plug")
-    wait_for(lambda: admin.column("clients", "client_id") == [], "the banned client to leave")
+    wait_until(lambda: admin.column("clients", "client_id") == [], "the banned client to leave")
     later = cluster.node(name="c")
     later.connect("plug", reason=0x8A)
     admin.ctl(capsys, "unban", "--client", "plug")
@@ -209,7 +210,7 @@ def test_events_reach_a_subscriber_on_another_node(cluster):
     assert not events.are_wanted
     watcher = first.connect("watcher")
     watcher.subscribe("$SYS/clients/plug/+", qos=1)
-    wait_for(lambda: events.are_wanted, "the other node to learn of the subscriber")
+    wait_until(lambda: events.are_wanted, "the other node to learn of the subscriber")
     second.connect("plug").close()
     assert [json.loads(watcher.expect("PUBLISH").payload)["online"] for _ in range(2)] == [True, False]
 

@@ -11,8 +11,8 @@ from tests.cluster.admin import Admin
 from tests.cluster.harness import KEPT
 from tests.operations.admin.chromium import browser  # noqa: F401
 from tests.operations.admin.prometheus import unpacked_prometheus  # noqa: F401
-from tests.support.nats import wait_for
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def test_nodes_in_readiness_ctl_and_metrics(admin, other, capsys):
     other.connect()
     admin.node.connect("publisher").publish("t", b"x", 1)
     assert admin.get("/ready") == {"status": "ready", "nodes": 2}
-    wait_for(lambda: [node["clients"] for node in admin.get("nodes")["items"]] == [1, 1], "the counts")
+    wait_until(lambda: [node["clients"] for node in admin.get("nodes")["items"]] == [1, 1], "the counts")
     rows = [line.split()[:3] for line in admin.ctl(capsys, "nodes").out.splitlines()]
     assert rows == [["NAME", "STATE", "CLIENTS"], ["a", "live", "1"], ["b", "live", "1"]]
     assert "a (the values cover only this node)" in admin.ctl(capsys, "status").out
@@ -44,7 +44,7 @@ def test_nodes_in_readiness_ctl_and_metrics(admin, other, capsys):
     done = subprocess.run(command, input=admin.get("/metrics").encode(), capture_output=True)
     assert (done.returncode, done.stdout + done.stderr) == (0, b"")
     other.stop()
-    wait_for(lambda: admin.get("/ready")["nodes"] == 1, "the node to leave")
+    wait_until(lambda: admin.get("/ready")["nodes"] == 1, "the node to leave")
 
 
 def test_lists_cover_all_nodes(admin, other, capsys):
@@ -157,7 +157,7 @@ def test_node_without_nats_is_not_ready_and_refuses_changes(cluster):
     assert {node["state"] for node in admin.get("nodes")["items"]} == {"unknown"}
     assert admin.metrics()['cluster_state{state="ready"}'] == 0
     link.heal()
-    wait_for(lambda: admin.request("GET", "/ready")[0] == 200, "the node to join again")
+    wait_until(lambda: admin.request("GET", "/ready")[0] == 200, "the node to join again")
     assert admin.metrics()["cluster_fences_total"] == 1
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.cluster.admin import Admin
 from tests.cluster.harness import KEPT
-from tests.support.nats import wait_for
+from tests.support.waiting import wait_until
 
 SMALL = {"capacity.maximum_bytes": "16MiB"}
 
@@ -26,9 +26,9 @@ def test_sessions_with_many_subscriptions_leave_room_for_clients(cluster, monkey
         return len(admin.node.run(admin.node.broker.list_sessions()))
 
     doomed.stop()
-    wait_for(lambda: 0 < count_waiting() == 160 - count_sessions() < 70, "the late adoption")
+    wait_until(lambda: 0 < count_waiting() == 160 - count_sessions() < 70, "the late adoption")
     assert "wait for a node with room" in admin.node.get("/ready")[1]
     assert "wait for a node with room" in admin.ctl(capsys, "status").out
     admin.node.connect("new", **KEPT)
     cluster.node(name="c")
-    wait_for(lambda: count_waiting() == 0, "the new node to take the rest")
+    wait_until(lambda: count_waiting() == 0, "the new node to take the rest")

@@ -13,8 +13,8 @@ from tests.cluster.support import gauge
 from tests.conformance import wire
 from tests.mqtt.attempts import Fleet, Observer, SlowHook, Steps, port_of
 from tests.support.effort import case, quick_first
-from tests.support.nats import wait_for
 from tests.support.peer import SocketPeer, run_async
+from tests.support.waiting import wait_until
 
 WILL = wire.will("status", b"offline", 1, True)
 
@@ -23,7 +23,7 @@ def send_connect(node, client):
     """Send CONNECT, and wait until the node has read it."""
     received = node.broker.stats.messages_received
     client.send(wire.connect("device", will=WILL))
-    wait_for(lambda: node.broker.stats.messages_received > received)
+    wait_until(lambda: node.broker.stats.messages_received > received)
 
 
 @pytest.mark.parametrize("seed", quick_first(2, range(25)))
@@ -68,7 +68,7 @@ def test_stalled_attempt_does_not_close_a_later_connection(cluster, leaves, stal
         proxy.stall()
     attempt = a.client()
     send_connect(a, attempt)
-    wait_for(lambda: not proxy.stall_after)
+    wait_until(lambda: not proxy.stall_after)
     if leaves == "is refused":
         attempt.expect("CONNACK", reason_code=0x88, timeout=60)
     elif leaves == "closes":
@@ -77,7 +77,7 @@ def test_stalled_attempt_does_not_close_a_later_connection(cluster, leaves, stal
     device = b.connect("device", will=WILL, **KEPT)
     device.publish("status", b"online", 1, retain=True)
     proxy.heal()
-    wait_for(lambda: observer.answers and gauge(a, "state") == "ready")
+    wait_until(lambda: observer.answers and gauge(a, "state") == "ready")
     a.connect("later").publish("other", b"", 1)  # the held claim has had its turn
     device.subscribe("status")
     device.expect("PUBLISH", payload=b"online", retain=True)
@@ -139,7 +139,7 @@ def test_will_of_a_dead_node_leaves_a_later_value(cluster, publisher, is_later, 
         successor.publish("status", b"online", 1, retain=True)
     watcher = node.connect("watcher")
     watcher.subscribe("status", retain_handling=2)
-    wait_for(
+    wait_until(
         lambda: (
             gauge(node, "adopted_sessions") == 1
             and len(json.loads(node.get("/api/v1/nodes")[1])["items"]) == 1

@@ -13,7 +13,8 @@ from tests.cluster.commands import check, leave_subscribed, populate, run, start
 from tests.cluster.released_state import check_state, restore_release
 from tests.cluster.sessions import expect_only, resume
 from tests.cluster.support import ACCOUNT, kill_leaders
-from tests.support.nats import WAIT_SECONDS, NatsProxy, find_server, wait_for
+from tests.support.nats import WAIT_SECONDS, NatsProxy, find_server
+from tests.support.waiting import wait_until
 
 REPLICATED_VERSIONS = [(2, 10), (2, 11)]
 
@@ -24,7 +25,7 @@ def folder(tmp_path):
 
 
 def stream_states(cluster):
-    streams = wait_for(lambda: cluster.server.api("STREAM.LIST"))["streams"] or ()
+    streams = wait_until(lambda: cluster.server.api("STREAM.LIST"))["streams"] or ()
     ordered = sorted((each["config"]["name"], each["config"], each["state"]["last_seq"]) for each in streams)
     return [(config, sequence) for name, config, sequence in ordered if name.startswith("MQ_")]
 
@@ -200,7 +201,7 @@ def kill_at(cluster, pattern, *words, **settings):
     proxy = cluster.proxy()
     proxy.stall_after = pattern
     process = commands.start(cluster, *words, servers=proxy.url, join_timeout=120, **settings)
-    wait_for(lambda: not proxy.stall_after or not process.is_running)
+    wait_until(lambda: not proxy.stall_after or not process.is_running)
     assert process.is_running, process.log
     process.kill()
     proxy.cut()

@@ -11,10 +11,11 @@ from broker import Broker, ConfigError
 from broker.channels import ChannelClient
 from tests.cable.npm_clients import subscriber
 from tests.cable.redis_server import KEY, redis  # noqa: F401
-from tests.cable.support import Proxy, after, goodbye, pubsub, until
+from tests.cable.support import Proxy, after, goodbye, pubsub
 from tests.cluster.cable_nodes import LISTEN, serving
 from tests.cluster.harness import KEPT
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 LEASE = 4
 
@@ -63,7 +64,7 @@ async def test_each_kind_of_broadcast_is_numbered_once_and_reaches_every_node(cl
         b.node.connect("publisher").publish("s", b"4", 1)
         for number in (5, 6):
             redis.broadcast(number)
-            await until(redis.is_empty)
+            await until(redis.is_empty, interval=0.02)
         await b.send(7)
         first, second = [[await client.receive() for _ in range(7)] for client in clients]
         assert first == second
@@ -77,14 +78,14 @@ async def test_each_kind_of_broadcast_is_numbered_once_and_reaches_every_node(cl
 async def test_one_node_takes_the_redis_channel_and_another_follows_it(cluster, redis):  # noqa: F811
     async with pair(cluster, {"cable.redis_url": redis.url}) as (a, b):
         clients = [await a.subscriber(), await b.subscriber()]
-        await until(lambda: redis.subscribers() == 2)
+        await until(lambda: redis.subscribers() == 2, interval=0.02)
         for number in range(1, 6):
             redis.publish(number)
         for client in clients:
             assert await client.take(5) == [1, 2, 3, 4, 5]
         lease = f"{KEY}:bx:subscriber"
         redis.call("SET", lease, "a dead node", "PX", "100")
-        await until(lambda: redis.call("GET", lease) != "a dead node")
+        await until(lambda: redis.call("GET", lease) != "a dead node", interval=0.02)
         redis.publish(6)
         for client in clients:
             assert await client.take(1) == [6]
@@ -134,7 +135,7 @@ async def test_presence_is_one_set(cluster):
         assert await event(watcher) == ("leave", "bob")
         laptop.send("unsubscribe")
         assert await event(watcher) == ("leave", "ada")
-        await until(lambda: not stored(a.node, "cablepresence"))
+        await until(lambda: not stored(a.node, "cablepresence"), interval=0.02)
         assert await a.members() == {}
 
 
@@ -246,7 +247,10 @@ async def test_state_of_a_killed_node_can_be_revoked_and_expires(cluster):
             assert again.first.get("restored", False) == expected
             await again.close()
         assert await event(watcher) == ("leave", "ada")
-        await until(lambda: not any(stored(b.node, f"cable{k}") for k in ("session", "presence", "revoked")))
+        await until(
+            lambda: not any(stored(b.node, f"cable{k}") for k in ("session", "presence", "revoked")),
+            interval=0.02,
+        )
         assert not await b.restores(bob)
 
 
@@ -260,7 +264,7 @@ async def test_short_outage_loses_no_message_subscription_or_disconnect(cluster)
         await b.send(1)
         last = await client.receive()
         link.cut()
-        await until(lambda: a.node.get("/ready")[0] == 503)
+        await until(lambda: a.node.get("/ready")[0] == 503, interval=0.02)
         assert await a.post({"stream": "s", "data": "refused"}) == 503
         late.send("subscribe", history=after(last))
         await b.send(2, 3)
@@ -325,15 +329,15 @@ async def test_lost_records_a_paused_node_and_a_killed_nats_server(cluster):
             if number == 20:
                 await client.wait("message", 20)
                 lossy.pause()
-                await until(lambda: json.loads(b.node.get("/ready")[1]).get("nodes") == 1)
+                await until(lambda: json.loads(b.node.get("/ready")[1]).get("nodes") == 1, interval=0.02)
             elif number == 40:
                 lossy.resume()
                 await client.wait("message", 40)
             elif number == 60:
                 cluster.server.kill()
-                await until(lambda: b.node.get("/ready")[0] == 503)
+                await until(lambda: b.node.get("/ready")[0] == 503, interval=0.02)
                 cluster.server.start()
-                await until(lambda: b.node.get("/ready")[0] == 200)
+                await until(lambda: b.node.get("/ready")[0] == 200, interval=0.02)
         assert await client.wait("message", 90) == list(range(1, 91))
         assert client.events["connect"][:2] == [False, True]
 

@@ -10,7 +10,8 @@ from tests.cluster.harness import KEPT
 from tests.cluster.support import receive, watch, watch_for_death
 from tests.cluster.traffic import Subscriber, Traffic
 from tests.conformance import wire
-from tests.support.nats import WAIT_SECONDS, wait_for
+from tests.support.nats import WAIT_SECONDS
+from tests.support.waiting import wait_until
 
 LEASE_SECONDS = 15  # the default, and the least that replicated streams allow
 ANY_TAKEOVERS = {"limits.maximum_takeovers": 0}
@@ -76,7 +77,7 @@ def test_node_is_killed_in_a_claim(replicated, owner_answers):
         traffic.flow(2)
     proxy.stall_after = rb"HPUB mq\.s\.session\."  # the write that makes the claimant the owner
     traffic.move(traffic.subscribers, claimant, wait=False)
-    wait_for(lambda: not proxy.stall_after, "the claim")
+    wait_until(lambda: not proxy.stall_after, "the claim")
     claimant.kill()
     owner.resume()
     traffic.flow()
@@ -182,7 +183,7 @@ def test_all_servers_are_killed(each_cluster):
     traffic.flow()
     traffic.verify()
     # Each stream elects its own leader, so messages can flow before the node has renewed its lease.
-    wait_for(lambda: nodes[1].get("/ready")[0] == 200, "the node to accept clients")
+    wait_until(lambda: nodes[1].get("/ready")[0] == 200, "the node to accept clients")
     assert receive(watch(nodes[1], "state")) == b"kept"
 
 
@@ -201,7 +202,7 @@ def test_isolated_node_fences_itself_and_joins_again(replicated, fault):
         isolated.pause()
     else:
         proxy.stall()
-        wait_for(lambda: isolated.get("/ready")[0] == 503, "/ready to fail")
+        wait_until(lambda: isolated.get("/ready")[0] == 503, "/ready to fail")
         isolated.connect("refused", reason=0x88)
         isolated.connect("refused", version=4, reason=3)
     watcher.publish("news", b"too late for the bystander", 1)
@@ -213,7 +214,7 @@ def test_isolated_node_fences_itself_and_joins_again(replicated, fault):
     bystander.expect_close(0x89, timeout=WAIT_SECONDS)
 
     proxy.heal()
-    wait_for(lambda: isolated.get("/ready")[0] == 200, "the node to join again")
+    wait_until(lambda: isolated.get("/ready")[0] == 200, "the node to join again")
     traffic.move(traffic.clients, isolated)
     traffic.flow()
     traffic.verify()

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from broker.config import Forward
 from tests.forwards.support import MockWebhook
-from tests.support.nats import wait_for
+from tests.support.waiting import wait_until
 
 
 def test_each_message_is_forwarded_once(cluster):
@@ -16,7 +16,7 @@ def test_each_message_is_forwarded_once(cluster):
     def publish(numbers):
         for number in numbers:
             publishers[number % 2].publish(f"plant/{number % 5}", str(number), 1)
-        wait_for(lambda: len(set(webhook.payloads)) > numbers[-1], "the requests")
+        wait_until(lambda: len(set(webhook.payloads)) > numbers[-1], "the requests")
 
     with MockWebhook() as webhook:
         for node in nodes:

@@ -17,7 +17,8 @@ from tests.cluster.support import gauge
 from tests.conformance import wire
 from tests.support.bystander import Bystander
 from tests.support.effort import case
-from tests.support.nats import VERSIONS, find_server, wait_for
+from tests.support.nats import VERSIONS, find_server
+from tests.support.waiting import wait_until
 
 QUOTA_EXCEEDED = 0x97
 ANY = range(0x100)
@@ -72,7 +73,7 @@ def test_backlog_stops_growing_while_live_traffic_continues(make_cluster, versio
         return drops(first) and stream_state(cluster, "MQ_STATE")["bytes"] > size
 
     with Bystander(second.port()) as bystander:
-        wait_for(lambda: is_stored_up_to(7 * MIB), "the backlog to stop")
+        wait_until(lambda: is_stored_up_to(7 * MIB), "the backlog to stop")
         for _ in range(60):  # more than the log and the reserve hold
             publish_and_view(os.urandom(100_000))
         publish_and_view(b"exactly once", qos=2)
@@ -84,9 +85,9 @@ def test_backlog_stops_growing_while_live_traffic_continues(make_cluster, versio
         for _ in range(queued):
             device.ack(device.expect("PUBLISH", timeout=WAIT_SECONDS))
         device.disconnect()
-        wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] < MIB, "the backlog to be deleted")
+        wait_until(lambda: stream_state(cluster, "MQ_STATE")["bytes"] < MIB, "the backlog to be deleted")
         quota = first.broker._core.cluster.quota
-        wait_for(lambda: quota.backlog_limit(False, 0) > 4 * 8 * MIB, "the room to return")
+        wait_until(lambda: quota.backlog_limit(False, 0) > 4 * 8 * MIB, "the room to return")
     check_undisturbed(cluster, nodes, caplog)
 
 
@@ -111,12 +112,12 @@ def test_small_backlog_grows_while_a_large_one_is_being_saved(make_cluster, monk
 
     monkeypatch.setattr(writer, "write_changes", write_and_wait)
     publisher.publish("t", b"first", 1)
-    wait_for(lambda: held_saves, "the first save")
+    wait_until(lambda: held_saves, "the first save")
     for _ in range(62):  # twice this is more than the store has room for
         publisher.publish("t", os.urandom(100_000), 1)
     node.run(release())
     shortage = node.broker._core.disk_shortage
-    wait_for(lambda: len(held_saves) == 2 and shortage.disk.used_bytes > 6_200_000, "the second save")
+    wait_until(lambda: len(held_saves) == 2 and shortage.disk.used_bytes > 6_200_000, "the second save")
     publisher.publish("rare", b"kept", 1)
     monkeypatch.undo()
     node.run(release())
@@ -147,11 +148,11 @@ def test_finished_jobs_and_history_give_way(make_cluster, topic_name, caplog):
 
     for number in range(50):  # more than the store holds
         payload = os.urandom(100_000)
-        wait_for(partial(is_accepted, payload), "room for a job")
+        wait_until(partial(is_accepted, payload), "room for a job")
         worker.ack(worker.expect("PUBLISH", payload=payload, timeout=WAIT_SECONDS))
         if number == 12:
-            wait_for(is_below_the_alert, "the disk metrics")
-        wait_for(lambda: stream_state(cluster, "MQ_STREAMS")["bytes"] < 2.8 * MIB, "a deletion")
+            wait_until(is_below_the_alert, "the disk metrics")
+        wait_until(lambda: stream_state(cluster, "MQ_STREAMS")["bytes"] < 2.8 * MIB, "a deletion")
     assert 3 * MIB < admin.get("capacity")["disk"]["limit_bytes"] < 4 * MIB
     check_undisturbed(cluster, nodes, caplog)
     assert "[queue_trimmed]" not in caplog.text
@@ -166,9 +167,9 @@ def test_connected_clients_that_acknowledge_nothing_cannot_fill_the_store(make_c
     publisher = node.connect("publisher")
     publisher.publish("t", payload, 1)
     if size < 16384:  # each session needs a copy
-        wait_for(lambda: "stored only in the log" in caplog.text)
+        wait_until(lambda: "stored only in the log" in caplog.text)
     else:
-        wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] > size)
+        wait_until(lambda: stream_state(cluster, "MQ_STATE")["bytes"] > size)
     with Bystander(node.port()) as bystander:
         bystander.check()
     node.stop()
@@ -189,11 +190,11 @@ def test_store_without_room_refuses_only_new_stored_data_until_its_limit_is_rais
     publisher.publish("state", b"on", 1, retain=True, reason=ANY)
     cluster.server.api("STREAM.CREATE.OTHER", name="OTHER", subjects=["other"])
     node.run(node.broker._core.cluster.nats.send("other", bytes(990_000)))
-    wait_for(lambda: cluster.server.api("STREAM.INFO.OTHER").get("state", {}).get("messages"))
+    wait_until(lambda: cluster.server.api("STREAM.INFO.OTHER").get("state", {}).get("messages"))
     node.stop()
     node = cluster.node(log_bytes="1MiB", lease=120)
 
-    wait_for(lambda: gauge(node, "store_full") and "nearly full" in caplog.text)
+    wait_until(lambda: gauge(node, "store_full") and "nearly full" in caplog.text)
     node.client().connect("new", reason=QUOTA_EXCEEDED, **KEPT)
     node.client().connect("new", reason=QUOTA_EXCEEDED, will=wire.Will("will", bytes(50_000)))
     node.connect("new", session_present=False, clean_start=False)
@@ -209,7 +210,7 @@ def test_store_without_room_refuses_only_new_stored_data_until_its_limit_is_rais
     device.expect("PUBLISH", payload=b"live", timeout=WAIT_SECONDS)
 
     cluster.limit_store("64MB")
-    wait_for(lambda: not gauge(node, "store_full"), "the new limit to be noticed")
+    wait_until(lambda: not gauge(node, "store_full"), "the new limit to be noticed")
     publisher.publish("$queue/jobs", b"data", 1, reason=0)
 
 
@@ -221,14 +222,14 @@ def test_finding_the_limit_leaves_the_room_to_other_users(make_cluster, version,
     cluster = small_cluster(make_cluster, version, servers)
     node = cluster.node()
     capacity = node.broker._core.cluster.quota._capacity
-    wait_for(lambda: 11 * MIB < capacity.total_bytes <= 12 * MIB)
+    wait_until(lambda: 11 * MIB < capacity.total_bytes <= 12 * MIB)
 
     def call(subject, **body):
-        return wait_for(lambda: cluster.server.api(subject, **body), subject)
+        return wait_until(lambda: cluster.server.api(subject, **body), subject)
 
     assert call("STREAM.INFO.MQ_LOG")["config"]["max_bytes"] == 4 * MIB
     assert len(call("STREAM.NAMES")["streams"]) == 4 + (servers > 1)  # with that of `wait_for_replication`
     assert "error" not in call("STREAM.CREATE.OTHER", name="OTHER", max_bytes=11 * MIB, num_replicas=servers)
     node.stop()
     capacity = cluster.node().broker._core.cluster.quota._capacity
-    wait_for(lambda: capacity.total_bytes <= MIB)
+    wait_until(lambda: capacity.total_bytes <= MIB)

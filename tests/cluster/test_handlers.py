@@ -8,7 +8,7 @@ import time
 import pytest
 
 from broker import BackgroundRemoteBroker
-from tests.support.nats import wait_for
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("form", ["embedded", "remote"])
@@ -55,7 +55,7 @@ def test_handler_on_every_node_keeps_the_order_of_a_topic_and_outlasts_its_nodes
         for number in range(30 * stage, 30 * stage + 30):
             for name in "ab":
                 publishers[number % len(publishers)].publish(f"{name}/n", str(number), 1)
-        wait_for(lambda stage=stage: len(set(seen)) == 60 * stage + 60, "the handlers")
+        wait_until(lambda stage=stage: len(set(seen)) == 60 * stage + 60, "the handlers")
         leaving.stop()
     assert in_order("a") == in_order("b") == list(range(90))
 
@@ -86,9 +86,9 @@ def test_workers_on_different_nodes_run_in_parallel_past_a_blocked_topic(cluster
                 first.publish("flood/n", number, qos=1)
             for name in range(30):
                 first.publish(f"{name}/n", 0, qos=1)
-            wait_for(lambda: len(seen) == 30, "the other topics")
+            wait_until(lambda: len(seen) == 30, "the other topics")
             released.set()
-        wait_for(lambda: len(seen) >= 230, "the backlog")
+        wait_until(lambda: len(seen) >= 230, "the backlog")
     assert all(each.is_set() for each in busy)
     assert [number for name, number in seen if name == "flood"] == list(range(200))
 
@@ -113,5 +113,5 @@ def test_backlog_follows_a_new_filter_and_order_to_another_node(cluster):
     with new:
         new.publish("a/other", "malformed", qos=1)
         new.publish("a/other", 150, qos=1)
-        wait_for(lambda: len(seen) >= 151, "the backlog")
+        wait_until(lambda: len(seen) >= 151, "the backlog")
     assert seen == list(range(151))

@@ -18,7 +18,8 @@ from tests.cluster.commands import check, leave_subscribed, populate, receive, r
 from tests.cluster.sessions import expect_only, resume
 from tests.conformance import wire
 from tests.store.contents import CENTURY, FORMATS, NOTED, write_store
-from tests.support.nats import find_server, wait_for
+from tests.support.nats import find_server
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -29,7 +30,7 @@ def store(tmp_path):
 def has_streams(cluster):
     return any(
         name.startswith("MQ_")
-        for name in wait_for(lambda: cluster.server.api("STREAM.NAMES"))["streams"] or ()
+        for name in wait_until(lambda: cluster.server.api("STREAM.NAMES"))["streams"] or ()
     )
 
 
@@ -74,7 +75,7 @@ def test_cluster_continues_where_a_single_broker_stopped(make_cluster, store, se
     assert {path: path.read_bytes() for path in store.parent.iterdir()} == before
     with pytest.raises(BrokerError, match="already has a cluster with data"):
         run(cluster, "import", store)
-    info = wait_for(lambda: cluster.server.api("STREAM.INFO.MQ_STATE", subjects_filter="mq.s.payload.>"))
+    info = wait_until(lambda: cluster.server.api("STREAM.INFO.MQ_STATE", subjects_filter="mq.s.payload.>"))
     assert len(info["state"]["subjects"]) == 1
     check(start_node(cluster), facts)
 
@@ -86,7 +87,7 @@ def test_store_of_each_format_is_imported_unchanged(cluster, store, version):
     assert store.read_bytes() == (FORMATS / f"{version}.db").read_bytes()
 
     node = cluster.node()
-    assert wait_for(lambda: node.run(node.broker.get_retained("wills/vier"))).payload == b"gone"
+    assert wait_until(lambda: node.run(node.broker.get_retained("wills/vier"))).payload == b"gone"
     assert node.run(node.broker.get_retained("house/attic/temperature")).payload == b"19.5"
     reader = resume(node, "reader", user_name="ada")
     resent = {packet.packet_id: packet for packet in (reader.recv(**commands.SLOW) for _ in range(3))}
@@ -224,7 +225,7 @@ def test_killed_import_is_not_served_and_can_be_repeated(cluster, store, is_run_
     proxy = cluster.proxy()
     proxy.stall_after = rb"PUB mq\.s\.session\."
     process = commands.start(cluster, "import", store, servers=proxy.url, join_timeout=120)
-    wait_for(lambda: not proxy.stall_after or not process.is_running)
+    wait_until(lambda: not proxy.stall_after or not process.is_running)
     if is_run_twice:
         process.pause()
         with pytest.raises(BrokerError, match="still connected"):

@@ -14,7 +14,8 @@ from broker.config.loading import load
 from broker.errors import BrokerError, ConfigError
 from tests.cluster.harness import ROOT
 from tests.conformance import wire
-from tests.support.nats import WAIT_SECONDS, wait_for
+from tests.support.nats import WAIT_SECONDS
+from tests.support.waiting import wait_until
 
 NATS = ["cluster.engine=nats", "cluster.servers=127.0.0.1"]
 
@@ -162,5 +163,5 @@ def test_deleted_records_leave_nats(cluster, monkeypatch):
         info = cluster.server.api("STREAM.INFO.MQ_SHARED", subjects_filter="mq.k.note.*")
         return info.get("state", {}).get("subjects", ())
 
-    wait_for(lambda: len(subjects()) == 1)
+    wait_until(lambda: len(subjects()) == 1)
     assert list(cluster.node().broker._core.cluster.shared.copy("note")) == ["kept"]

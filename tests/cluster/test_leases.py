@@ -13,7 +13,8 @@ from tests.cluster.devices import Devices
 from tests.cluster.support import gauge, receive, watch, watch_for_death
 from tests.cluster.traffic import Traffic
 from tests.conformance import wire
-from tests.support.nats import WAIT_SECONDS, wait_for
+from tests.support.nats import WAIT_SECONDS
+from tests.support.waiting import wait_until
 
 HTTP = {"http.listen": "127.0.0.1:0"}
 
@@ -42,7 +43,7 @@ def test_nodes_that_hear_each_other_outlast_their_leases_and_write_nothing_meanw
     watcher = watch_for_death(nodes[0], nodes[1])
     publisher = nodes[0].connect("publisher")
     is_over = lose_renewals(monkeypatch, *nodes)
-    wait_for(lambda: all(gauge(node, "state") == "unavailable" and has_lapsed(node) for node in nodes))
+    wait_until(lambda: all(gauge(node, "state") == "unavailable" and has_lapsed(node) for node in nodes))
     assert [nodes[0].get(path)[0] for path in ("/health", "/ready", "/accepting")] == [200, 503, 404]
     publisher.send(wire.publish("death", b"nobody", qos=1))
     time.sleep(1)
@@ -51,7 +52,7 @@ def test_nodes_that_hear_each_other_outlast_their_leases_and_write_nothing_meanw
     is_over.set()
     publisher.expect("PUBACK", reason_code=0, timeout=WAIT_SECONDS)
     assert receive(watcher) == b"nobody"
-    wait_for(lambda: nodes[0].get("/accepting")[0] == 200)
+    wait_until(lambda: nodes[0].get("/accepting")[0] == 200)
     assert not any(gauge(node, "fences") for node in nodes)
 
 
@@ -69,7 +70,7 @@ def test_node_that_was_declared_dead_cannot_renew(cluster):
     client = node.connect()
     members = other.broker._core.cluster.members
     node_id = node.broker._core.cluster.id
-    wait_for(lambda: members.is_live(node_id))
+    wait_until(lambda: members.is_live(node_id))
     while members.is_live(node_id):
         other.run(members._declare_dead(node_id, members._peers[node_id]))
     client.expect_close(0x89, timeout=WAIT_SECONDS)
@@ -151,12 +152,12 @@ def test_reconnect_storm_makes_progress_on_a_node_that_is_short_of_cpu(cluster):
     cluster.cleanup.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
     doomed, survivor = cluster.start_daemons(2)
     devices = Devices(doomed, 3000, retry_seconds=3)
-    wait_for(lambda: devices.count_connected() == 3000, "the devices", 3 * WAIT_SECONDS)
+    wait_until(lambda: devices.count_connected() == 3000, "the devices", 3 * WAIT_SECONDS)
     share = cpu_seconds(doomed) / 60  # of a core; connecting the devices would take a minute with that
     watcher = watch(survivor, "news")
     devices.port = survivor.port()
     doomed.kill()
-    wait_for(lambda: not devices.count_connected(), "the devices to notice")
+    wait_until(lambda: not devices.count_connected(), "the devices to notice")
     highest = 0
     deadline = time.monotonic() + 600
     with starved([survivor], share):
@@ -197,5 +198,5 @@ def test_overloaded_node_skips_a_client_that_has_given_up(cluster, monkeypatch, 
     may_read.set()
     for client in clients.values():
         client.expect("CONNACK", reason_code=0)
-    wait_for(lambda: "'gone': the client has not waited for its CONNACK" in caplog.text)
+    wait_until(lambda: "'gone': the client has not waited for its CONNACK" in caplog.text)
     watcher.expect_nothing()

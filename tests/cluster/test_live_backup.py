@@ -12,7 +12,8 @@ from tests.cluster.support import ACCOUNT, kill_leaders, receive, watch
 from tests.cluster.traffic import Traffic
 from tests.conformance import wire
 from tests.support.effort import case
-from tests.support.nats import VERSIONS, WAIT_SECONDS, find_server, wait_for
+from tests.support.nats import VERSIONS, WAIT_SECONDS, find_server
+from tests.support.waiting import wait_until
 
 SESSIONS = 12
 
@@ -76,7 +77,7 @@ def test_backup_under_load_is_one_moment_and_disturbs_no_client(make_cluster, tm
     with ThreadPoolExecutor() as pool:
         publishing = pool.submit(publish)
         try:
-            wait_for(lambda: len(finished) > 150 or publishing.done(), "the log to wrap")
+            wait_until(lambda: len(finished) > 150 or publishing.done(), "the log to wrap")
             before = len(finished)
             run(source, "backup", tmp_path / "backup")
         finally:

@@ -10,7 +10,8 @@ from tests.cluster.commands import leave_subscribed, run
 from tests.cluster.sessions import expect_only, resume
 from tests.conformance import wire
 from tests.support.effort import case
-from tests.support.nats import WAIT_SECONDS, wait_for
+from tests.support.nats import WAIT_SECONDS
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("qos", [1, case(2, quick=False)])
@@ -21,7 +22,7 @@ def test_backlog_of_twice_the_memory_moves_drains_and_is_deleted(cluster, qos):
     publish(first, range(64), qos=qos)
     first.stop()
     publish(second, range(64, 128), qos=qos)
-    wait_for(lambda: metric(second, "backlogs_bytes") > 16 << 20, "the adoption")
+    wait_until(lambda: metric(second, "backlogs_bytes") > 16 << 20, "the adoption")
     assert metric(second, "memory_used_bytes") < 6 << 20
 
     client = resume(second)
@@ -29,8 +30,8 @@ def test_backlog_of_twice_the_memory_moves_drains_and_is_deleted(cluster, qos):
     publish(second, range(128, 130))  # QoS 2 is refused while so little memory is free
     assert receive_until(client, 129) == list(range(64, 130))
     expect_only(client, second.connect("publisher"))
-    wait_for(lambda: not spilled_pages(cluster), "the pages to be purged")
-    wait_for(lambda: metric(second, "memory_used_bytes") < idle_bytes + 100_000, "the memory to be free")
+    wait_until(lambda: not spilled_pages(cluster), "the pages to be purged")
+    wait_until(lambda: metric(second, "memory_used_bytes") < idle_bytes + 100_000, "the memory to be free")
 
 
 @pytest.mark.parametrize("end", ["clean start", "expiry"])
@@ -39,11 +40,11 @@ def test_spill_ends_with_its_session_or_its_messages(cluster, end):
     leave_subscribed(node, "device", "t")
     publish(node, range(32), message_expiry_interval=2 if end == "expiry" else 3600)
     if end == "clean start":
-        wait_for(lambda: spilled_pages(cluster), "pages")
+        wait_until(lambda: spilled_pages(cluster), "pages")
         node.connect("device")
     else:
-        wait_for(lambda: metric(node, 'messages_dropped_total{reason="expired"}') == 32, "the expiry")
-    wait_for(lambda: not spilled_pages(cluster) and not metric(node, "backlogs_bytes"), "the end")
+        wait_until(lambda: metric(node, 'messages_dropped_total{reason="expired"}') == 32, "the expiry")
+    wait_until(lambda: not spilled_pages(cluster) and not metric(node, "backlogs_bytes"), "the end")
 
 
 @pytest.mark.parametrize(("policy", "kept"), [("drop_newest", range(39)), ("drop_oldest", range(41, 80))])
@@ -51,7 +52,7 @@ def test_limit_of_a_backlog_counts_its_spill(cluster, policy, kept):
     node = cluster.node(SMALL | {"limits.maximum_queued_bytes": 8_000_000, "limits.queue_full": policy})
     leave_subscribed(node, "device", "t")
     publisher = publish(node, range(80), [200_000])
-    wait_for(lambda: metric(node, 'messages_dropped_total{reason="queue_full"}') == 41, "the drops")
+    wait_until(lambda: metric(node, 'messages_dropped_total{reason="queue_full"}') == 41, "the drops")
     expect_only(resume(node), publisher, *(payload_of(number, [200_000]) for number in kept))
 
 
@@ -84,14 +85,14 @@ def test_small_backlogs_continue_in_nats_when_together_they_fill_the_memory(clus
     leave_subscribed(node, "device", "t")
     fill_with_small_backlogs(node, devices, 30)
     publish(node, range(2), [1_000_000, 10])
-    wait_for(lambda: metric(node, "memory_used_bytes") < 3 << 20, "the spills to be stored")
+    wait_until(lambda: metric(node, "memory_used_bytes") < 3 << 20, "the spills to be stored")
     if moves:
         node.stop()
         node = cluster.node(SMALL)
     assert receive_until(resume(node), 1, [1_000_000, 10]) == [0, 1]
     for device in devices:
         assert receive_until(resume(node, device), 29, [1000]) == list(range(30))
-    wait_for(lambda: not spilled_pages(cluster), "the pages to be purged")
+    wait_until(lambda: not spilled_pages(cluster), "the pages to be purged")
 
 
 @pytest.mark.parametrize(("count", "size"), [(4, 100_000), (300, 200)], ids=["large", "burst"])
@@ -120,7 +121,7 @@ def test_spilled_messages_expire_once_there_is_memory_to_read_them(cluster):
     publish(node, range(3), [50_000], message_expiry_interval=1)
     for device in devices:
         node.connect(device).disconnect()
-    wait_for(lambda: metric(node, 'messages_dropped_total{reason="expired"}') == 3, "the expiry")
+    wait_until(lambda: metric(node, 'messages_dropped_total{reason="expired"}') == 3, "the expiry")
 
 
 def test_full_spill_drops_its_oldest_messages_while_memory_is_short(cluster):
@@ -128,7 +129,7 @@ def test_full_spill_drops_its_oldest_messages_while_memory_is_short(cluster):
     leave_subscribed(node, "device", "t")
     fill_with_small_backlogs(node, [str(number) for number in range(150)], 20)
     publish(node, range(60), [2000])
-    wait_for(lambda: metric(node, 'messages_dropped_total{reason="queue_full"}') == 35, "the drops")
+    wait_until(lambda: metric(node, 'messages_dropped_total{reason="queue_full"}') == 35, "the drops")
     assert receive_until(resume(node), 59, [2000]) == list(range(35, 60))
 
 
@@ -158,7 +159,7 @@ def test_missing_page_costs_only_its_own_messages_and_is_reported(cluster, caplo
     ]
     assert cluster.server.api("STREAM.PURGE.MQ_STATE", filter=next(iter(pages)))["purged"] == 1
     assert len(receive_until(resume(cluster.node(SMALL)), 11, [600_000])) == 11
-    wait_for(lambda: "session 'device' has lost 1 queued messages" in caplog.text)
+    wait_until(lambda: "session 'device' has lost 1 queued messages" in caplog.text)
 
 
 @pytest.mark.full
@@ -185,7 +186,7 @@ def test_spill_is_in_a_backup_of_the_running_cluster(cluster, make_cluster, tmp_
     target = make_cluster()
     run(target, "restore", tmp_path / "backup")
     assert receive_until(resume(target.node(SMALL)), 63) == list(range(64))
-    wait_for(lambda: not spilled_pages(target), "the pages to be purged")
+    wait_until(lambda: not spilled_pages(target), "the pages to be purged")
 
 
 @pytest.mark.full

@@ -12,8 +12,8 @@ from broker.errors import MqttError
 from broker.hook.base import Hold
 from tests.cluster.messages import payloads, publish_all, subscriber
 from tests.conformance import wire
-from tests.support.nats import wait_for
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 
 
 def test_mosquitto_clients_meet_through_daemons_with_default_settings(cluster, tmp_path, monkeypatch):
@@ -257,7 +257,7 @@ def test_program_is_refused_while_fenced_and_continues_afterwards(cluster):
         first.run(first.broker.publish("r/refused", "x", qos=1, retain=True))
     second.run(publish_all(second, [("r/deleted", ""), ("r/added", "x")], qos=1, retain=True))
     proxy.heal()
-    wait_for(lambda: first.get("/ready")[0] == 200)
+    wait_until(lambda: first.get("/ready")[0] == 200)
     subscriber(first, "r/#").expect_messages(("r/added", "x"))
     second.run(second.broker.publish("t", "again", qos=1))
     assert first.run(anext(messages)).payload == b"again"

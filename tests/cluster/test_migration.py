@@ -16,7 +16,8 @@ from tests.cluster.released_state import (
     restore_release,
 )
 from tests.cluster.sessions import WAIT_SECONDS
-from tests.support.nats import find_server, wait_for
+from tests.support.nats import find_server
+from tests.support.waiting import wait_until
 
 # The subject of each kind of write, in their order. A head is written before and after the pages.
 STEPS = {
@@ -57,7 +58,7 @@ def test_state_opens_whole_after_the_first_node_was_killed(cluster, step, monkey
     proxy = cluster.proxy()
     proxy.stall_after = b"PUB " + STEPS[step].replace("$", r"\$").encode()
     daemon = cluster.daemon(listen=LISTEN, servers=proxy.url, wait=False)
-    wait_for(lambda: not proxy.stall_after, step)
+    wait_until(lambda: not proxy.stall_after, step)
     daemon.kill()
     check_state(cluster, facts)
 

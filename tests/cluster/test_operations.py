@@ -10,7 +10,8 @@ import pytest
 from tests.cluster.harness import KEPT
 from tests.cluster.support import gauge, wait_rejoined
 from tests.conformance import wire
-from tests.support.nats import WAIT_SECONDS, wait_for
+from tests.support.nats import WAIT_SECONDS
+from tests.support.waiting import wait_until
 
 
 def check_delivery(source, target):
@@ -33,9 +34,9 @@ def test_node_recovers_when_a_full_store_is_replaced_by_an_empty_one(cluster, ha
     nats = node.broker._core.cluster.nats
     for number in range(30):  # as a program that ignores the limit would
         node.run(nats.send(f"mq.s.other.data.{number}", bytes(100_000)))
-    wait_for(lambda: gauge(node, "fences") and gauge(node, "state") == "joining")
+    wait_until(lambda: gauge(node, "fences") and gauge(node, "state") == "joining")
     retries = gauge(node, "retries")
-    wait_for(lambda: gauge(node, "retries") > retries, "a refused write")
+    wait_until(lambda: gauge(node, "retries") > retries, "a refused write")
     assert "raise max_file_store" in caplog.text
 
     server.kill()
@@ -68,9 +69,9 @@ def test_many_large_backlogs_move_at_once(cluster):
     publisher = a.connect("publisher")
     for name in names * 8:
         publisher.publish(name, os.urandom(500_000), 1)
-    wait_for(lambda: cluster.server.api("STREAM.INFO.MQ_STATE").get("state", {}).get("bytes", 0) > 200e6)
+    wait_until(lambda: cluster.server.api("STREAM.INFO.MQ_STATE").get("state", {}).get("bytes", 0) > 200e6)
     a.stop()
-    wait_for(lambda: gauge(b, "adopted_sessions") >= len(names) or gauge(b, "fences"))
+    wait_until(lambda: gauge(b, "adopted_sessions") >= len(names) or gauge(b, "fences"))
     assert "Slow Consumer" not in cluster.server.log
     assert not gauge(b, "fences")
 

@@ -16,8 +16,9 @@ from tests.cluster.harness import KEPT
 from tests.cluster.support import replay
 from tests.conformance import wire
 from tests.queues.helpers import fill, offsets, pairs, progress, take
-from tests.support.nats import WAIT_SECONDS, wait_for
+from tests.support.nats import WAIT_SECONDS
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 
 GROUP = "$share/g/$queue/q"
 
@@ -193,7 +194,7 @@ def test_group_member_gives_back_rejects_and_seeks(cluster):
     assert (pairs(again)["offset"], pairs(again)["redelivered"]) == ("2", "1")
     two.ack(again, 0x80)
     assert pairs(a.run(replay(a, "$queue/q.dead", 1))[0].message)["dead-index"] == "2"
-    wait_for(lambda: a.run(progress(a.broker, "$share/g")) == (2, [3, 4]), "the acknowledgement")
+    wait_until(lambda: a.run(progress(a.broker, "$share/g")) == (2, [3, 4]), "the acknowledgement")
     a.run(a.broker.queues.subscribe("idle", "q", group="g", seek="oldest").__aenter__())
     assert offsets(receive(two, 4)) == [1, 2, 3, 4]
 
@@ -246,7 +247,7 @@ def test_log_larger_than_memory_is_read_from_nats_and_purged(cluster):
         a.run(a.broker.queues.publish("p", "q", bytes(100_000)))
     for number in range(71, 241, 34):
         assert indexes(b.run(replay(b, "$queue/q", 34, number))) == list(range(number, number + 34))
-    wait_for(lambda: stored_bytes(cluster) < 210 * 100_000, "the purge")
+    wait_until(lambda: stored_bytes(cluster) < 210 * 100_000, "the purge")
     with pytest.raises(QuotaExceeded, match="max_payload"):
         a.run(a.broker.queues.publish("p", "q", bytes(1 << 20)))
     b.run(b.broker.queues.trim("q", 241))
@@ -264,7 +265,7 @@ def test_retention_deletes_only_what_no_node_uses(cluster, monkeypatch):
     a.run(a.broker.queues.register("transient", False))
     a.run(a.broker.streams.record("unused"))
     a.run(a.broker.publish("unused", "x", qos=1))
-    wait_for(lambda: b.run(b.broker.streams.describe("unused")) is None, "the expiry")
+    wait_until(lambda: b.run(b.broker.streams.describe("unused")) is None, "the expiry")
     assert [(each.epoch, each.oldest) for each in b.run(b.broker.streams.list())] == [(epoch, 2)]
     assert [each.name for each in b.run(b.broker.queues.list_clients())] == ["active"]
 
@@ -318,7 +319,7 @@ def test_repeated_pubrel_on_another_node_appends_nothing(cluster):
 
     stream.append = append_and_lose_the_answer
     client.send(wire.pubrel(1, version=5))
-    wait_for(lambda: b.run(b.broker.queues.describe("q")), "the append")
+    wait_until(lambda: b.run(b.broker.queues.describe("q")), "the append")
     proxy.cut()
     assert pairs(b.connect("c", **KEPT).release(1))["offset"] == "1"
     assert b.run(b.broker.queues.describe("q")).newest == 1
@@ -374,7 +375,7 @@ def test_calls_that_time_out_leave_no_lease_or_append_stuck(cluster):
         assert await queues.publish("p", "q", "x") == {"q": 4}
 
     a.run(scenario())
-    wait_for(lambda: not b.run(b.broker.queues.describe_client("c")).active, "the end of the lease")
+    wait_until(lambda: not b.run(b.broker.queues.describe_client("c")).active, "the end of the lease")
 
 
 def test_burst_of_publishes_stays_within_the_queue_limit(cluster):
@@ -413,13 +414,13 @@ def test_node_forgets_its_logs_when_nats_comes_back_empty(cluster):
     for _ in range(3):
         a.run(fill(a.broker, "q", 1))
     proxy.cut()
-    wait_for(lambda: "fenced" in a.get("/ready")[1], "the fence")
+    wait_until(lambda: "fenced" in a.get("/ready")[1], "the fence")
     for stream in ("LOG", "SHARED", "STATE", "STREAMS"):
         cluster.server.api(f"STREAM.DELETE.MQ_{stream}")
     b = cluster.node()
     b.run(fill(b.broker, "q", 1))
     proxy.heal()
-    wait_for(lambda: a.get("/ready")[0] == 200, "the node")
+    wait_until(lambda: a.get("/ready")[0] == 200, "the node")
     assert a.run(a.broker.queues.publish("p", "q", "x")) == {"q": 2}
 
 
@@ -466,14 +467,14 @@ def test_killing_a_busy_node_loses_nothing_and_repeats_no_qos_2_message(each_clu
         workers = [Roamer(cleanup, node, f"w{n}", GROUP, 1) for n, node in enumerate([victim, survivor])]
         publisher = Roamer(cleanup, victim, "publisher")
         sent = [publisher.client.publish("$queue/q", str(number), 2) for number in range(total)]
-        wait_for(lambda: len(reader.received) > 50, "the first deliveries")
+        wait_until(lambda: len(reader.received) > 50, "the first deliveries")
         reader.next_port = publisher.next_port = survivor.port()
         victim.kill()
         assert not sent[-1].is_published()
-        wait_for(lambda: all(each.is_published() for each in sent), "the acknowledgements")
-        wait_for(lambda: total - 1 in reader.received, "the last delivery")
+        wait_until(lambda: all(each.is_published() for each in sent), "the acknowledgements")
+        wait_until(lambda: total - 1 in reader.received, "the last delivery")
         assert reader.received == list(range(total))
-        wait_for(lambda: len({*workers[0].received, *workers[1].received}) == total, "the group")
+        wait_until(lambda: len({*workers[0].received, *workers[1].received}) == total, "the group")
 
 
 @pytest.mark.full
@@ -527,10 +528,10 @@ class Roamer:
         client.loop_start()
         cleanup.callback(client.loop_stop)
         cleanup.callback(client.disconnect)
-        wait_for(client.is_connected, "CONNACK")
+        wait_until(client.is_connected, "CONNACK")
         if topic_filter:
             client.subscribe(topic_filter, qos)
-            wait_for(lambda: subscribed, "SUBACK")
+            wait_until(lambda: subscribed, "SUBACK")
 
 
 def test_history_gives_way_on_every_node(cluster):
@@ -548,7 +549,7 @@ def test_history_gives_way_on_every_node(cluster):
         is_small = sum(stream.bytes for stream in streams) <= 50_000
         return is_small and [stream.name for stream in streams] == ["followed", "s/4", "s/5"]
 
-    wait_for(lambda: is_within_limits(a) and is_within_limits(b))
+    wait_until(lambda: is_within_limits(a) and is_within_limits(b))
 
 
 def test_delays_limits_and_dead_letters_across_nodes(cluster):
@@ -561,7 +562,7 @@ def test_delays_limits_and_dead_letters_across_nodes(cluster):
     (job,) = receive(worker, 1, payload=b"later")
     worker.ack(job, 0x80)
     a = cluster.node()
-    wait_for(lambda: a.run(a.broker.queues.retry_dead_letters("q")), "the dead letter")
+    wait_until(lambda: a.run(a.broker.queues.retry_dead_letters("q")), "the dead letter")
     (job,) = receive(worker, 1, payload=b"later")
     with pytest.raises(QuotaExceeded, match="share/g"):
         for _ in range(12):
@@ -579,7 +580,7 @@ def test_hung_worker_gives_its_job_to_another_node(cluster):
     healthy.subscribe(GROUP, qos=1)
     assert offsets(receive(healthy, 1)) == [1]
     hung.ack(job)
-    wait_for(lambda: a.run(progress(a.broker, "$share/g")) == (1, []), "the late acknowledgement")
+    wait_until(lambda: a.run(progress(a.broker, "$share/g")) == (1, []), "the late acknowledgement")
 
 
 def test_transient_cursor_lasts_as_long_as_its_session(cluster):
@@ -594,8 +595,10 @@ def test_transient_cursor_lasts_as_long_as_its_session(cluster):
         b.run(b.broker.queues._service.membership.expire_transient())
         return [client.name for client in b.run(b.broker.queues.list_clients())]
 
-    wait_for(lambda: not any(each.active for each in b.run(b.broker.queues.list_clients())), "both to leave")
-    wait_for(lambda: names_after_expiry() == ["kept"], "the expiry")
+    wait_until(
+        lambda: not any(each.active for each in b.run(b.broker.queues.list_clients())), "both to leave"
+    )
+    wait_until(lambda: names_after_expiry() == ["kept"], "the expiry")
 
 
 def test_connected_worker_moves_to_another_node_without_an_error(cluster, caplog):

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.nats import wait_for
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.full
@@ -15,8 +15,8 @@ def test_node_is_not_ready_while_a_stream_refuses_writes(cluster, stream):
     assert "config" in cluster.server.api(f"STREAM.UPDATE.{stream}", **config | {"max_msg_size": 1})
     with ThreadPoolExecutor() as pool:
         published = pool.submit(lambda: node.connect().publish("t", "x", 1, reason=0))
-        wait_for(lambda: node.get("/ready")[0] == 503)
+        wait_until(lambda: node.get("/ready")[0] == 503)
         assert "message size exceeds" in node.get("/ready")[1]
         cluster.server.api(f"STREAM.UPDATE.{stream}", **config)
         published.result()
-    wait_for(lambda: node.get("/ready")[0] == 200)
+    wait_until(lambda: node.get("/ready")[0] == 200)

@@ -15,7 +15,8 @@ from tests.cluster.support import gauge
 from tests.cluster.traffic import Subscriber, Traffic
 from tests.conformance import wire
 from tests.support.bystander import Bystander
-from tests.support.nats import find_server, wait_for
+from tests.support.nats import find_server
+from tests.support.waiting import wait_until
 
 
 def link_to(cluster, kind, value):
@@ -47,7 +48,7 @@ def test_slow_subscriber_keeps_its_newest_messages_when_its_node_dies(cluster):
     payloads = [b"%10000d" % number for number in range(20)]
     for payload in payloads[:8]:
         publisher.publish("t", payload, 1)
-    wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] > 80_000)
+    wait_until(lambda: stream_state(cluster, "MQ_STATE")["bytes"] > 80_000)
     cut()
     for payload in payloads[8:]:
         publisher.publish("t", payload, 1)
@@ -63,7 +64,7 @@ def test_adopted_sessions_share_payloads_in_memory(cluster, count, size):
     for payload in backlog("t", count, size):
         publisher.publish("t", payload, 1)
     a.stop()
-    wait_for(lambda: gauge(b, "adopted_sessions") >= 8)
+    wait_until(lambda: gauge(b, "adopted_sessions") >= 8)
     assert b.broker._core.budget.used < 2 << 20
     expect_only(resume(b, "device7"), b.connect("publisher"), *backlog("t", count, size))
 
@@ -95,7 +96,7 @@ def test_large_payload_is_stored_once_until_its_last_session_is_done(cluster, en
                 device.ack(device.expect("PUBLISH", payload=payload, timeout=WAIT_SECONDS))
         else:
             nodes[number % 2].connect(name).disconnect()
-    wait_for(lambda: stored_payloads() == 1, "a sweep")
+    wait_until(lambda: stored_payloads() == 1, "a sweep")
     for node in nodes:
         node.stop()
     resume(cluster.node(), "last").expect("PUBLISH", payload=kept, content_type="image", timeout=WAIT_SECONDS)
@@ -120,12 +121,12 @@ def test_cluster_holds_its_offline_sessions_after_a_restart(cluster, caplog):
     caplog.clear()
 
     nodes = [cluster.node()]
-    wait_for(lambda: "no node has room" in caplog.text)
+    wait_until(lambda: "no node has room" in caplog.text)
     publisher = nodes[0].connect("publisher")
     for name in names:
         publisher.publish(name, b"alone", 1)
     nodes += [cluster.node(), cluster.node()]
-    wait_for(lambda: min(map(memory_fill, nodes)) > 0.2, "the sessions to spread")
+    wait_until(lambda: min(map(memory_fill, nodes)) > 0.2, "the sessions to spread")
     for name in names:
         publisher.publish(name, b"together", 1)
 
@@ -143,10 +144,10 @@ def test_node_that_stays_alone_adopts_only_what_leaves_room_for_clients(cluster,
     former.stop()
     node = cluster.node({"capacity.maximum_bytes": 4 << 20})
     with Bystander(node.port()) as bystander:
-        wait_for(lambda: "add a node, delete sessions" in caplog.text)
+        wait_until(lambda: "add a node, delete sessions" in caplog.text)
         bystander.check()
     other = cluster.node()
-    wait_for(lambda: len(other.broker._core.cluster.describe_nodes()) == 2, "all sessions to be adopted")
+    wait_until(lambda: len(other.broker._core.cluster.describe_nodes()) == 2, "all sessions to be adopted")
     publisher = other.connect("publisher")
     for name in names:
         expect_only(resume(other, name), publisher, *backlog(name, 15, 12_000), topic_name=name)
@@ -160,7 +161,7 @@ def test_save_takes_no_memory_from_the_budget(cluster):
     proxy.stall_after = rb"mq\.s\.page"
     properties = {"session_expiry_interval": 60, "receive_maximum": 1}
     node.client().send(wire.connect("device", clean_start=False, properties=properties))
-    wait_for(lambda: not proxy.stall_after, "a save")
+    wait_until(lambda: not proxy.stall_after, "a save")
     assert 0.3 < memory_fill(node) < 0.5
 
 
@@ -179,7 +180,7 @@ def test_offline_sessions_move_to_a_new_node_without_loss_or_repeats(cluster):
             publisher.publish(names[0], later[-1], 1)
         return memory_fill(second) > 0.1
 
-    wait_for(publish_and_check, "the sessions to spread")
+    wait_until(publish_and_check, "the sessions to spread")
     for name in names:
         extra = later if name == names[0] else []
         expect_only(resume(first, name), publisher, *backlog(name, 5, 20_000), *extra, topic_name=name)

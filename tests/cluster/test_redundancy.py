@@ -15,8 +15,8 @@ from tests.cluster.harness import ROOT
 from tests.cluster.support import receive, watch
 from tests.cluster.traffic import Traffic
 from tests.operations.admin.prometheus import unpacked_prometheus  # noqa: F401
-from tests.support.nats import wait_for
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 
 HTTP = {"http.listen": "127.0.0.1:0"}
 HEALTHY = {"name": "a", "current": True, "active": 1e8}
@@ -61,7 +61,7 @@ def test_lost_server_is_reported_until_its_replacement_has_caught_up(replicated,
     shutil.rmtree(replicated.folder / lost.name)
 
     warning = f"NATS server '{lost.name}' has no current copy"
-    wait_for(lambda: warning in node.get("/ready")[1], "the warning")
+    wait_until(lambda: warning in node.get("/ready")[1], "the warning")
     assert node.get("/ready")[0] == 200
     assert metric(node, "cluster_missing_copies") == 1
     assert any(warning in each["text"] for each in json.loads(node.get("/api/v1/status")[1])["problems"])
@@ -70,7 +70,7 @@ def test_lost_server_is_reported_until_its_replacement_has_caught_up(replicated,
     assert f"warning: {warning}" in capsys.readouterr().out
 
     lost.start()  # with its old name and an empty disk, as in the guide
-    wait_for(lambda: not metric(node, "cluster_missing_copies"), "the new copies")
+    wait_until(lambda: not metric(node, "cluster_missing_copies"), "the new copies")
     assert "warnings" not in node.get("/ready")[1]
     replicated.servers[0].kill()
     traffic.flow()

@@ -16,7 +16,8 @@ from tests.cluster.messages import payloads, publish_all, subscriber
 from tests.cluster.sessions import WAIT_SECONDS, stream_state
 from tests.cluster.support import gauge, wait_rejoined
 from tests.conformance import wire
-from tests.support.nats import VERSIONS, find_server, wait_for
+from tests.support.nats import VERSIONS, find_server
+from tests.support.waiting import wait_until
 
 SMALL_LOG = {"cluster.log_bytes": 1 << 20}
 
@@ -59,7 +60,7 @@ def test_messages_outlast_the_log_and_all_nodes(cluster):
     nodes[0].run(nodes[0].broker.publish("$SYS/local", "x", retain=True))
     expected = churn(nodes, {"ü": b"first"}, 16)
     assert stream_state(cluster, "MQ_LOG")["first_seq"] > 1
-    wait_for(lambda: [retained(node) for node in nodes] == [expected] * 2)
+    wait_until(lambda: [retained(node) for node in nodes] == [expected] * 2)
     for node in nodes:
         node.stop()
 
@@ -68,7 +69,7 @@ def test_messages_outlast_the_log_and_all_nodes(cluster):
     assert node.run(node.broker.get_retained("$SYS/local")) is None
     subscriber(node, "ü").expect("PUBLISH", qos=1, content_type="x", message_expiry_interval=range(500, 1001))
     node.run(publish_all(node, dict.fromkeys(expected, b"").items(), qos=1, retain=True))
-    wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] < 300_000, "a smaller snapshot")
+    wait_until(lambda: stream_state(cluster, "MQ_STATE")["bytes"] < 300_000, "a smaller snapshot")
     store = node.broker._core.retained
     assert (len(store), store.size) == (0, 0)
 
@@ -79,7 +80,7 @@ def test_expired_messages_leave_the_snapshot(cluster):
     publisher = node.connect()
     for number in range(6):
         publisher.publish(f"t/{number}", bytes(200_000), 1, retain=True, message_expiry_interval=1000)
-    wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] > 500_000, "a snapshot")
+    wait_until(lambda: stream_state(cluster, "MQ_STATE")["bytes"] > 500_000, "a snapshot")
 
     async def expire():
         core = node.broker._core
@@ -87,7 +88,7 @@ def test_expired_messages_leave_the_snapshot(cluster):
 
     node.run(expire())
     publisher.publish("kept", "x", 1, retain=True)
-    wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] < 100_000, "a smaller snapshot")
+    wait_until(lambda: stream_state(cluster, "MQ_STATE")["bytes"] < 100_000, "a smaller snapshot")
     assert retained(node) == {"kept": b"x"}
 
 
@@ -105,7 +106,7 @@ def test_message_that_was_delivered_last_is_retained(cluster):
     delivered = {
         packet.topic_name: packet.payload for packet in (client.expect("PUBLISH") for _ in range(100))
     }
-    wait_for(lambda: [retained(node) for node in nodes] == [delivered] * 2)
+    wait_until(lambda: [retained(node) for node in nodes] == [delivered] * 2)
 
 
 def test_messages_on_their_way_to_the_log_are_visible_and_counted_but_in_no_snapshot(cluster):
@@ -297,7 +298,7 @@ def test_no_acknowledged_message_is_lost_when_all_nodes_are_killed_while_they_tr
         goal = acknowledged.get("a/0", 0) + chance.randrange(2000, 5000)
         for thread in threads:
             thread.start()
-        wait_for(lambda goal=goal: acknowledged.get("a/0", 0) > goal, "traffic")
+        wait_until(lambda goal=goal: acknowledged.get("a/0", 0) > goal, "traffic")
         for node in nodes:
             node.kill()
         for thread in threads:

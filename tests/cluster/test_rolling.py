@@ -12,8 +12,8 @@ from tests.cluster.harness import ROOT
 from tests.cluster.sessions import resume
 from tests.cluster.support import receive, watch
 from tests.cluster.traffic import Traffic
-from tests.support.nats import wait_for
 from tests.support.releases import unpack_release
+from tests.support.waiting import wait_until
 
 RELEASE_COMMIT = "4fcafdd"  # 0.3.0
 STREAMS = ("MQ_LOG", "MQ_SHARED", "MQ_STATE", "MQ_STREAMS")
@@ -33,7 +33,7 @@ def serve(cluster, root, settings=None):
 
 def check_devices(devices, node):
     devices.is_publishing = False
-    wait_for(lambda: devices.count_connected() and not devices.count_undelivered(), "the devices' messages")
+    wait_until(lambda: devices.count_connected() and not devices.count_undelivered(), "the devices' messages")
     missing = devices.queued_payloads()
     worker = watch(node, QUEUE, "worker")
     while missing:
@@ -45,7 +45,7 @@ def test_nodes_are_replaced_one_at_a_time(replicated, release, first):
     nodes = [serve(replicated, release if first == "0.3.0" else ROOT) for _ in range(3)]
     traffic = Traffic(nodes[0], nodes[1])
     devices = Devices(nodes[0], 20, retry_seconds=0.2)
-    wait_for(lambda: devices.count_connected() == 20, "the devices")
+    wait_until(lambda: devices.count_connected() == 20, "the devices")
     devices.is_publishing = True
     for index in range(3):
         successor = nodes[(index + 1) % 3]
@@ -88,7 +88,7 @@ def test_backlogs_spill_only_when_no_older_node_is_left(cluster, release):
     kept = int(40 - sum(metric(each, 'messages_dropped_total{reason="memory"}') for each in (old, new)))
     assert kept < 40
     old.stop()
-    wait_for(lambda: metric(new, "cluster_nodes") == 1, "the old node to leave")
+    wait_until(lambda: metric(new, "cluster_nodes") == 1, "the old node to leave")
     publish(new, range(40, 80), [200_000])
     received = receive_until(resume(new), 79, [200_000])
     assert received == sorted(set(received)) and received[kept:] == list(range(40, 80))
@@ -112,9 +112,9 @@ def test_handler_keeps_its_backlog_and_order_beside_0_4_0(cluster, tmp_path):
         with worker(old):
             for number in range(600):
                 staying.publish(f"{number % 3}/n", number, qos=1)
-            wait_for(lambda: len(seen) > 200, "the first messages")
+            wait_until(lambda: len(seen) > 200, "the first messages")
         old.stop()
-        wait_for(lambda: len(set(seen)) == 600, "the backlog")
+        wait_until(lambda: len(set(seen)) == 600, "the backlog")
     for topic in range(3):
         assert [each for each in dict.fromkeys(seen) if each % 3 == topic] == list(range(topic, 600, 3))
 
@@ -131,6 +131,6 @@ def test_servers_are_restarted_one_at_a_time(replicated):
         server.stop()
         traffic.flow()
         server.start()
-        wait_for(lambda: all(map(is_current, STREAMS)), "the server to catch up")
+        wait_until(lambda: all(map(is_current, STREAMS)), "the server to catch up")
     traffic.verify()
     assert not any(client.disconnect_codes for client in traffic.clients)

@@ -18,7 +18,7 @@ from tests.cluster.sessions import (
     subscriber,
 )
 from tests.conformance import wire
-from tests.support.nats import wait_for
+from tests.support.waiting import wait_until
 
 
 class Users(HookBase):
@@ -149,7 +149,7 @@ def test_backlog_larger_than_the_log_and_max_payload_survives_and_is_deleted(clu
 
     expect_only(resume(c), publisher, *payloads)
 
-    wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] < 20_000, "the pages to be deleted")
+    wait_until(lambda: stream_state(cluster, "MQ_STATE")["bytes"] < 20_000, "the pages to be deleted")
 
 
 def test_subscriptions_larger_than_max_payload_move(cluster):
@@ -228,7 +228,7 @@ def test_fenced_node_closes_its_clients_and_adopts_its_own_sessions(cluster):
     client.expect_close(0x89, timeout=WAIT_SECONDS)
     node.connect("late", version=4, reason=3)
     proxy.heal()
-    wait_for(lambda: node.get("/ready")[0] == 200, "the node to join again")
+    wait_until(lambda: node.get("/ready")[0] == 200, "the node to join again")
     expect_only(resume(node), node.connect("publisher"), b"will")
 
 

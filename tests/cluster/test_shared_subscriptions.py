@@ -8,7 +8,7 @@ import pytest
 from broker import HookBase
 from tests.cluster.harness import KEPT
 from tests.conformance import wire
-from tests.support.nats import wait_for
+from tests.support.waiting import wait_until
 
 GROUP = "$share/workers/jobs/#"
 
@@ -39,7 +39,7 @@ def collect(clients, count):
             numbers += [int(packet.payload) for packet in client.drain()]
         return sum(map(len, found)) >= count
 
-    wait_for(is_complete, lambda: f"{count} messages, got {found}", 15)
+    wait_until(is_complete, lambda: f"{count} messages, got {found}", 15)
     return found
 
 

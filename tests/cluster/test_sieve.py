@@ -14,7 +14,7 @@ from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree
 from tests.cluster.messages import publish_all
 from tests.cluster.sessions import doomed_node, expect_only, resume, subscriber
-from tests.support.nats import wait_for
+from tests.support.waiting import wait_until
 
 CODEC = Codec(lambda: 0.0, lambda: 0.0)
 LEVELS = ["a", "b", "ü", "", "$x"]
@@ -99,7 +99,7 @@ def test_session_that_arrives_while_a_batch_is_half_routed_gets_each_message_onc
     log._yield = wait_for_session
     batch = [("t", "0"), ("t", "1"), ("pause/here", ""), ("t", "2"), ("t", "3")]
     published = asyncio.run_coroutine_threadsafe(publish_all(b, batch, qos=1), cluster.thread.loop)
-    wait_for(half_routed.is_set)
+    wait_until(half_routed.is_set)
     device = resume(b)
     cluster.thread.loop.call_soon_threadsafe(arrived.set)
     published.result(60)

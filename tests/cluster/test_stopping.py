@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.cluster.admin import Admin
-from tests.support.nats import wait_for
+from tests.support.waiting import wait_until
 
 
 def member(node, client_id, topic_filter):
@@ -44,13 +44,13 @@ def test_node_that_returns_within_its_lease_is_listed_once(cluster, capsys):
         return [(node["name"], node["id"]) for node in nodes]
 
     killed = cluster.daemon(name="b")
-    wait_for(lambda: len(listed()) == 2, "the second node")
+    wait_until(lambda: len(listed()) == 2, "the second node")
     before = listed()
     killed.kill()
     cluster.node(name="b")
-    wait_for(lambda: listed() != before, "the new node")
+    wait_until(lambda: listed() != before, "the new node")
     assert [name for name, _ in listed()] == ["a", "b"]
     assert admin.metrics()["cluster_nodes"] == 2
 
     cluster.node(name="b")  # by mistake; both are running
-    wait_for(lambda: [name for name, _ in listed()] == ["a", "b", "b"], "both running nodes")
+    wait_until(lambda: [name for name, _ in listed()] == ["a", "b", "b"], "both running nodes")

@@ -10,7 +10,7 @@ from broker.cluster.streams import name_hash
 from tests.cluster.sessions import TAKEN_OVER, WAIT_SECONDS, expect_only, resume, subscriber
 from tests.conformance import wire
 from tests.queues.helpers import pairs
-from tests.support.nats import wait_for
+from tests.support.waiting import wait_until
 
 IN_PROGRESS = {"error": {"err_code": 10164}, "was_repeated": True}
 WRONG_SEQUENCE = {"error": {"err_code": 10071}, "was_repeated": False}
@@ -122,7 +122,7 @@ def wait_for_checkpoint(node):
     """Wait until the node has published a checkpoint that covers all it has routed."""
     member = node.broker._core.cluster
     position = member.log.applied
-    wait_for(lambda: node.run(member.members.read_checkpoint(member.id)) >= position, "a checkpoint")
+    wait_until(lambda: node.run(member.members.read_checkpoint(member.id)) >= position, "a checkpoint")
 
 
 @pytest.mark.parametrize("is_stored", [True, False])
@@ -135,7 +135,7 @@ def test_false_conflict_in_a_save_skips_no_message(cluster, monkeypatch, caplog,
 
     reported = report_false_conflict(monkeypatch, owner, is_stored)
     publisher.publish("t", b"during", 1)
-    wait_for(lambda: reported, "the save")
+    wait_until(lambda: reported, "the save")
     publisher.publish("t", b"after", 1)
     wait_for_checkpoint(owner)
 
@@ -156,7 +156,7 @@ def test_false_conflict_in_an_adoption_leaves_no_session_without_an_owner(cluste
     subscriber(former).disconnect()
     report_false_conflict(monkeypatch, heir, is_stored=True)
     former.stop()
-    wait_for(lambda: heir.broker._core.sessions.get("device"), "the adoption", WAIT_SECONDS)
+    wait_until(lambda: heir.broker._core.sessions.get("device"), "the adoption", WAIT_SECONDS)
     assert KEPT_WARNING in caplog.text
 
 
@@ -195,7 +195,7 @@ def test_unanswered_block_is_not_appended_again_after_a_trim(cluster, monkeypatc
     proxy.loss = 0 if hears_copies else 1
     monkeypatch.setattr(nats, "call", call_twice)
     publisher.send(wire.publish("$queue/q", b"second", qos=1))
-    wait_for(lambda: cluster.server.api("STREAM.INFO.MQ_STREAMS")["state"]["last_seq"] == 2)
+    wait_until(lambda: cluster.server.api("STREAM.INFO.MQ_STREAMS")["state"]["last_seq"] == 2)
     other.run(trim())
     assert pairs(publisher.expect("PUBACK", timeout=WAIT_SECONDS))["offset"] == "2"
     assert pairs(publisher.publish("$queue/q", "fourth", 1))["offset"] == "4"
@@ -208,7 +208,7 @@ def test_leader_that_lags_does_not_cost_a_moving_session_its_backlog(cluster, mo
     publisher.publish("t", bytes(20_000), 1)
     wait_for_checkpoint(former)
     state = heir.broker._core.cluster.streams.state
-    [page] = wait_for(lambda: heir.run(state.list_subjects(state.subject("page.>"))))
+    [page] = wait_until(lambda: heir.run(state.list_subjects(state.subject("page.>"))))
     last = state.last
     missed = []
 

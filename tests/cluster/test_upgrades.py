@@ -6,7 +6,8 @@ from tests.cluster.harness import KEPT
 from tests.cluster.sessions import WAIT_SECONDS, resume
 from tests.cluster.support import gauge
 from tests.conformance import wire
-from tests.support.nats import find_server, wait_for
+from tests.support.nats import find_server
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.full
@@ -58,8 +59,8 @@ def test_queue_with_contradicting_records_is_reported_and_not_served(cluster, is
         node = cluster.node()
         node.connect("reader").subscribe("$stream/@earliest/$queue/orders", qos=1)
 
-    wait_for(lambda: gauge(node, "diverged_logs"))
-    wait_for(lambda: "'$queue/orders' in NATS contradict each other" in caplog.text)
+    wait_until(lambda: gauge(node, "diverged_logs"))
+    wait_until(lambda: "'$queue/orders' in NATS contradict each other" in caplog.text)
     publisher = node.connect("publisher")
     publisher.publish("$queue/orders", "c", 1, reason=range(0x80, 0x100))
     publisher.publish("$queue/other", "c", 1, reason=0)

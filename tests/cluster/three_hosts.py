@@ -20,16 +20,9 @@ from tests.cluster.harness import KEPT, ROOT, Node
 from tests.cluster.traffic import Traffic
 from tests.conformance import wire
 from tests.project.manual import blocks
-from tests.support.nats import (
-    VERSIONS,
-    WAIT_SECONDS,
-    NatsServer,
-    Process,
-    find_server,
-    wait_for,
-    wait_for_replication,
-)
+from tests.support.nats import VERSIONS, WAIT_SECONDS, NatsServer, Process, find_server, wait_for_replication
 from tests.support.tools import require, require_tool
+from tests.support.waiting import wait_until
 
 GUIDE = ROOT / "docs" / "operations/cluster.md"
 TOKEN = os.urandom(24).hex()
@@ -149,7 +142,7 @@ def check_messages_across_nodes(hosts):
 
 def check_monitoring(hosts):
     for host in hosts:
-        wait_for(lambda host=host: len(host.live_nodes()) == 3, "three nodes")
+        wait_until(lambda host=host: len(host.live_nodes()) == 3, "three nodes")
         assert host.get("/ready", token="")[0] == 200
         assert host.get("/", token="")[0] == 200
         assert host.get("/metrics", token="")[0] in (401, 403)
@@ -175,7 +168,7 @@ def check_loss_of_a_host(hosts, balancer):
         name = hosts[0].api("clients/mixed").get("node")
         return next((host for host in hosts if host.name == name), None)
 
-    lost = wait_for(find_subscriber, "the subscriber's node")
+    lost = wait_until(find_subscriber, "the subscriber's node")
     survivors = [host for host in hosts if host is not lost]
     sleeper = lost.connect("sleeper", **KEPT)
     sleeper.subscribe("orders", qos=1)
@@ -184,7 +177,7 @@ def check_loss_of_a_host(hosts, balancer):
     survivors[0].connect("publisher").publish("orders", b"acknowledged", 1)
 
     lost.lose_power()
-    wait_for(lambda: survivors[0].api("sessions/sleeper").get("node"), "an adoption", 2 * WAIT_SECONDS)
+    wait_until(lambda: survivors[0].api("sessions/sleeper").get("node"), "an adoption", 2 * WAIT_SECONDS)
     traffic.flow()
     traffic.verify()
     for client in traffic.clients:
@@ -196,14 +189,14 @@ def check_loss_of_a_host(hosts, balancer):
     sleeper = survivors[0].connect("sleeper", session_present=True, **KEPT)
     sleeper.expect("PUBLISH", payload=b"acknowledged", timeout=WAIT_SECONDS)
     assert all(host.name in survivors[0].ctl("nodes") for host in survivors)
-    wait_for(lambda: f"warning: NATS server '{lost.name}'" in survivors[0].ctl("nodes"), "a warning")
+    wait_until(lambda: f"warning: NATS server '{lost.name}'" in survivors[0].ctl("nodes"), "a warning")
 
     run("ip", "link", "set", lost.name, "up")
     lost.server = HostServer(lost.program, lost)
     lost.start_node()
     lost.node.wait_for_log("try: ")
-    wait_for(lambda: len(lost.live_nodes()) == 3, "the host to return")
-    wait_for(lambda: not survivors[0].count_missing_copies(), "its server to catch up")
+    wait_until(lambda: len(lost.live_nodes()) == 3, "the host to return")
+    wait_until(lambda: not survivors[0].count_missing_copies(), "its server to catch up")
     check_messages_across_nodes(hosts)
 
 
@@ -216,15 +209,15 @@ def check_full_disk(hosts, balancer):
     run(*full.prefix, "sh", "-c", script)
     full.server = HostServer(full.program, full)
     traffic = Traffic(balancer, balancer)
-    wait_for(lambda: not other.count_missing_copies(), "all copies")
+    wait_until(lambda: not other.count_missing_copies(), "all copies")
     subprocess.run([*full.prefix, "sh", "-c", "cat /dev/zero > /var/lib/filler"], stderr=subprocess.DEVNULL)
-    wait_for(lambda: f"NATS server '{full.name}' has no current" in other.get("/ready")[1], "a warning")
+    wait_until(lambda: f"NATS server '{full.name}' has no current" in other.get("/ready")[1], "a warning")
     run(*full.prefix, "rm", "/var/lib/filler")
     traffic.flow()
 
     full.server.kill()
     full.server = HostServer(full.program, full)
-    wait_for(lambda: not other.count_missing_copies(), "the server to catch up")
+    wait_until(lambda: not other.count_missing_copies(), "the server to catch up")
     other.server.stop()
     traffic.flow()
     traffic.verify()
@@ -251,7 +244,7 @@ def start_hosts(folder, program, haproxy, cleanup):
     (folder / "haproxy.cfg").write_text(guide_file("haproxy", "haproxy.cfg"))
     Process([haproxy, "-f", folder / "haproxy.cfg"], folder / "haproxy.log")
     balancer = Endpoint("127.0.0.1", cleanup)
-    wait_for(lambda: is_served(balancer), "the load balancer")
+    wait_until(lambda: is_served(balancer), "the load balancer")
     return hosts, balancer
 
 

@@ -14,7 +14,8 @@ from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.reader import PacketReader
 from tests.cluster.harness import KEPT
-from tests.support.nats import WAIT_SECONDS, wait_for
+from tests.support.nats import WAIT_SECONDS
+from tests.support.waiting import wait_until
 
 MESSAGES_PER_SECOND = {1: 700, 2: 50}  # by QoS
 WINDOW = {1: 1000, 2: 10}
@@ -184,7 +185,7 @@ class Traffic:
                     raise client.error
             return condition()
 
-        wait_for(check, lambda: f"{what}; {self.describe()}")
+        wait_until(check, lambda: f"{what}; {self.describe()}")
 
     def describe(self):
         counts = {client.name: (client.acknowledged, client.sent) for client in self.publishers}

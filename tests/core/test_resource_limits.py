@@ -41,7 +41,8 @@ from broker.topic.subscription import Subscription
 from broker.transport.memory import MemoryConnection
 from tests.session.make import Bench
 from tests.support.peer import Clock, Peer, memory_broker, message_bytes, run_async, settle
-from tests.support.wire import Most, counted_slices, turns, until
+from tests.support.waiting import until
+from tests.support.wire import Most, counted_slices, turns
 from tests.topic.make import CountedIndex
 
 V3, V5 = Version.MQTT_3_1_1, Version.MQTT_5
@@ -115,7 +116,7 @@ async def test_filters_that_match_nothing_are_searched_in_slices(count: int) -> 
             await peer.expect(Suback)
             await bystander.expect_nothing()
             assert walks.looked_at < 20 * count, "others are served long before the end"
-            await until(lambda: walks.begun == 20 and not walks.open)
+            await until(lambda: walks.begun == 20 and not walks.open, interval=0)
         assert walks.looked_at >= 20 * count
         assert looks.most <= 5000, "whatever the number of filters and messages"
 
@@ -129,12 +130,12 @@ async def test_only_one_retained_search_per_client_is_open_at_a_time() -> None:
         for number in range(16):
             levels = ("+" if number >> at & 1 else name for at, name in enumerate("abcd"))
             peer.send(Subscribe(number + 1, [SubscribeRequest("/".join(levels) + "/+", 1)]))
-        await until(lambda: len(session_of(broker, "c").subscriptions) == 16)
+        await until(lambda: len(session_of(broker, "c").subscriptions) == 16, interval=0)
         await turns(50)
         assert (walks.begun, walks.open) == (1, 1), "a walk holds memory only while it runs"
         peer.drop()
         await settle(broker, "c")
-        await until(lambda: not walks.open)
+        await until(lambda: not walks.open, interval=0)
 
 
 @run_async
@@ -148,14 +149,14 @@ async def test_concurrent_retained_feeds_yield_to_other_clients() -> None:
         stats = broker.stats
         await turns(3)
         async with Most(lambda: stats.publish_sent) as sent:
-            await until(lambda: stats.publish_sent == 40 * 2000)
+            await until(lambda: stats.publish_sent == 40 * 2000, interval=0)
         most = 40 * 6 * BATCHED_MESSAGES_PER_COST
         assert sent.most <= most, "four times TOGETHER for each, and some more while few are fed"
         await turns()
         assert stats.feeding == 0
         peers[0].send(Subscribe(2, [SubscribeRequest("#", 0)]))
         async with Most(lambda: stats.publish_sent) as sent:
-            await until(lambda: stats.publish_sent == 41 * 2000)
+            await until(lambda: stats.publish_sent == 41 * 2000, interval=0)
         assert sent.most >= 64, "alone it goes faster"
 
 
@@ -339,7 +340,7 @@ async def test_one_read_for_many_subscribers_gives_others_a_turn(connected: bool
         stats = broker.stats
         async with Most(lambda: stats.publish_sent + stats.drops) as work:
             publisher.send_raw(b"\x30\x04\0\1t\0" * 8000)  # one read
-            await until(lambda: stats.publish_received == 8000)
+            await until(lambda: stats.publish_received == 8000, interval=0)
         assert stats.publish_sent + stats.drops == 40 * 8000
         assert work.most <= 100_000, "of 320,000; in ten milliseconds"
 
@@ -358,7 +359,7 @@ async def test_one_read_of_many_small_packets_gives_others_a_turn(raw: bytes, co
         with patch("broker.mqtt.input.TIME_SLICE_SECONDS", 0.001):
             async with Most(lambda: stats.messages_received) as work:
                 peer.send_raw(raw * count)
-                await until(lambda: stats.messages_received - before == count)
+                await until(lambda: stats.messages_received - before == count, interval=0)
         assert work.most <= 0.75 * count
 
 
@@ -505,7 +506,7 @@ async def test_replaced_or_deleted_will_releases_its_budget() -> None:
         for size in (50_000, 10_000):
             peer = Peer(broker)
             await peer.connect("c", clean_start=False, will=Will("w", b"p" * size), properties=KEPT)
-            await until(lambda: len(broker._mqtt_server) == 1)
+            await until(lambda: len(broker._mqtt_server) == 1, interval=0)
             assert without + size <= budget.used <= without + size + 1000
         peer.send(Disconnect())
         await settle(broker, "c")
@@ -528,7 +529,7 @@ async def test_output_of_blocked_sockets_counts_in_the_budget() -> None:
         await publisher.connect("p")
         publisher.send(Publish("t" * 10_000, properties={"topic_alias": 1}))
         publisher.send(*[Publish("", properties={"topic_alias": 1})] * 1000)  # few bytes in, many out
-        await until(lambda: broker.stats.publish_received == 1001)
+        await until(lambda: broker.stats.publish_received == 1001, interval=0)
         await turns()
         held = sum(client.connection.pending() for client in broker._core.clients.values())
         assert 0 < held <= broker._core.budget.used
@@ -539,4 +540,4 @@ async def test_output_of_blocked_sockets_counts_in_the_budget() -> None:
             await settle(broker, f"s{number}")
         publisher.drop()
         await settle(broker, "p")
-        await until(lambda: broker._core.budget.used == 0, "the bytes come back with the sockets")
+        await until(lambda: broker._core.budget.used == 0, "the bytes come back with the sockets", interval=0)

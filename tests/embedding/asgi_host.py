@@ -7,6 +7,8 @@ import socket
 import uvicorn
 from fastapi import FastAPI
 
+from tests.support.waiting import until
+
 
 @contextlib.asynccontextmanager
 async def serving(app):
@@ -26,8 +28,3 @@ def mounted(broker):
     app = FastAPI()
     app.mount("/mqtt", broker.asgi_app)
     return app
-
-
-async def until(condition):
-    while not condition():
-        await asyncio.sleep(0.005)

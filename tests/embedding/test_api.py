@@ -23,7 +23,7 @@ from broker.packet.packets import (
 )
 from tests.support.broker_scenes import config, hangs, received
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
-from tests.support.wire import until
+from tests.support.waiting import until
 
 # ---- publish
 
@@ -273,4 +273,4 @@ async def test_a_hook_may_disconnect_its_own_client_and_another() -> None:
         assert (await b.expect(Disconnect)).reason_code == 0x98
         a.send(Publish("a"))
         assert (await a.expect(Disconnect)).reason_code == 0x98
-        await until(lambda: not broker._mqtt_server)
+        await until(lambda: not broker._mqtt_server, interval=0)

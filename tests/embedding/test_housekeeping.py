@@ -24,7 +24,8 @@ from broker.packet.packets import (
 )
 from tests.support.broker_scenes import KEPT, V3, V5, WAYS_TO_LEAVE, config, received
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
-from tests.support.wire import Wire, turns, until
+from tests.support.waiting import until
+from tests.support.wire import Wire, turns
 
 # ---- deadlines
 
@@ -303,7 +304,7 @@ def test_one_line_for_each_connect_and_each_disconnect(name: str, caplog: pytest
             peer = Peer(broker)
             await peer.connect("c", clean_start=False, user_name="ada")
             await WAYS_TO_LEAVE[name](broker, peer)
-            await until(lambda: not broker._mqtt_server)
+            await until(lambda: not broker._mqtt_server, interval=0)
 
     asyncio.run(run())
     count = 2 if name == "is_taken_over" else 1
@@ -331,7 +332,7 @@ def test_one_line_for_each_refusal(packet: bytes, why: str, caplog: pytest.LogCa
             wire = Wire()
             broker._mqtt_server.accept(wire)
             wire.incoming.put_nowait(packet)
-            await until(lambda: not broker._mqtt_server)
+            await until(lambda: not broker._mqtt_server, interval=0)
 
     asyncio.run(run())
     [line] = lines(caplog, "refused")

@@ -13,8 +13,10 @@ import pytest
 from tests.conformance import wire
 from tests.forwards.support import MockWebhook
 from tests.support.postgresql import run_postgresql
+from tests.support.waiting import wait_until
 from tests.system.faults.daemon import Restartable
 
+WAIT_SECONDS = 900
 MESSAGES = 100_000
 KILLS = 10
 MACHINES = 50
@@ -33,13 +35,6 @@ name = "webhook"
 topic = "plant/#"
 to = "{webhook}"
 """
-
-
-def wait_for(condition, seconds=900):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 class Publisher:
@@ -108,18 +103,30 @@ def test_every_message_arrives_once_after_ten_kills_and_an_outage(tmp_path):
         with closing(Publisher(broker.port)) as publisher:
             for kill in range(KILLS):
                 due = (kill + choices.uniform(0.5, 1)) * MESSAGES / (KILLS + 1)
-                wait_for(lambda due=due: publisher.acknowledged >= due)
+                wait_until(lambda due=due: publisher.acknowledged >= due, timeout=WAIT_SECONDS, interval=0.05)
                 if kill == 5:
                     database.start()
                 broker.kill()
                 broker.start()
                 if kill == 3:
-                    wait_for(lambda due=due: publisher.acknowledged >= due + 2000)
+                    wait_until(
+                        lambda due=due: publisher.acknowledged >= due + 2000,
+                        timeout=WAIT_SECONDS,
+                        interval=0.05,
+                    )
                     database.stop()
-            wait_for(lambda: publisher.acknowledged == MESSAGES)
-        wait_for(lambda: len(webhook.requests) >= MESSAGES)
-        wait_for(lambda: len({each["number"] for each in webhook.payloads}) == MESSAGES)
-        wait_for(lambda: database.query("SELECT count(DISTINCT number) FROM states") == [(MESSAGES,)])
+            wait_until(lambda: publisher.acknowledged == MESSAGES, timeout=WAIT_SECONDS, interval=0.05)
+        wait_until(lambda: len(webhook.requests) >= MESSAGES, timeout=WAIT_SECONDS, interval=0.05)
+        wait_until(
+            lambda: len({each["number"] for each in webhook.payloads}) == MESSAGES,
+            timeout=WAIT_SECONDS,
+            interval=0.05,
+        )
+        wait_until(
+            lambda: database.query("SELECT count(DISTINCT number) FROM states") == [(MESSAGES,)],
+            timeout=WAIT_SECONDS,
+            interval=0.05,
+        )
         assert broker.stop() == 0
         rows = database.query("SELECT number, machine FROM states ORDER BY number")
     assert rows == [(number, str(number % MACHINES)) for number in range(MESSAGES)]

@@ -15,8 +15,8 @@ from broker.config import from_table, from_text
 from broker.config.settings_text import format_settings
 from tests.forwards.support import COLUMNS, QUEUE, Plant, SqliteFile, forward
 from tests.project.manual import ROOT
-from tests.support.nats import wait_for
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 from tests.system.end_to_end.process import daemon
 
 FILE = "sqlite:///history.db"
@@ -149,10 +149,10 @@ def test_changed_forward_waits_for_the_running_request(webhook):
     webhook.answer = lambda request: may_answer.wait(60) and 200
     with Plant(forward(f"{webhook.url}/old"), capacity={"grace_time": 60}) as plant:
         plant.publish("plant/press/state", "1", qos=1)
-        wait_for(lambda: webhook.requests, "the request")
+        wait_until(lambda: webhook.requests, "the request")
         reloading = threading.Thread(target=plant.reload, args=[forward(f"{webhook.url}/new")])
         reloading.start()
-        wait_for(lambda: plant.broker.config.forwards[0].to.endswith("new"), "the reload")
+        wait_until(lambda: plant.broker.config.forwards[0].to.endswith("new"), "the reload")
         plant.publish("plant/press/state", "2", qos=1)
         may_answer.set()
         reloading.join()
@@ -227,11 +227,11 @@ def test_daemon_checks_runs_and_backs_up_forwards_and_a_router(tmp_path):
     with daemon(*flags, PYBROKER_STORE_PATH=str(restored / "broker.db")) as server:
         single("plant/press", "90", 1, hostname="127.0.0.1", port=server.port(), client_id="press")
         history = SqliteFile(restored / "data/history.db")
-        wait_for(lambda: history.query("SELECT * FROM sqlite_master"), "the table")
-        assert wait_for(lambda: history.query("SELECT topic, payload FROM alarms"), "the row") == [
+        wait_until(lambda: history.query("SELECT * FROM sqlite_master"), "the table")
+        assert wait_until(lambda: history.query("SELECT topic, payload FROM alarms"), "the row") == [
             ("alarms/press", "hot")
         ]
-        wait_for(
+        wait_until(
             lambda: "Connection refused" in run("ctl", "-c", restored / "broker.toml", "status"),
             "the problem",
         )

@@ -6,9 +6,8 @@ import errno
 import json
 import os
 import threading
-import time
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -110,14 +109,6 @@ def trouble() -> type[Trouble]:
     made = type("MyTrouble", (Trouble,), {"held": threading.Event(), "synced": {}})
     made.held.set()
     return made
-
-
-def until(condition: Callable[[], Any], what: str = "") -> None:
-    """Wait for what a thread does."""
-    deadline = time.monotonic() + 10
-    while not condition():
-        assert time.monotonic() < deadline, what or "it does not happen"
-        time.sleep(0.001)
 
 
 def offsets(root: Path, kind: str = "messages") -> list[int]:

@@ -44,8 +44,8 @@ from broker.packet.packets import (
 )
 from broker.store import journal as journals
 from tests.message_log.files import Trouble, offsets, read_log, trouble
-from tests.support.durable import until
 from tests.support.peer import Peer, memory_broker, run_async, settle
+from tests.support.waiting import until
 
 KEYS = ("t", "q", "r", "d")
 

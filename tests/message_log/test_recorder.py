@@ -18,7 +18,8 @@ from broker.message_log.line import MessageRecord, Publisher, format_message
 from broker.message_log.names import HOUR, closed_segments, open_folder
 from broker.message_log.recorder import Recorder, RecorderOptions
 from broker.message_log.recover import prepare
-from tests.message_log.files import Trouble, offsets, read_log, trouble, until
+from tests.message_log.files import Trouble, offsets, read_log, trouble
+from tests.support.waiting import wait_until
 
 AT = 1_700_000_000_000_000
 WHO = Publisher("c", 1, 5)
@@ -75,11 +76,11 @@ def test_writer_that_is_behind_does_not_compress(tmp_path: Path, queued: int, su
     disk.write_error = errno.EIO
     with recording(tmp_path, disk=disk, gz=True, maximum_records=100) as made:
         made.put(record(0))
-        until(lambda: disk.failures > 0)
+        wait_until(lambda: disk.failures > 0, interval=0.001)
         for n in range(queued):
             made.put(record(1 + n))
         disk.write_error = 0
-        until(lambda: made.written == 1 + queued)
+        wait_until(lambda: made.written == 1 + queued)
     assert [path.suffix for path, _ in closed_segments(tmp_path, "messages")] == [suffix]
     assert offsets(tmp_path) == list(range(1 + queued))
 
@@ -87,16 +88,16 @@ def test_writer_that_is_behind_does_not_compress(tmp_path: Path, queued: int, su
 def test_a_segment_is_closed_when_it_is_old(tmp_path: Path) -> None:
     with recording(tmp_path, segment_seconds=0.01) as made:
         made.put(record(0))
-        until(lambda: made.segments == 1)
+        wait_until(lambda: made.segments == 1, interval=0.001)
         made.put(record(1))
-        until(lambda: made.segments == 2)
+        wait_until(lambda: made.segments == 2, interval=0.001)
     assert offsets(tmp_path) == [0, 1]
 
 
 def test_what_is_written_can_be_read_before_the_segment_is_closed(tmp_path: Path) -> None:
     with recording(tmp_path) as made:
         made.put(record(0))
-        until(lambda: made.written == 1)
+        wait_until(lambda: made.written == 1)
         (path,) = open_folder(tmp_path, "messages").iterdir()
         assert json.loads(path.read_bytes())["o"] == 0
 
@@ -121,7 +122,7 @@ def test_log_overflow_marks_gap(tmp_path: Path) -> None:
     with recording(tmp_path, disk=disk, maximum_records=10) as made:
         taken, lost = 1, 0
         made.put(record(0))
-        until(lambda: made.taken == 1)
+        wait_until(lambda: made.taken == 1)
         for n in range(100):
             if made.full:
                 made.drop()
@@ -131,7 +132,7 @@ def test_log_overflow_marks_gap(tmp_path: Path) -> None:
                 taken += 1
         assert lost > 0 and made.dropped == lost
         disk.held.set()
-        until(lambda: not made.full)
+        wait_until(lambda: not made.full)
         made.put(record(1000))
     found = read_log(tmp_path, "messages")
     assert [line["o"] for line in found] == list(range(taken + 2))
@@ -153,13 +154,13 @@ def test_the_queue_is_bounded_by_bytes_as_well(tmp_path: Path) -> None:
     disk.held.clear()
     with recording(tmp_path, disk=disk, maximum_bytes=1000) as made:
         made.put(record(0))
-        until(lambda: made.taken == 1)
+        wait_until(lambda: made.taken == 1)
         made.put(record(1, weight=999))
         assert not made.full
         made.put(record(2, weight=1))
         assert made.full
         disk.held.set()
-        until(lambda: not made.full)
+        wait_until(lambda: not made.full)
 
 
 def test_whoever_waits_for_room_is_told(tmp_path: Path) -> None:
@@ -170,7 +171,7 @@ def test_whoever_waits_for_room_is_told(tmp_path: Path) -> None:
             made.put(record(n))
         made.crowded = True
         disk.held.set()
-        until(lambda: told)
+        wait_until(lambda: told)
         assert not made.crowded
     assert len(told) == 1
 
@@ -182,13 +183,13 @@ def test_log_disk_full(tmp_path: Path, fsync: str, caplog: pytest.LogCaptureFixt
     with recording(tmp_path, disk=disk, fsync=fsync, state=states.append) as made:
         for n in range(1000):
             made.put(record(n))
-        until(lambda: disk.failures > 5, "it is tried again")
+        wait_until(lambda: disk.failures > 5, "it is tried again", interval=0.001)
         assert made.failure is not None and made.failure.errno == errno.ENOSPC
         (path,) = open_folder(tmp_path, "messages").iterdir()
         assert path.read_bytes().endswith(b'"}\n') or not path.stat().st_size
         disk.room = None
-        until(lambda: made.synced == 1000 or (fsync == "none" and made.written == 1000))
-        until(lambda: made.failure is None)
+        wait_until(lambda: made.synced == 1000 or (fsync == "none" and made.written == 1000))
+        wait_until(lambda: made.failure is None)
     assert offsets(tmp_path) == list(range(1000))
     assert [state and state.errno for state in states] == [errno.ENOSPC, None]
     said = [each for each in caplog.records if each.levelno >= logging.WARNING]
@@ -218,10 +219,10 @@ def test_log_fsync_error(tmp_path: Path, fsync: str, gz: bool, fails: int) -> No
             made.put(record(n))
             if n == 299:
                 made.want(300)
-                until(lambda: made.written == 300)
+                wait_until(lambda: made.written == 300)
         if fsync != "none":
             made.want(600)
-            until(lambda: len(tried) == fails and made.synced == 600)
+            wait_until(lambda: len(tried) == fails and made.synced == 600)
     assert len(tried) == made.sync_failures
     assert len(tried) == fails or fsync == "none"  # which syncs a segment once
     assert offsets(tmp_path) == list(range(600))
@@ -234,9 +235,9 @@ def test_a_rename_that_fails_is_tried_again(tmp_path: Path) -> None:
     disk.rename_error = errno.EIO
     with recording(tmp_path, disk=disk, segment_bytes=1, gz=True) as made:
         made.put(record(0))
-        until(lambda: disk.failures > 3)
+        wait_until(lambda: disk.failures > 3, interval=0.001)
         disk.rename_error = 0
-        until(lambda: made.segments == 1)
+        wait_until(lambda: made.segments == 1, interval=0.001)
     assert offsets(tmp_path) == [0]
 
 
@@ -248,7 +249,7 @@ def test_a_stop_with_a_disk_that_takes_nothing_says_what_is_lost(
     with recording(tmp_path, disk=disk) as made:
         for n in range(3):
             made.put(record(n))
-        until(lambda: disk.failures > 1)
+        wait_until(lambda: disk.failures > 1, interval=0.001)
     assert "3 records are lost" in caplog.text
 
 

@@ -22,8 +22,9 @@ from broker.message_log.names import OpenSegment, closed_segments, open_folder
 from broker.message_log.recorder import Recorder, RecorderOptions
 from broker.message_log.recover import lock, prepare, recover, take_epoch
 from broker.message_log.segment import PART_SUFFIX, Segment, open_lines, publish
-from tests.message_log.files import line_of, offsets, read_log, trouble, until, write_segments
+from tests.message_log.files import line_of, offsets, read_log, trouble, write_segments
 from tests.support.effort import examples
+from tests.support.waiting import wait_until
 
 AT = 1_700_000_000_000_000
 WHO = Publisher("c", 1, 5)
@@ -213,10 +214,10 @@ def test_power_loss_takes_nothing_that_was_synced(tmp_path: Path, seed: int) -> 
         offset = made.put(record(n))
         if terms.fsync == "ack" and rng.random() < 0.05:
             made.want(offset + 1)
-            until(lambda wanted=offset: made.synced > wanted)
+            wait_until(lambda wanted=offset: made.synced > wanted, interval=0.001)
     synced = made.synced
     safe = dict(disk.synced)
-    until(lambda: copy_between_renames(root, copy))
+    wait_until(lambda: copy_between_renames(root, copy))
     made.stop(AT)
     assert made.join(10)
     for path in open_folder(copy, "messages").iterdir():

@@ -2,13 +2,13 @@
 
 import asyncio
 import random
-from contextlib import suppress
 from urllib.parse import urlsplit
 
 from broker import HookBase
 from broker.hook.base import AuthStep
 from broker.packet.packets import Connack, Connect, Publish, Will
 from tests.support.peer import SocketPeer
+from tests.support.waiting import until
 
 DEVICES = ["a", "b"]
 PASSWORD = b"secret"
@@ -17,14 +17,6 @@ WAIT_SECONDS = 60
 
 def port_of(broker):
     return urlsplit(broker.addresses[0]).port
-
-
-async def until(condition, what):
-    with suppress(TimeoutError):
-        async with asyncio.timeout(WAIT_SECONDS):
-            while not condition():
-                await asyncio.sleep(0.002)
-    assert condition(), what
 
 
 class Steps:

@@ -26,7 +26,8 @@ from broker.transport.base import Peer as Address
 from broker.transport.memory import MemoryConnection
 from tests.support.broker_scenes import KEPT, V5, config, hangs
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
-from tests.support.wire import Wire, turns, until
+from tests.support.waiting import until
+from tests.support.wire import Wire, turns
 
 # ---- who is admitted
 
@@ -72,7 +73,7 @@ async def test_maximum_connections_per_address_is_enforced() -> None:
             broker._mqtt_server.accept(wire)
         assert [wire.aborted for wire in wires] == [0, 0, 1, 0, 0, 0, 1, 0]
         wires[0].incoming.put_nowait(b"")
-        await until(lambda: len(broker._mqtt_server) == 5)
+        await until(lambda: len(broker._mqtt_server) == 5, interval=0)
         late = from_address("10.0.0.1:5004")
         broker._mqtt_server.accept(late)
         assert not late.aborted
@@ -219,7 +220,7 @@ async def test_a_late_teardown_of_the_old_connection_never_touches_the_new_one(e
         wire.incoming.put_nowait(
             encode(Connect("c", user_name="ada", will=Will("will/old", b""), properties=properties), V5)
         )
-        await until(lambda: "c" in broker.clients)
+        await until(lambda: "c" in broker.clients, interval=0)
         old = broker.clients["c"]
         await new.connect(
             "c", user_name="ada", clean_start=False, will=Will("will/new", b""), properties=properties
@@ -231,7 +232,7 @@ async def test_a_late_teardown_of_the_old_connection_never_touches_the_new_one(e
         old.optional.detach_task = None  # as if the takeover had not marked it
         await detach_session(broker._core, old)
         wire.incoming.put_nowait(ConnectionResetError("late"))
-        await until(lambda: len(broker._mqtt_server) == 1)
+        await until(lambda: len(broker._mqtt_server) == 1, interval=0)
         await broker.sweep()
         assert broker.clients["c"] is session.client is not old
         assert broker._core.sessions.get("c") is session and session.expires_at == NEVER

@@ -14,10 +14,11 @@ from broker.config.loading import load
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Connack, Connect, Disconnect, Publish, Will
-from tests.mqtt.attempts import DEVICES, PASSWORD, Fleet, Observer, SlowHook, Steps, port_of, until
+from tests.mqtt.attempts import DEVICES, PASSWORD, Fleet, Observer, SlowHook, Steps, port_of
 from tests.support.effort import quick_first
 from tests.support.held_store import HeldStore
 from tests.support.peer import SocketPeer, run_async
+from tests.support.waiting import until
 
 LISTEN = ["tcp://127.0.0.1:0"]
 UPGRADE = (

@@ -12,7 +12,8 @@ from broker.mqtt.output import MAX_UNREAD_CONTROL_BYTES
 from broker.packet.packets import Pingresp, Puback, Publish
 from tests.support.client_bench import BY_HAND, NO_CLOCKWORK, running, timed, to_the_border
 from tests.support.peer import Peer, memory_broker, message_bytes, run_async, settle
-from tests.support.wire import turns, until
+from tests.support.waiting import until
+from tests.support.wire import turns
 
 
 @pytest.mark.parametrize(
@@ -135,7 +136,9 @@ async def test_a_peer_that_does_not_read_its_answers_is_not_read() -> None:
             peer.send_raw(b"\xc0\x00" * (pings // 10))
             await turns(3)
         client = broker.clients["greedy"]
-        await until(lambda: client.output.backpressure.read_waker is not None, "the read loop waits")
+        await until(
+            lambda: client.output.backpressure.read_waker is not None, "the read loop waits", interval=0
+        )
         handled = broker.stats.messages_received
         assert client.output.should_pause_reading and client.handler_running
         assert handled <= 6 * 32_768

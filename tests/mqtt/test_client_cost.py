@@ -20,7 +20,8 @@ from broker.session.optional import EMPTY_SESSION_STATE
 from tests.project.build_kind import COMPILED
 from tests.support.client_bench import BY_HAND, ERROR, V3, V5, Bench, joined, running
 from tests.support.peer import Clock, Peer, memory_broker, run_async
-from tests.support.wire import Wire, turns, until
+from tests.support.waiting import until
+from tests.support.wire import Wire, turns
 
 # ---- in memory
 
@@ -84,7 +85,7 @@ async def test_a_connection_that_is_gone_needs_no_garbage_collector(end: str) ->
                 peer.send_raw({"breach": b"\xff\0", "disconnect": b"\xe0\0"}.get(end, b"\xc0\0"))
                 await peer.recv()
             peer.drop()
-            await until(lambda: not broker._mqtt_server)
+            await until(lambda: not broker._mqtt_server, interval=0)
             await turns(10)
             assert sum(isinstance(each, Client) for each in gc.get_objects()) == before
     finally:

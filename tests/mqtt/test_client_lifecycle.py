@@ -28,7 +28,8 @@ from broker.packet.packets import (
 )
 from tests.support.client_bench import BY_HAND, ERROR, NO_CLOCKWORK, V3, V5, Bench, running
 from tests.support.peer import Peer, memory_broker, message_bytes, run_async, settle
-from tests.support.wire import turns, until
+from tests.support.waiting import until
+from tests.support.wire import turns
 
 SECOND = MqttError("second", ReasonCode.QUOTA_EXCEEDED)
 DISCONNECTS = {V5: b"\xe0\x1a\x98\x18\x1f\x00\x15Administrative action", V3: b""}
@@ -280,7 +281,7 @@ def test_write_loop_bug_cancels_a_waiting_hook_and_disconnects(caplog: pytest.Lo
             peer.send(Publish("wait"))
             await hook.entered.wait()
             broker.clients["c"].output.add_retained_feed("a", failing())
-            await until(lambda: len(hook.calls) == 2)
+            await until(lambda: len(hook.calls) == 2, interval=0)
             assert hook.calls == ["cancelled", "on_disconnect c 0x80"]
             assert not broker.clients
 
@@ -355,7 +356,7 @@ async def test_client_closed_during_a_hook_leaves_no_message_or_subscription(
             code = 0x8E
         assert (await old.expect(Disconnect)).reason_code == code
         await old.expect_end()
-        await until(lambda: len(hook.calls) == 2, f"{hook.calls}")
+        await until(lambda: len(hook.calls) == 2, f"{hook.calls}", interval=0)
         assert hook.calls == ["cancelled", f"on_disconnect c 0x{code:02X}"]
         if how == "takeover":
             await new.expect_nothing()

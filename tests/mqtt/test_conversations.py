@@ -21,7 +21,8 @@ from broker.packet.enums import Version
 from broker.packet.message import as_message
 from broker.packet.reader import PacketReader
 from tests.support.peer import Clock, Peer, memory_broker
-from tests.support.wire import turns, until
+from tests.support.waiting import until
+from tests.support.wire import turns
 
 V3, V5 = Version.MQTT_3_1_1, Version.MQTT_5
 TOPICS = ["a", "b", "a/b", "a/b/c", "/", "ü/ñ"]
@@ -208,7 +209,7 @@ async def chaos(broker: Broker, rnd: random.Random, rogues: list[Rogue], clock: 
 
 
 async def nothing_stays(broker: Broker, clock: Clock) -> None:
-    await until(lambda: not broker._mqtt_server, "connections stay")
+    await until(lambda: not broker._mqtt_server, "connections stay", interval=0)
     clock.now += FOR_EVER
     for _ in range(3):
         await broker.sweep()

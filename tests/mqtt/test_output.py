@@ -15,7 +15,8 @@ from broker.store.base import parse_fsync_policy
 from broker.store.journal import Journal
 from tests.support.peer import Clock, run_async
 from tests.support.sending import Sending
-from tests.support.wire import turns, until
+from tests.support.waiting import until
+from tests.support.wire import turns
 
 PENDING = 5  # bytes that `block` leaves in the connection
 
@@ -481,7 +482,7 @@ async def test_a_feed_does_not_fill_a_socket_that_takes_no_more() -> None:
         await turns(50)
         assert bench.output.blocked and feeding.given <= 2 * FEED_COST_PER_ITERATION
         bench.wire.let_go()
-        await until(lambda: feeding.given == feeding.count)
+        await until(lambda: feeding.given == feeding.count, interval=0)
 
 
 @run_async
@@ -518,7 +519,7 @@ async def test_a_feed_that_is_out_of_date_ends() -> None:
 async def test_feeds_for_several_filters_all_arrive() -> None:
     async with running() as bench:
         feedings = [Feeding(bench, name, 3 * FEED_COST_PER_ITERATION).start() for name in "abc"]
-        await until(lambda: all(feeding.given == feeding.count for feeding in feedings))
+        await until(lambda: all(feeding.given == feeding.count for feeding in feedings), interval=0)
         await turns()
         assert bench.wire.sent().count(b";") == 9 * FEED_COST_PER_ITERATION
 

@@ -17,7 +17,8 @@ from broker.session.delivery import Delivery
 from broker.session.inflight import Inflight
 from tests.mqtt.fastlane.by_hand import by_hand, joined
 from tests.support.peer import memory_broker, run_async
-from tests.support.wire import Wire, turns, until
+from tests.support.waiting import until
+from tests.support.wire import Wire, turns
 
 pytestmark = pytest.mark.usefixtures("no_time_slice")
 
@@ -58,7 +59,7 @@ def client(broker: Broker, client_id: str) -> Client:
 async def release(broker: Broker, *packet_ids: int) -> None:
     """Send PUBRELs from the publisher."""
     assert client(broker, "p").take(acks(0x62, *packet_ids)) == b""
-    await until(lambda: not table(broker, "p").held)
+    await until(lambda: not table(broker, "p").held, interval=0)
 
 
 @pytest.mark.parametrize("alike", [False, True])

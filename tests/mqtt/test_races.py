@@ -26,7 +26,8 @@ from broker.session.context import NEVER
 from broker.session.session import Session
 from tests.hook.made import hook
 from tests.support.peer import WAIT, Clock, Peer, memory_broker, run_async, settle
-from tests.support.wire import turns, until
+from tests.support.waiting import until
+from tests.support.wire import turns
 
 KEPT = {"session_expiry_interval": 1000}
 
@@ -49,7 +50,7 @@ class Gate:
         await self._open.wait()
 
     async def reached(self, times: int = 1) -> None:
-        await until(lambda: self.arrived >= times, "nobody comes to the gate")
+        await until(lambda: self.arrived >= times, "nobody comes to the gate", interval=0)
 
     def open(self) -> None:
         self._open.set()
@@ -101,7 +102,7 @@ async def cut_off(broker: Broker, peer: Peer, client_id: str) -> Session:
     await settle(broker, client_id)
     session = broker._core.sessions.get(client_id)
     assert session is not None
-    await until(lambda: session.expires_at != NEVER)
+    await until(lambda: session.expires_at != NEVER, interval=0)
     return session
 
 
@@ -215,7 +216,7 @@ async def test_a_session_has_ended_before_the_next_one_of_its_client_id_is_creat
         assert diary.of_sessions() == ["created"]
         hook.gate.open()
         await new.expect(Connack)
-        await until(lambda: len(diary.of_sessions()) > 2)
+        await until(lambda: len(diary.of_sessions()) > 2, interval=0)
         assert diary.of_sessions() == ["created", "ended", "created"]
 
 
@@ -252,7 +253,7 @@ async def test_a_takeover_takes_no_notification_from_the_old_connection(kept: bo
         assert (await new.expect(Connack)).session_present is kept
         expected = ["created", "connected", "disconnected 0x8E"]
         expected += ["resumed", "connected"] if kept else ["ended", "created", "connected"]
-        await until(lambda: len(diary.lines) == len(expected), f"{diary.lines}")
+        await until(lambda: len(diary.lines) == len(expected), f"{diary.lines}", interval=0)
         assert sorted(diary.lines) == sorted(expected)
         old_session, new_session = diary.of_sessions()[0], diary.of_sessions()[1:]
         assert old_session == "created" and new_session == (["resumed"] if kept else ["ended", "created"])
@@ -283,7 +284,7 @@ async def test_hook_can_disconnect_its_own_client_during_a_notification(event: s
         await peer.connect("c", clean_start=False, properties=KEPT)
         assert (await peer.expect(Disconnect)).reason_code == 0x97
         await peer.expect_end()
-        await until(lambda: not broker._mqtt_server)
+        await until(lambda: not broker._mqtt_server, interval=0)
         assert returned == [True]
 
 
@@ -457,9 +458,9 @@ async def test_a_hook_that_answers_a_cancellation_with_an_error_subscribes_nobod
         await new.connect("c")
         await hook.gate.reached(2)
         hook.gate.open()
-        await until(lambda: len(broker._mqtt_server) == 1)
+        await until(lambda: len(broker._mqtt_server) == 1, interval=0)
         new.drop()
-        await until(lambda: not broker._mqtt_server)
+        await until(lambda: not broker._mqtt_server, interval=0)
         assert broker._core.tree.count == 0 and broker._core.budget.used == 0
 
 
@@ -485,7 +486,7 @@ async def test_serve_cancelled_twice_still_stops_hooks_and_ends_every_task() -> 
     hook = Leaving()
     broker = memory_broker(config(sweep_interval=60), hooks=[hook])
     serving = asyncio.create_task(broker.serve())
-    await until(lambda: broker.addresses)
+    await until(lambda: broker.addresses, interval=0)
     await Peer(broker).connect("c")
     serving.cancel()
     await hook.gate.reached()
@@ -504,7 +505,7 @@ async def test_serve_and_every_stop_return_when_it_has_stopped() -> None:
     hook = Leaving()
     broker = memory_broker(config(), hooks=[hook])
     serving = asyncio.create_task(broker.serve())
-    await until(lambda: broker.addresses)
+    await until(lambda: broker.addresses, interval=0)
     await Peer(broker).connect("c")
     stops = [asyncio.create_task(broker.stop()) for _ in range(2)]
     await hook.gate.reached()

@@ -11,8 +11,9 @@ from broker.packet.codec import encode
 from broker.packet.packets import Disconnect, Puback, Publish
 from broker.store import pacing
 from tests.mqtt.fastlane.by_hand import V5, by_hand, joined, packets, publishes, take, topics
-from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered, slow_disk, until
+from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered, slow_disk
 from tests.support.peer import Clock, Peer, memory_broker, run_async
+from tests.support.waiting import until
 from tests.support.wire import turns
 
 PERSISTENT = {"clean_start": False, "properties": {"session_expiry_interval": 3600}}

@@ -26,7 +26,8 @@ from broker.transport.tcp import TcpConnection
 from broker.transport.tls import TlsConnection
 from broker.transport.websocket import WebSocketConnection
 from tests.support.peer import Peer, memory_broker, run_async, settle
-from tests.support.wire import Most, Wire, until
+from tests.support.waiting import until
+from tests.support.wire import Most, Wire
 
 CONNECT = encode(Connect("c"), Version.MQTT_5)
 SERVING = {"serve_client", "ResumedCoroutine", "_detach_and_wait", "Slicer._work"}
@@ -65,7 +66,7 @@ async def test_connection_that_never_suspends_creates_no_task() -> None:
         assert await peer.publish("u", b"x", qos=1) == 0x10
         peer.send(Disconnect())
         await settle(broker, "c")
-        await until(lambda: not len(broker._mqtt_server))
+        await until(lambda: not len(broker._mqtt_server), interval=0)
         assert tasks == []
 
 
@@ -89,7 +90,7 @@ async def test_suspended_handler_continues_in_a_task_before_later_packets() -> N
             wire, client = arrive(broker, CONNECT)
             wire.incoming.put_nowait(bytes.fromhex("c000"))
             assert tasks == ["ResumedCoroutine"] and wire.writes == []
-        await until(lambda: b"".join(wire.writes).endswith(bytes.fromhex("d000")))
+        await until(lambda: b"".join(wire.writes).endswith(bytes.fromhex("d000")), interval=0)
         assert wire.writes[0][0] == 0x20 and broker.clients["c"] is client
 
 
@@ -100,7 +101,7 @@ async def test_client_closed_before_its_task_starts_is_cleaned_up() -> None:
             wire, client = arrive(broker, CONNECT)
             client.end(MqttError("ended at once"))
             client.cancel()
-            await until(lambda: not len(broker._mqtt_server))
+            await until(lambda: not len(broker._mqtt_server), interval=0)
         assert client.read_finished and wire.closed and broker._core.turns._waiting == {}
         assert (await Peer(broker).connect("c")).reason_code == 0
 
@@ -170,7 +171,7 @@ async def test_plain_hooks_need_no_task() -> None:
         assert await peer.publish("u", b"x", qos=1) == 0x10
         assert tasks == []
         peer.send(Disconnect())
-        await until(lambda: not len(broker._mqtt_server))
+        await until(lambda: not len(broker._mqtt_server), interval=0)
     assert hook.told == ["connect", "publish", "disconnect"]
 
 
@@ -179,7 +180,7 @@ async def test_hook_coroutine_does_not_start_after_the_client_closes() -> None:
     async with memory_broker(hooks=[Gives()]) as broker:
         wire, client = arrive(broker, CONNECT)
         client.end(MqttError("ended at once"))
-        await until(lambda: not len(broker._mqtt_server))
+        await until(lambda: not len(broker._mqtt_server), interval=0)
         assert client.read_finished and wire.closed and not client.info.authenticated
 
 
@@ -238,7 +239,7 @@ async def test_a_cancellation_from_anywhere_leaves_no_connection(monkeypatch: py
         await peer.connect("c")
         monkeypatch.setitem(dispatch.HANDLERS, Subscribe, cancelled)
         peer.send(Subscribe(1, [SubscribeRequest("t")]))
-        await until(lambda: not len(broker._mqtt_server))
+        await until(lambda: not len(broker._mqtt_server), interval=0)
         await settle(broker, "c")
     assert broker._core.budget.used == 0
 
@@ -288,7 +289,7 @@ async def test_connection_reserves_the_memory_cost_of_its_transport() -> None:
         broker._mqtt_server.accept(wire)
         assert broker._core.budget.used == before + framed.cost
         wire.incoming.put_nowait(b"")
-        await until(lambda: not len(broker._mqtt_server))
+        await until(lambda: not len(broker._mqtt_server), interval=0)
         assert broker._core.budget.used == before
 
 
@@ -305,7 +306,7 @@ async def test_replies_are_written_in_the_iteration_that_read_the_request() -> N
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 writer.write(encode(Connect(f"c{number}"), Version.MQTT_5))
                 assert await reader.read(1) == b"\x20"
-                await until(lambda: f"c{number}" in broker.clients)  # noqa: B023
+                await until(lambda: f"c{number}" in broker.clients, interval=0)  # noqa: B023
                 before = broker.stats.bytes_sent
                 writer.write(b"\xc0\0")
                 assert select.select([listener._engine.poller.epoll], [], [], 10)[0]
@@ -324,5 +325,5 @@ async def test_pipelined_subscribes_give_other_clients_a_turn(monkeypatch):
         await peer.connect("busy")
         peer.send(*(Subscribe(n, [SubscribeRequest(f"t/{n}", 0)]) for n in range(1, 201)))
         async with Most(lambda: broker.stats.messages_received) as handled:
-            await until(lambda: broker.stats.messages_received == 201)
+            await until(lambda: broker.stats.messages_received == 201, interval=0)
         assert handled.most < 50

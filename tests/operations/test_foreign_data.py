@@ -25,9 +25,10 @@ from broker import Broker, BrokerError
 from broker.cli.main import main
 from broker.config.loading import load
 from tests.broadcast.servers import Consul
-from tests.support.nats import NatsServer, Process, find_server, wait_for
+from tests.support.nats import NatsServer, Process, find_server
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 TEXT = b"The only copy of my notes.\n"
@@ -104,7 +105,7 @@ class Scene:
         env = os.environ | {"PYTHONPATH": str(ROOT), "PYBROKER_ADDRESS_FILE": str(addresses)}
         daemon = Process(command, self.root / "daemon.log", env=env, stdin=subprocess.DEVNULL)
         self.cleanup.callback(daemon.kill)
-        wait_for(lambda: addresses.exists() or not daemon.is_running)
+        wait_until(lambda: addresses.exists() or not daemon.is_running)
         return daemon.log if daemon.stop() else OK
 
 
@@ -215,7 +216,7 @@ def stream(name, subject):
         assert "error" not in scene.nats.api(f"STREAM.CREATE.{name}", name=name, subjects=[subject])
         with socket.create_connection(scene.nats.address) as connection:
             connection.sendall(f"CONNECT {{}}\r\nPUB {subject.replace('>', 'x')} 4\r\nmine\r\n".encode())
-            wait_for(lambda: read()[1] == 1)
+            wait_until(lambda: read()[1] == 1)
         return read
 
     return prepare
@@ -246,7 +247,7 @@ def redis_entry(fields, *other_groups):
             (group,) = (each for each in client.xinfo_groups(STREAM) if each["name"] == b"bx")
             return (group["last-delivered-id"], group["pending"]) == (entry_id, 0)
 
-        scene.while_running = lambda broker: asyncio.to_thread(wait_for, is_handled)
+        scene.while_running = lambda broker: asyncio.to_thread(wait_until, is_handled)
         return lambda: client.xrange(STREAM)
 
     return prepare
@@ -294,7 +295,7 @@ def expired_segment(scene):
     """Shows that retention has run."""
     path = scene.folder / OLD / f"broker.{CLOSED}"
     path.write_bytes(b"")
-    scene.while_running = lambda broker: asyncio.to_thread(wait_for, lambda: not path.exists())
+    scene.while_running = lambda broker: asyncio.to_thread(wait_until, lambda: not path.exists())
 
 
 ROWS = [

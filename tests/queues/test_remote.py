@@ -22,9 +22,9 @@ from broker.queues.api import Queues as LocalQueues
 from broker.queues.local import QueueDelivery, QueueSession
 from broker.queues.remote import RemoteDelivery, RemoteSession
 from tests.queues.helpers import fill, progress, take
-from tests.support.durable import until
 from tests.support.peer import run_async
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 
 def serve(listen="tcp://127.0.0.1:0", hooks=(), **queues):

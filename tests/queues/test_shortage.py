@@ -12,8 +12,9 @@ from broker.store import repair
 from broker.store.budget import DiskSpace
 from tests.queues.helpers import KEEP, connect, fill, offsets, pairs, settings
 from tests.support.broker_scenes import config
-from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered, until
+from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered
 from tests.support.peer import memory_broker, run_async
+from tests.support.waiting import until
 
 MB = 1_000_000
 UNLIMITED = {"topics": ("s/#",), "maximum_messages": 0}

@@ -15,8 +15,8 @@ import pytest
 from broker import RemoteQueues
 from tests.cluster.conftest import cluster, make_cluster  # noqa: F401
 from tests.cluster.harness import DaemonNode
-from tests.support.nats import wait_for
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 from tests.system.end_to_end.process import ROOT
 
 LENGTHS = [0, 0, 0, 0.01, 0.05, 0.3]
@@ -84,7 +84,7 @@ def run_pool(tmp_path, nodes, count, rounds):
         cleanup.callback(pool.close)
         for step in range(1, 2 * rounds + 1):
             wanted = count * step // (2 * rounds + 1)
-            wait_for(lambda wanted=wanted: len(pool.events()["end"]) >= wanted, "progress", TIMEOUT_SECONDS)
+            wait_until(lambda wanted=wanted: len(pool.events()["end"]) >= wanted, "progress", TIMEOUT_SECONDS)
             if step % 2:
                 generator.choice(pool.workers).kill()
             else:
@@ -92,7 +92,7 @@ def run_pool(tmp_path, nodes, count, rounds):
                 node.kill()
                 broker_kills.append(time.time())
                 node.start()
-        wait_for(lambda: len(pool.events()["end"]) == count, "every job", TIMEOUT_SECONDS)
+        wait_until(lambda: len(pool.events()["end"]) == count, "every job", TIMEOUT_SECONDS)
         assert asyncio.run(read_dead_letters(addresses, pool)) == [b"poison 0", b"no other"]
         events = pool.events()
     assert len({process_id for name in names for process_id, _ in events["end"][name]}) >= 4

@@ -2,8 +2,8 @@
 
 from broker import Capacity, Config, Version
 from broker.packet.packets import Puback, Publish
-from tests.support.durable import until
 from tests.support.peer import Peer, memory_broker, message_bytes, run_async
+from tests.support.waiting import until
 
 KEPT = {"clean_start": False, "properties": {"session_expiry_interval": 100}}
 

@@ -21,7 +21,8 @@ from broker.store.base import parse_fsync_policy
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
 from tests.support.peer import Clock, Peer, memory_broker
-from tests.support.wire import Wire, turns, until
+from tests.support.waiting import until
+from tests.support.wire import Wire, turns
 
 V3, V5 = Version.MQTT_3_1_1, Version.MQTT_5
 NO_CLOCKWORK = {"sweep_interval": 0, "sys_interval": 0, "grace_time": 0}
@@ -130,7 +131,7 @@ async def joined(broker: Broker, client_id: str, *packets: Packet) -> Wire:
     wire = Wire()
     broker._mqtt_server.accept(wire)
     wire.incoming.put_nowait(b"".join(encode(packet, V5) for packet in (Connect(client_id), *packets)))
-    await until(lambda: client_id in broker.clients)
+    await until(lambda: client_id in broker.clients, interval=0)
     await turns(10)
     wire.sent()
     return wire

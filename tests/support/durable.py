@@ -18,6 +18,7 @@ from broker.store.base import Batch
 from broker.store.journal import Journal
 from tests.support.broker_scenes import config
 from tests.support.peer import WAIT, Clock, Peer, memory_broker
+from tests.support.waiting import until
 
 
 def journal_of(broker: Broker) -> Journal:
@@ -28,15 +29,6 @@ async def committed(broker: Broker) -> None:
     """Wait until all that has changed is in the file."""
     async with asyncio.timeout(WAIT):
         await journal_of(broker).wait_committed(journal_of(broker).pending_batch)
-
-
-async def until(condition: Any, what: str = "") -> None:
-    """Wait for something that another thread has a part in."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(WAIT):
-            while not condition():
-                await asyncio.sleep(0.001)
-    assert condition(), what
 
 
 @contextlib.contextmanager

@@ -12,7 +12,8 @@ from typing import Any
 
 from broker import Broker
 from broker.store.base import Batch, DurableStore
-from tests.support.durable import committed, journal_of, until
+from tests.support.durable import committed, journal_of
+from tests.support.waiting import until
 
 
 class HeldStore:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from tests.conformance.server import LoopThread
 from tests.support.tools import require
+from tests.support.waiting import wait_until
 
 BUILD = Path(__file__).parents[2] / "build"
 WAIT_SECONDS = 60
@@ -25,15 +26,6 @@ ELECTION_SECONDS = 20
 NO_SUITABLE_PEERS = 10005
 # Arguments of `find_server`. From 2.11 on, a leader refuses a conditional write while another is under way.
 VERSIONS = {"2.9": ((2, 9), (2, 10)), "2.10": ((2, 10), (2, 11)), "newest": ((2, 11), (99,))}
-
-
-def wait_for(condition, what="the condition", timeout=WAIT_SECONDS):
-    """Return the first true result of *condition*. *what* may be a function that describes a failure."""
-    deadline = time.monotonic() + timeout
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"waited {timeout} s for {what() if callable(what) else what}"
-        time.sleep(0.02)
-    return result
 
 
 @functools.cache
@@ -76,7 +68,7 @@ class Process:
         return self.process.poll() is None
 
     def wait_for_log(self, pattern) -> re.Match:
-        wait_for(lambda: re.search(pattern, self.log) or not self.is_running, repr(pattern))
+        wait_until(lambda: re.search(pattern, self.log) or not self.is_running, repr(pattern))
         match = re.search(pattern, self.log)
         assert match, f"exited with {self.process.returncode}:\n{self.log}"
         return match
@@ -158,7 +150,7 @@ def wait_for_replication(servers: list[NatsServer], **login):
             refusals, started_at = 0, time.monotonic()
         return False
 
-    wait_for(probe, "a replicated stream")
+    wait_until(probe, "a replicated stream")
 
 
 class NatsProxy:

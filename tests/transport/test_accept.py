@@ -8,13 +8,13 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 
 import pytest
 
 from broker.transport.accept import accept_from
 from broker.transport.base import READ_BYTES, Peer
 from broker.transport.tcp import TcpConnection
+from tests.support.waiting import wait_until
 from tests.transport.sockets import PATIENCE, run, send, serving
 
 CONNECT = bytes.fromhex("100c00044d515454040200000000")
@@ -64,14 +64,6 @@ async def test_read_that_completes_after_a_pause_is_kept():
     assert await connection.read() == b"b" * 10
 
 
-def wait_for(find):
-    deadline = time.monotonic() + 3 * PATIENCE
-    while not (found := find()):
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-    return found
-
-
 def test_message_log_opens_files_while_connections_wait_for_descriptors(tmp_path):
     output = tmp_path / "output"
     settings = [
@@ -86,12 +78,12 @@ def test_message_log_opens_files_while_connections_wait_for_descriptors(tmp_path
         file = stack.enter_context(output.open("w"))
         process = stack.enter_context(subprocess.Popen(command, stdout=file, stderr=file))
         stack.callback(process.kill)
-        port = int(wait_for(lambda: re.search(r"tcp://127.0.0.1:(\d+) ", output.read_text()))[1])
+        port = int(wait_until(lambda: re.search(r"tcp://127.0.0.1:(\d+) ", output.read_text()))[1])
         clients = []
         for _ in range(150):
             clients.append(stack.enter_context(socket.create_connection(("127.0.0.1", port), PATIENCE)))
             clients[-1].sendall(CONNECT)
-        wait_for(lambda: "32 are reserved for the broker (raise ulimit -n)" in output.read_text())
+        wait_until(lambda: "32 are reserved for the broker (raise ulimit -n)" in output.read_text())
 
         assert clients[0].recv(4) == CONNACK
         for _ in range(5):

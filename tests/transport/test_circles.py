@@ -12,7 +12,7 @@ import pytest
 from broker import Broker, Config
 from broker.config import Transport
 from tests.support.peer import run_async
-from tests.support.wire import until
+from tests.support.waiting import until
 
 KINDS = ("EpollConnection", "TcpConnection", "WebSocketConnection", "Client", "WebSocketProtocol")
 UPGRADE = (
@@ -46,10 +46,10 @@ async def test_reset_leaves_no_reference_cycles(scheme: str, engine: str) -> Non
                 await loop.sock_sendall(sock, BEGINNINGS[scheme])
                 if scheme == "ws":
                     await loop.sock_recv(sock, 1000)
-                await until(lambda: len(broker._mqtt_server) == 1)
+                await until(lambda: len(broker._mqtt_server) == 1, interval=0)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 sock.close()
-                await until(lambda: not broker._mqtt_server)
+                await until(lambda: not broker._mqtt_server, interval=0)
             left: dict[str, int] = {}
             for _ in range(40):  # some linger for a second
                 left = {kind: number - before[kind] for kind, number in count().items()}

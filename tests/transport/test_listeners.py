@@ -14,6 +14,7 @@ import trustme
 
 from broker import Broker
 from broker.config import load
+from tests.support.waiting import until
 from tests.transport.sockets import Server, read_size, receive_all, run, send, serving, turns
 from tests.transport.web import BINARY, Client, head, masked, upgrade
 
@@ -51,9 +52,7 @@ def refusals(caplog):
 
 
 async def only_refusal(caplog):
-    while not refusals(caplog):
-        await asyncio.sleep(0.01)
-    (line,) = refusals(caplog)
+    (line,) = await until(lambda: refusals(caplog))
     return line
 
 

@@ -29,9 +29,10 @@ from broker.store.base import Table
 from broker.store.repair import verify
 from tests.mqtt.fastlane.support import VERSIONS
 from tests.mqtt.fastlane.twins import TURNS, Conversation, One, Side
-from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered, until
+from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered
 from tests.support.effort import examples
 from tests.support.peer import Clock, run_async
+from tests.support.waiting import until
 
 PUBLISHER, READER, OTHER = 0, 1, 2
 

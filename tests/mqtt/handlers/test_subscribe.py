@@ -33,7 +33,8 @@ from tests.hook.made import hook
 from tests.mqtt.fastlane.by_hand import joined
 from tests.support.effort import quick_first
 from tests.support.peer import Clock, Peer, memory_broker, run_async
-from tests.support.wire import Most, turns, until
+from tests.support.waiting import until
+from tests.support.wire import Most, turns
 
 V4, V5 = Version.MQTT_3_1_1, Version.MQTT_5
 FIRST = INITIAL_RETAINED_COST * BATCHED_MESSAGES_PER_COST  # more messages than come before anything else may
@@ -242,7 +243,7 @@ async def test_large_retained_messages_are_written_in_bounded_pieces(packets: bo
         else:
             await fill(broker, 256, b"x" * 16_000)
         wire = await joined(broker, "s", "#", version=V4, keep=True)
-        await until(lambda: broker._core.stats.publish_sent == 256)
+        await until(lambda: broker._core.stats.publish_sent == 256, interval=0)
         await turns()
         assert sum(map(len, wire.writes)) > 256 * 16_000
         assert max(map(len, wire.writes)) <= FLUSH_THRESHOLD_BYTES + MAX_RETAINED_WRITE_BYTES

@@ -12,7 +12,7 @@ from broker import Config, ConfigError, Http
 from broker.cli.main import main
 from broker.operations.admin.remote import RemoteBroker
 from tests.operations.admin.support import TOKEN
-from tests.support.nats import wait_for
+from tests.support.waiting import wait_until
 from tests.system.end_to_end.process import daemon
 
 
@@ -78,7 +78,7 @@ def test_deleting_a_queue_mentions_the_delayed_messages_that_stay(site, ctl):
     port = site.http_port
     site.publish_all(["$queue/emails"], qos=1)
     site.publish_all(["$queue/emails"] * 2, qos=1, properties={"user_property": [("queue-delay", "600")]})
-    wait_for(lambda: "@delay" in ctl(port, "consumers"))
+    wait_until(lambda: "@delay" in ctl(port, "consumers"))
     assert "Delayed messages are not deleted (2 for" in ctl(port, "delete", "queue", "emails")
 
 

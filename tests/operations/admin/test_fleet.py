@@ -23,7 +23,7 @@ from broker.packet.packets import Connect, Publish, Subscribe, SubscribeRequest
 from broker.runtime import text_files
 from tests.auth.support import entry, write_users
 from tests.operations.migration.support import Wire
-from tests.support.nats import wait_for
+from tests.support.waiting import wait_until
 
 FILES = ("auth.password_file=passwords", "acl.file=rules", "store.path=broker.db", "http.socket=ctl")
 IMPORT = ("import-users", "in.csv", "--generate", "out.csv")
@@ -152,7 +152,7 @@ def test_cheap_logins_pass_slow_ones_from_the_same_address(site, ctl, monkeypatc
         for number in range(20):
             sock = stack.enter_context(socket.create_connection(("127.0.0.1", site.port())))
             sock.sendall(encode(Connect(f"s{number}", user_name="slow", password=b"x"), Version.MQTT_5))
-        wait_for(lambda: "logins are waiting (20" in str(site.get("status")["problems"]), "the problem")
+        wait_until(lambda: "logins are waiting (20" in str(site.get("status")["problems"]), "the problem")
         with device(site, "a") as first, device(site, "c", "cy", generated) as second:
             assert first.connack.reason_code == second.connack.reason_code == 0
 
@@ -213,7 +213,7 @@ def test_forget_deletes_only_matching_offline_devices(site, ctl):
 def test_forget_takes_whole_names(site, ctl):
     for name in ("m-2", "m-20", "M-2", "m-[2]"):
         device(site, name, expiry=9999).close()
-    wait_for(lambda: not site.column("clients", "client_id"), "the disconnections")
+    wait_until(lambda: not site.column("clients", "client_id"), "the disconnections")
     for name, count in {"m-2": 1, "m-2*": 2, "ann": 4, "127.0.0.1": 4, "*": 4}.items():
         assert f"devices: {count}," in ctl("forget", name)
     for name in ("2", "an", "m-?"):
@@ -386,7 +386,7 @@ def test_bans_and_the_owner_of_a_client_id(site, ctl, caplog):
     assert "BANNED" in ctl("users") and site.column("users", "is_banned") == [True, False]
     with device(site, "plug", "bob") as plug:
         assert plug.connack.reason_code
-    wait_for(lambda: "another user, 'ann'" in caplog.text, "the refusal")
+    wait_until(lambda: "another user, 'ann'" in caplog.text, "the refusal")
     assert "--delete-session" in caplog.text and "failed login" not in caplog.text
     for subject in (
         "--user=ann",
@@ -412,5 +412,5 @@ def test_wrong_protocol_on_the_dashboard_port(start, tmp_path, caplog, scheme):
         assert "must begin with https://" in site.request("GET", "/")[1]
     with socket.create_connection(("127.0.0.1", site.http_port)) as sock:
         sock.sendall(encode(Connect("plug"), Version.MQTT_5))
-        wait_for(lambda: "this is the dashboard's port" in caplog.text, "the log line")
+        wait_until(lambda: "this is the dashboard's port" in caplog.text, "the log line")
     assert "ws://" not in caplog.text

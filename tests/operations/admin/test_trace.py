@@ -9,7 +9,8 @@ from broker.operations.admin import trace
 from broker.packet.enums import Version
 from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel
 from tests.auth.support import entry
-from tests.operations.migration.support import Wire, wait_until
+from tests.operations.migration.support import Wire
+from tests.support.waiting import wait_until
 
 
 class Reader:

@@ -4,7 +4,6 @@ import getpass
 import os
 import socket
 import subprocess
-import time
 from contextlib import contextmanager
 
 from broker.packet.codec import encode
@@ -14,15 +13,9 @@ from broker.packet.reader import PacketReader
 from tests.conformance.client import Raw
 from tests.conformance.transports import Tcp
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 
 WAIT = 30
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + WAIT
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def write_config(folder, *lines):

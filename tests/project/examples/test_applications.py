@@ -19,8 +19,10 @@ import pytest
 
 from tests.support.ports import free_port
 from tests.support.postgresql import run_postgresql
+from tests.support.waiting import wait_until
 from tests.system.platforms.pythons import NATIVE, ROOT
 
+WAIT_SECONDS = 120
 pytestmark = pytest.mark.slow
 
 DEVICES = ["pump-1", "pump-2", "pump-3"]
@@ -31,14 +33,6 @@ for name in {DEVICES}:
 """
 UVICORN = "-m uvicorn app:app --port {port}"
 GUNICORN = "-m gunicorn --threads 8 -b 127.0.0.1:{port} fleet.wsgi"
-
-
-def wait_until(condition, describe=lambda: ""):
-    deadline = time.monotonic() + 120
-    while not (result := condition()):
-        assert time.monotonic() < deadline, describe()
-        time.sleep(0.02)
-    return result
 
 
 class Site:
@@ -91,7 +85,7 @@ class Site:
 
     def wait_for_more(self, count=30):
         goal = len(self.stored()) + count
-        wait_until(lambda: len(self.stored()) >= goal, self.log.read_text)
+        wait_until(lambda: len(self.stored()) >= goal, self.log.read_text, timeout=WAIT_SECONDS)
 
     def http(self, path, body=None):
         request = urllib.request.Request(f"http://127.0.0.1:{self.port}{path}", body)
@@ -102,7 +96,11 @@ class Site:
     def check(self, devices):
         """Wait for each acknowledged reading, and check their order."""
         acknowledged = {(device.name, number) for device in devices for number in device.finish()}
-        wait_until(lambda: acknowledged <= set(self.stored()), lambda: acknowledged - set(self.stored()))
+        wait_until(
+            lambda: acknowledged <= set(self.stored()),
+            lambda: acknowledged - set(self.stored()),
+            timeout=WAIT_SECONDS,
+        )
         for device in devices:
             numbers = [number for name, number in self.stored() if name == device.name]
             assert numbers == sorted(numbers)
@@ -194,11 +192,17 @@ def test_stops_and_kills_lose_no_reading(name, command, rounds, make_site):
             assert site.http("/devices/pump-1/restart", b"") is None
             server.send_signal(signal.SIGHUP)
             time.sleep(3)  # the old worker keeps the store meanwhile
-        wait_until(lambda: site.log.read_text().count("Worker exiting") > rounds // 2, site.log.read_text)
+        wait_until(
+            lambda: site.log.read_text().count("Worker exiting") > rounds // 2,
+            site.log.read_text,
+            timeout=WAIT_SECONDS,
+        )
         site.wait_for_more(100)
         assert site.http("/devices/pump-1/readings")["readings"]
     else:
-        wait_until(lambda: all(device.name in dict(site.stored()[-100:]) for device in devices))
+        wait_until(
+            lambda: all(device.name in dict(site.stored()[-100:]) for device in devices), timeout=WAIT_SECONDS
+        )
         site.wait_for_more(100)
         assert site.http("/devices/pump-1/command", b'{"on": true}') == {"on": True}
     site.check(devices)
@@ -213,10 +217,10 @@ def test_outage_of_postgresql_leaves_no_hole(name, command, make_site):
     site.environ |= database.environ
     devices = site.add_devices()
     site.start(command)
-    wait_until(lambda: len(dict(site.stored())) == len(DEVICES), site.log.read_text)
+    wait_until(lambda: len(dict(site.stored())) == len(DEVICES), site.log.read_text, timeout=WAIT_SECONDS)
     database.stop()
     goal = len(devices[0].acknowledged) + 100
-    wait_until(lambda: len(devices[0].acknowledged) > goal, site.log.read_text)
+    wait_until(lambda: len(devices[0].acknowledged) > goal, site.log.read_text, timeout=WAIT_SECONDS)
     for device in devices:
         device.finish()
     time.sleep(100)  # longer than all attempts of a bad message
@@ -240,7 +244,9 @@ def test_two_workers_and_their_broker_lose_no_reading(rounds, make_site):
     for name in DEVICES:
         site.run("devices.py", "acme", name, "secret")
     processes = [start(0), start(1)]
-    wait_until(lambda: site.log.read_text().count("startup complete") == 2, site.log.read_text)
+    wait_until(
+        lambda: site.log.read_text().count("startup complete") == 2, site.log.read_text, timeout=WAIT_SECONDS
+    )
     devices = [Device(site, name) for name in DEVICES]
     site.wait_for_more(150)
     assert site.http("/devices/pump-1/command", b'{"on": false}') == {"on": False}

@@ -26,6 +26,7 @@ from tests.spark import jvm
 from tests.spark.brokers import broker_with_dedup, read_all, subscribe
 from tests.support.peer import Peer, memory_broker, run_async
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 FILES = sorted(EXAMPLES.glob("*.py"))
@@ -87,10 +88,7 @@ def mosquitto_pub(port: int) -> Callable[[str, str], None]:
 
 def wait_for_messages(port: int) -> list[Publish]:
     """What comes for the reader, at least one."""
-    until = time.monotonic() + 100
-    while not (found := read_all(port)):
-        assert time.monotonic() < until, "no alarm"
-    return found
+    return wait_until(lambda: read_all(port), "no alarm", timeout=100)
 
 
 def load(name: str) -> ModuleType:

@@ -5,8 +5,8 @@ import pytest
 from broker.errors import LeaseLost, QuotaExceeded, SessionActive
 from broker.queues.storage.session_states import RestoredState
 from tests.queues.storage.host import Host
-from tests.support.durable import until
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 
 async def subscribe(host, count, start=None):

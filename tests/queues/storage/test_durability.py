@@ -13,8 +13,8 @@ from broker.queues.storage import Reader, Retention
 from broker.store import repair
 from tests.queues.storage.host import Host
 from tests.store.contents import FORMATS, as_found, change, fixed_of, found_in, spoil
-from tests.support.durable import until
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 
 @run_async

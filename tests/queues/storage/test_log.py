@@ -11,8 +11,8 @@ from broker.packet.message import Message
 from broker.queues.storage import Reader, Retention
 from broker.store import repair
 from tests.queues.storage.host import Host
-from tests.support.durable import until
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 RECORD_BYTES = 36  # of each message from `Host.fill`
 

@@ -9,8 +9,9 @@ from collections import Counter
 from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel
 from broker.store.repair import verify
 from tests.support.broker_scenes import KEPT, V5
-from tests.support.durable import journal_of, until
+from tests.support.durable import journal_of
 from tests.support.peer import message_bytes, settle
+from tests.support.waiting import until
 
 
 class Reader:

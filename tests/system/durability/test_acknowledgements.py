@@ -33,17 +33,9 @@ from broker.packet.packets import (
 )
 from broker.store.base import Batch, Fsync, Table
 from tests.support.broker_scenes import V3, config
-from tests.support.durable import (
-    Machine,
-    broken_disk,
-    committed,
-    failed,
-    journal_of,
-    recovered,
-    slow_disk,
-    until,
-)
+from tests.support.durable import Machine, broken_disk, committed, failed, journal_of, recovered, slow_disk
 from tests.support.peer import Peer, memory_broker, run_async, settle
+from tests.support.waiting import until
 from tests.support.wire import turns
 from tests.system.durability.sessions import LASTING, away, got, lasting, resume
 

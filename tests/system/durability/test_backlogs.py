@@ -14,9 +14,10 @@ from broker.config.limits import maximum_stored_bytes
 from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel, Unsuback, Unsubscribe
 from broker.store.repair import verify
 from tests.support.broker_scenes import KEPT, V3, V5, config
-from tests.support.durable import Machine, broken_disk, committed, recovered, until
+from tests.support.durable import Machine, broken_disk, committed, recovered
 from tests.support.effort import quick_first
 from tests.support.peer import Peer, memory_broker, message_bytes, run_async, settle
+from tests.support.waiting import until
 from tests.system.durability.backlogs import Reader, assert_nothing_is_left, away, count_rows
 
 SMALL = {"maximum_bytes": 1_000_000}  # the window is about 35 kB, and soon 0 for an offline session

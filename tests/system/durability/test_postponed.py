@@ -11,9 +11,10 @@ from broker.packet import packets as mqtt
 from broker.store.budget import DiskSpace
 from broker.store.repair import verify
 from tests.support.broker_scenes import config
-from tests.support.durable import Machine, broken_disk, committed, failed, journal_of, recovered, until
+from tests.support.durable import Machine, broken_disk, committed, failed, journal_of, recovered
 from tests.support.effort import examples
 from tests.support.peer import message_bytes, run_async, settle
+from tests.support.waiting import until
 
 KEEP = {"session_expiry_interval": 3600}
 SIZES = (5, 5, 200, 5000, 70_000)

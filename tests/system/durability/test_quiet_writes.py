@@ -6,8 +6,9 @@ from broker import Config
 from broker.packet import packets as mqtt
 from broker.store import pacing
 from broker.store.base import Table
-from tests.support.durable import Machine, committed, journal_of, until
+from tests.support.durable import Machine, committed, journal_of
 from tests.support.peer import run_async
+from tests.support.waiting import until
 
 KEEP = {"session_expiry_interval": 3600}
 

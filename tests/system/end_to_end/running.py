@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 from broker import Broker, Config, HookBase
 from tests.conformance.server import ErrorLog, LoopThread
+from tests.support.waiting import until
 
 T = TypeVar("T")
 WAIT = 15.0  # seconds for anything that should happen at once; a busy machine may take its time
@@ -79,7 +80,7 @@ class Running:
 
     def wait_until(self, condition: Callable[[], object], what: str) -> None:
         """Return once *condition*, called in the broker's loop, holds."""
-        self.run(_until(condition, what))
+        self.run(until(condition, what, WAIT - 1))
 
     def wait_gone(self, client_id: str) -> None:
         self.wait_until(lambda: client_id not in self.broker.clients, f"the end of {client_id}")
@@ -146,13 +147,6 @@ class Relay:
         self.server.close()
         await self._cut()
         await asyncio.gather(*self._tasks)
-
-
-async def _until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + WAIT - 1
-    while not condition():
-        assert time.monotonic() < deadline, f"did not happen within {WAIT} s: {what}"
-        await asyncio.sleep(0.005)
 
 
 def take(queue: Queue[T], count: int) -> list[T]:

@@ -12,8 +12,9 @@ from broker.hook.base import Hold
 from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel, Will
 from tests.embedding.asgi_host import mounted, serving
 from tests.support.broker_scenes import config
-from tests.support.durable import Machine, journal_of, slow_disk, until
+from tests.support.durable import Machine, journal_of, slow_disk
 from tests.support.peer import Peer, memory_broker, run_async
+from tests.support.waiting import until
 from tests.support.wire import turns
 from tests.system.end_to_end.paho import TRANSPORTS, Paho
 from tests.system.end_to_end.process import daemon

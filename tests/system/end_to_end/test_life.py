@@ -9,7 +9,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -22,7 +21,9 @@ from tests.support.ports import free_port
 from tests.support.postgresql import run_postgresql
 from tests.support.releases import ROOT, unpack_release
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 
+WAIT_SECONDS = 240
 RELEASE_COMMIT = "61cd20dc"  # 0.4.0
 READINGS_PER_STEP = 20
 SETTINGS = """
@@ -63,13 +64,6 @@ def {name}(machine: str, reading: dict):
 
 broker.run()
 """
-
-
-def wait_for(condition, what):
-    deadline = time.monotonic() + 240
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.2)
 
 
 def is_listening(port):
@@ -116,18 +110,28 @@ class Plant:
 
     def start_broker(self):
         self.broker = self.start(*self.prefix, sys.executable, "-m", "broker", "-c", "broker.toml")
-        wait_for(lambda: self.broker.poll() is not None or is_listening(self.port), "the broker")
+        wait_until(
+            lambda: self.broker.poll() is not None or is_listening(self.port),
+            "the broker",
+            WAIT_SECONDS,
+            interval=0.2,
+        )
         assert self.broker.poll() is None
 
     def start_worker(self, name):
         values = {"ca": self.folder / "ca.pem", "port": self.port, "database": self.database.url}
         (self.base / "worker.py").write_text(WORKER.format(name=name, **values))
         self.worker = self.start(sys.executable, str(self.base / "worker.py"))
-        wait_for(lambda: f"@on/{name}/" in self.pybroker("ctl", "queues"), "the handler's queue")
+        wait_until(
+            lambda: f"@on/{name}/" in self.pybroker("ctl", "queues"),
+            "the handler's queue",
+            WAIT_SECONDS,
+            interval=0.2,
+        )
 
     def start_cloud(self):
         self.cloud = self.start(require_tool("mosquitto"), "-c", str(self.base / "mosquitto.conf"))
-        wait_for(lambda: is_listening(self.cloud_port), "mosquitto")
+        wait_until(lambda: is_listening(self.cloud_port), "mosquitto", WAIT_SECONDS, interval=0.2)
 
     def read_cloud(self):
         """Return the numbers that have reached the remote broker since the last call."""
@@ -225,7 +229,12 @@ def test_every_acknowledged_reading_arrives_everywhere(plant):
     install_the_earlier_release(plant)
     plant.send("press")
     plant.send("retired")
-    wait_for(lambda: len(plant.numbers("handled")) == len(plant.acknowledged), "the handler")
+    wait_until(
+        lambda: len(plant.numbers("handled")) == len(plant.acknowledged),
+        "the handler",
+        WAIT_SECONDS,
+        interval=0.2,
+    )
     plant.update_tables()
 
     stop(plant.worker)
@@ -244,7 +253,7 @@ def test_every_acknowledged_reading_arrives_everywhere(plant):
     assert "applied: forwards" in plant.pybroker("ctl", "reload")
     first_forwarded = len(plant.acknowledged)
     plant.send("lathe-1", logins["lathe-1"])
-    wait_for(lambda: plant.numbers("forwarded"), "the forward")
+    wait_until(lambda: plant.numbers("forwarded"), "the forward", WAIT_SECONDS, interval=0.2)
 
     plant.database.stop()
     plant.send("retired")
@@ -267,11 +276,21 @@ def test_every_acknowledged_reading_arrives_everywhere(plant):
     plant.start_cloud()
 
     expected = sorted(plant.acknowledged)
-    wait_for(lambda: plant.numbers("handled") == expected, "the handler's table")
-    wait_for(lambda: plant.numbers("forwarded") == expected[first_forwarded:], "the forward's table")
+    wait_until(
+        lambda: plant.numbers("handled") == expected, "the handler's table", WAIT_SECONDS, interval=0.2
+    )
+    wait_until(
+        lambda: plant.numbers("forwarded") == expected[first_forwarded:],
+        "the forward's table",
+        WAIT_SECONDS,
+        interval=0.2,
+    )
     received = set()
-    wait_for(
-        lambda: received.update(plant.read_cloud()) or received == plant.acknowledged, "the remote broker"
+    wait_until(
+        lambda: received.update(plant.read_cloud()) or received == plant.acknowledged,
+        "the remote broker",
+        WAIT_SECONDS,
+        interval=0.2,
     )
     assert ".dead" not in plant.pybroker("ctl", "queues")
     stop(plant.broker)

@@ -26,6 +26,7 @@ from broker.config import load
 from broker.store import journal
 from tests.conformance import wire
 from tests.conformance.wire import Packet
+from tests.support.waiting import until
 from tests.system.faults.checker import check, ends_session
 from tests.system.faults.history import (
     Acknowledged,
@@ -308,15 +309,6 @@ def last_words(history: list[Event]) -> Iterator[Event]:
         yield Acknowledged(name, WILLS[name], "PUBACK", code=0 if name in told else 0x83)
 
 
-async def until(condition: Callable[[], object], what: str) -> None:
-    try:
-        async with asyncio.timeout(PATIENCE):
-            while not condition():
-                await asyncio.sleep(0.001)
-    except TimeoutError:
-        raise AssertionError(f"{what} within {PATIENCE} s") from None
-
-
 def open_ends(cast: Cast) -> list[str]:
     return [name for name, peer in cast.peers.items() if peer.unfinished or peer.taken]
 
@@ -337,7 +329,7 @@ async def drain(cast: Cast, broker: Broker) -> None:
         await peer.connect(clean_start=name in cast.unanswered)
     seen = -1
     while seen != len(cast.history):
-        await until(lambda: not (open_ends(cast) or is_delivering(broker)), "every exchange ends")
+        await until(lambda: not (open_ends(cast) or is_delivering(broker)), "every exchange ends", PATIENCE)
         for peer in cast.peers.values():
             await peer.ping()
         seen = len(cast.history)

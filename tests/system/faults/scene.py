@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -11,6 +11,7 @@ from typing import Any
 from tests.conformance.client import Raw
 from tests.conformance.transports import Tcp
 from tests.conformance.wire import Packet
+from tests.support.waiting import wait_until
 from tests.system.faults.daemon import Restartable
 
 WAIT = 15.0  # seconds for what takes a moment
@@ -55,7 +56,9 @@ class Scene:
         """All that the session of "holder", which must be there, has. Waits for *at_least* messages."""
         client = self.client("holder", keep=3600, session_present=True)
         found: list[str] = []
-        until(lambda: found.extend(rest(client)) or len(found) >= at_least, f"{at_least} messages arrive")
+        wait_until(
+            lambda: found.extend(rest(client)) or len(found) >= at_least, f"{at_least} messages arrive"
+        )
         client.disconnect()
         return found
 
@@ -91,10 +94,11 @@ class Sender:
 
     def until(self, code: int, qos: int = 1, within: float = WAIT, **options: Any) -> None:
         """Until that is the answer: what a file has already may be used up first, a try may be due."""
-        limit = time.monotonic() + within
-        while self.send(qos, **options) != code:
-            assert time.monotonic() < limit, f"after {self.number} messages still not {code:#04x}"
-            time.sleep(0.02)
+        wait_until(
+            lambda: self.send(qos, **options) == code,
+            lambda: f"no {code:#04x} in {self.number} messages",
+            within,
+        )
 
 
 def text(payload: bytes | None) -> str:
@@ -112,10 +116,3 @@ def rest(client: Raw) -> list[str]:
         quiet = 0 if news else quiet + 1
         time.sleep(0.03)
     return found
-
-
-def until(condition: Callable[[], object], what: str, within: float = WAIT) -> None:
-    limit = time.monotonic() + within
-    while not condition():
-        assert time.monotonic() < limit, f"not within {within} s: {what}"
-        time.sleep(0.02)

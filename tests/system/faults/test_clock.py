@@ -11,7 +11,8 @@ import pytest
 
 from tests.conformance.client import Raw
 from tests.support.tools import require
-from tests.system.faults.scene import Scene, rest, text, until
+from tests.support.waiting import wait_until
+from tests.system.faults.scene import Scene, rest, text
 
 LIBRARY = next(iter(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")), None)
 YEAR = 365 * 24 * 3600
@@ -91,7 +92,9 @@ def test_jumps_while_it_runs_change_nothing(watch: Watch) -> None:
         time.sleep(SWEEPS)
         watch.client("anybody").drop(wait=False)
         year = time.gmtime(time.time() + ahead).tm_year
-        until(lambda year=year: f"{year}-" in watch.broker.log(), f"the log, which has dates, is of {year}")
+        wait_until(
+            lambda year=year: f"{year}-" in watch.broker.log(), f"the log, which has dates, is of {year}"
+        )
     watch.all_is_there()
 
 

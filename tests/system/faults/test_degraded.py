@@ -11,7 +11,8 @@ from tests.conformance import wire
 from tests.support.effort import case
 from tests.support.ports import free_port
 from tests.support.volume import small_volume
-from tests.system.faults.scene import WAIT, Scene, Sender, rest, text, until
+from tests.support.waiting import wait_until
+from tests.system.faults.scene import WAIT, Scene, Sender, rest, text
 from tests.system.faults.shim import HELD, Disk
 
 REFUSALS = (0x83, 0x97)
@@ -42,20 +43,20 @@ class House(Scene):
         """Return once the broker has noticed."""
         if self.trouble == "full":
             self.volume.fill()
-            until(lambda: self.gauge("store/disk/free_bytes") == "0", "the store notices")
+            wait_until(lambda: self.gauge("store/disk/free_bytes") == "0", "the store notices")
             return
         if self.trouble == "failing":
             self.disk.write_error = errno.EIO
         else:
             self.disk.sync_delay = HELD
         Sender(self.client("first"), "first").send(retain=True)
-        until(lambda: self.gauge("store/state") != "ok", "the store notices")
+        wait_until(lambda: self.gauge("store/state") != "ok", "the store notices")
 
     def mend_disk(self):
         """Return once everything is written."""
         self.volume.free() if self.trouble == "full" else self.disk.free()
-        until(lambda: self.gauge("store/state") == "ok", "the store recovers")
-        until(lambda: self.gauge("store/unsynced/messages") == "0", "everything is written")
+        wait_until(lambda: self.gauge("store/state") == "ok", "the store recovers")
+        wait_until(lambda: self.gauge("store/unsynced/messages") == "0", "everything is written")
         assert Sender(self.client("last"), "last").send(retain=True) == 0
 
     def gauge(self, name):
@@ -107,10 +108,10 @@ def test_the_house_keeps_working_and_loses_nothing(new_house, trouble):
     assert Sender(house.client("producer"), "$queue/jobs", 1_000_000).send() in REFUSALS
     house.client("sensor", keep=3600, will=wire.will("state/sensor", b"")).subscribe("command", qos=1)
 
-    until(lambda: int(house.gauge("store/unsynced/messages")) > 1000, "the gauge counts them")
+    wait_until(lambda: int(house.gauge("store/unsynced/messages")) > 1000, "the gauge counts them")
     assert "only in memory" in house.problems()
     assert "pybroker_store_unsynced_bytes" in house.http_request("metrics")
-    until(lambda: "only in memory" in house.broker.log(), "the log says so")
+    wait_until(lambda: "only in memory" in house.broker.log(), "the log says so")
 
     house.mend_disk()
     assert "only in memory" not in house.problems()
@@ -174,7 +175,7 @@ def test_memory_is_limited_too_and_a_deletion_frees_it(new_house, trouble):
     meter.until(0x97 if trouble == "full" else 0x83)
     assert 50 < len(meter.taken) < 110
     house.client("holder").disconnect()  # a clean start
-    until(lambda: int(house.gauge("store/messages/bytes")) < 1_000_000, "the memory is free")
+    wait_until(lambda: int(house.gauge("store/messages/bytes")) < 1_000_000, "the memory is free")
     assert Sender(house.client("sender"), "other", 3_000_000).send() == 0
 
 
@@ -186,7 +187,7 @@ def test_a_hanging_disk_stops_only_the_heavy_publisher_and_only_for_a_while(new_
     producer.send(wire.publish("$queue/jobs", b"job", qos=1, packet_id=1))
     lamp.send(wire.publish("lamp", b"on", qos=1, packet_id=1))
     camera.send(wire.publish("camera", bytes(10_000_000), qos=1, packet_id=1))
-    until(lambda: int(house.gauge("store/messages/bytes")) > 10_000_000, "the upload has arrived")
+    wait_until(lambda: int(house.gauge("store/messages/bytes")) > 10_000_000, "the upload has arrived")
     lamp.ping()
     lamp.ping()
     lamp.expect("PUBACK", timeout=WAIT, reason_code=0)

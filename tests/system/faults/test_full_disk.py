@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from tests.conformance import wire
+from tests.support.waiting import wait_until
 from tests.system.faults.full_disk import Trouble, fill
-from tests.system.faults.scene import WAIT, Sender, rest, text, until
+from tests.system.faults.scene import WAIT, Sender, rest, text
 from tests.system.faults.shim import HELD, Disk
 
 BACK = 10.0  # seconds in which the store is in use again; it tries every second
@@ -94,7 +95,7 @@ def test_a_retained_message_that_is_refused_leaves_the_one_before(
     before = scene.disk.refused
     sender.until(code, retain=True)
     # What failed in its sync is in the file, until the next try takes its place, which comes at once.
-    until(lambda: scene.disk.refused >= before + 2, "the next try")
+    wait_until(lambda: scene.disk.refused >= before + 2, "the next try")
 
     def retained() -> str:
         reader = scene.client("reader")
@@ -147,15 +148,15 @@ def test_the_state_can_be_seen(scene: Trouble, fault: Fault, code: int) -> None:
     def state() -> str:
         return text(watcher.expect("PUBLISH", timeout=WAIT).payload)
 
-    until(lambda: state() == "ok", "all is well")
+    wait_until(lambda: state() == "ok", "all is well")
     fault(scene.disk)
     sender.until(code)
     wrong = "disk is full" if code == 0x97 else "disk I/O error|Input/output error"
-    until(lambda: re.fullmatch(f"failed: .*({wrong})", state()), "the state says what is wrong")
+    wait_until(lambda: re.fullmatch(f"failed: .*({wrong})", state()), "the state says what is wrong")
     assert re.search(wrong, scene.broker.log())
     scene.disk.free()
-    until(lambda: state() == "ok", "all is well again", BACK)
-    until(lambda: "can be written again" in scene.broker.log(), "the log says so")
+    wait_until(lambda: state() == "ok", "all is well again", BACK)
+    wait_until(lambda: "can be written again" in scene.broker.log(), "the log says so")
 
 
 @faults

@@ -20,7 +20,8 @@ from broker.store.headroom import protected_bytes
 from tests.store.contents import FORMATS, message, write_store
 from tests.support.ports import free_port
 from tests.support.volume import Volume, small_volume
-from tests.system.faults.scene import WAIT, Scene, Sender, rest, text, until
+from tests.support.waiting import wait_until
+from tests.system.faults.scene import WAIT, Scene, Sender, rest, text
 
 MIB = 1 << 20
 VOLUME_BYTES = 16 * MIB
@@ -86,7 +87,7 @@ def publish_until_refused(scene: Scene, topic_name: str, size: int) -> Sender:
 def drain(scene: SmallScene, sender: Sender) -> None:
     client = scene.client("holder", keep=3600, session_present=True)
     found: list[str] = []
-    until(lambda: found.extend(rest(client)) or len(found) >= len(sender.taken), "the backlog arrives")
+    wait_until(lambda: found.extend(rest(client)) or len(found) >= len(sender.taken), "the backlog arrives")
     assert found == sender.taken
 
 
@@ -128,9 +129,9 @@ def test_store_frees_a_volume_that_is_full(
     free(scene, sender)
     Sender(scene.client("shelf"), "shelf", 100_000).until(0, retain=True)
     scene.session("newcomer", "t")
-    until(lambda: scene.gauge("store/state") == "ok", "the store recovers")
+    wait_until(lambda: scene.gauge("store/state") == "ok", "the store recovers")
     if free is delete_queue:  # this takes some seconds, so one way of freeing stands for all
-        until(lambda: scene.file_bytes() < 2 * MIB, "the file shrinks", 4 * WAIT)
+        wait_until(lambda: scene.file_bytes() < 2 * MIB, "the file shrinks", 4 * WAIT)
 
 
 def test_qos_2_backlog_drains_from_a_full_volume(new_scene: NewScene) -> None:
@@ -138,7 +139,7 @@ def test_qos_2_backlog_drains_from_a_full_volume(new_scene: NewScene) -> None:
     scene.start()
     scene.session("holder", "t", qos=2)
     scene.volume.fill()
-    until(lambda: scene.gauge("store/disk/free_bytes") == "0", "the store notices")
+    wait_until(lambda: scene.gauge("store/disk/free_bytes") == "0", "the store notices")
     sender = Sender(scene.client("sender"), "t", 20_000)
     assert [sender.send(qos=2) for _ in range(30)][-1] == FULL
     drain(scene, sender)
@@ -151,7 +152,7 @@ def test_volume_that_another_program_fills_is_reported_once(new_scene: NewScene)
     scene.session("holder", "t", qos=1)
     assert VOLUME_BYTES // 2 < int(scene.gauge("store/disk/free_bytes")) < VOLUME_BYTES
     scene.volume.fill()
-    until(lambda: scene.gauge("store/disk/free_bytes") == "0", "an idle store notices")
+    wait_until(lambda: scene.gauge("store/disk/free_bytes") == "0", "an idle store notices")
     sender = Sender(scene.client("sender"), "t", MIB)
     for _ in range(3):
         assert sender.send() == FULL
@@ -159,8 +160,8 @@ def test_volume_that_another_program_fills_is_reported_once(new_scene: NewScene)
     scene.session("newcomer", "t")
     scene.volume.free()
     sender.until(0)
-    until(lambda: scene.gauge("store/state") == "ok", "the store recovers")
-    until(lambda: "has room again" in scene.broker.log(), "the log says so")
+    wait_until(lambda: scene.gauge("store/state") == "ok", "the store recovers")
+    wait_until(lambda: "has room again" in scene.broker.log(), "the log says so")
     log = scene.broker.log()
     assert log.count("the volume is full") == 1
     assert log.count("until it can be written again") == log.count("the store can be written again") <= 1
@@ -185,11 +186,11 @@ def test_offline_session_shares_the_headroom_with_connected_clients(
     resident = scene.client("resident", keep=3600)
     resident.subscribe("resident", qos=1)
     scene.volume.fill()
-    until(lambda: scene.gauge("store/disk/free_bytes") == "0", "the store notices")
+    wait_until(lambda: scene.gauge("store/disk/free_bytes") == "0", "the store notices")
 
     sender = Sender(scene.client("sender"), "t", 1000)
     assert [sender.send() for _ in range(500)] == [0] * 500
-    until(lambda: "only in memory" in scene.broker.log(), "the backlog stops growing on disk")
+    wait_until(lambda: "only in memory" in scene.broker.log(), "the backlog stops growing on disk")
     to_resident = Sender(scene.client("other"), "resident", 150_000)
     assert to_resident.send() == 0
     assert rest(resident) == to_resident.taken
@@ -213,7 +214,7 @@ def test_small_store_uses_the_space_that_a_large_one_would_keep_free(
     (volume.outside / "filler").write_bytes(bytes(volume.free_bytes - 10 * MIB))
     if fills_before_start:
         scene.start()
-    until(lambda: int(scene.gauge("store/disk/free_bytes")) < 10 * MIB, "the store notices")
+    wait_until(lambda: int(scene.gauge("store/disk/free_bytes")) < 10 * MIB, "the store notices")
 
     sender = publish_until_refused(scene, "t", 10_000)
     assert len(sender.taken) * 10_000 > MIB
@@ -347,14 +348,14 @@ def test_message_log_leaves_room_for_the_store(new_scene: NewScene, volume: Volu
         log = scene.broker.log()
         return "nearly full" in log and (FULL in codes or "records are dropped" in log)
 
-    until(is_refusing, "the log stops", 4 * WAIT)
+    wait_until(is_refusing, "the log stops", 4 * WAIT)
     assert codes == ({0, FULL} if fsync == "ack" else {0})
     assert volume.free_bytes > protected_bytes(VOLUME_BYTES) - MIB // 4
-    until(lambda: scene.gauge("log/state") == "degraded", "the log reports it")
+    wait_until(lambda: scene.gauge("log/state") == "degraded", "the log reports it")
     scene.session("newcomer", "other")
 
     volume.free()
-    until(lambda: "messages: can be written again" in scene.broker.log(), "the log resumes")
+    wait_until(lambda: "messages: can be written again" in scene.broker.log(), "the log resumes")
     sender.until(0)
     assert scene.broker.stop() == 0
     recorded = sum(record.get("gap", 1) for record in logged(volume))
@@ -368,13 +369,13 @@ def test_message_log_starts_on_a_full_volume(new_scene: NewScene, volume: Volume
     scene.broker.start(*[setting] * has_log)
     if has_log:
         Sender(scene.client("sender"), "t").send()
-        until(lambda: scene.gauge("log/messages/synced") == "1", "the message is logged")
+        wait_until(lambda: scene.gauge("log/messages/synced") == "1", "the message is logged")
     scene.broker.kill()
     volume.fill()
     scene.broker.start(setting)
     scene.check_live_traffic()
-    until(lambda: scene.gauge("log/state") == "degraded", "the log reports the full volume")
+    wait_until(lambda: scene.gauge("log/state") == "degraded", "the log reports the full volume")
     volume.free()
-    until(lambda: scene.gauge("log/state") == "ok", "the log resumes")
+    wait_until(lambda: scene.gauge("log/state") == "ok", "the log resumes")
     assert scene.broker.stop() == 0
     assert [record["o"] for record in logged(volume)] == [0] * has_log + [0, 1, 2]

@@ -24,8 +24,9 @@ from broker.message_log.segment import leftovers
 from tests.conformance.transports import Tcp
 from tests.message_log.files import offsets, open_lines
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 from tests.system.faults.daemon import ROOT, Restartable
-from tests.system.faults.scene import EVERY_CODE, WAIT, Patient, until
+from tests.system.faults.scene import EVERY_CODE, WAIT, Patient
 from tests.system.faults.shim import Disk
 
 KILLS = 25
@@ -188,12 +189,12 @@ def test_log_disk_full(logged: Callable[..., Logged], tmp_path: Path, fsync: str
         assert publish(client, "before") == 0x10
         disk.write_error = errno.ENOSPC
         publish(client, "notices")
-        until(lambda: "messages: cannot be written" in daemon.broker.log(), "it has not noticed")
+        wait_until(lambda: "messages: cannot be written" in daemon.broker.log(), "it has not noticed")
         code = publish(client, "full")
         assert code == (0x97 if fsync == "ack" else 0x10)
         disk.write_error = 0
-        until(lambda: publish(client, "after") == 0x10, "it is not written again")
-        until(lambda: "messages: can be written again" in daemon.broker.log(), "it has not resumed")
+        wait_until(lambda: publish(client, "after") == 0x10, "it is not written again")
+        wait_until(lambda: "messages: can be written again" in daemon.broker.log(), "it has not resumed")
         publish(client, "last")  # meanwhile, the recorder's thread reports its new state
         daemon.stop()
     logged_now = payloads(daemon.root)

@@ -29,6 +29,7 @@ from tests.support.effort import case
 from tests.support.line import WAIT, Line
 from tests.support.ports import free_port
 from tests.support.volume import small_volume
+from tests.support.waiting import wait_until
 from tests.system.faults.daemon import MEMORY, Restartable
 
 QUOTA_EXCEEDED = 0x97
@@ -158,7 +159,7 @@ def check_modest_backlog(site):
 def fill_volume_then(site, create):
     resident = site.client("resident", "resident", **PERSISTENT)
     site.volume.fill()
-    until(lambda: site.gauge("store/disk/free_bytes") == 0)
+    wait_until(lambda: site.gauge("store/disk/free_bytes") == 0)
     create(site)
     time.sleep(1)  # the store measures its room again
     publisher = site.client("publisher")
@@ -176,7 +177,7 @@ def fill_memory_for_the_disk(site):
     for number in range(50):
         assert publish(publisher, "meter", PAYLOAD) == 0
         assert publish(publisher, f"state/{number}", PAYLOAD, retain=True) < 0x80
-    until(lambda: site.gauge("store/unsynced/messages") > 50)
+    wait_until(lambda: site.gauge("store/unsynced/messages") > 50)
     assert site.gauge("publish/messages/dropped") == 0
 
 
@@ -184,7 +185,7 @@ def send_to_slow_readers(site):
     """The copies in their sockets would take several times the memory budget."""
     readers = [site.client(f"reader-{number}", "video", receive_buffer=4096) for number in range(40)]
     site.client("publisher").send(wire.publish("video", bytes(1_500_000)))
-    until(lambda: any(map(has_data, readers)))
+    wait_until(lambda: any(map(has_data, readers)))
     assert site.gauge("store/messages/bytes") < 12_000_000
     with ThreadPoolExecutor(len(readers)) as pool:
         sizes = pool.map(lambda reader: len(reader.expect("PUBLISH").payload), readers)
@@ -259,7 +260,7 @@ def stall_viewer(site, **fields):
     frames = (wire.publish("camera", bytes(200_000), qos=1, packet_id=number) for number in range(1, 401))
     threading.Thread(target=ignore_errors, args=(viewer.rest, 10 * WAIT), daemon=True).start()
     threading.Thread(target=camera.push, args=tuple(frames), daemon=True).start()
-    until(lambda: site.gauge("publishers/slowed") == 1)
+    wait_until(lambda: site.gauge("publishers/slowed") == 1)
 
 
 def ignore_errors(function, *arguments):
@@ -271,13 +272,13 @@ def send_notice(site):
     """Each session needs a copy in NATS, and they would take twice its store."""
     site.leave_sessions(400, "fleet/notice")
     assert publish(site.client("publisher"), "fleet/notice", bytes(15_000)) == 0
-    until(lambda: 0 < site.gauge("dropped/disk_full") < 400)
-    until(lambda: stored_bytes(site) > 1_000_000)
+    wait_until(lambda: 0 < site.gauge("dropped/disk_full") < 400)
+    wait_until(lambda: stored_bytes(site) > 1_000_000)
 
 
 def send_firmware_to_nats(site):
     send_firmware(site, 100)
-    until(lambda: stored_bytes(site) > 1_000_000)
+    wait_until(lambda: stored_bytes(site) > 1_000_000)
     assert stored_bytes(site) < 2_000_000
 
 
@@ -303,7 +304,7 @@ def expire_fleet(site, count=800):
     assert publish(site.client("publisher"), "fleet/notice", b"notice") == 0
     for line in lines:
         line.close()
-    until(lambda: site.gauge("clients/expired") == count)
+    wait_until(lambda: site.gauge("clients/expired") == count)
 
 
 def release_to_fleet(site, count=1100):
@@ -346,11 +347,11 @@ def adopt_backlog(site, count):
         line.connect("publisher")
         for _ in range(count):
             publish(line, "backlog", bytes(10_000))
-    until(lambda: site.link.received > count * 10_000)  # the log
+    wait_until(lambda: site.link.received > count * 10_000)  # the log
     publish(site.client("publisher"), "other", b"")
     before = site.link.received
     former.stop()
-    until(lambda: site.gauge("cluster/adopted_sessions"))
+    wait_until(lambda: site.gauge("cluster/adopted_sessions"))
     assert site.link.received - before < 1.6 * count * 10_000 + 500_000  # Base64, and the bystander's traffic
     assert site.api("GET", "sessions/device-0")["queued"] == count
 
@@ -365,7 +366,7 @@ def delete_adopted_sessions(site):
         delete_sessions(site)
         return stores_data(site)
 
-    until(is_done)
+    wait_until(is_done)
 
 
 def delete_sessions(site):
@@ -506,13 +507,6 @@ SHORTAGES = {
 }
 
 
-def until(condition):
-    deadline = time.monotonic() + 3 * WAIT
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-
-
 def stores_data(site):
     """Return True if a new session, its backlog, a retained message and a job are all accepted."""
     with contextlib.closing(Line(site.daemon.port)) as line:
@@ -563,7 +557,7 @@ def test_bystander_is_served_and_the_broker_recovers(tmp_path, name, end):
         with Bystander(site.daemon.port) as bystander:
             bystander.check()
             shortage.free(site)
-            until(lambda: stores_data(site))
+            wait_until(lambda: stores_data(site))
             bystander.check()
         assert cluster is None or "exceed" not in cluster.server.log
     assert [line for line in site.daemon.complaints if "Traceback" in line or "unexpected" in line] == []

@@ -27,7 +27,8 @@ from broker.packet.enums import Version
 from broker.packet.message import as_message
 from broker.topic.match import match
 from tests.support.peer import Clock, Peer, memory_broker
-from tests.support.wire import turns, until
+from tests.support.waiting import until
+from tests.support.wire import turns
 from tests.system.fuzz.pieces import Draw, record, split_records
 from tests.system.fuzz.rogue import FILTERS, TOPICS, Rogue
 from tests.system.fuzz.target import Target
@@ -288,11 +289,11 @@ class Scene:
             local.close()
         self.bystanders.leave()
         broker, core = self.broker, self.broker._core
-        await until(lambda: not broker._mqtt_server, "connections stay")
+        await until(lambda: not broker._mqtt_server, "connections stay", interval=0)
         self.clock.now += FOR_EVER
         for _ in range(3):
             await broker.sweep()
-        await until(lambda: not (core.leaving or core.slicer.unfinished()), "work goes on")
+        await until(lambda: not (core.leaving or core.slicer.unfinished()), "work goes on", interval=0)
         addresses = dict(broker._mqtt_server._addresses)
         tables = (core.tree.count, [*core.sessions], core.clients, dict(core.access.users), addresses)
         assert tables == (0, [], {}, {}, {}), f"tables are not empty: {tables}"

@@ -23,7 +23,8 @@ from broker.store.rows import message_row
 from broker.store.schema import COLUMNS, column_names, create_statements
 from broker.store.sqlite import SqliteStore
 from tests.support.peer import Clock, Peer, memory_broker
-from tests.support.wire import turns, until
+from tests.support.waiting import until
+from tests.support.wire import turns
 from tests.system.fuzz.conversations import Listening
 from tests.system.fuzz.pieces import Draw, record, split_records
 from tests.system.fuzz.target import Target
@@ -297,7 +298,7 @@ async def serve(broker: Broker, clock: Clock, again: bool) -> None:
         others[0].send(mqtt.Puback(got.packet_id))
     for peer in others:
         peer.drop()
-    await until(lambda: not broker._mqtt_server, "connections stay")
+    await until(lambda: not broker._mqtt_server, "connections stay", interval=0)
 
 
 async def clear(broker: Broker) -> None:

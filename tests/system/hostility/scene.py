@@ -9,13 +9,13 @@ import re
 import resource
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 from tests.conformance import wire
 from tests.support.line import WAIT, Line
+from tests.support.waiting import wait_until
 from tests.system.end_to_end.process import ROOT, Daemon, daemon
 
 MIB = 1 << 20
@@ -94,10 +94,7 @@ class Scene:
         return reasons
 
     def wait_until(self, condition: Callable[[], Any], what: str, timeout: float = WAIT) -> None:
-        ends = time.monotonic() + timeout
-        while not condition():
-            assert time.monotonic() < ends, f"did not happen within {timeout} s: {what}"
-            time.sleep(0.05)
+        wait_until(condition, what, timeout, interval=0.05)
 
     # ---- who comes
 
