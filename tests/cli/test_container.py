@@ -44,7 +44,7 @@ def test_first_login_is_created_once(tmp_path):
         run.until(run.err, "its password are ignored")
         port = run.port()
         assert admits(port, "first wörd".encode()) and not admits(port, b"second")
-    assert "first" not in (tmp_path / "data" / "passwords").read_text()
+    assert "first w" not in (tmp_path / "data" / "passwords").read_text()
     assert main(["passwd", "--delete", str(tmp_path / "data" / "passwords"), "ann"]) == 0
     with daemon(*FREE, **common, PYBROKER_LOGIN_PASSWORD="second") as run:
         assert not admits(run.port(), b"second")

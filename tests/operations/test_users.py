@@ -151,7 +151,8 @@ async def test_listing_password_and_removal_cover_every_listener():
         await broker.delete_user("ann")
         await broker.delete_user("eve")
         assert [each.user_name for each in await broker.list_users()] == ["bob"]
-    assert "ann" not in "".join(Path(name).read_text() for name in ("other", "own", "rules"))
+    assert "ann:" not in Path("other").read_text()  # a hash can contain "ann", but no colon
+    assert "ann" not in Path("own").read_text() + Path("rules").read_text()
 
 
 @pytest.mark.parametrize(
@@ -178,7 +179,7 @@ async def test_change_that_misses_a_listener_is_refused_or_names_it(files, chang
         if is_refused:
             with pytest.raises(BrokerError, match=f"not apply on the listener {broker.addresses[1]}"):
                 await call()
-            assert Path("rules").read_text() == RULES and "zoe" not in Path("passwords").read_text()
+            assert Path("rules").read_text() == RULES and "zoe:" not in Path("passwords").read_text()
             await call(listener=broker.addresses[0].removeprefix("tcp://"))
         else:
             await call()
