@@ -27,6 +27,7 @@ from broker.queues.handler_names import SHARED, handler_filter, handler_log_name
 from broker.runtime.backoff import Backoff
 from tests.app.support import ANY_PORT, application, device, start_application, until
 from tests.support.peer import Peer, memory_broker, run_async, settle
+from tests.support.ports import free_port
 
 FORMS = pytest.mark.parametrize("form", ["embedded", "remote"])
 NO_SWEEPS = Config(capacity=Capacity(sweep_interval=0))
@@ -305,8 +306,8 @@ async def test_workers_share_the_topics_and_keep_their_order_while_they_come_and
 @run_async
 async def test_worker_continues_after_the_broker_restarts(tmp_path):
     seen = []
-    async with Broker(listen=ANY_PORT, store=tmp_path / "db") as broker:
-        address = broker.addresses[0]
+    address = f"tcp://127.0.0.1:{free_port()}"
+    async with Broker(listen=address, store=tmp_path / "db"):
         remote = RemoteBroker(address)
 
         @remote.on("n")

@@ -5,24 +5,18 @@ import contextlib
 import json
 import re
 import shutil
-import socket
 import subprocess
 import time
 import urllib.error
 import urllib.request
 from pathlib import Path
 
+from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
 INSTALLED = Path(__file__).parents[2] / "build" / "consul" / "bin" / "consul"
 WAIT_SECONDS = 60
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-
-def free_ports(count):
-    with contextlib.ExitStack() as stack:
-        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [server.getsockname()[1] for server in servers]
 
 
 class Consul:
@@ -32,7 +26,7 @@ class Consul:
         self.program = shutil.which(INSTALLED) or require_tool(
             "consul", install="consul with tests/install.sh"
         )
-        self.port, self.https_port, server, serf = free_ports(4)
+        self.port, self.https_port, server, serf = (free_port() for _ in range(4))
         self.url = f"http://127.0.0.1:{self.port}"
         self.token = token
         ports = {"http": self.port, "server": server, "serf_lan": serf, "serf_wan": -1, "dns": -1, "grpc": -1}

@@ -1,7 +1,6 @@
 """A Redis server for one test."""
 
 import json
-import socket
 import subprocess
 from subprocess import PIPE
 
@@ -11,6 +10,7 @@ from tests.cable.support import WAIT
 from tests.outgoing.support import private_authority as private_authority
 from tests.outgoing.support import silent_address as silent_address
 from tests.outgoing.support import two_addresses as two_addresses
+from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
 KEY = "__anycable__"
@@ -19,8 +19,7 @@ KEY = "__anycable__"
 class RedisServer:
     def __init__(self, folder):
         self.folder = folder
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.port = str(probe.getsockname()[1])
+        self.port = str(free_port())
         self.url = f"redis://127.0.0.1:{self.port}"
 
     def start(self, *options):

@@ -40,6 +40,7 @@ from tests.support.broker_scenes import (
     port_of,
 )
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
+from tests.support.ports import free_port
 from tests.support.wire import Wire, turns, until
 
 # ---- start and stop
@@ -47,18 +48,19 @@ from tests.support.wire import Wire, turns, until
 
 @run_async
 async def test_start_and_stop() -> None:
-    broker = Broker(config(), listen=["tcp://127.0.0.1:0", "memory:"])
+    reserved = free_port()
+    broker = Broker(config(), listen=["tcp://127.0.0.1:0", "memory:", f"tcp://127.0.0.1:{reserved}"])
     assert broker.addresses == []
     await broker.stop()  # not started: nothing to do
     await broker.start()
     port = port_of(broker)
-    assert broker.addresses == [f"tcp://127.0.0.1:{port}", "memory:"] and port > 0
-    assert not is_free(port)
+    assert broker.addresses == [f"tcp://127.0.0.1:{port}", "memory:", f"tcp://127.0.0.1:{reserved}"]
+    assert port > 0 and not is_free(port) and not is_free(reserved)
     with pytest.raises(BrokerError, match="started already"):
         await broker.start()
     await broker.stop()
     await broker.stop()
-    assert broker.addresses == [] and is_free(port)
+    assert broker.addresses == [] and is_free(reserved)
     assert not others()
 
 
@@ -168,10 +170,8 @@ class Stopped(HookBase):
 @run_async
 async def test_a_port_in_use_leaves_nothing_open() -> None:
     hook = Stopped()
-    with closing(socket.create_server(("127.0.0.1", 0))) as taken:
-        port, free = taken.getsockname()[1], socket.create_server(("127.0.0.1", 0))
-        first = free.getsockname()[1]
-        free.close()
+    first, port = free_port(), free_port()
+    with socket.create_server(("127.0.0.1", port)):
         listen = [f"tcp://127.0.0.1:{first}", f"tcp://127.0.0.1:{port}", "tcp://127.0.0.1:0"]
         broker = Broker(config(), listen=listen, hooks=[hook])
         with pytest.raises(OSError, match=f"cannot listen on tcp://127.0.0.1:{port}"):

@@ -14,7 +14,7 @@ import trustme
 from broker import Acl, Broker, Config, ConfigError, ReloadResult
 from broker.cli.main import main
 from broker.packet.packets import Disconnect, Publish, Will
-from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker, port
+from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker
 from tests.support.peer import run_async
 from tests.support.ports import free_port
 from tests.system.end_to_end.process import daemon
@@ -106,8 +106,8 @@ async def test_anonymous_session_is_free_once_logins_are_required():
 async def test_listeners_come_and_go_and_change_their_scheme():
     context = write_certificate()
     async with make_broker("") as broker, connected(broker) as bystander:
-        await reload(broker, '[[listeners]]\naddress = "tcp://127.0.0.1:0"')
-        second = port(broker, 1)
+        second = free_port()
+        await reload(broker, f'[[listeners]]\naddress = "tcp://127.0.0.1:{second}"')
         async with connected(broker, listener=1) as client:
             result = await reload(broker, f'{TLS}[[listeners]]\naddress = "tls://127.0.0.1:{second}"')
             assert result == ReloadResult(applied=["listeners", "tls.certificate"])

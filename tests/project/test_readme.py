@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -18,8 +17,7 @@ _, CLIENTS, _ = blocks(ROOT / "README.md", "sh")
 
 def test_server_checks_logins_and_stops_quietly(tmp_path):
     require_tool("mosquitto_pub", install="mosquitto-clients")
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
 
     def run_clients(password):
         script = CLIENTS.replace(" -P secret ", f" -h 127.0.0.1 -p {port} -P {password} ")

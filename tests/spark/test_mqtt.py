@@ -22,6 +22,7 @@ from broker.packet.reader import PacketReader
 from spark.mqtt.line import Gone, Line, Refused, Window
 from spark.mqtt.options import Address, between, read_options
 from tests.spark.brokers import broker_with_dedup, read_all, subscribe
+from tests.support.ports import free_port
 from tests.system.end_to_end.certificates import Certificates
 
 # ---- options
@@ -113,8 +114,7 @@ def publish(window: Window, text: str = "x", qos: int = 1) -> None:
 
 
 def test_nobody_is_there() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
+    port = free_port()
     with pytest.raises(Gone, match=f"there is no broker at 127.0.0.1:{port}"):
         Line(Address(port=port)).connect("c")
 

@@ -18,6 +18,7 @@ from broker.transport.accept import accept_from
 from broker.transport.base import READ_BYTES, Connection, TransportOptions
 from broker.transport.epoll import EpollConnection
 from broker.transport.listen import KERNEL_UNSENT_BYTES, listen
+from tests.support.ports import free_port
 from tests.transport.sockets import (
     ABSENCE,
     FOREVER,
@@ -424,6 +425,7 @@ async def test_a_port_in_use_is_an_error_and_leaves_nothing_open() -> None:
 
 @run
 async def test_stop_accepts_nothing_more_and_leaves_connections(url: str) -> None:
+    url = url.replace(":0", f":{free_port()}")
     async with serving(url) as server:
         connection, sock = await server.pair()
         with sock:

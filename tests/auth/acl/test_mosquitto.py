@@ -14,6 +14,7 @@ from broker.packet.packets import Connect, Pingreq, Pingresp, Puback, Publish, S
 from tests.auth.acl.support import serving
 from tests.support.effort import quick_first
 from tests.support.peer import SocketPeer, run_async
+from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
 LEVELS = ["a", "b", "é x", ""]
@@ -41,8 +42,7 @@ def random_rules(chance):
 @asynccontextmanager
 async def mosquitto(folder):
     program = require_tool("mosquitto", install="mosquitto")
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     (folder / "conf").write_text(
         f"listener {port} 127.0.0.1\nallow_anonymous true\nacl_file {folder / 'acl'}\nset_tcp_nodelay true\n"
         f"user {getpass.getuser()}\nmax_inflight_messages 1000\nmax_queued_messages 10000\nlog_type error\n"

@@ -1,7 +1,6 @@
 """A mosquitto bridge with default settings connects to the broker."""
 
 import asyncio
-import socket
 import subprocess
 
 import pytest
@@ -9,6 +8,7 @@ import pytest
 from broker import Broker, HookBase
 from broker.packet.packets import Will
 from tests.support.peer import Peer, memory_broker, run_async
+from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
 CONFIG = """\
@@ -38,8 +38,7 @@ async def test_bridge_forwards_both_ways_without_echo(option, tmp_path):
     async with Broker(listen="tcp://127.0.0.1:0", hooks=[subscribed]) as broker, asyncio.timeout(60):
         states = aiter(broker.subscribe("$SYS/broker/connection/+/state"))
         messages = aiter(broker.subscribe("t"))
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            edge_port = probe.getsockname()[1]
+        edge_port = free_port()
         port = broker.addresses[0].rpartition(":")[2]
         config = tmp_path / "mosquitto.conf"
         config.write_text(CONFIG.format(edge_port=edge_port, port=port) + option)

@@ -17,6 +17,7 @@ from paho.mqtt import publish, subscribe
 
 from broker.message_log.names import closed_segments
 from broker.message_log.segment import open_lines
+from tests.support.ports import free_port
 from tests.system.platforms import pythons
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("platforms")]
@@ -81,12 +82,13 @@ def logged_payloads():
 def test_acknowledged_messages_survive_a_kill(python, compress):
     settings = [f"store.path={STORE}", "store.fsync=always"]
     settings += ["message_log.path=log", "message_log.fsync=ack", f"message_log.compress={compress}"]
-    with daemon(python, *settings) as (process, port):
+    address = f"tcp://127.0.0.1:{free_port()}"
+    with daemon(python, *settings, listen=address) as (process, port):
         publish.single("first", "retained", qos=0, retain=True, hostname="127.0.0.1", port=port)
         subscribe.simple(["first", "jobs"], port=port, **SESSION)
         publish.multiple([("jobs", payload, 1) for payload in PAYLOADS], "127.0.0.1", port)
         process.kill()
-    with daemon(python, *settings, listen=f"tcp://127.0.0.1:{port}") as (process, port):
+    with daemon(python, *settings, listen=address) as (process, port):
         received = subscribe.simple("jobs", msg_count=len(PAYLOADS), port=port, **SESSION)
         assert [message.payload for message in received] == PAYLOADS
         assert subscribe.simple("first", hostname="127.0.0.1", port=port).payload == b"retained"
