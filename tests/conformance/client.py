@@ -21,7 +21,7 @@ from tests.conformance.transports import Tcp, WebSocket
 from tests.conformance.wire import Packet, PropertySpec, Will
 
 TIMEOUT = 10.0  # seconds that a packet may take: much, for the machine may be busy
-CLOSE_WITHIN = 1.0  # seconds that a close may take
+CLOSE_WITHIN = 1.0  # seconds that a close may take on the clock of the broker's loop
 ACCEPTED = (0x00, 0x10)  # Reason Codes of a PUBLISH that was taken
 UNSET: Any = object()
 
@@ -240,9 +240,9 @@ class Raw:
             check_field(packet, name, wanted)
         return packet
 
-    def expect_close(self, *codes: int | None, timeout: float = CLOSE_WITHIN, skip: Iterable[str] = (),
+    def expect_close(self, *codes: int | None, timeout: float = TIMEOUT, skip: Iterable[str] = (),
                      **fields: Any) -> Packet | None:  # fmt: skip
-        """The server closes within *timeout*, and says no more than it should before.
+        """The server closes within `CLOSE_WITHIN`, and says no more than it should before.
 
         5.0: the one packet before the end is DISCONNECT (CONNACK if none was accepted) with one of
         *codes* and *fields*; None among them allows silence, no codes at all demand it.
@@ -250,8 +250,8 @@ class Raw:
         *skip* names packet types that may come before. Returns when the server has done what goes with the
         end at once: a will without a delay is published.
         """
-        deadline, found = time.monotonic() + timeout, self._until_end(timeout)
-        assert time.monotonic() <= deadline + 0.5, f"the close took longer than {timeout} s"
+        with self.transport.time_limit(CLOSE_WITHIN):
+            found = self._until_end(timeout)
         if self._settle is not None:
             self._settle()
         found = [packet for packet in found if packet.name not in skip]

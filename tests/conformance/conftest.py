@@ -13,6 +13,7 @@ from tests.conformance.certificates import Authority
 from tests.conformance.hooks import EnhancedAuth
 from tests.conformance.server import LoopThread, Server, configure
 from tests.conformance.transports import TRANSPORTS, seeded
+from tests.support.steady_loop import SteadyLoop
 
 Serve = Callable[..., Server]
 
@@ -62,7 +63,7 @@ def transport(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def loop_thread() -> Iterator[LoopThread]:
-    thread = LoopThread()
+    thread = LoopThread(SteadyLoop)
     yield thread
     thread.stop()
 

@@ -39,8 +39,8 @@ SECTIONS = {"limits": Limits, "capacity": Capacity, "protocol": Protocol, "webso
 class LoopThread:
     """One event loop in one daemon thread, for the brokers of one test."""
 
-    def __init__(self) -> None:
-        self.loop = asyncio.new_event_loop()
+    def __init__(self, new_loop: Callable[[], Any] = asyncio.new_event_loop) -> None:
+        self.loop = new_loop()
         self.errors: list[str] = []
         self.loop.set_exception_handler(self._failed)
         self.thread = threading.Thread(target=self._serve, name="broker loop", daemon=True)
@@ -149,6 +149,10 @@ class Server:
             await self.broker.sweep()
             await _turns(10)
 
+    def time_limit(self, seconds: float) -> contextlib.AbstractContextManager[None]:
+        """Lets the loop's timers advance by at most *seconds* during the block."""
+        return self._thread.loop.time_limit(seconds)
+
     def settle(self) -> None:
         """Lets the loop run until everything that is ready has been done."""
         self.run(_turns(50))
@@ -171,6 +175,7 @@ class Server:
         kind: type[Tcp] = TRANSPORTS.get(transport or self.transport, Tcp)
         stream = kind(address or self.address(transport), rng=self.rng, context=context, **kwargs)
         client = Raw(stream, version, self._gone, self.settle)
+        stream.time_limit = self.time_limit
         self.clients.append(client)
         return client
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import socket
-import time
 
 import pytest
 
 from tests.conformance import wire
-from tests.conformance.client import Raw
+from tests.conformance.client import TIMEOUT, Raw
 from tests.conformance.conftest import Serve
 from tests.conformance.hooks import EnhancedAuth, Failing, Policy
 from tests.conformance.marks import either_version
@@ -177,13 +176,12 @@ def test_b01__disconnect_that_does_not_leave(server: Server) -> None:
     """A client that reads nothing does not hold its socket for longer than a second."""
     client, _ = flooded(server)
     link = server.broker.clients["c"]
-    started = time.monotonic()
     client.send(wire.packet(0x00))
-    server.wait_until(lambda: "c" not in server.broker.clients, "the end of c")
-    server.run(link.wait_closed(), timeout=3)
-    assert time.monotonic() - started < 1.5
+    with server.time_limit(1.5):
+        server.run(link.wait_closed())
+    assert "c" not in server.broker.clients
     received = b""
-    while chunk := client.transport.recv(1.0):
+    while chunk := client.transport.recv(TIMEOUT):
         received += chunk
     assert received.startswith(b"\x30") and not received.endswith(b"Malformed packet")
 

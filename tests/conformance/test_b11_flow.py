@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conformance import wire
-from tests.conformance.client import Raw
+from tests.conformance.client import TIMEOUT, Raw
 from tests.conformance.codes import QUOTA_EXCEEDED
 from tests.conformance.conftest import Serve
 from tests.conformance.deliveries import BIG, identifier, numbers, publish_numbers, slow_reader
@@ -234,7 +234,7 @@ def test_b11__a_socket_that_takes_nothing_is_closed(serve: Serve) -> None:
 
 def read_to_the_end(client: Raw) -> bytes:
     found = b""
-    while chunk := client.transport.recv(1.0):
+    while chunk := client.transport.recv(TIMEOUT):
         found += chunk
     return found
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import time
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -13,6 +12,7 @@ from broker.hook.base import ClientInfo, HookBase
 from tests.conformance import wire
 from tests.conformance.conftest import Serve
 from tests.conformance.server import Server
+from tests.support.ports import free_port
 
 
 @pytest.mark.parametrize("code", [None, 0x00, 0x04, *range(0x80, 0x84), 0x90, *range(0x93, 0x9A)])
@@ -87,16 +87,16 @@ async def publish_and_stop(server: Server) -> None:
 
 
 def test_b25__shutdown(serve: Serve) -> None:
-    server = serve(hooks=[wills := Wills()], grace_time=0.05)
+    listen = (f"tcp://127.0.0.1:{free_port()}", f"ws://127.0.0.1:{free_port()}/mqtt")
+    server = serve(hooks=[wills := Wills()], grace_time=0.05, listen=listen)
     short = server.connect("a", will=wire.will("w", b"at once"))
     short.subscribe("t", qos=1)
     long = server.connect("b", session_expiry_interval=60,
                           will=wire.will("w", b"delayed", will_delay_interval=30))  # fmt: skip
     old, silent = server.connect("c", 4), server.client()
     url = urlsplit(server.address())
-    start = time.monotonic()
-    server.run(publish_and_stop(server))  # nobody closes his side: the grace time is the bound
-    assert time.monotonic() - start < 1
+    with server.time_limit(1):
+        server.run(publish_and_stop(server))  # nobody closes his side: the grace time is the bound
     short.expect("PUBLISH", topic_name="t", payload="last")
     short.expect_close(0x8B)
     long.expect_close(0x8B)

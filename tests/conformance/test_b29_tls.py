@@ -16,7 +16,7 @@ from broker.hook.base import ClientInfo, HookBase
 from broker.transport.address import parse_address
 from tests.conformance import wire
 from tests.conformance.certificates import Authority
-from tests.conformance.client import Raw
+from tests.conformance.client import TIMEOUT, Raw
 from tests.conformance.conftest import Serve
 from tests.conformance.server import Server
 
@@ -54,7 +54,7 @@ def leave_tls(client: Raw, way: str) -> None:
     sock = client.transport.sock
     assert isinstance(sock, ssl.SSLSocket)
     if way == "close_notify":
-        sock.settimeout(1)
+        sock.settimeout(TIMEOUT)
         sock.unwrap().close()
         client.closed = True
     elif way == "alert":
@@ -119,7 +119,7 @@ def test_b29__required_certificate(serve: Serve, authority: Authority, shown: st
     try:
         client = tls_client(server, context)
         client.send(wire.connect("c"))
-        got = client.transport.recv(1.0)
+        got = client.transport.recv(TIMEOUT)
     except ssl.SSLError:
         got = b""
     assert got == b""
@@ -132,13 +132,13 @@ def test_b29__handshake_timeout(serve: Serve, authority: Authority) -> None:
     """Those who say nothing hold up nobody, and are closed without a word of MQTT."""
     server = serve(authority.config("tls", "tcp", handshake_timeout=0.3))
     port, context = int(server.address("tls").rpartition(":")[2]), authority.client_side()
-    silent = [socket.create_connection(("127.0.0.1", port)) for _ in range(20)]
-    silent[0].sendall(b"\x16\x03\x01")  # the beginning of a record
-    start = time.monotonic()
-    tls_client(server, context).connect("c")
-    assert time.monotonic() - start < 0.3
-    for sock in silent:
-        sock.settimeout(2)
-        with sock:
-            assert sock.recv(1000) == b""
+    with server.time_limit(0):  # no handshake can time out yet
+        silent = [socket.create_connection(("127.0.0.1", port), TIMEOUT) for _ in range(20)]
+        silent[0].sendall(b"\x16\x03\x01")  # the beginning of a record
+        tls_client(server, context).connect("c")
+        start = time.monotonic()
+    with server.time_limit(2):
+        for sock in silent:
+            with sock:
+                assert sock.recv(1000) == b""
     assert time.monotonic() - start > 0.2

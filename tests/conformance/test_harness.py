@@ -205,7 +205,7 @@ def test_the_inspector_looks_at_the_whole_connection(script: Script, raw: str) -
     )
     with pytest.raises(AssertionError) as caught:
         for _ in range(3):
-            client.recv(0.3)
+            client.recv()
     assert "nothing came" not in str(caught.value) and "server closed" not in str(caught.value)
     client.close()
 

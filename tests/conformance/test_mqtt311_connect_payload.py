@@ -183,7 +183,8 @@ def test_mqtt311_3_1_4_3__takeover(server: Server, clean: bool) -> None:
 def test_mqtt311_3_1_4_4__connack(server: Server) -> None:
     client = server.client(4)
     client.send(connect())
-    found = client.recv(timeout=1)
+    with server.time_limit(1):
+        found = client.recv()
     assert found.raw == SERVED
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conformance import wire
+from tests.conformance.client import TIMEOUT
 from tests.conformance.connects_311 import WILL
 from tests.conformance.server import Server
 from tests.conformance.transports import BINARY, CONTINUATION, PING, TEXT
@@ -39,7 +40,7 @@ def test_mqtt311_6_0_0_1__server_sends_binary(server: Server) -> None:
     stream.send_frame(BINARY, wire.publish("t", b"x" * 70_000, qos=1, packet_id=2, version=4))
     received = b""
     while len(received) < 4 + 5 + 2 + 4 + 70_000:
-        frame = stream.recv_frame(2.0)
+        frame = stream.recv_frame(TIMEOUT)
         assert frame is not None and frame[0] in (BINARY, CONTINUATION)
         received += frame[1]
     assert received.startswith(bytes.fromhex("20 02 00 00 90 03 00 01 01 D0 00"))

@@ -231,7 +231,8 @@ def test_mqtt5_3_1_4_5__an_accepted_connect_is_answered(server: Server) -> None:
     for raw in (wire.connect(""), bytes.fromhex("10 0E 00 04 4D 51 54 54 05 00 00 00 00 00 01 63")):
         client = server.client()
         client.send(raw)
-        connack = client.expect("CONNACK", timeout=1.0, reason_code=0)
+        with server.time_limit(1):
+            connack = client.expect("CONNACK", reason_code=0)
         assert connack.raw[0] == 0x20 and connack.raw[2:4] == b"\x00\x00"
 
 

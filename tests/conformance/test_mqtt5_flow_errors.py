@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.conformance import wire
-from tests.conformance.client import Raw
+from tests.conformance.client import TIMEOUT, Raw
 from tests.conformance.codes import MALFORMED, PROTOCOL_ERROR
 from tests.conformance.conftest import Serve
 from tests.conformance.deliveries import identifier, publish_numbers
@@ -323,8 +323,8 @@ def unread(server: Server) -> Raw:
     return client
 
 
-def reset_after(sock: Any, timeout: float) -> float:
-    """Seconds until the peer has closed, though nothing is read; AssertionError after *timeout*."""
+def expect_reset(sock: Any, timeout: float) -> None:
+    """Waits until the peer has closed, though nothing is read; AssertionError after *timeout*."""
     start, poll = time.monotonic(), select.poll()
     poll.register(sock, 0)  # errors and hang-ups alone
     while time.monotonic() - start < timeout:
@@ -336,7 +336,6 @@ def reset_after(sock: Any, timeout: float) -> float:
             break
     else:
         raise AssertionError(f"the peer has not closed within {timeout} s")
-    return time.monotonic() - start
 
 
 @pytest.mark.tcp_only("it looks at the socket itself, and waits for the linger time of a second")
@@ -346,7 +345,8 @@ def test_mqtt5_4_13_2_1__closes_a_client_that_does_not_read(server: Server) -> N
     client.send(bytes.fromhex("C1 00"))
     watcher.expect("PUBLISH", topic_name="w", payload="will")  # the end does not wait for the socket
     assert isinstance(client.transport, Tcp)
-    assert reset_after(client.transport.sock, timeout=2.0) < 1.5
+    with server.time_limit(1.5):
+        expect_reset(client.transport.sock, TIMEOUT)
     client.closed = True
     watcher.expect_nothing()
 

@@ -8,6 +8,7 @@ had to say before is still to be read, and that is what a test looks at.
 from __future__ import annotations
 
 import base64
+import contextlib
 import hashlib
 import os
 import random
@@ -15,6 +16,7 @@ import socket
 import ssl
 import struct
 import time
+from typing import Any
 from urllib.parse import urlsplit
 
 BYTEWISE_LIMIT = 2048  # bytes of one send that go out singly; the rest goes in pieces of up to 999
@@ -24,6 +26,8 @@ class Tcp:
     """A plain socket, or TLS over it with *context*; `tcp://`, `tls://` and `unix:` addresses."""
 
     name = "tcp"
+
+    time_limit: Any = contextlib.nullcontext  # `Server.time_limit`, if the test has the clock of the broker
 
     def __init__(self, address: str, *, rng: random.Random | None = None, timeout: float = 10.0,
                  context: ssl.SSLContext | None = None) -> None:  # fmt: skip

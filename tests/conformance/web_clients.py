@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.conformance import wire
-from tests.conformance.client import Raw
+from tests.conformance.client import CLOSE_WITHIN, TIMEOUT, Raw
 from tests.conformance.server import Server
 from tests.conformance.transports import BINARY, CLOSE, PONG, WebSocket
 
@@ -34,22 +34,23 @@ def in_binary(client: Raw, *payloads: bytes) -> None:
     send_frames(client, *((BINARY, payload, True) for payload in payloads))
 
 
-def next_frame(websocket: WebSocket, timeout: float = 1.0) -> tuple[int, bytes] | None:
+def next_frame(websocket: WebSocket) -> tuple[int, bytes] | None:
     """The next frame, but for answers to the Pings that `WebSocket.send` strews in."""
-    while (found := websocket.recv_frame(timeout)) is not None:
-        if found[0] != PONG or found[1] not in websocket.pings:
-            return found
-        websocket.pings.remove(found[1])
+    with websocket.time_limit(CLOSE_WITHIN):
+        while (found := websocket.recv_frame(TIMEOUT)) is not None:
+            if found[0] != PONG or found[1] not in websocket.pings:
+                return found
+            websocket.pings.remove(found[1])
     return None
 
 
-def expect_web_close(websocket: WebSocket, code: int, timeout: float = 1.0) -> None:
+def expect_web_close(websocket: WebSocket, code: int) -> None:
     """A Close frame with *code* is the very next frame; then, once answered, the end of TCP."""
-    found = next_frame(websocket, timeout)
+    found = next_frame(websocket)
     assert found is not None and found[0] == CLOSE, f"expected a Close frame, got {found}"
     assert int.from_bytes(found[1][:2], "big") == code, f"expected {code}, got {found[1]!r}"
     websocket.send_frame(CLOSE, found[1][:2])
-    assert next_frame(websocket, timeout) is None
+    assert next_frame(websocket) is None
 
 
 def data_frames(websocket: WebSocket) -> list[tuple[int, bytes]]:

@@ -25,8 +25,8 @@ from tests.support.ports import free_port
 both_forms = pytest.mark.parametrize(
     "open_",
     [
-        lambda *address: open_socket_blocking(*address, 0.6),
-        lambda *address: asyncio.run(asyncio.wait_for(open_socket(*address), 0.6)),
+        lambda *address, seconds=30: open_socket_blocking(*address, seconds),
+        lambda *address, seconds=30: asyncio.run(asyncio.wait_for(open_socket(*address), seconds)),
     ],
     ids=["blocking", "asyncio"],
 )
@@ -37,7 +37,7 @@ def test_errors_name_the_cause(open_, silent_address):
     with pytest.raises(ConnectionRefusedError):
         open_("127.0.0.1", free_port())
     with pytest.raises(TimeoutError):
-        open_(*silent_address)
+        open_(*silent_address, seconds=0.6)
     with pytest.raises(socket.gaierror, match="the host name is invalid"):
         open_("a..b", 1)
 

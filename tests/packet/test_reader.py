@@ -255,11 +255,11 @@ def test_partial() -> None:
 def test_a_large_packet_costs_linear_time(chunk: int) -> None:
     publish = Publish("a", bytes(range(256)) * 4096)
     raw, reader, packets = encode(publish, V5), connected(), []
-    started = time.perf_counter()
+    started = time.thread_time()
     for at in range(0, len(raw), chunk):
         packets += reader.feed(raw[at : at + chunk])
     # Copying all that is held at every chunk would move 500 GB at one byte a chunk.
-    assert time.perf_counter() - started < 20
+    assert time.thread_time() - started < 20
     assert packets == [publish]
 
 

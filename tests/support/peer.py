@@ -36,6 +36,7 @@ from broker.runtime.store_time import NOTE_KEY
 from broker.runtime.timing import monotonic, sleep
 from broker.transport.base import Connection
 from broker.transport.memory import MemoryConnection, MemoryListener
+from tests.support.steady_loop import SteadyLoop
 
 P = TypeVar("P", bound=Packet)
 WAIT = 5.0  # seconds until a test that waits in vain fails
@@ -53,11 +54,12 @@ class Clock:
 
 
 def run_async(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """A test that is a coroutine, run in a loop of its own."""
+    """A test that is a coroutine, run in a `SteadyLoop` of its own."""
 
     @functools.wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:
-        asyncio.run(test(*args, **kwargs))
+        with asyncio.Runner(loop_factory=SteadyLoop) as runner:
+            runner.run(test(*args, **kwargs))
 
     return run
 

@@ -11,6 +11,7 @@ import pytest
 
 from broker import Capacity
 from broker.transport.loop import new_event_loop
+from tests.support.steady_loop import SteadyLoop
 from tests.transport import sockets
 
 try:
@@ -18,7 +19,7 @@ try:
 except ImportError:
     uvloop = None
 
-LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {"asyncio": asyncio.new_event_loop}
+LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {"asyncio": SteadyLoop}
 LOOPS["daemon"] = partial(new_event_loop, Capacity().wakeup_interval)
 if uvloop is not None:
     LOOPS["uvloop"] = uvloop.new_event_loop

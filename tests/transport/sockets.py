@@ -15,6 +15,7 @@ from broker.transport.address import parse_address
 from broker.transport.base import Connection, Listener, TransportOptions
 from broker.transport.listen import listen
 from broker.transport.websocket import Handler
+from tests.support.steady_loop import SteadyLoop
 
 PATIENCE = 20.0  # seconds, for what must happen
 FOREVER = 100.0  # seconds, a linger time that no test can wait for
@@ -22,7 +23,7 @@ ABSENCE = 0.1  # seconds, for what must not
 
 
 engine = "auto"  # of the listeners
-new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
+new_loop: Callable[[], asyncio.AbstractEventLoop] = SteadyLoop
 
 
 def run(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:

@@ -91,7 +91,7 @@ async def test_a_half_open_connection_is_taken_over(kind: str, version: int, tmp
 async def test_acknowledgements_to_a_publisher_are_lost(kind: str, version: int, tmp_path: Path) -> None:
     """It sends all again: QoS 1 may come twice, QoS 2 does not."""
     async with net(kind, tmp_path / STORE) as here:
-        await watcher_of(here, "t/#")
+        watcher = await watcher_of(here, "t/#")
         peer = here.peer("peer", version)
         await peer.connect()
         peer.publish("t/before", 2)
@@ -99,7 +99,10 @@ async def test_acknowledgements_to_a_publisher_are_lost(kind: str, version: int,
         here.wire.lose("from_broker")
         for qos in (1, 2, 1, 2):
             peer.publish("t/x", qos)
-        await asyncio.sleep(0.3)
+        await watcher.until(
+            lambda: any(each.tag.number == 3 for each in here.arrived("watcher")), "the last message of QoS 1"
+        )
+        await asyncio.sleep(0.3)  # for acknowledgements, which must not arrive
         assert len(peer.unfinished) == 4
         await peer.drop()
         await here.mended()
