@@ -10,13 +10,6 @@ from broker import Broker, RemoteBroker
 ANY_PORT = "tcp://127.0.0.1:0"
 
 
-async def until(condition, seconds=30):
-    async with asyncio.timeout(seconds):
-        while not (result := condition()):
-            await asyncio.sleep(0.005)
-    return result
-
-
 def device(broker, protocol=aiomqtt.ProtocolVersion.V5, **options):
     port = int(broker.addresses[0].rpartition(":")[2])
     return aiomqtt.Client("127.0.0.1", port, protocol=protocol, **{"timeout": 30, **options})

@@ -25,9 +25,10 @@ from broker.errors import MqttError
 from broker.packet.packets import Pingreq, Puback, Publish, Suback, Subscribe, SubscribeRequest
 from broker.queues.handler_names import SHARED, handler_filter, handler_log_name
 from broker.runtime.backoff import Backoff
-from tests.app.support import ANY_PORT, application, device, start_application, until
+from tests.app.support import ANY_PORT, application, device, start_application
 from tests.support.peer import Peer, memory_broker, run_async, settle
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 FORMS = pytest.mark.parametrize("form", ["embedded", "remote"])
 NO_SWEEPS = Config(capacity=Capacity(sweep_interval=0))

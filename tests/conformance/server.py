@@ -10,7 +10,6 @@ import logging
 import random
 import ssl
 import threading
-import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, TypeVar
 
@@ -21,6 +20,7 @@ from tests.conformance import wire
 from tests.conformance.client import Raw
 from tests.conformance.hooks import Gate, Recorder
 from tests.conformance.transports import TRANSPORTS, Tcp
+from tests.support.waiting import until
 
 T = TypeVar("T")
 Codes = int | tuple[int | None, ...]
@@ -159,7 +159,7 @@ class Server:
 
     def wait_until(self, condition: Callable[[], object], what: str = "", timeout: float = 10.0) -> None:
         """Waits in real time until *condition*, called in the broker's loop, holds."""
-        self.run(_wait_until(condition, what, timeout), timeout + 2)
+        self.run(until(condition, what, timeout), timeout + 2)
 
     # ---- clients
 
@@ -323,10 +323,3 @@ def _noted(chunks: Sequence[bytes]) -> Iterator[None]:
 async def _turns(count: int) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
-
-
-async def _wait_until(condition: Callable[[], object], what: str, timeout: float) -> None:
-    deadline = time.monotonic() + timeout
-    while not condition():
-        assert time.monotonic() < deadline, f"did not happen within {timeout} s: {what}"
-        await asyncio.sleep(0.002)

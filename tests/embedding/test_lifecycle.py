@@ -41,7 +41,8 @@ from tests.support.broker_scenes import (
 )
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 from tests.support.ports import free_port
-from tests.support.wire import Wire, turns, until
+from tests.support.waiting import until
+from tests.support.wire import Wire, turns
 
 # ---- start and stop
 
@@ -91,7 +92,7 @@ async def test_serve_starts_and_request_stop_ends_it() -> None:
     broker = memory_broker(config())
     broker.request_stop()  # before there is anything to stop
     serving = asyncio.create_task(broker.serve())
-    await until(lambda: broker.addresses)
+    await until(lambda: broker.addresses, interval=0)
     await turns()
     assert not serving.done()
     broker.request_stop()
@@ -114,7 +115,7 @@ async def test_serve_inside_the_block() -> None:
 async def test_cancelling_serve_is_a_clean_stop(version: Version) -> None:
     broker = memory_broker(config())
     serving = asyncio.create_task(broker.serve())
-    await until(lambda: broker.addresses)
+    await until(lambda: broker.addresses, interval=0)
     peer = Peer(broker, version)
     await peer.connect("c")
     serving.cancel()
@@ -142,7 +143,7 @@ async def test_cancelled_while_it_starts() -> None:
 async def test_cancelled_twice_it_waits_for_nobody() -> None:
     broker = memory_broker(config(grace_time=60))
     serving = asyncio.create_task(broker.serve())
-    await until(lambda: broker.addresses)
+    await until(lambda: broker.addresses, interval=0)
     peer = await sleeper(broker)
     serving.cancel()
     await turns(20)
@@ -153,7 +154,7 @@ async def test_cancelled_twice_it_waits_for_nobody() -> None:
     with pytest.raises(ConnectionResetError):
         while await peer.recv():
             pass
-    await until(lambda: not others())
+    await until(lambda: not others(), interval=0)
 
 
 class Stopped(HookBase):
@@ -189,7 +190,7 @@ async def test_who_came_in_while_the_start_failed_is_let_go() -> None:
         listen = ["memory:", f"tcp://127.0.0.1:{taken.getsockname()[1]}"]
         broker = Broker(config(), listen=listen)
         starting = asyncio.create_task(broker.start())
-        await until(lambda: broker.listeners)
+        await until(lambda: broker.listeners, interval=0)
         early = Peer(broker)
         early.send(Connect("early"))
         with pytest.raises(OSError, match="cannot listen"):
@@ -331,7 +332,7 @@ def test_nothing_of_a_client_stays(name: str) -> None:
                 await peer.subscribe("t/#", "$share/g/u", qos=2)
                 await broker.publish("t/1", b"x", qos=2)
                 await WAYS_TO_LEAVE[name](broker, peer)
-                await until(lambda: not broker._mqtt_server)
+                await until(lambda: not broker._mqtt_server, interval=0)
                 assert await broker.delete_session("c") is (name != "is_taken_over")
             await turns()
             assert not others(), "no task is left"

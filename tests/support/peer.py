@@ -33,10 +33,11 @@ from broker.packet.packets import (
 )
 from broker.packet.reader import PacketReader
 from broker.runtime.store_time import NOTE_KEY
-from broker.runtime.timing import monotonic, sleep
+from broker.runtime.timing import monotonic
 from broker.transport.base import Connection
 from broker.transport.memory import MemoryConnection, MemoryListener
 from tests.support.steady_loop import SteadyLoop
+from tests.support.waiting import until
 
 P = TypeVar("P", bound=Packet)
 WAIT = 5.0  # seconds until a test that waits in vain fails
@@ -189,11 +190,7 @@ class SocketPeer(Peer):
 
 async def settle(broker: Broker, client_id: str) -> None:
     """Wait until *broker* has let *client_id* go."""
-    for _ in range(10_000):
-        if client_id not in broker.clients:
-            return
-        await sleep(0)
-    raise AssertionError(f"{client_id} is still connected")
+    await until(lambda: client_id not in broker.clients, f"{client_id} is still connected", interval=0)
 
 
 def message_bytes(broker: Broker) -> int:

@@ -128,15 +128,6 @@ async def turns(count: int = 5) -> None:
         await asyncio.sleep(0)
 
 
-async def until(condition: Callable[[], object], what: str = "") -> None:
-    """Let the loop go round until *condition* holds; it may take real I/O, but no time."""
-    for _ in range(20_000):
-        if condition():
-            return
-        await asyncio.sleep(0)
-    raise AssertionError(what or "it never happens")
-
-
 def counted_slices(steps: int) -> AbstractContextManager[object]:
     """Make a slice of bulk work end after *steps*, however fast or busy the machine is."""
     ticks = itertools.count(1)
