@@ -1,25 +1,40 @@
 """Random publishes, outages, bad and hanging messages, restarts and deploys.
 
 Nothing is lost, each device stays in order, and the devices without a hanging call make progress.
+A fixed tour comes first, because the states that random steps meet depend on timing.
 """
 
 import asyncio
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 import pytest
 
 from broker import Broker, Capacity, Config, Message, Reject, RemoteBroker, Router, Unavailable
 from broker.app import remote, schedule
+from broker.app.application import DEFAULT_ATTEMPTS
 from broker.queues import handler_consumer
 from broker.runtime.backoff import Backoff
 from tests.app.support import ANY_PORT
 from tests.support.peer import run_async
+from tests.support.states import States
 from tests.support.waiting import until
 
 DEVICES = "abcde"
 TOPICS = ["site/{device}/+", "site/{device}/#", "+/{device}/+"]
 BAD = {"fails": "KeyError", "rejected": "Reject", "malformed": "invalid message"}
+OUTAGES = [ConnectionError, Unavailable]
+LANE_PLACES = 4
+STATES = [  # to meet with single messages, and again with batches
+    *(f"{error.__name__} outlasts the attempts" for error in OUTAGES),
+    *(f"dead letter: {kind}" for kind in BAD),
+    "success during an outage",
+    "restart during an outage",
+    "restart during a hanging call",
+    "progress beside a full, hanging lane",
+    "new topic with a backlog",
+    "new name with a backlog",
+]
 
 
 class Machine:
@@ -36,20 +51,33 @@ class Machine:
         self.stored = defaultdict(dict)
         self.identities = defaultdict(set)
         self.hanging = {}  # by device: the number of the message, and the event that ends its call
+        self.hanging_calls = 0
+        self.outage_calls = Counter()  # by message: its failed calls without others, since the latest start
+        self.states = States()
 
     async def insert(self, rows):
         for device, number, message in rows:
             self.identities[number].add((message.id, message.received_at))
             if device in self.hanging and self.hanging[device][0] == number:
-                await self.hanging[device][1].wait()
+                self.hanging_calls += 1
+                try:
+                    await self.hanging[device][1].wait()
+                finally:
+                    self.hanging_calls -= 1
         await asyncio.sleep(0)
         if self.outage and any(device != "a" for device, _, _ in rows):  # that one needs no database
+            first = rows[0][1]
+            self.outage_calls[first] += len(rows) == 1
+            has_outlasted = self.outage_calls[first] > DEFAULT_ATTEMPTS
+            self.states.meet(f"{self.outage.__name__} outlasts the attempts", has_outlasted)
             raise self.outage("the database is down")
         for _, number, _ in rows:
             if self.kinds[number] in BAD:
+                self.states.meet("bad message in a batch", len(rows) > 1)
                 raise {"fails": KeyError, "rejected": Reject}[self.kinds[number]](number)
         for device, number, _ in rows:
             self.stored[device][number] = None
+        self.states.meet("success during an outage", self.outage)
 
     async def start(self):
         async def one(device: str, number: int, message: Message):
@@ -58,6 +86,7 @@ class Machine:
         async def many(device: list[str], numbers: list[int], messages: list[Message]):
             await self.insert(list(zip(device, numbers, messages, strict=True)))
 
+        self.outage_calls.clear()
         router = Router()
         on = router.on(self.topic, name=self.name, order_by="device", batch=3 if self.is_batched else None)
         on(many if self.is_batched else one)
@@ -79,6 +108,14 @@ class Machine:
         [name] = [each for each in names if f"/{self.name}/" in each]
         return name
 
+    async def dead_letters(self):
+        """Return the errors by the number of the message."""
+        letters = await self.broker.queues.dead_letters(await self.queue(), limit=10_000)
+        return {int(each.message.text.rstrip("?")): each.error for each in letters}
+
+    def backlog(self, devices=DEVICES):
+        return sum(len(self.expected[device]) - len(self.stored[device]) for device in devices)
+
     def send(self, device, kind, qos=1):
         number = len(self.kinds)
         self.kinds.append(kind)
@@ -96,10 +133,10 @@ class Machine:
         await asyncio.gather(*[self.send(self.dice.choice(devices), kind, qos) for kind in kinds])
 
     async def toggle_outage(self):
-        self.outage = None if self.outage else self.dice.choice([ConnectionError, Unavailable])
+        self.outage = None if self.outage else self.dice.choice(OUTAGES)
 
-    async def toggle_hanging(self):
-        device = self.dice.choice(DEVICES[-2:])
+    async def toggle_hanging(self, device=None):
+        device = device or self.dice.choice(DEVICES[-2:])
         if device in self.hanging:
             self.hanging.pop(device)[1].set()
         else:
@@ -107,12 +144,18 @@ class Machine:
             await self.send(device, "good")
 
     async def restart(self):
+        self.states.meet("restart during an outage", self.outage and self.outage_calls)
+        self.states.meet("restart during a hanging call", self.hanging_calls)
         await self.stop()
         await self.start()
 
     async def deploy(self):
-        self.topic = self.dice.choice(TOPICS)
         self.is_batched = self.dice.random() < 0.4
+        await self.change_topic(self.dice.choice(TOPICS))
+
+    async def change_topic(self, topic):
+        self.states.meet("new topic with a backlog", topic != self.topic and self.backlog())
+        self.topic = topic
         await self.restart()
 
     async def rename(self):
@@ -120,14 +163,63 @@ class Machine:
         self.name += "x"
         await self.restart()
         if await self.broker.queues.describe(old):
+            self.states.meet("new name with a backlog", self.backlog())
             await self.broker.queues.move_backlog(old, await self.queue())
 
     async def check_progress(self):
         if self.outage or (self.is_batched and self.hanging):  # a batch that hangs has other devices in it
             await asyncio.sleep(0.03)
             return
-        for device in set(DEVICES).difference(self.hanging):
-            await until(lambda device=device: len(self.stored[device]) == len(self.expected[device]))
+        await self.wait_for_healthy_devices()
+
+    async def wait_for_healthy_devices(self):
+        await until(lambda: not self.backlog(set(DEVICES).difference(self.hanging)))
+        is_full = self.backlog(self.hanging) > 2 * LANE_PLACES  # batches get more places
+        self.states.meet("progress beside a full, hanging lane", self.hanging_calls and is_full)
+
+    # ---- the tour
+
+    async def take_tour(self, is_batched):
+        self.is_batched = is_batched
+        await self.restart()
+        self.states.clear()
+        first = len(self.kinds)
+        for error in OUTAGES:
+            await self.outlast_attempts(error)
+        await self.deploy_with_backlog()
+        for number in await self.dead_letters():
+            self.states.meet(f"dead letter: {self.kinds[number]}", number >= first)
+        self.states.require(*STATES)
+        if is_batched:
+            self.states.require("bad message in a batch")
+
+    async def outlast_attempts(self, error):
+        """Keep up an outage until a message has failed more often than a bad message may."""
+        self.outage = error
+        first = len(self.kinds)
+        await asyncio.gather(*[self.send("b", kind) for kind in ["good", *BAD, "good"]])
+        last = len(self.kinds) - 1
+        await until(lambda: self.outage_calls[first] > DEFAULT_ATTEMPTS or self.outage_calls[last])
+        assert not self.outage_calls[last], "the outage has used up the attempts of a message"
+        if error is Unavailable:  # it stops all devices
+            await self.restart()
+        else:
+            await self.send("a", "good")
+            await until(lambda: not self.backlog("a"))
+        self.outage = None
+        await self.check_progress()
+        self.check_order()
+
+    async def deploy_with_backlog(self):
+        await self.toggle_hanging("e")
+        await until(lambda: self.hanging_calls)
+        await asyncio.gather(*[self.send(device, "good") for device in "e" * 3 * LANE_PLACES + DEVICES])
+        await self.wait_for_healthy_devices()
+        await self.change_topic(TOPICS[TOPICS.index(self.topic) - 1])
+        await self.rename()
+        await self.toggle_hanging("e")
+        await self.check_progress()
+        self.check_order()
 
     # ---- the invariants
 
@@ -144,8 +236,7 @@ class Machine:
         await self.check_progress()
         await self.restart()
         self.check_order()
-        letters = await self.broker.queues.dead_letters(await self.queue(), limit=10_000)
-        errors = {int(each.message.text.rstrip("?")): each.error for each in letters}
+        errors = await self.dead_letters()
         assert errors.keys() == {number for number, kind in enumerate(self.kinds) if kind in BAD}
         assert all(BAD[self.kinds[number]] in error for number, error in errors.items())
         assert all(len(each) == 1 for each in self.identities.values())
@@ -160,13 +251,15 @@ async def test_nothing_is_lost_order_holds_and_healthy_devices_progress(
 ):
     monkeypatch.setattr(schedule, "RETRY_DELAYS", Backoff(0.001, 0.002))
     monkeypatch.setattr(remote, "GRACE_SECONDS", 0.02)
-    monkeypatch.setattr(handler_consumer, "LANE_PLACES", 4)
+    monkeypatch.setattr(handler_consumer, "LANE_PLACES", LANE_PLACES)
     machine = Machine(seed, is_remote, tmp_path / "db")
     steps = [machine.publish] * 24 + [machine.check_progress] * 10 + [machine.rename]
     steps += [machine.toggle_outage, machine.toggle_hanging, machine.restart, machine.deploy] * 4
     machine.dice.shuffle(steps)
     await machine.start()
     try:
+        await machine.take_tour(is_batched=True)
+        await machine.take_tour(is_batched=False)
         for step in steps:
             await step()
             machine.check_order()

@@ -25,11 +25,16 @@ class Steps:
     def __init__(self, is_holding=True):
         self.is_holding = is_holding
         self.held = []
+        self.only = None  # the name of the only step to hold
 
-    async def hold(self):
-        if self.is_holding:
+    async def hold(self, name):
+        if self.is_holding and self.only in (None, name):
             self.held.append(asyncio.Event())
             await self.held[-1].wait()
+
+    def start_holding(self, only=None):
+        self.is_holding = True
+        self.only = only
 
     def release_one(self, choices):
         if self.held:
@@ -55,11 +60,11 @@ class Observer(HookBase):
 
     async def on_publish(self, client, message):
         if message.payload == b"offline":
-            await self.steps.hold()
+            await self.steps.hold("will")
         return True
 
     async def on_session_ended(self, client_id):
-        await self.steps.hold()
+        await self.steps.hold("session end")
 
     async def on_disconnect(self, client, reason, text):
         self.connected -= 1
@@ -70,11 +75,11 @@ class SlowHook(HookBase):
         self.steps = steps
 
     async def on_connect(self, client, packet):
-        await self.steps.hold()
+        await self.steps.hold("hook")
         return True
 
     async def on_auth(self, client, method, data):
-        await self.steps.hold()
+        await self.steps.hold("exchange")
         return AuthStep(done=True)
 
 
@@ -105,19 +110,19 @@ class Fleet:
                 self.steps.release_one(self.choices)
             await asyncio.sleep(0.005)
 
-    async def connect(self, name):
+    async def connect(self, name, *, may_close=True, may_resume=True):
         """Give up the device's attempt and make another. Half of the old connections stay open."""
         if name in self.newest:
             peer, task = self.newest[name]
             task.cancel()
-            if self.choices.random() < 0.5:
+            if may_close and self.choices.random() < 0.5:
                 peer.drop()
         broker = self.choices.choice(self.brokers)
         peer = await SocketPeer.open(port_of(broker))
         self.peers.append(peer)
         packet = Connect(
             name,
-            clean_start=self.choices.random() < 0.5,
+            clean_start=not may_resume or self.choices.random() < 0.5,
             user_name=name,
             password=self.password(len(self.peers)),
             will=Will(f"status/{name}", b"offline", 1, True),
@@ -137,6 +142,11 @@ class Fleet:
             await peer.publish(f"status/{name}", b"online", 1, retain=True)
         return connack
 
+    async def wait_for_answers(self):
+        """Wait until the brokers have decided on every attempt, and return the latest Reason Code."""
+        await until(lambda: len(self.observer.answers) == len(self.peers), "an attempt has no answer")
+        return self.observer.answers[-1]
+
     async def check(self, had_outage=lambda: False):
         """Release everything. Each newest attempt must be connected, subscribed and marked as online."""
         self.steps.release_all()
@@ -145,7 +155,7 @@ class Fleet:
                 assert had_outage(), connack
                 await asyncio.sleep(0.2)
                 await self.connect(name)
-        await until(lambda: len(self.observer.answers) == len(self.peers), "an attempt has no answer")
+        await self.wait_for_answers()
         await until(lambda: self.observer.connected <= len(self.newest), "a former connection is left")
         for name, (peer, _) in self.newest.items():
             for broker in self.brokers:

@@ -18,9 +18,12 @@ from tests.mqtt.attempts import DEVICES, PASSWORD, Fleet, Observer, SlowHook, St
 from tests.support.effort import quick_first
 from tests.support.held_store import HeldStore
 from tests.support.peer import SocketPeer, run_async
+from tests.support.states import States
 from tests.support.waiting import until
 
 LISTEN = ["tcp://127.0.0.1:0"]
+# Each state has a device of the same name, because a password that was accepted is not hashed again.
+STATES = ["abandoned", "overtaken", "behind-login", "behind-will", "behind-session-end", "behind-commit"]
 UPGRADE = (
     b"GET /mqtt HTTP/1.1\r\nHost: 127.0.0.1\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Key: MDEyMzQ1Njc4OWFiY2RlZg==\r\nSec-WebSocket-Version: 13\r\n"
@@ -31,12 +34,12 @@ UPGRADE = (
 def hold_hashes(steps, folder, monkeypatch):
     """Return the settings of a password file whose hashes wait."""
     path = folder / "passwords"
-    path.write_text("".join(f"{name}:{hash_pbkdf2(PASSWORD, 20_000)}\n" for name in DEVICES))
+    path.write_text("".join(f"{name}:{hash_pbkdf2(PASSWORD, 20_000)}\n" for name in DEVICES + STATES))
     loop = asyncio.get_running_loop()
     compute = hashlib.pbkdf2_hmac
 
     def compute_when_released(*arguments):
-        asyncio.run_coroutine_threadsafe(steps.hold(), loop).result()
+        asyncio.run_coroutine_threadsafe(steps.hold("hash"), loop).result()
         return compute(*arguments)
 
     monkeypatch.setattr(hashlib, "pbkdf2_hmac", compute_when_released)
@@ -48,12 +51,85 @@ async def hold_callbacks(steps, cleanup):
 
     async def answer(reader, writer):
         await reader.readuntil(b"}")
-        await steps.hold()
+        await steps.hold("callback")
         writer.write(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")
         writer.close()
 
     server = await cleanup.enter_async_context(await asyncio.start_server(answer, "127.0.0.1", 0))
     return [f"auth.http.url=http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"]
+
+
+async def close_connection(peer):
+    """Close without DISCONNECT, and let the broker notice."""
+    peer.drop()
+    await peer.gone()
+    for _ in range(10):  # the end of the stream is in the broker's socket already
+        await asyncio.sleep(0.001)
+
+
+class Tour:
+    """Leads a fleet through the states that its random steps meet only with lucky timing."""
+
+    def __init__(self, fleet):
+        self.fleet = fleet
+        self.steps = fleet.steps
+        self.states = States()
+
+    async def take(self, login_step):
+        await self.abandon("abandoned", login_step)
+        # A held hash may occupy the only thread, so a later hash cannot overtake it.
+        await self.overtake("overtaken", "hook" if login_step == "hash" else login_step)
+        await self.follow("behind-login", login_step)
+        for name, step in [("behind-will", "will"), ("behind-session-end", "session end")]:
+            await self.fleet.connect(name)
+            await self.fleet.check()
+            await self.follow(name, step)
+        await self.follow_commit("behind-commit")
+        self.states.require(*STATES)
+
+    async def hold_attempt(self, name, step):
+        self.steps.start_holding(only=step)
+        await self.fleet.connect(name, may_close=False, may_resume=False)
+        await until(lambda: self.steps.held, f"the attempt has not reached the {step}")
+        self.steps.is_holding = False
+
+    def count_waiting(self):
+        return len(self.fleet.peers) - len(self.fleet.observer.answers)
+
+    async def abandon(self, name, step):
+        """Close the connection during *step*. No newer attempt gives the broker another reason to refuse."""
+        await self.hold_attempt(name, step)
+        peer, task = self.fleet.newest.pop(name)
+        task.cancel()
+        self.states.meet(name, self.count_waiting())
+        await close_connection(peer)
+        self.steps.release_all()
+        assert await self.fleet.wait_for_answers() == 0x88, "an abandoned attempt was admitted"
+
+    async def overtake(self, name, step):
+        """Come online while an older attempt, whose connection stays open, waits for *step*."""
+        await self.hold_attempt(name, step)
+        await self.fleet.connect(name, may_close=False)
+        await self.fleet.newest[name][1]
+        self.states.meet(name, self.count_waiting())
+        self.steps.release_all()
+        assert await self.fleet.wait_for_answers() == 0x88, "an overtaken attempt was admitted"
+        await self.fleet.check()
+
+    async def follow(self, name, step):
+        """Connect again while an older attempt waits for *step*."""
+        await self.hold_attempt(name, step)
+        self.states.meet(name, self.count_waiting())
+        await self.fleet.connect(name)
+        await self.fleet.check()
+
+    async def follow_commit(self, name):
+        async with HeldStore(self.fleet.brokers[0]) as store:
+            await self.fleet.connect(name)
+            await self.fleet.wait_for_answers()
+            self.states.meet(name, await store.next_batch() is not None)
+            await self.fleet.connect(name)
+        await self.fleet.check()
 
 
 @pytest.mark.parametrize("seed", quick_first(2, range(30)))
@@ -78,13 +154,16 @@ async def test_newest_attempt_keeps_its_session(step, seed, tmp_path, monkeypatc
 
             @broker.login
             async def log_in():
-                await steps.hold()
+                await steps.hold("login function")
                 return True
 
         await cleanup.enter_async_context(broker)
-        async with HeldStore(broker) as store:
-            fleet = Fleet(seed, [broker], steps, observer, [store.release_commit], **options)
-            cleanup.callback(fleet.close)
+        store = HeldStore(broker)
+        fleet = Fleet(seed, [broker], steps, observer, [store.release_commit], **options)
+        cleanup.callback(fleet.close)
+        await Tour(fleet).take(step)
+        steps.start_holding()
+        async with store:
             await fleet.shuffle()
         await fleet.check()
 
@@ -125,10 +204,7 @@ async def test_abandoned_login_publishes_no_will(transport, has_will, rest, reas
             data = bytes([0x82, 0x80 | len(data), 0, 0, 0, 0]) + data
         peer.send_raw(data)
         await until(lambda: steps.held, "the login has not begun")
-        peer.drop()
-        await peer.gone()
-        for _ in range(10):  # the end of the stream is in the broker's socket already
-            await asyncio.sleep(0.001)
+        await close_connection(peer)
         steps.release_all()
         await until(lambda: observer.answers and not observer.connected, "the connection has not ended")
         assert observer.answers == [reason]

@@ -28,6 +28,7 @@ from broker import AlreadyExists, BackgroundBroker, NotFound
 from broker.auth.hashes import hash_pbkdf2
 from broker.cli.main import main
 from tests.support.effort import case
+from tests.support.states import States
 
 NAMES = ("ann", "bob")
 PASSWORDS = ("one", "two")
@@ -54,6 +55,40 @@ EXTRA_SETTINGS = {
         user_name = "common_name"
     """,
 }
+
+# What a step can do to a login. The first four happen to a client that was connected before the step.
+LOSES_READ = "loses a right to read"
+LOSES_WRITE = "loses a right to write"
+GAINS = "gains a right"
+DISCONNECTED = "is disconnected"
+ADMITTED = "can log in now"
+REFUSED = "can no longer log in"
+
+# A few random steps seldom take a right away. Each row has a step, its arguments, and the states to meet.
+DENY_ANN = {"ann": ("two", ["deny plant/locks"])}
+TOUR = [
+    ("edit_by_hand", ("ann", "one", ["read notes"], False), [LOSES_WRITE, GAINS]),
+    ("edit_by_hand", ("ann", "one", ["deny plant/locks"], False), [LOSES_READ, LOSES_WRITE]),
+    ("set_rules", ("ann", ["read notes", "write notes"], False), [GAINS]),
+    ("set_rules", ("ann", [], True), [LOSES_READ, LOSES_WRITE]),
+    ("import_users", (DENY_ANN, (), ""), []),
+    ("import_users", (DENY_ANN, ("--update", "--check"), ""), []),
+    ("import_users", (DENY_ANN, ("--update",), "a:b,one,,,"), []),
+    ("import_users", (DENY_ANN, ("--update",), ""), [LOSES_READ, LOSES_WRITE]),
+    ("add_user", ("bob", "two", ["read notes"], True), [ADMITTED]),
+    ("set_password", ("bob", "one", False), [DISCONNECTED, ADMITTED]),
+    ("reload", (True,), []),
+    ("ban", ("bob", True), [DISCONNECTED]),
+    ("back_up", (), []),
+    ("delete_user", ("ann", False), [DISCONNECTED]),
+    ("restart", (), []),
+    ("unban", ("bob", False), [ADMITTED]),
+    ("restore", (), [ADMITTED, REFUSED]),
+    ("delete_user", ("ann", True), [DISCONNECTED]),
+    ("add_user", ("ann", "two", [], False), [ADMITTED]),
+    ("edit_by_hand", ("ann", None, [], False), [DISCONNECTED]),
+    ("import_users", (DENY_ANN, (), ""), [ADMITTED]),
+]
 
 names = st.sampled_from(NAMES)
 passwords = st.sampled_from(PASSWORDS)
@@ -156,6 +191,9 @@ class Installation(RuleBasedStateMachine):
         self.model = Model(has_other_login=method != "password")
         self.backups = []
         self.devices = {}  # they stay connected during the next step
+        self.rights = {}  # of each login, after the previous step
+        self.hashes = {}  # of each user, after the previous step
+        self.states = States()
         self.folder = new_path()
         self.folder.mkdir()
         (self.folder / "broker.toml").write_text(SETTINGS + EXTRA_SETTINGS[method])
@@ -169,8 +207,10 @@ class Installation(RuleBasedStateMachine):
         for topic in TOPICS:
             self.broker.publish(topic, "x", qos=1, retain=True)
 
-    def write_files(self):
-        users = (f"{name}:{hash_pbkdf2(text.encode())}\n" for name, text in self.model.passwords.items())
+    def write_files(self, unchanged_users=()):
+        hashes = {name: hash_pbkdf2(text.encode()) for name, text in self.model.passwords.items()}
+        hashes |= {name: self.hashes[name] for name in unchanged_users}  # a new hash disconnects the user
+        users = (f"{name}:{text}\n" for name, text in hashes.items())
         (self.folder / "passwords").write_text("".join(users))
         lines = ["pattern readwrite plant/#"]
         for name, rules in self.model.rules.items():
@@ -258,11 +298,12 @@ class Installation(RuleBasedStateMachine):
 
     @rule(name=names, password=st.none() | passwords, rules=rule_sets, restarts=st.booleans())
     def edit_by_hand(self, name, password, rules, restarts):
+        before = dict(self.model.passwords)
         self.model.rules[name] = set(rules)
         self.model.passwords.pop(name, None)
         if password:
             self.model.passwords[name] = password
-        self.write_files()
+        self.write_files([user for user, text in self.model.passwords.items() if before.get(user) == text])
         self.restart() if restarts else self.reload(uses_ctl=False)
 
     @rule(uses_ctl=st.booleans())
@@ -299,22 +340,52 @@ class Installation(RuleBasedStateMachine):
 
     @invariant()
     def clients_have_the_rights_of_the_model(self):
+        hashes = dict(line.split(":", 1) for line in (self.folder / "passwords").read_text().splitlines())
         for login in itertools.product(NAMES, self.credentials):
             expected = self.model.rights(*login)
+            before = self.rights.get(login)
             if earlier := self.devices.pop(login, None):
-                assert earlier.rights() in (expected, None), login  # a new hash disconnects it
+                if earlier.is_admitted:
+                    found = earlier.rights()
+                    has_new_hash = hashes.get(login[0]) != self.hashes.get(login[0])
+                    assert found == expected or (found is None and has_new_hash), login
+                    self.record_change(before, found)
                 earlier.close()
             self.devices[login] = self.connect(*login)
             assert self.devices[login].rights() == expected, login
+            self.states.meet(ADMITTED, before is None and expected is not None)
+            self.states.meet(REFUSED, before is not None and expected is None)
+            self.rights[login] = expected
+        self.hashes = hashes
+
+    def record_change(self, before, after):
+        """Record what has happened to the rights of a connected client."""
+        if after is None:
+            self.states.meet(DISCONNECTED)
+            return
+        self.states.meet(GAINS, after - before)
+        for right in before - after:
+            self.states.meet(LOSES_READ if right.startswith("read") else LOSES_WRITE)
+
+    def take_tour(self):
+        try:
+            self.clients_have_the_rights_of_the_model()
+            for step, arguments, states in TOUR:
+                print(step, arguments)  # shown after a failure
+                self.states.clear()
+                getattr(self, step)(*arguments)
+                self.clients_have_the_rights_of_the_model()
+                self.states.require(*states)
+        finally:
+            self.teardown()
 
 
 def as_flags(rules):
     return [f"--{each.replace(' ', '=')}" for each in rules]
 
 
-@pytest.mark.parametrize("method", EXTRA_SETTINGS)
-@pytest.mark.parametrize("examples", [case(4, quick=True), case(30, quick=False)])
-def test_access_follows_the_model(method, examples, tmp_path_factory, monkeypatch):
+@pytest.fixture
+def make_installation(method, tmp_path_factory, monkeypatch):
     monkeypatch.setattr(hash_pbkdf2, "__defaults__", (101, *hash_pbkdf2.__defaults__[1:]))
     folder = tmp_path_factory.mktemp("access")
     paths = (folder / str(number) for number in itertools.count())
@@ -325,8 +396,19 @@ def test_access_follows_the_model(method, examples, tmp_path_factory, monkeypatc
         authority.issue_cert(name, common_name=name).configure_cert(context)
 
     @seed(len(method))
-    def make_installation():
+    def create():
         return Installation(lambda: next(paths), method, authority, contexts)
 
+    return create
+
+
+@pytest.mark.parametrize("method", EXTRA_SETTINGS)
+def test_every_kind_of_change_reaches_connected_clients(make_installation):
+    make_installation().take_tour()
+
+
+@pytest.mark.parametrize("method", EXTRA_SETTINGS)
+@pytest.mark.parametrize("examples", [case(4, quick=True), case(30, quick=False)])
+def test_access_follows_the_model(make_installation, examples):
     options = settings(max_examples=examples, stateful_step_count=20, phases=[Phase.generate])
     run_state_machine_as_test(make_installation, settings=options)

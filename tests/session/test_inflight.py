@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
@@ -15,6 +14,7 @@ from broker.session.delivery import TRANSITIONS, Delivery, DeliveryState
 from broker.session.inflight import Inflight
 from tests.session.make import in_flight, message
 from tests.support.effort import examples
+from tests.support.states import States, run_machine
 
 PUBACK, PUBREC, PUBCOMP = PacketType.PUBACK, PacketType.PUBREC, PacketType.PUBCOMP
 ACKS = (PUBACK, PUBREC, PUBCOMP)
@@ -254,8 +254,9 @@ class Model:
 
 
 class InflightMachine(RuleBasedStateMachine):
-    def __init__(self) -> None:
+    def __init__(self, states: States) -> None:
         super().__init__()
+        self.states = states
         self.inflight = Inflight()
         self.inflight.last_packet_id = 65532  # the wrap is near
         self.model = Model()
@@ -278,6 +279,8 @@ class InflightMachine(RuleBasedStateMachine):
         assert 1 <= made.packet_id <= 65535 and made.packet_id not in self.model.waits
         self.model.waits[made.packet_id] = "PUBACK" if qos == 1 else "PUBREC"
         self.model.slots.add(made.packet_id)
+        self.states.meet("identifiers wrap", made.packet_id == 1)
+        self.states.meet("full window", not self.inflight.has_free_slot)
 
     @precondition(lambda self: self.inflight.resend)
     @rule()
@@ -286,18 +289,42 @@ class InflightMachine(RuleBasedStateMachine):
         waits = self.model.waits.get(again.packet_id) if again.state is not DeliveryState.DONE else None
         if waits in ("PUBACK", "PUBREC"):
             if self.inflight.used_slots >= self.inflight.window:
+                self.states.meet("resend waits for a slot")
                 return
             self.inflight.take_slot(again)
             self.model.slots.add(again.packet_id)
         self.inflight.resend.popleft()
+        self.states.meet("PUBLISH is resent", waits in ("PUBACK", "PUBREC"))
+        self.states.meet("PUBREL is resent", waits == "PUBCOMP")
         assert self.model.again.pop(0) == again.packet_id
 
     @rule(data=st.data(), packet=st.sampled_from(ACKS), code=st.sampled_from([0x00, 0x10, 0x80, 0x92]))
     def acknowledge(self, data: Any, packet: PacketType, code: int) -> None:
         packet_id = data.draw(st.sampled_from([*self.model.waits, 40000]))
+        self.receive(packet_id, packet, code)
+
+    @precondition(lambda self: self.model.waits)
+    @rule(code=st.sampled_from([0x00, 0x80]))
+    def acknowledge_all(self, code: int) -> None:
+        """Random acknowledgements seldom complete a QoS 2 exchange."""
+        for packet_id, name in [*self.model.waits.items()]:
+            self.receive(packet_id, PacketType[name], code)
+
+    @rule(window=st.integers(1, 4))
+    def resume_and_publish(self, window: int) -> None:
+        self.connect(window)
+        for _ in range(len(self.inflight.resend)):
+            self.resend()
+        while self.inflight.has_free_slot:
+            self.publish(qos=2)
+
+    def receive(self, packet_id: int, packet: PacketType, code: int) -> None:
         before = self.inflight.entries.get(packet_id)
         due = self.model.step(packet_id, packet.name, code)
+        self.states.meet("unknown identifier", due is None)
+        self.states.meet(f"ended by {packet.name}", due == "done")
         if due == "wrong":
+            self.states.meet("wrong acknowledgement")
             with pytest.raises(ProtocolError):
                 self.inflight.acknowledge(packet_id, packet, code)
             return
@@ -317,5 +344,17 @@ class InflightMachine(RuleBasedStateMachine):
         assert len(in_flight(inflight)) == len(model.waits)
 
 
-InflightMachine.TestCase.settings = settings(max_examples=examples(150), stateful_step_count=40)
-TestInflightMachine = InflightMachine.TestCase
+def test_inflight_messages_follow_the_model() -> None:
+    run_machine(
+        InflightMachine,
+        "identifiers wrap",
+        "full window",
+        "resend waits for a slot",
+        "PUBLISH is resent",
+        "PUBREL is resent",
+        "unknown identifier",
+        "wrong acknowledgement",
+        *(f"ended by {packet.name}" for packet in ACKS),
+        max_examples=examples(150),
+        stateful_step_count=40,
+    )

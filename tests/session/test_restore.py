@@ -7,7 +7,6 @@ from itertools import chain
 from typing import Any
 
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -24,6 +23,7 @@ from tests.session.world import World
 from tests.store.make import FakeStore
 from tests.support.effort import examples
 from tests.support.peer import Clock
+from tests.support.states import States, run_machine
 
 CLIENTS = st.sampled_from(["ann", "bob", "cid"])
 CONNECTED = st.integers(0, 2)  # which one of those that are
@@ -48,6 +48,10 @@ connected = precondition(lambda self: self.world.links)
 
 class RestartLaw(RuleBasedStateMachine):
     """After any steps, with everything committed, a world from the store is the world after a cut."""
+
+    def __init__(self, states: States) -> None:
+        super().__init__()
+        self.states = states
 
     @initialize(
         queue_full=st.sampled_from(["drop_newest", "drop_oldest", "disconnect"]),
@@ -282,6 +286,8 @@ class RestartLaw(RuleBasedStateMachine):
         world.commit()
         lasting = [session.client_id for session in world.core.sessions if session.state_recorder is not None]
         here = [session for session in world.core.sessions if session.connected]
+        for client_id in lasting:
+            self.record_stored(world.session(client_id))
         again = world.again(down)
         for one in (world, again):
             begin_turns_anew(one)
@@ -304,8 +310,18 @@ class RestartLaw(RuleBasedStateMachine):
         if goes_on:
             world.forget()
             self.world = again
+            self.states.meet("steps after a restart")
         else:
             again.forget()
+
+    def record_stored(self, session: Session) -> None:
+        self.states.meet("offline session", not session.connected)
+        self.states.meet("queued message", len(session.queue))
+        self.states.meet("unreleased QoS 2 message", session.inflight.held)
+        self.states.meet("will", session.will)
+        for delivery in session.inflight.entries.values():
+            self.states.meet(delivery.state)
+            self.states.meet("shared delivery", delivery.shared_filter)
 
     @staticmethod
     def sends_the_same(world: World, again: World, lasting: list[str]) -> None:
@@ -392,8 +408,19 @@ async def refuse(world: World, message: Message, before: int) -> None:
         await asyncio.sleep(0)
 
 
-TestRestartLaw = RestartLaw.TestCase
-TestRestartLaw.settings = settings(max_examples=examples(150), stateful_step_count=40)
+def test_restart_restores_the_sessions_that_a_network_cut_would_leave() -> None:
+    run_machine(
+        RestartLaw,
+        "steps after a restart",
+        "offline session",
+        "queued message",
+        "unreleased QoS 2 message",
+        "will",
+        "shared delivery",
+        *ANSWERS,
+        max_examples=examples(150),
+        stateful_step_count=40,
+    )
 
 
 # ---- parts of it, one by one

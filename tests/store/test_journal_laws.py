@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     Bundle,
@@ -22,6 +21,7 @@ from broker.store.base import Fsync, Table
 from broker.store.journal import RETRY_SECONDS
 from tests.store.make import Bench, loop_of
 from tests.support.effort import examples
+from tests.support.states import States, run_machine
 
 TABLES = st.sampled_from([Table.SESSION, Table.DELIVERY])
 State = dict[tuple[Table, int], Any]
@@ -69,10 +69,17 @@ class JournalLaw(RuleBasedStateMachine):
     rows = Bundle("rows")
     messages = Bundle("messages")
 
+    def __init__(self, states: States) -> None:
+        super().__init__()
+        self.states = states
+
     @initialize()
     def begin(self) -> None:
         self.bench = Bench("never", ("cheap=never", "usual=normal", "dear=always"))
         self.loop = loop_of(self.bench.clock)
+        # By real time, a batch that the pacer keeps open would outlast `pass_time` on a fast machine.
+        self.patch = pytest.MonkeyPatch()
+        self.patch.setattr("broker.store.journal.monotonic", self.bench.clock)
         self.model: State = {}  # as it is in memory
         self.history: list[State] = [{}]  # after each change
         self.closed = 0  # the place in `history` that the batch under way has
@@ -91,9 +98,14 @@ class JournalLaw(RuleBasedStateMachine):
         if not hasattr(self, "bench"):
             return
         self.bench.store.mend()
-        self.finish_all()
+        try:
+            self.finish_all()
+        finally:
+            self.patch.undo()
         assert self.on_disk() == self.history[-1]
         assert not self.bench.journal._waiting and all(promise.end for promise in self.promises)
+        for promise in self.promises:
+            self.states.meet(f"promise {promise.end}")
         self.loop.close()
 
     def finish_all(self) -> None:
@@ -105,6 +117,8 @@ class JournalLaw(RuleBasedStateMachine):
     # ---- what changes
 
     def changed(self) -> None:
+        self.states.meet("change during a commit", self.bench.writer.batch is not None)
+        self.states.meet("change after a failed commit", self.bench.journal.failure is not None)
         self.history.append({key: getattr(value, "value", value) for key, value in self.model.items()})
 
     @rule(target=rows, table=TABLES, value=st.integers(0, 9))
@@ -132,6 +146,7 @@ class JournalLaw(RuleBasedStateMachine):
 
     @rule(row=consumes(rows))
     def delete(self, row: tuple[Table, int]) -> None:
+        self.states.meet("stored row is deleted", row in self.on_disk())
         del self.model[row]
         self.bench.journal.delete(*row)
         self.changed()
@@ -154,6 +169,7 @@ class JournalLaw(RuleBasedStateMachine):
     def let_go(self, message: Message) -> None:
         self.bench.journal.remove_reference(message)
         if message.record.references == 0:
+            self.states.meet("last reference is removed")
             del self.model[Table.MESSAGE, message.record.id]
             self.changed()
 
@@ -163,6 +179,14 @@ class JournalLaw(RuleBasedStateMachine):
         self.bench.journal.remove_reference(message)
         self.bench.journal.add_reference(message)
         return message
+
+    @rule(step_count=st.integers(0, 2))
+    def refer_briefly(self, step_count: int) -> None:
+        """Remove the only reference to a message before, during or after its commit."""
+        [message] = self.refer(count=1)
+        for step in (self.pass_time, self.finish)[:step_count]:
+            step()
+        self.let_go(message)
 
     # ---- who waits
 
@@ -222,6 +246,16 @@ class JournalLaw(RuleBasedStateMachine):
     def mend(self) -> None:
         self.bench.store.mend()
 
+    @rule(target=rows, table=TABLES, name=st.sampled_from([*NAMES]))
+    def fail_and_recover(self, table: Table, name: str) -> tuple[Table, int]:
+        """These steps seldom come in this order by themselves."""
+        row = self.put_new(table, 0)
+        self.promise(name, back=1)
+        for step in (self.fail, self.pass_time, self.finish, self.mend, self.pass_time, self.finish):
+            step()
+            self.what_is_stored_was_there_once()
+        return row
+
     @rule()
     def pass_time(self) -> None:
         before = self.bench.writer.batch
@@ -247,9 +281,22 @@ class JournalLaw(RuleBasedStateMachine):
     def told_of_each_failure_and_its_end(self) -> None:
         if hasattr(self, "bench"):
             failures = self.bench.failures
+            self.states.meet("recovery", None in failures)
             assert [each is None for each in failures] == [bool(at % 2) for at in range(len(failures))]
             assert (self.bench.journal.failure is not None) == bool(len(failures) % 2)
 
 
-TestJournalLaw = pytest.mark.filterwarnings("error")(JournalLaw.TestCase)
-TestJournalLaw.settings = settings(max_examples=examples(150), stateful_step_count=40)
+@pytest.mark.filterwarnings("error")
+def test_journal_stores_a_past_state_and_keeps_its_promises() -> None:
+    run_machine(
+        JournalLaw,
+        "change during a commit",
+        "change after a failed commit",
+        "stored row is deleted",
+        "last reference is removed",
+        "recovery",
+        "promise kept",
+        "promise refused",
+        max_examples=examples(150),
+        stateful_step_count=40,
+    )

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
@@ -19,6 +18,7 @@ from broker.store.budget import ByteBudget
 from broker.store.retained import MemoryRetainedStore
 from broker.topic.match import match
 from tests.support.effort import examples
+from tests.support.states import States, run_machine
 from tests.topic.make import CountedIndex, topic_filters, topic_names
 
 LARGE = 1 << 40
@@ -323,8 +323,9 @@ def test_two_walks_at_once_do_not_disturb_each_other() -> None:
 class StoreMachine(RuleBasedStateMachine):
     """The store and a plain dictionary of (payload, deadline) do the same."""
 
-    def __init__(self) -> None:
+    def __init__(self, states: States) -> None:
         super().__init__()
+        self.states = states
         self.kept, self.budget = store(messages=5, size=80, budget=128)  # divisible into sixteenths
         self.model: dict[str, tuple[bytes, float | None]] = {}
         self.others = 0  # bytes that somebody else holds of the budget
@@ -350,13 +351,19 @@ class StoreMachine(RuleBasedStateMachine):
             self.kept.put(message(name, payload, expires_at), owned=owned)
         except QuotaExceeded:
             assert not fits and not owned
+            self.states.meet("too many messages", len(after) > max(5, len(self.model)))
+            self.states.meet("too many bytes", size > 80)
+            self.states.meet("no room in the budget", len(after) <= 5 and size <= 80)
         else:
             assert fits or owned
+            self.states.meet("owned message above a limit", not fits)
+            self.states.meet("replacement", name in self.model)
             self.model = after
 
     @rule(name=topic_names)
     def delete(self, name: str) -> None:
         self.kept.delete(name)
+        self.states.meet("deletion", name in self.model)
         self.model.pop(name, None)
 
     @rule(size=st.integers(0, 60))
@@ -364,6 +371,12 @@ class StoreMachine(RuleBasedStateMachine):
         self.budget.release(self.others)
         self.others = size
         self.budget.reserve(size)
+
+    @rule(name=topic_names, room=st.integers(0, 20), life=st.integers(0, 2))
+    def put_with_little_room(self, name: str, room: int, life: int) -> None:
+        """Otherwise the store nearly always reaches its own limits before that of the budget."""
+        self.somebody_else(max(0, 128 * 3 // 4 - self.kept.size - room))
+        self.put(name, b"x", life, owned=False)
 
     @rule(seconds=st.integers(0, 3))
     def wait(self, seconds: int) -> None:
@@ -376,16 +389,19 @@ class StoreMachine(RuleBasedStateMachine):
             if expires_at is None or expires_at > self.now
         }
 
-    @rule()
-    def sweep(self) -> None:
+    @rule(seconds=st.integers(0, 5))
+    def sweep(self, seconds: int) -> None:
+        self.wait(seconds)
         alive = self.alive()
         assert self.kept.clean_expired(self.now) == len(self.model) - len(alive)
+        self.states.meet("expiry", len(alive) < len(self.model))
         self.model = {name: self.model[name] for name in alive}
 
     @rule(topic_filter=topic_filters)
     def find(self, topic_filter: str) -> None:
         expected = {name: payload for name, payload in self.alive().items() if match(topic_filter, name)}
         assert found(self.kept, topic_filter, self.now) == expected
+        self.states.meet("match", expected)
 
     @invariant()
     def the_books_balance(self) -> None:
@@ -394,5 +410,17 @@ class StoreMachine(RuleBasedStateMachine):
         assert self.budget.used == self.kept.size + self.others
 
 
-StoreMachine.TestCase.settings = settings(max_examples=examples(100), stateful_step_count=30)
-TestStoreMachine = StoreMachine.TestCase
+def test_retained_store_follows_the_model() -> None:
+    run_machine(
+        StoreMachine,
+        "too many messages",
+        "too many bytes",
+        "no room in the budget",
+        "owned message above a limit",
+        "replacement",
+        "deletion",
+        "expiry",
+        "match",
+        max_examples=examples(100),
+        stateful_step_count=30,
+    )

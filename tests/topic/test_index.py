@@ -11,6 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from broker.topic.index import MAX_LEAF_NAMES, TopicIndex
 from broker.topic.match import match
+from tests.support.states import States, run_machine
 from tests.topic.make import find, topic_filters, topic_names
 
 
@@ -24,13 +25,15 @@ def index_of(*topic_names: str) -> TopicIndex[int]:
 class Contents(RuleBasedStateMachine):
     """An index against a dictionary and `match`."""
 
-    def __init__(self) -> None:
+    def __init__(self, states: States) -> None:
         super().__init__()
+        self.states = states
         self.index: TopicIndex[int] = TopicIndex()
         self.values: dict[str, int] = {}
 
     @rule(topic_name=topic_names, value=st.integers())
     def set(self, topic_name: str, value: int) -> None:
+        self.states.meet("replacement", topic_name in self.values)
         self.index.set(topic_name, value)
         self.values[topic_name] = value
 
@@ -41,6 +44,7 @@ class Contents(RuleBasedStateMachine):
 
     @rule(topic_name=topic_names)
     def pop(self, topic_name: str) -> None:
+        self.states.meet("last name is removed", list(self.values) == [topic_name])
         assert self.index.pop(topic_name, None) == self.values.pop(topic_name, None)
 
     @rule(topic_filter=topic_filters)
@@ -57,6 +61,8 @@ class Contents(RuleBasedStateMachine):
         slices = list(self.index.slices(topic_filter, size))
         assert [value for values in slices for value in values] == [value for _, value in found]
         assert max(map(len, slices)) <= size
+        self.states.meet("match in a split index", found and len(self.values) > MAX_LEAF_NAMES)
+        self.states.meet("several slices", len(found) > size)
 
     @rule(topic_name=topic_names)
     def get(self, topic_name: str) -> None:
@@ -71,7 +77,9 @@ class Contents(RuleBasedStateMachine):
             assert self.index._root == (), "nothing is left of removed names"
 
 
-TestContents = Contents.TestCase
+def test_index_follows_the_model() -> None:
+    run_machine(Contents, "replacement", "last name is removed", "match in a split index", "several slices")
+
 
 CHANGES = st.lists(st.tuples(st.integers(0, 30), st.booleans(), topic_names), max_size=30)
 

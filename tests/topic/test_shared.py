@@ -11,6 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from broker.topic.shared import MemberReadiness, SharedGroup
 from broker.topic.subscription import Subscription
+from tests.support.states import States, run_machine
 from tests.topic.make import Peer
 
 READY, FULL, OFFLINE, CONGESTED, REFUSES = MemberReadiness
@@ -108,8 +109,9 @@ def test_nobody_has_two_turns_between_two_of_a_member_that_is_always_ready(
 class Membership(RuleBasedStateMachine):
     """A group against a plain list of members in the order of their turns."""
 
-    def __init__(self) -> None:
+    def __init__(self, states: States) -> None:
         super().__init__()
+        self.states = states
         self.peers = [Peer(str(number)) for number in range(6)]
         self.group = group_of()
         self.ring: list[Peer] = []
@@ -120,6 +122,7 @@ class Membership(RuleBasedStateMachine):
         peer = self.peers[number]
         existed = self.group.join(peer, Subscription("$share/g/t", number % 3))
         assert existed == (peer in self.ring)
+        self.states.meet("member joins again", existed)
         if not existed:
             self.ring.append(peer)
 
@@ -129,6 +132,8 @@ class Membership(RuleBasedStateMachine):
         assert self.group.leave(peer) == (peer in self.ring)
         if peer in self.ring:
             place = self.ring.index(peer)
+            self.states.meet("member leaves after its turn", place < self.next)
+            self.states.meet("next member leaves", place == self.next and len(self.ring) > 1)
             self.next -= place < self.next
             self.ring.remove(peer)
 
@@ -137,7 +142,9 @@ class Membership(RuleBasedStateMachine):
         chosen = self.group.choose("message")
         if not self.ring:
             assert chosen is None
+            self.states.meet("empty group")
             return
+        self.states.meet("new round", self.next >= len(self.ring) > 1)
         self.next %= len(self.ring)
         assert chosen is not None
         assert chosen[0] is self.ring[self.next]
@@ -154,4 +161,12 @@ class Membership(RuleBasedStateMachine):
         assert len(self.group._ring) <= 2 * len(self.ring), "holes are bounded"
 
 
-TestMembership = Membership.TestCase
+def test_turns_follow_the_model_as_members_join_and_leave() -> None:
+    run_machine(
+        Membership,
+        "member joins again",
+        "member leaves after its turn",
+        "next member leaves",
+        "empty group",
+        "new round",
+    )

@@ -12,13 +12,14 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from broker.topic import tree as module
 from broker.topic.match import match
 from broker.topic.name import split_share
 from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree
+from tests.support.states import States, run_machine
 from tests.topic.make import Peer, topic_filters, topic_names
 
 any_filters = st.one_of(
@@ -68,8 +69,9 @@ def what(asked: Subscription | None) -> What | None:
 class Subscribing(RuleBasedStateMachine):
     """A tree against a plain list of (subscriber, Subscription) in the order of subscription."""
 
-    def __init__(self) -> None:
+    def __init__(self, states: States) -> None:
         super().__init__()
+        self.states = states
         self.peers = [Peer(str(number)) for number in range(3)]
         # A small cache overflows often, as a large one does not in a test.
         self.merging: SubscriptionTree[Peer] = SubscriptionTree(max_cached_routes=4)
@@ -82,6 +84,10 @@ class Subscribing(RuleBasedStateMachine):
         new = subscription(topic_filter, **asked)
         existed = self.model.pop(key, None) is not None
         self.model[key] = new
+        self.states.meet("replacement", existed)
+        self.states.meet(
+            "cached route changes", any(match(topic_filter, name) for name in self.merging.routes)
+        )
         generation = self.merging.generation
         assert self.merging.subscribe(key[0], new) == existed
         assert self.separate.subscribe(key[0], new) == existed
@@ -91,8 +97,23 @@ class Subscribing(RuleBasedStateMachine):
     def unsubscribe(self, number: int, topic_filter: str) -> None:
         key = self.peers[number], topic_filter
         existed = self.model.pop(key, None) is not None
+        self.states.meet("removal", existed)
         assert self.merging.unsubscribe(*key) == existed
         assert self.separate.unsubscribe(*key) == existed
+
+    @rule(topic_name=topic_names, prefix=st.sampled_from(["", "$share/g/"]), data=st.data())
+    def subscribe_around(self, topic_name: str, prefix: str, data: st.DataObject) -> None:
+        """Independent filters seldom match the same name."""
+        for number, suffix in [(0, ""), (0, "/#"), (1, "/#")]:
+            self.subscribe(number, prefix + topic_name + suffix, data.draw(options))
+            self.direct(topic_name)
+            self.shared(topic_name)
+
+    @precondition(lambda self: self.model)
+    @rule(data=st.data())
+    def unsubscribe_existing(self, data: st.DataObject) -> None:
+        peer, topic_filter = data.draw(st.sampled_from([*self.model]))
+        self.unsubscribe(self.peers.index(peer), topic_filter)
 
     @rule(number=st.integers(0, 2))
     def end_session(self, number: int) -> None:
@@ -103,6 +124,7 @@ class Subscribing(RuleBasedStateMachine):
                 tree.unsubscribe(peer, each)
         for topic_filter in filters:
             del self.model[peer, topic_filter]
+            self.states.meet("last filter is removed", not self.model)
 
     @rule(topic_name=topic_names)
     def direct(self, topic_name: str) -> None:
@@ -114,6 +136,7 @@ class Subscribing(RuleBasedStateMachine):
         assert len(route.direct) == len(expected), "each subscriber once"
         for asked in route.direct:
             parts = expected[asked.subscriber]
+            self.states.meet("overlapping filters", len(parts) > 1)
             assert what(asked) == merged(parts)
             assert what(asked.own) == merged([part for part in parts if not part.no_local])
         found = self.separate.match(topic_name).direct
@@ -132,6 +155,7 @@ class Subscribing(RuleBasedStateMachine):
             assert len(groups) == len(expected)
             for group in groups:
                 members = expected[group.share_name, group.topic_filter]
+                self.states.meet("group with several members", len(members) > 1)
                 assert {(peer, id(asked)) for peer, asked in group} == {(p, id(a)) for p, a in members}
                 assert tree.group(f"$share/{group.share_name}/{group.topic_filter}") is group
 
@@ -148,6 +172,7 @@ class Subscribing(RuleBasedStateMachine):
     def counts(self) -> None:
         assert len(self.merging) == len(self.separate) == self.separate.count == len(self.model)
         assert len(self.merging.routes) <= 4
+        self.states.meet("full cache", len(self.merging.routes) == 4)
         for tree in (self.merging, self.separate):
             assert tree._cached_subscriptions == sum(route.size for route in tree.routes.values())
             if not self.model:
@@ -156,7 +181,17 @@ class Subscribing(RuleBasedStateMachine):
                 assert [root.children, root.plus, root.exact, root.multi_level] == [None] * 4
 
 
-TestSubscribing = Subscribing.TestCase
+def test_tree_and_its_cache_follow_the_model() -> None:
+    run_machine(
+        Subscribing,
+        "replacement",
+        "cached route changes",
+        "removal",
+        "last filter is removed",
+        "overlapping filters",
+        "group with several members",
+        "full cache",
+    )
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
