@@ -138,7 +138,10 @@ async def offline_fleet(broker):
 
 
 @run_async
-async def test_fan_out_to_offline_sessions_gives_others_turns_and_is_stored_before_puback(tmp_path):
+async def test_fan_out_to_offline_sessions_gives_others_turns_and_is_stored_before_puback(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("broker.core.slices.SLICE_SECONDS", 0)  # a fast machine would need too few slices
     async with Machine(tmp_path, by_hand()) as machine:
         broker = machine.broker
         sessions = await offline_fleet(broker)
@@ -151,7 +154,7 @@ async def test_fan_out_to_offline_sessions_gives_others_turns_and_is_stored_befo
 
         async with slow_disk(broker):
             publisher.send(Publish("all", b"x", 1, packet_id=1))
-            await until(lambda: any(session.queued_count for session in sessions))
+            await until(lambda: any(session.queued_count for session in sessions), interval=0)
             await other.expect_nothing()
             ended = next(session for session in sessions if not session.queued_count)
             replacement = asyncio.create_task(connected(broker, ended.client_id))
