@@ -4,7 +4,8 @@
 #                    it listens on 127.0.0.1, ports 1883 and 9883; ARGS="--port N --http N" moves them
 # make check         run ruff, mypy, the import contracts, and pyright and mypy on the manual's examples
 # make test-core     run the tests of the MQTT core; it needs no root and no system package
-# make test          run the checks and the short tests of every feature, installing what they need
+# make test          run the checks, the core's tests and the main path of every feature, installing what they need
+# make test-more     run all other short tests; CI runs both targets
 # make test-full     run everything; docs/development/testing.md lists its parts
 # make test-rest     run the parts of test-full that have failed or not run yet
 # make docs          build the manual in build/site
@@ -22,6 +23,8 @@ LOWEST := build/lowest
 # The tests in the folders $(1) without their subfolders, or those in TESTS if it is set.
 folders = $(or $(TESTS),$(if $(1),$(patsubst %,tests/%/test_*.py,$(sort $(1))),tests))
 pytest = -m pytest $(call folders,$(1)) $(PYTEST_ARGS)
+# TESTS runs all the short tests that it names, whichever suite they are in.
+suite = $(if $(TESTS),,--suite $(1))
 ALL := $(patsubst tests/%/,%,$(sort $(dir $(wildcard tests/*/test_*.py tests/*/*/test_*.py))))
 FAULTS := $(addprefix system/,durability faults fuzz hostility soak)
 MQTT := conformance $(filter mqtt mqtt/%,$(ALL))
@@ -35,8 +38,16 @@ PIP := -m pip --quiet --disable-pip-version-check
 # Unlike pip's -c option, these variables also reach the isolated build environment.
 pinned = PIP_CONSTRAINT=$(1) PIP_BUILD_CONSTRAINT=$(1)
 PINNED := $(call pinned,constraints.txt)
-# Install the tests' packages in the environment $(1), with the pins in $(2).
-uv_install = $(BIN)/uv pip install --quiet --python $(1)/bin/python --editable '.[test]' -c $(2) -b $(2)
+CORE_TOOLS := anyio hypothesis paho-mqtt pytest pytest-timeout pytest-xdist trustme
+# The type checks read the libraries of the extras, and those of the manual's examples.
+QUICK_PACKAGES := '.[auth,consul,nats,redis,s3,sql,uvloop]' $(CORE_TOOLS) aiomqtt fastapi flask gmqtt import-linter mypy \
+	pytest-asyncio ruff types-protobuf uvicorn websockets
+# Install the project and packages $(3) in the environment $(1), with the pins in $(2).
+# uv is a minute quicker than pip here, but it does not read pip's settings, such as a mirror or a proxy.
+# The tests import only a small part of these packages, so compiling all of them would waste time.
+install = ! $(BIN)/python -m pip config list | grep -qE 'index|proxy' && \
+	$(BIN)/uv pip install --quiet --python $(1)/bin/python -c $(2) -b $(2) --editable $(3) || \
+	$(call pinned,$(2)) $(1)/bin/python $(PIP) install --no-compile --editable $(3)
 RESOLVE := $(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group build \
 	--no-annotate --no-emit-package pybroker
 # Run two commands at once, and fail if either does. Only the second can read from the terminal.
@@ -45,12 +56,12 @@ together = { $(1); } & first=$$!; $(2); status=$$?; wait $$first && exit $$statu
 SUBMAKE := $(MAKE)
 # Empty if ARGS names another command, which may not take --http.
 SERVES := $(filter -% serve,$(firstword $(ARGS) serve))
-FULL := test test-matrix test-long test-faults test-cluster test-spark test-compiled test-readable test-lowest test-newest
+FULL := test test-more test-matrix test-long test-faults test-cluster test-spark test-compiled test-readable test-lowest test-newest
 
 # The test processes share the modules that pytest has rewritten.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run demo check test-core test-full test-rest $(FULL) test-env test-env-full compiled docs constraints wheel clean
+.PHONY: run demo check test-core test-full test-rest $(FULL) test-env-quick test-env test-env-full compiled docs constraints wheel clean
 .DEFAULT_GOAL := run
 .NOTPARALLEL:
 
@@ -60,7 +71,7 @@ run: $(VENV)/.run
 demo: $(VENV)/.demo
 	@exec $(BIN)/python -m spark.demo $(ARGS)
 
-check: $(VENV)/.test
+check: $(VENV)/.quick
 	$(BIN)/ruff check .
 	$(call together,$(BIN)/mypy,$(BIN)/lint-imports --no-cache --no-logo && $(BIN)/python tests/project/types/check_examples.py)
 
@@ -68,9 +79,12 @@ test-core: $(VENV)/.core
 	$(BIN)/python $(call pytest,$(CORE))
 
 # One process compiles the test modules during the checks. Otherwise each test process would compile them all.
-test: test-env
-	@$(call together,$(BIN)/python -m pytest $(call folders,) --collect-only >/dev/null 2>&1 || true,$(SUBMAKE) --no-print-directory check)
-	$(BIN)/python $(call pytest,)
+test: $(if $(TESTS),test-env,test-env-quick)
+	@$(call together,$(BIN)/python -m pytest $(call folders,) $(call suite,quick) --collect-only >/dev/null 2>&1 || true,$(SUBMAKE) --no-print-directory check)
+	$(BIN)/python $(call pytest,) $(call suite,quick)
+
+test-more: test-env
+	$(BIN)/python $(call pytest,) $(call suite,more) $(SHUFFLE:%=--shuffle %)
 
 test-full:
 	rm -rf build/results
@@ -110,13 +124,17 @@ test-lowest: test-env
 	$(BIN)/python -m tests.support.lower_bounds > $(LOWEST)/bounds.txt
 	cp constraints.txt $(LOWEST)/constraints.txt
 	$(RESOLVE) --python $(LOWEST)/bin/python -c $(LOWEST)/bounds.txt -o $(LOWEST)/constraints.txt
-	$(call uv_install,$(LOWEST),$(LOWEST)/constraints.txt)
+	$(call install,$(LOWEST),$(LOWEST)/constraints.txt,'.[test]')
 	$(LOWEST)/bin/python $(call pytest,$(LIBRARY_USERS))
 
 test-newest: test-env
 	$(PINNED) tests/newest.sh $(PYTEST_ARGS)
 
 # The Python packages are installed meanwhile, and again afterwards if they needed a system package.
+test-env-quick:
+	@$(call together,$(SUBMAKE) $(VENV)/.quick >/dev/null 2>&1 || true,PYTHON=$(PYTHON) tests/install.sh --quick)
+	@$(MAKE) --no-print-directory --silent $(VENV)/.quick
+
 test-env:
 	@$(call together,$(SUBMAKE) $(VENV)/.test >/dev/null 2>&1 || true,PYTHON=$(PYTHON) tests/install.sh)
 	@$(MAKE) --no-print-directory --silent $(VENV)/.test
@@ -163,15 +181,16 @@ $(VENV)/.docs: pyproject.toml constraints.txt | $(BIN)/python
 	touch $@
 
 $(VENV)/.core: pyproject.toml constraints.txt | $(BIN)/python
-	$(PINNED) $(BIN)/python $(PIP) install --editable . anyio hypothesis paho-mqtt pytest pytest-timeout pytest-xdist trustme
+	$(PINNED) $(BIN)/python $(PIP) install --editable . $(CORE_TOOLS)
 	touch $@ $(VENV)/.run
 
-# uv is a minute quicker than pip here, but it does not read pip's settings, such as a mirror or a proxy.
-# The tests import only a small part of these packages, so compiling all of them would waste time.
-$(VENV)/.test: pyproject.toml constraints.txt | $(BIN)/uv
-	! $(BIN)/python -m pip config list | grep -qE 'index|proxy' && $(call uv_install,$(VENV),constraints.txt) || \
-		$(PINNED) $(BIN)/python $(PIP) install --no-compile --editable '.[test]'
+$(VENV)/.quick: pyproject.toml constraints.txt | $(BIN)/uv
+	$(call install,$(VENV),constraints.txt,$(QUICK_PACKAGES))
 	touch $@ $(VENV)/.run $(VENV)/.core
+
+$(VENV)/.test: pyproject.toml constraints.txt | $(BIN)/uv
+	$(call install,$(VENV),constraints.txt,'.[test]')
+	touch $@ $(VENV)/.run $(VENV)/.core $(VENV)/.quick
 
 $(BIN)/uv: | $(BIN)/python
 	$(PINNED) $(BIN)/python $(PIP) install uv

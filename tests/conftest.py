@@ -1,8 +1,6 @@
 """Options and fixtures for the whole suite. See docs/development/testing.md."""
 
 import faulthandler
-import gc
-import logging
 import os
 import signal
 from collections.abc import Iterator
@@ -15,6 +13,8 @@ from broker import Capacity
 from tests.support import tools  # noqa: F401  (puts the unpacked servers on the PATH)
 from tests.support.effort import FULL_EXAMPLES, QUICK_EXAMPLES
 
+pytest_plugins = ["tests.support.leftovers", "tests.support.suites"]
+
 if os.environ.get("PYBROKER_CAPACITY_FAST_LANE") == "false":  # daemons read it themselves
     Capacity.__init__.__kwdefaults__["fast_lane"] = False
 
@@ -25,14 +25,6 @@ settings.register_profile("full", UNTIMED, max_examples=FULL_EXAMPLES, derandomi
 
 STDERR = pytest.StashKey[int]()  # a copy that pytest does not capture
 EXIT_DELAY_SECONDS = 60  # after a test's timeout
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--full",
-        action="store_true",
-        help="also run tests marked `full`, every transport, and property tests with more, random examples",
-    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -58,25 +50,11 @@ def pytest_timeout_set_timer(item: pytest.Item, settings) -> None:
     faulthandler.dump_traceback_later(seconds, file=item.config.stash[STDERR], exit=True)
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect `full` tests unless asked for, and start `long` tests first so that they overlap the rest."""
-    if not config.getoption("--full"):
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("full")])
-        items[:] = [item for item in items if not item.get_closest_marker("full")]
-    items.sort(key=lambda item: item.get_closest_marker("long") is None)
-
-
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log):
     from tests.support.scheduler import GroupScheduling
 
     return GroupScheduling(config, log) if config.getvalue("dist") == "loadgroup" else None
-
-
-def pytest_collection_finish() -> None:
-    """Keep the thousands of collected tests out of every later garbage collection."""
-    gc.collect()
-    gc.freeze()
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -103,18 +81,6 @@ def data_folder(tmp_path_factory: pytest.TempPathFactory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("STATE_DIRECTORY", str(tmp_path_factory.mktemp("state")))
         yield
-
-
-@pytest.fixture(autouse=True)
-def root_logger() -> Iterator[None]:
-    """Undo the logging set-up of a command that ran in this process, which later tests would inherit."""
-    root = logging.getLogger()
-    level, handlers = root.level, set(root.handlers)
-    yield
-    root.setLevel(level)
-    for handler in set(root.handlers) - handlers:
-        if type(handler) is logging.StreamHandler:
-            root.removeHandler(handler)
 
 
 @pytest.fixture

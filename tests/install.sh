@@ -1,24 +1,28 @@
 #!/usr/bin/env bash
-# Installs the Debian, conda-forge and npm packages that the tests need; with --full, also for the long tests.
+# Installs the Debian, conda-forge and npm packages that the short tests need.
+# With --quick, installs only those of the quick suite. With --full, also installs those of the long tests.
 # What cannot be installed is named in one message, and its tests are skipped. Under CI=true that is an error.
 # Servers are only unpacked, in build/, because Debian would enable and start them. sudo needs consent, except in CI.
 set -euo pipefail
 cd "$(dirname "$0")"
-full=${1:-}
+suite=${1:-}
 python=${PYTHON:-python3}
 
 has() { command -v "$1" >/dev/null; }
+is_quick() { [ "$suite" = --quick ]; }
 is_ci() { [[ ${CI:-} =~ ^([Tt]rue|TRUE|1)$ ]]; }
 
 # Print the Debian packages that are missing, one per line.
 missing_packages() {
     local headers='import os, sys, sysconfig; sys.exit(not os.path.isfile(sysconfig.get_path("include") + "/Python.h"))'
     "$python" -c 'import ensurepip' 2>/dev/null || echo python3-venv
-    "$python" -c "$headers" || echo python3-dev
     has mosquitto_pub || echo mosquitto-clients
-    [ "$(uname)" != Linux ] || has systemd-analyze || echo systemd
     has node || echo nodejs
     has npm || echo npm
+    has java || [ -x "${JAVA_HOME:-}/bin/java" ] || echo default-jre-headless
+    ! is_quick || return 0
+    "$python" -c "$headers" || echo python3-dev
+    [ "$(uname)" != Linux ] || has systemd-analyze || echo systemd
     has cc || printf '%s\n' gcc libc6-dev
     has openssl || echo openssl
     has curl || echo curl
@@ -27,13 +31,12 @@ missing_packages() {
     [ -e /usr/include/openssl/ssl.h ] || echo libssl-dev
     has ip || echo iproute2
     has chromium || has chromium-browser || has google-chrome || echo chromium
-    has java || [ -x "${JAVA_HOME:-}/bin/java" ] || echo default-jre-headless
     compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || echo libfaketime
-    [ "$full" != --full ] || has mvn || echo maven
-    [ "$full" != --full ] || has buildah || echo buildah
-    [ "$full" != --full ] || [ -e /usr/include/mbedtls/x509_crt.h ] || echo libmbedtls-dev
-    [ "$full" != --full ] || [ -e /usr/include/bearssl/bearssl.h ] || echo libbearssl-dev
-    [ "$full" != --full ] || PATH=$PATH:/usr/sbin has debootstrap || echo debootstrap
+    [ "$suite" != --full ] || has mvn || echo maven
+    [ "$suite" != --full ] || has buildah || echo buildah
+    [ "$suite" != --full ] || [ -e /usr/include/mbedtls/x509_crt.h ] || echo libmbedtls-dev
+    [ "$suite" != --full ] || [ -e /usr/include/bearssl/bearssl.h ] || echo libbearssl-dev
+    [ "$suite" != --full ] || PATH=$PATH:/usr/sbin has debootstrap || echo debootstrap
     if needs_wine; then
         has wine || printf '%s\n' wine wine64
     fi
@@ -41,21 +44,22 @@ missing_packages() {
 
 # Print the servers that are missing. Each program has the name of its package.
 missing_servers() {
-    for name in mosquitto redis-server haproxy nginx; do
+    for name in mosquitto $(is_quick || echo redis-server haproxy nginx); do
         PATH=$PATH:/usr/local/sbin:/usr/sbin:../build/servers/bin has "$name" || echo "$name"
     done
 }
 
-needs_consul() { ! has consul && [ ! -x ../build/consul/bin/consul ]; }
-needs_minio() { ! has minio && [ ! -x ../build/minio/bin/minio ]; }
+needs_consul() { ! is_quick && ! has consul && [ ! -x ../build/consul/bin/consul ]; }
+needs_minio() { ! is_quick && ! has minio && [ ! -x ../build/minio/bin/minio ]; }
 needs_nats() { ! PATH=$PATH:/usr/local/sbin:/usr/sbin has nats-server && [ ! -x ../build/nats/usr/sbin/nats-server ]; }
-needs_newer_nats() { [ "$full" = --full ] && [ ! -x ../build/nats-trixie/usr/sbin/nats-server ]; }
-needs_newest_nats() { [ "$full" = --full ] && [ ! -x ../build/nats-sid/usr/sbin/nats-server ]; }
-needs_postgresql() { [ "$full" = --full ] && ! has initdb && [ ! -x ../build/postgresql/bin/initdb ]; }
+needs_newer_nats() { [ "$suite" = --full ] && [ ! -x ../build/nats-trixie/usr/sbin/nats-server ]; }
+needs_newest_nats() { [ "$suite" = --full ] && [ ! -x ../build/nats-sid/usr/sbin/nats-server ]; }
+needs_postgresql() { [ "$suite" = --full ] && ! has initdb && [ ! -x ../build/postgresql/bin/initdb ]; }
 needs_newer_python() {
+    ! is_quick || return
     ! "$python" -c 'import annotationlib, ssl; ssl.HAS_PSK' 2>/dev/null && [ ! -x ../build/python3.14/bin/python ]
 }
-needs_wine() { [ "$full" = --full ] && [ "$(uname -m)" = x86_64 ]; }
+needs_wine() { [ "$suite" = --full ] && [ "$(uname -m)" = x86_64 ]; }
 
 may_install() {
     local answer
@@ -157,7 +161,7 @@ fi
 if { needs_consul || needs_minio || needs_postgresql || needs_newer_python || needs_wine; } && ! has micromamba; then
     advice+=" Install micromamba from conda-forge (Debian does not package it)."
 fi
-if ! has promtool && [ ! -x ../build/prometheus/usr/bin/promtool ] && has dpkg-deb; then
+if ! is_quick && ! has promtool && [ ! -x ../build/prometheus/usr/bin/promtool ] && has dpkg-deb; then
     unpack prometheus prometheus && [ -x ../build/prometheus/usr/bin/promtool ] ||
         advice+=" Put prometheus and promtool on the PATH."
 fi
