@@ -8,7 +8,6 @@
 
 import gc
 import logging
-import os
 import threading
 import time
 
