@@ -260,7 +260,7 @@ async def test_remote_disconnect_deletes_earlier_sessions_too(way):
 )
 def test_missing_extra_is_named_and_secrets_are_hidden(setting, value, module, extra, monkeypatch):
     monkeypatch.setitem(sys.modules, module, None)
-    for name in ("broker.cable.rpc", "broker.cable.redis_consumer"):
+    for name in ("broker.cable.rpc", "broker.cable.redis_consumer", "broker.cable.redis_reader"):
         monkeypatch.delitem(sys.modules, name, raising=False)
     config = Config(listen=("ws://127.0.0.1:0",), cable=CableConfig(enabled=True, **{setting: value}))
     assert "hunter2" not in repr(config)
