@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from broker.config.schema import Default
 from broker.embedding.arguments import wrong_type
-from broker.queues.handler_names import EMBEDDED, handler_log_name
+from broker.queues.handlers.names import EMBEDDED, handler_log_name
 
 if TYPE_CHECKING:
     from broker.app.handler import Handler

@@ -23,7 +23,7 @@ from broker.app.turns import Lane
 from broker.embedding.payloads import encode_result
 from broker.errors import Reject, Unavailable
 from broker.packet.message import Message
-from broker.queues.handler_reports import WorkerReport, printable
+from broker.queues.handlers.reports import WorkerReport, printable
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.timing import monotonic
 

@@ -14,7 +14,7 @@ from enum import Enum
 from operator import attrgetter
 
 from broker.errors import QuotaExceeded, Reject, Unavailable
-from broker.queues.handler_reports import printable
+from broker.queues.handlers.reports import printable
 
 DEPENDENCY_NAMES = re.compile(
     "OperationalError|InterfaceError|[Cc]onnect|Unavailable|PoolTimeout|NetworkError|OperatorIntervention"

@@ -15,7 +15,7 @@ from broker.app.middleware import Middleware
 from broker.embedding.arguments import check_text
 from broker.errors import TopicFilterInvalid
 from broker.packet.message import Message
-from broker.queues.handler_reports import WorkerReport
+from broker.queues.handlers.reports import WorkerReport
 from broker.queues.storage.lanes import Order
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter

@@ -6,10 +6,10 @@ from itertools import islice
 
 from broker.app.sessions import Delivery
 from broker.queues.consumer import Assignment
-from broker.queues.handler_consumer import HandlerConsumer
-from broker.queues.handler_names import HANDLER_GROUP
-from broker.queues.handler_reports import WINDOW_PLACES, WorkerReport
-from broker.queues.held_room import endangers_queues
+from broker.queues.handlers.consumer import HandlerConsumer
+from broker.queues.handlers.held_room import endangers_queues
+from broker.queues.handlers.names import HANDLER_GROUP
+from broker.queues.handlers.reports import WINDOW_PLACES, WorkerReport
 from broker.queues.local import MESSAGES_PER_TURN, LocalFeed
 from broker.queues.messages import delivery_fields
 from broker.queues.names import ReadOptions, Target

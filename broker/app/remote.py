@@ -30,8 +30,8 @@ from broker.embedding.signals import stop_on_signals
 from broker.errors import BrokerError
 from broker.packet.message import Message
 from broker.packet.packets import Properties
-from broker.queues.handler_names import SHARED, handler_log_name
-from broker.queues.handler_reports import WorkerReport
+from broker.queues.handlers.names import SHARED, handler_log_name
+from broker.queues.handlers.reports import WorkerReport
 from broker.queues.remote import RemoteQueues
 from broker.runtime.threads import (
     await_in_loop,

@@ -19,8 +19,8 @@ from broker.hook.login import REPLY_PREFIX
 from broker.outgoing.mqtt import ConnectionEnded, OutgoingConnection
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
-from broker.queues.handler_names import HANDLER_GROUP, SHARED, handler_log_name
-from broker.queues.handler_reports import REPORT_OPTION, WINDOW_PLACES, WorkerReport
+from broker.queues.handlers.names import HANDLER_GROUP, SHARED, handler_log_name
+from broker.queues.handlers.reports import REPORT_OPTION, WINDOW_PLACES, WorkerReport
 from broker.queues.names import GROUP
 from broker.queues.remote import ACKNOWLEDGE, MESSAGES_PER_TURN
 from broker.queues.remote_links import UNSTARTED, Answer, Job, Server, Subscriber

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from broker.app.sessions import Delivery, Session
 from broker.errors import BrokerError
-from broker.queues.handler_reports import WorkerReport
+from broker.queues.handlers.reports import WorkerReport
 from broker.runtime.timing import monotonic
 
 # After a worker has ended, calls are announced until both limits are passed. Each costs a write.

@@ -30,7 +30,7 @@ from broker.app.timers import Timers
 from broker.app.turns import STALLED, Half, Lane, Turns
 from broker.config.schema import Default
 from broker.errors import Reject, Unavailable
-from broker.queues.handler_reports import WINDOW_PLACES
+from broker.queues.handlers.reports import WINDOW_PLACES
 from broker.queues.storage.lanes import lane_name
 from broker.runtime.backoff import Backoff
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from broker.app.application import Application
 from broker.core.service import Service, SettingsChange
-from broker.queues.handler_names import EMBEDDED, SHARED, handler_log_name
+from broker.queues.handlers.names import EMBEDDED, SHARED, handler_log_name
 from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
 from broker.runtime.threads import call_in_loop, runs_in_other_thread, submit, wait_for_result
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from broker.app.runners import Runners
     from broker.app.sessions import Session
     from broker.config import Config
-    from broker.queues.handler_reports import WorkerReport
+    from broker.queues.handlers.reports import WorkerReport
 
 log = logging.getLogger("broker.handlers")
 
@@ -174,7 +174,7 @@ class HandlerService(Service):
 
     def is_idle(self, runner: Runner, log_name: str) -> bool:
         """Return True if the queue has nothing more for a runner in this event loop, except for retries."""
-        from broker.queues.handler_consumer import HandlerConsumer
+        from broker.queues.handlers.consumer import HandlerConsumer
 
         for member in self._queues.membership.members_of(log_name):
             if isinstance(member.consumer, HandlerConsumer):

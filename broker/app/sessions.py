@@ -10,7 +10,7 @@ from math import inf
 from typing import Protocol
 
 from broker.packet.message import Arrival, Message
-from broker.queues.handler_reports import WorkerReport
+from broker.queues.handlers.reports import WorkerReport
 
 
 class Delivery(ABC):

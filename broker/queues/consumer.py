@@ -18,7 +18,7 @@ from broker.errors import MqttError
 from broker.packet.message import Message
 from broker.queues.attempts import SUSPECT_AFTER_LOSSES, AttemptHistory, Attempts, chances_left
 from broker.queues.backlog import Backlog, CursorBacklog
-from broker.queues.handler_reports import HandlerCounts, WorkerReport
+from broker.queues.handlers.reports import HandlerCounts, WorkerReport
 from broker.queues.messages import MessageBuilder, dead_letter, delayed, read_retry, retry_copy
 from broker.queues.names import GROUP, QUEUE, Target, dead_log_name, delay_log_name
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy

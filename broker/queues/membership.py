@@ -12,7 +12,7 @@ from dataclasses import replace
 from broker.errors import MqttError, NotAuthorized
 from broker.queues.consumer import BaseConsumer, Consumer, ConsumerContext, Member
 from broker.queues.feed import PROGRAM, Feed
-from broker.queues.handler_names import handler_filter
+from broker.queues.handlers.names import handler_filter
 from broker.queues.names import (
     GROUP,
     NEWEST,

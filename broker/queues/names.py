@@ -18,8 +18,8 @@ from broker.errors import (
     WildcardSubscriptionsNotSupported,
 )
 from broker.packet.packets import Properties
-from broker.queues.handler_names import EMBEDDED, HANDLER_GROUP, HANDLER_PREFIXES, handler_filter
-from broker.queues.handler_reports import REPORT_OPTION, WorkerReport
+from broker.queues.handlers.names import EMBEDDED, HANDLER_GROUP, HANDLER_PREFIXES, handler_filter
+from broker.queues.handlers.reports import REPORT_OPTION, WorkerReport
 from broker.topic.name import has_wildcard, split_share
 
 QUEUE = "$queue/"

@@ -13,8 +13,8 @@ from broker.core.source import Source
 from broker.errors import MqttError, NotAuthorized, TopicFilterInvalid
 from broker.packet.packets import Connect, Properties
 from broker.queues.consumer import ConsumerContext
-from broker.queues.handler_names import handler_filter
-from broker.queues.handler_queues import HandlerQueues
+from broker.queues.handlers.names import handler_filter
+from broker.queues.handlers.queues import HandlerQueues
 from broker.queues.membership import Membership
 from broker.queues.names import QUEUE, ReadOptions, Target, parse_filter, parse_options, refusal
 from broker.queues.restore import restore_feed

@@ -15,7 +15,7 @@ from broker.errors import BrokerError
 from broker.packet.message import Message
 from broker.queues.attempts import AttemptHistory
 from broker.queues.consumer import ConsumerContext
-from broker.queues.handler_queues import HandlerQueues
+from broker.queues.handlers.queues import HandlerQueues
 from broker.queues.membership import Membership
 from broker.queues.names import DELAYS, QUEUE, STREAM
 from broker.queues.policy import QueuePolicy, delay_limits, queue_limits, stream_limits

@@ -19,7 +19,7 @@ from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.raw import MAX_PACKET_ID
 from broker.queues.consumer import Assignment, Consumer, ConsumerContext, Member, Progress
 from broker.queues.feed import Feed, Registration
-from broker.queues.handler_reports import printable
+from broker.queues.handlers.reports import printable
 from broker.queues.membership import Membership
 from broker.queues.names import QUEUE, ReadOptions, Target, bad_option, parse_delay
 from broker.queues.scheduler import Scheduler

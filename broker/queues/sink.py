@@ -19,7 +19,7 @@ from broker.errors import Conflict, MqttError, NotAuthorized, StoreUnavailable
 from broker.hook.base import ClientInfo, Hold, Origin
 from broker.packet.message import Message
 from broker.packet.properties import EncodedProperties
-from broker.queues.handler_names import HANDLER_PREFIXES
+from broker.queues.handlers.names import HANDLER_PREFIXES
 from broker.queues.messages import delayed, stamped
 from broker.queues.names import (
     DELAYS,

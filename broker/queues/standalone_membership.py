@@ -92,7 +92,7 @@ class StandaloneMembership(Membership):
         lease = leases.get(cursor.client_name) or leases.acquire(cursor.client_name, holder)
         self._lease_users[lease] += 1
         if isinstance(cursor, HandlerCursor):
-            from broker.queues.handler_consumer import HandlerConsumer
+            from broker.queues.handlers.consumer import HandlerConsumer
 
             return HandlerConsumer(self._context, cursor, lease, policy)
         return Consumer(self._context, cursor, lease, policy, is_stream=False)

@@ -25,7 +25,7 @@ from broker import (
     RemoteBroker,
     Router,
 )
-from broker.queues import lane_window
+from broker.queues.handlers import lane_window
 from tests.app.support import ANY_PORT, application, start_application
 from tests.support.peer import run_async
 from tests.support.waiting import until

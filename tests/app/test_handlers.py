@@ -23,7 +23,7 @@ from broker import (
 from broker.app import schedule
 from broker.errors import MqttError
 from broker.packet.packets import Pingreq, Puback, Publish, Suback, Subscribe, SubscribeRequest
-from broker.queues.handler_names import SHARED, handler_filter, handler_log_name
+from broker.queues.handlers.names import SHARED, handler_filter, handler_log_name
 from broker.runtime.backoff import Backoff
 from tests.app.support import ANY_PORT, application, device, start_application
 from tests.support.peer import Peer, memory_broker, run_async, settle

@@ -13,7 +13,7 @@ import pytest
 from broker import Broker, Capacity, Config, Message, Reject, RemoteBroker, Router, Unavailable
 from broker.app import remote, schedule
 from broker.app.application import DEFAULT_ATTEMPTS
-from broker.queues import handler_consumer
+from broker.queues.handlers import consumer as handler_consumer
 from broker.runtime.backoff import Backoff
 from tests.app.support import ANY_PORT
 from tests.support.peer import run_async

@@ -20,7 +20,7 @@ from broker.cluster.queue_storage.handler_cursor import SharedHandlerCursor
 from broker.cluster.records import Record
 from broker.errors import QuotaExceeded, StoreUnavailable
 from broker.queues.feed import Feed
-from broker.queues.handler_names import handler_filter
+from broker.queues.handlers.names import handler_filter
 from broker.queues.names import GROUP
 from broker.queues.storage import Cursor, Lease, Leases, Log, QueueClient, QueueClients
 from broker.queues.storage.clients import CLIENT_OVERHEAD_BYTES, CURSOR_OVERHEAD_BYTES

@@ -11,7 +11,7 @@ from broker.cluster.queue_storage.handler_cursor import SharedHandlerCursor
 from broker.packet.message import Message
 from broker.queues.backlog import CursorBacklog
 from broker.queues.consumer import DEAD_LETTER_RETRY_SECONDS, Assignment, BaseConsumer, Consumer, Member
-from broker.queues.handler_consumer import HandlerConsumer
+from broker.queues.handlers.consumer import HandlerConsumer
 from broker.queues.storage import Lease, Record
 from broker.store.budget import ByteBudget
 

@@ -13,8 +13,8 @@ from functools import lru_cache
 
 from broker.cluster.queue_storage.client_record import CursorRecord, Outstanding
 from broker.cluster.queue_storage.cursors import OpenCursor
-from broker.queues.handler_consumer import HandlerConsumer
-from broker.queues.handler_reports import WINDOW_PLACES
+from broker.queues.handlers.consumer import HandlerConsumer
+from broker.queues.handlers.reports import WINDOW_PLACES
 from broker.queues.storage import Lease, Log
 from broker.queues.storage.handler_cursor import HandlerCursor
 from broker.queues.storage.lanes import Advance, Lanes, Order

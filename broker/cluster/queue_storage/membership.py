@@ -20,7 +20,7 @@ from broker.cluster.queue_storage.registry import SharedLogs
 from broker.errors import MqttError, SessionActive
 from broker.queues.consumer import BaseConsumer, ConsumerContext, Member
 from broker.queues.feed import Feed
-from broker.queues.handler_names import HANDLER_GROUP
+from broker.queues.handlers.names import HANDLER_GROUP
 from broker.queues.membership import Membership, client_name, log_seek, start_offset
 from broker.queues.names import GROUP, OLDEST, ReadOptions, Target
 from broker.queues.policy import QueuePolicy

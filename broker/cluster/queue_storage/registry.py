@@ -23,7 +23,7 @@ from broker.cluster.queue_storage.storage import SharedStorage
 from broker.cluster.queue_storage.writer import BlockWriter
 from broker.errors import StoreUnavailable
 from broker.packet.message import Message
-from broker.queues.handler_names import handler_filter
+from broker.queues.handlers.names import handler_filter
 from broker.queues.names import QUEUE
 from broker.queues.storage import Append, Log, LogPolicy, Logs
 from broker.queues.storage.registry import LOGS_PER_STEP

@@ -18,8 +18,8 @@ from broker.operations.admin.streams import (
 )
 from broker.queues.api import Queues
 from broker.queues.descriptions import describe_client
-from broker.queues.handler_names import handler_filter
-from broker.queues.handler_reports import HandlerCounts
+from broker.queues.handlers.names import handler_filter
+from broker.queues.handlers.reports import HandlerCounts
 from broker.queues.names import QUEUE, dead_log_name
 from broker.queues.service import QueueService
 from broker.queues.storage import Cursor, Logs, QueueClient

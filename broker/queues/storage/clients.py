@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from broker.errors import QuotaExceeded, SessionActive
-from broker.queues.handler_names import handler_filter
+from broker.queues.handlers.names import handler_filter
 from broker.queues.storage.cursor import Cursor, validate_start
 from broker.queues.storage.handler_cursor import HandlerCursor
 from broker.queues.storage.lease import Leases

@@ -10,15 +10,15 @@ from typing import Any
 
 from broker.core.service import Problem
 from broker.errors import Conflict, MqttError, NotFound, StoreUnavailable
-from broker.queues.handler_consumer import HandlerConsumer
-from broker.queues.handler_names import (
+from broker.queues.handlers.consumer import HandlerConsumer
+from broker.queues.handlers.names import (
     EMBEDDED,
     HANDLER_GROUP,
     filters_overlap,
     handler_filter,
     sibling_log_name,
 )
-from broker.queues.handler_reports import WorkerReport
+from broker.queues.handlers.reports import WorkerReport
 from broker.queues.membership import Membership
 from broker.queues.names import GROUP, QUEUE, dead_log_name
 from broker.queues.storage import Log, Logs
@@ -171,7 +171,7 @@ class HandlerQueues:
             logger.error("cannot move the backlog of %s to %s: %s", source, " and ".join(targets), error)
 
     async def _move(self, source: str, targets: list[str]) -> int:
-        from broker.queues.handler_moves import move_backlog
+        from broker.queues.handlers.moves import move_backlog
 
         async with self._moving:
             log = self._logs.get(source)

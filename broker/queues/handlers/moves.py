@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from broker.packet.message import Message
-from broker.queues.handler_names import HANDLER_GROUP, handler_filter
+from broker.queues.handlers.names import HANDLER_GROUP, handler_filter
 from broker.queues.messages import moved_dead_letter, was_appended_to, with_pair, with_stamp
 from broker.queues.names import GROUP, QUEUE, dead_log_name
 from broker.queues.storage import Log, Logs, Record

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from broker.errors import StoreUnavailable
-from broker.queues.handler_reports import LANE_PLACES, WINDOW_PLACES
+from broker.queues.handlers.reports import LANE_PLACES, WINDOW_PLACES
 from broker.queues.storage import Lease, Reader, Record
 from broker.queues.storage.handler_cursor import HandlerCursor
 from broker.queues.storage.lanes import Advance, Parked, lane_key

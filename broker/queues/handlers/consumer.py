@@ -15,9 +15,9 @@ from collections import OrderedDict, defaultdict
 
 from broker.packet.message import Message
 from broker.queues.consumer import MAX_SKIPS_PER_TAKE, Assignment, BaseConsumer, ConsumerContext, Member
-from broker.queues.handler_reports import LANE_PLACES, HandlerCounts, WorkerReport
-from broker.queues.held_room import count_held_bytes, holds_much
-from broker.queues.lane_window import Lane, LaneWindow
+from broker.queues.handlers.held_room import count_held_bytes, holds_much
+from broker.queues.handlers.lane_window import Lane, LaneWindow
+from broker.queues.handlers.reports import LANE_PLACES, HandlerCounts, WorkerReport
 from broker.queues.messages import handler_message, with_stamp
 from broker.queues.names import QUEUE, dead_log_name
 from broker.queues.policy import QueuePolicy
