@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Any, NamedTuple
 
+from broker.app.blame import Verdict
 from broker.app.conversion import InvalidValue
-from broker.app.failures import describe_error, find_fault, unwrap_group
+from broker.app.failures import describe_error, is_from_dependency, unwrap_group
 from broker.app.handler import Handler
 from broker.app.loops import MAX_HOPS, count_hops, current_call
 from broker.app.middleware import Call
@@ -31,6 +34,10 @@ log = logging.getLogger("broker.handlers")
 
 MAX_HANGING_CALLS = 100
 MAX_HANGING_THREADS_PER_LANE = 3
+FAILING = "fails on several topics and succeeds on none, so it keeps its messages until it works again"
+LOOK_AHEAD_PROBES = 5  # half a minute
+LOOK_AHEAD_MESSAGES = 10
+LOOK_AHEAD_SECONDS = 1.0  # an outage could end between slower calls, and good messages would get the blame
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +83,7 @@ class Calls:
         self._is_ending = is_ending
         self._warnings = LogLimiter(log)
         self._worked_at = 0.0  # when the latest call that succeeded began
+        self.problem = ""  # why messages were last held up
         self.threads = HandlerThreads(f"handler-{handler.name}")
 
     async def handle(self, items: list[Item], is_probe: bool) -> None:
@@ -86,47 +94,81 @@ class Calls:
             if lane in blocked:
                 continue
             try:
-                if count_hops(delivery.message) >= MAX_HOPS:
-                    raise Reject(
-                        f"a loop: handlers have published {MAX_HOPS} messages in a row to their own topics"
-                    )
-                entries.append(Entry(lane, delivery, self._handler.arguments(delivery.message)))
+                entries.append(self._prepare(lane, delivery))
             except Exception as error:
-                if lane.deliveries[0] is not delivery:  # it has its turn after those before it
-                    blocked.add(lane)
-                elif isinstance(error, InvalidValue):
-                    self._reject_malformed(lane, error)
-                elif self._fail(lane, error):
+                if lane.deliveries[0] is delivery:  # otherwise it has its turn after those before it
+                    await self._refuse(lane, error)
+                if lane.deliveries and (lane.has_failed or (entries and entries[-1].lane is lane)):
                     blocked.add(lane)
         if entries:
             await self._attempt(entries, is_probe)
 
+    def _prepare(self, lane: Lane, delivery: Delivery) -> Entry:
+        if count_hops(delivery.message) >= MAX_HOPS:
+            raise Reject(f"a loop: handlers have published {MAX_HOPS} messages in a row to their own topics")
+        return Entry(lane, delivery, self._handler.arguments(delivery.message))
+
     async def _attempt(self, entries: list[Entry], is_probe: bool) -> None:
+        schedule = self._schedule
+        started_at = monotonic()
+        result, error = await self._try_call(entries)
+        if error is None:
+            if is_probe:
+                schedule.outage.end()
+            await self._finish(entries, result)
+            return
+        lanes = list(dict.fromkeys(entry.lane for entry in entries))
+        excuse = schedule.blame.find_excuse(error)
+        schedule.regroup(lanes, len(entries), is_outage=excuse is not None)
+        if len(entries) == 1:
+            self._fail(lanes[0], schedule.blame.judge(lanes[0], error), error)
+            if lanes[0].is_unproven and schedule.outage.probes >= LOOK_AHEAD_PROBES:
+                await self._look_ahead(lanes[0], error, started_at + LOOK_AHEAD_SECONDS)
+            return
+        may_be_too_large = excuse is Verdict.OUTAGE or isinstance(error, TimeoutError)
+        if may_be_too_large and schedule.batch.record_outage(len(entries), error):
+            text = "handler %s could not finish a batch of %d messages, and continues with smaller ones"
+            self._warnings.log(logging.WARNING, "size", "", text, self._handler.name, len(entries))
+        if excuse is None:
+            self._report_failed_batch(len(entries), error)
+            return
+        for lane in lanes:
+            schedule.blame.record_failure(lane)
+            self._fail(lane, excuse, error)
+
+    async def _look_ahead(self, lane: Lane, first_error: BaseException, deadline: float) -> None:
+        """Try the messages behind a failed one. If one succeeds, those before it are dead letters.
+
+        Otherwise a bad message at the front of every lane would look like a failing handler for ever.
+        """
+        errors = [first_error]
+        for delivery in list(islice(lane.deliveries, 1, 1 + LOOK_AHEAD_MESSAGES)):
+            is_outage = isinstance(errors[-1], TimeoutError) or is_from_dependency(errors[-1])
+            if is_outage or monotonic() > deadline or delivery.crashes or delivery.is_outdated:
+                return
+            try:
+                entries = [self._prepare(lane, delivery)]
+            except Exception as unfit:
+                errors.append(unfit)
+                continue
+            result, error = await self._try_call(entries)
+            if error is None:
+                for each in errors:
+                    self._fail(lane, Verdict.GIVE_UP, each)
+                await self._finish(entries, result)
+                return
+            errors.append(error)
+
+    async def _try_call(self, entries: list[Entry]) -> tuple[Any, BaseException | None]:
         try:
-            result = await self._call(entries)
+            return await self._call(entries), None
         except (KeyboardInterrupt, GeneratorExit):
             raise
-        except BaseException as raised:  # such as a CancelledError or SystemExit of the handler's own
-            error = unwrap_group(raised)
+        except BaseException as error:  # such as a CancelledError or SystemExit of the handler's own
             if self._is_ending() and isinstance(error, asyncio.CancelledError):
                 raise
             self._reporter.pending.failures += 1
-            is_outage = not isinstance(error, Reject) and self._schedule.is_outage(error, find_fault(error))
-            lanes = list(dict.fromkeys(entry.lane for entry in entries))
-            self._schedule.regroup(lanes, len(entries), is_outage)
-            if is_outage or len(entries) == 1:
-                for lane in lanes:
-                    self._fail(lane, error)
-            else:
-                self._report_failed_batch(len(entries), error)
-        else:
-            if is_probe:
-                self._schedule.resume()
-            if result is not None and not self._handler.options.batch:
-                await self._answer(entries[0].delivery.message, result)
-            for entry in entries:
-                entry.delivery.ack()
-                self._schedule.record_success(entry.lane)
+            return None, unwrap_group(error)
 
     async def _call(self, entries: list[Entry]) -> Any:
         handler = self._handler
@@ -174,16 +216,31 @@ class Calls:
 
     # ---- outcomes
 
-    def _reject_malformed(self, lane: Lane, error: InvalidValue) -> None:
-        topic_name = lane.deliveries[0].message.topic_name
-        text = "the message on %s does not fit handler %s, and is a dead letter: %s"
-        subject = (topic_name, error.path)
-        self._warnings.log(
-            logging.WARNING, "invalid", subject, text, quote(topic_name), self._handler.name, error
-        )
-        self._host.on_failure(f"handler {self._handler.name} for {quote(topic_name)}", error)
-        lane.deliveries[0].reject(printable(f"invalid message: {error}"), is_malformed=True)
-        self._schedule.remove_first(lane)
+    async def _finish(self, entries: list[Entry], result: Any) -> None:
+        if result is not None and not self._handler.options.batch:
+            await self._answer(entries[0].delivery.message, result)
+        for entry in entries:
+            entry.delivery.ack()
+        self._schedule.record_success([entry.lane for entry in entries])
+
+    async def _refuse(self, lane: Lane, error: Exception) -> None:
+        """Judge a lane's first message, for which the function cannot be called."""
+        if not isinstance(error, InvalidValue):
+            self._fail(lane, self._schedule.blame.judge(lane, error), error)
+            return
+        verdict = self._schedule.unfit.judge(lane, error)
+        if verdict is Verdict.GIVE_UP or self._has_later_fit(lane):
+            self._fail(lane, Verdict.GIVE_UP, error)
+        else:
+            self._report(lane, verdict, error)
+
+    def _has_later_fit(self, lane: Lane) -> bool:
+        """Return True if the lane's next or newest payload shows that the annotations can be met."""
+        for index in {1, len(lane.deliveries) - 1} - {0, len(lane.deliveries)}:
+            with suppress(Exception):
+                self._handler.arguments(lane.deliveries[index].message)
+                return True
+        return False
 
     def _report_failed_batch(self, count: int, error: BaseException) -> None:
         """Both halves may succeed, and nothing else would then show the error."""
@@ -193,35 +250,60 @@ class Calls:
             self._warnings.log(logging.WARNING, "batch", "", text, name, count, error=error)
             self._host.on_failure(f"handler {name}", error)
 
-    def _fail(self, lane: Lane, error: BaseException) -> bool:
-        """Report the error of the lane's first message. Return True if that is tried again."""
+    def _fail(self, lane: Lane, verdict: Verdict, error: BaseException) -> None:
+        """Carry out the verdict on the lane's first message."""
+        if verdict is not Verdict.GIVE_UP:
+            self._schedule.postpone(lane, verdict, error)
+            if not (lane.is_stalled and self._give_up_for_room(lane, error)):
+                self._report(lane, verdict, error)
+            return
+        self._report(lane, verdict, error)
+        self._schedule.blame.record_dead_letter(lane, error)
+        lane.deliveries[0].reject(describe_error(error), is_malformed=isinstance(error, InvalidValue))
+        self._schedule.remove_first(lane)
+
+    def _report(self, lane: Lane, verdict: Verdict, error: BaseException) -> None:
         name = self._handler.name
         topic = quote(lane.deliveries[0].message.topic_name)
-        may_retry = self._schedule.record_failure(lane, error)
-        if lane.is_stalled and self._give_up_for_room(lane, error):
-            return False
-        if isinstance(error, Reject):
+        may_retry = verdict is not Verdict.GIVE_UP
+        is_held = verdict in (Verdict.OUTAGE, Verdict.UNPROVEN)
+        is_failing = verdict is Verdict.UNPROVEN and self._schedule.blame.is_handler_failing
+        if is_held:
+            state = FAILING if is_failing else "keeps its messages until an outage ends"
+            self.problem = f"handler {name} {state}: {describe_error(error)}"
+        is_unfit = isinstance(error, InvalidValue)
+        if not isinstance(error, Reject | Unavailable):
+            self._host.on_failure(f"handler {name} for {topic}" if is_unfit else f"handler {name}", error)
+        if is_failing:
+            cause = None if is_unfit else error
+            self._warnings.log(logging.ERROR, "failing", "", "%s", self.problem, error=cause)
+        elif isinstance(error, InvalidValue):
+            self._log_unfit(topic, error, is_held)
+        elif isinstance(error, Reject):
             text = "handler %s rejected the message on %s, which is a dead letter: %s"
             self._warnings.log(logging.WARNING, "rejected", topic, text, name, topic, printable(str(error)))
         elif isinstance(error, Unavailable) and not _has_cause(error):
             text = "handler %s keeps the message on %s until the end of the outage: %s"
             self._warnings.log(logging.ERROR, "outage", "", text, name, topic, printable(str(error)))
-        elif lane.is_stalled:
+        elif is_held:
             text = "handler %s failed on the message on %s, which waits for the end of the outage"
             self._warnings.log(logging.ERROR, "outage", "", text, name, topic, error=error)
         else:
             self._warnings.log(
                 logging.ERROR, may_retry, topic,
                 "handler %s failed on the message on %s (attempt %d of %d); %s",
-                name, topic, lane.attempts, self._handler.options.attempts,
+                name, topic, max(1, lane.attempts), self._handler.options.attempts,
                 "it is tried again" if may_retry else "it is a dead letter", error=error,
             )  # fmt: skip
-        if not isinstance(error, Reject | Unavailable):
-            self._host.on_failure(f"handler {name}", error)
-        if not may_retry:
-            lane.deliveries[0].reject(describe_error(error), is_malformed=False)
-            self._schedule.remove_first(lane)
-        return may_retry
+
+    def _log_unfit(self, topic: str, error: InvalidValue, is_held: bool) -> None:
+        if not is_held:
+            text = "the message on %s does not fit handler %s, and is a dead letter: %s"
+        elif self._schedule.unfit.is_patient:
+            text = "the message on %s is kept for now, because none has fitted handler %s since its start: %s"
+        else:
+            return
+        self._warnings.log(logging.WARNING, text, (topic, error.path), text, topic, self._handler.name, error)
 
     def _give_up_for_room(self, lane: Lane, error: BaseException) -> bool:
         """Reject a message that endangers all queues, if others succeeded between its failures."""

@@ -1,4 +1,4 @@
-"""Tell from an exception whether a message or a dependency is at fault.
+"""Describe and compare exceptions, and recognize those that hint at the outage of a dependency.
 
 Libraries share no base classes, so the names of their exceptions decide. PEP 249 fixes those of databases.
 """
@@ -6,13 +6,14 @@ Libraries share no base classes, so the names of their exceptions decide. PEP 24
 from __future__ import annotations
 
 import errno
+import os
 import re
 import socket
 import traceback
 from contextlib import suppress
-from enum import Enum
 from operator import attrgetter
 
+from broker.app.conversion import InvalidValue
 from broker.errors import QuotaExceeded, Reject, Unavailable
 from broker.queues.handlers.reports import printable
 
@@ -25,14 +26,8 @@ DEPENDENCY_STATUSES = (429, 502, 503)  # the message itself can be the cause of 
 # In the errors of urllib and aiohttp, of many API clients, and of requests and httpx:
 STATUS_ATTRIBUTES = ("status", "status_code", "response.status_code")
 MESSAGE_NAMES = re.compile("IntegrityError|DataError|DoesNotExist|NoResultFound|ProgramLimitExceeded")
-MESSAGE_TYPES = (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, AssertionError)
 MAX_CAUSES = 10
-
-
-class Fault(Enum):
-    DEPENDENCY = "dependency"
-    MESSAGE = "message"
-    UNKNOWN = "unknown"
+OWN_FOLDER = os.path.dirname(__file__) + os.sep
 
 
 def unwrap_group(error: BaseException) -> BaseException:
@@ -44,25 +39,19 @@ def unwrap_group(error: BaseException) -> BaseException:
     return error
 
 
-def find_fault(error: BaseException) -> Fault:
+def is_from_dependency(error: BaseException) -> bool:
     """Judge *error* together with the exceptions that led to it."""
     if isinstance(error, Unavailable):
-        return Fault.DEPENDENCY
+        return True
     causes = [error]
     for each in causes:
         cause = each.__cause__ or (None if each.__suppress_context__ else each.__context__)
         members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         causes += [found for found in (cause, *members) if found is not None][: MAX_CAUSES - len(causes)]
-    if any(map(_is_from_dependency, causes)):
-        return Fault.DEPENDENCY
-    return (
-        Fault.MESSAGE
-        if isinstance(error, MESSAGE_TYPES) or _is_named(error, MESSAGE_NAMES)
-        else Fault.UNKNOWN
-    )
+    return any(map(_names_dependency, causes))
 
 
-def _is_from_dependency(error: BaseException) -> bool:
+def _names_dependency(error: BaseException) -> bool:
     if (
         isinstance(error, socket.gaierror | QuotaExceeded)
         or getattr(error, "errno", None) in DEPENDENCY_ERRNOS
@@ -85,6 +74,16 @@ def _is_named(error: BaseException, names: re.Pattern[str]) -> bool:
     return any(names.search(kind.__name__) for kind in type(error).__mro__)
 
 
+def identify_error(error: BaseException) -> object:
+    """Return what the repeats of an error have in common. Its text may contain the message's values."""
+    if isinstance(error, InvalidValue):
+        return error.path
+    places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
+    return type(error), hash(tuple(place for place in places if not place[0].startswith(OWN_FOLDER)))
+
+
 def describe_error(error: BaseException) -> str:
+    if isinstance(error, InvalidValue):
+        return printable(f"invalid message: {error}")
     text = "".join(traceback.format_exception_only(error)).removeprefix("broker.errors.")
     return printable(" ".join(text.split()))

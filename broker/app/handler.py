@@ -13,12 +13,12 @@ from broker.app.conversion import InvalidValue, item_type, level_converter, payl
 from broker.app.functions import EMPTY, UserFunction
 from broker.app.middleware import Middleware
 from broker.embedding.arguments import check_text
-from broker.errors import TopicFilterInvalid
+from broker.errors import Reject, TopicFilterInvalid
 from broker.packet.message import Message
 from broker.queues.handlers.reports import WorkerReport
 from broker.queues.storage.lanes import Order
 from broker.topic.match import match
-from broker.topic.name import check_topic_filter
+from broker.topic.name import check_topic_filter, has_wildcard
 
 PLACEHOLDER = re.compile(r"\{([^\W\d]\w*)(:path)?\}")
 MAX_BATCH_MESSAGES = 1000
@@ -109,6 +109,7 @@ class Handler:
         check_text("name", self.name)
         self.topic_filter = pattern.topic_filter
         self.options = options
+        self.has_one_lane = not (options.order or has_wildcard(self.topic_filter))
         self._middleware: tuple[list[Middleware], ...] = ()  # the lists of its routers, outermost first
         self._levels: list[tuple[str, slice, Callable[[str], Any]]] = []
         self._message_parameters: list[str] = []
@@ -168,9 +169,9 @@ class Handler:
                 raise TypeError(f"parameter {name} of {function.name}: {error}") from None
 
     def arguments(self, message: Message) -> dict[str, Any]:
-        """Return the function's arguments. Raise InvalidValue."""
+        """Return the function's arguments. Raise InvalidValue or Reject."""
         if not match(self.topic_filter, message.topic_name):  # it comes from the queue of another filter
-            raise InvalidValue(f"the topic does not match {self.topic_filter!r}")
+            raise Reject(f"the topic does not match {self.topic_filter!r}")
         arguments: dict[str, Any] = dict.fromkeys(self._message_parameters, message)
         levels = message.topic_name.split("/")
         name = ""

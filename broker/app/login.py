@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from broker.app.failures import Fault, find_fault, unwrap_group
+from broker.app.failures import is_from_dependency, unwrap_group
 from broker.app.functions import EMPTY, UserFunction
 from broker.app.middleware import Call, Middleware
 from broker.auth.throttle import LoginThrottle, UnclearAnswer
@@ -87,7 +87,7 @@ class FunctionLogin(LoginHook):
         try:
             result = await self._call(client, {name: given[name] for name in self._wanted})
         except Exception as error:
-            if isinstance(error, MqttError) or find_fault(error) is not Fault.DEPENDENCY:
+            if isinstance(error, MqttError) or not is_from_dependency(error):
                 raise
             raise self._report_outage(error) from error
         if result is not True and not isinstance(result, Permissions):

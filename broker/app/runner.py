@@ -56,7 +56,7 @@ class Runner:
         self._context = copy_context()  # each call gets a copy, so none sees what another has set
         self._warnings = LogLimiter(log)
         self.timers = Timers(host.clock)
-        self.schedule = Schedule(handler.options, self.timers, self._start_calls)
+        self.schedule = Schedule(handler, self.timers, self._start_calls)
         self._reporter = Reporter(host.describe(handler), suspects)
         self._calls = Calls(handler, host, self.schedule, self._reporter, self.timers, self._is_ending)
         self._running: dict[Running, asyncio.Task[None]] = {}
@@ -75,7 +75,7 @@ class Runner:
     @property
     def is_busy(self) -> bool:
         """False if every message that has been read is finished, or waits for a retry."""
-        return bool(self._running) or self.schedule.has_ready
+        return bool(self._running) or self.schedule.has_ready or self.schedule.unfit.is_deciding
 
     def resume(self) -> None:
         self._is_paused = False
@@ -118,6 +118,8 @@ class Runner:
                 await session.open(replace(self._reporter.options))
                 resolve(self.subscribed)
                 while deliveries := await session.receive():
+                    if not self.last_call_at and not self.schedule.size:
+                        self.schedule.unfit.is_redeployed = all(each.has_predecessors for each in deliveries)
                     for delivery in deliveries:
                         self.schedule.add(delivery)
                     self._has_work.set()
@@ -147,14 +149,14 @@ class Runner:
     def _start_calls(self, has_collected: bool = False) -> None:
         schedule = self.schedule
         limit = self._count_places()
-        size = self.handler.options.batch or 1
+        size = schedule.batch.limit
         while schedule.has_ready and len(self._running) < limit and not self._is_paused:
             if size > 1 and not has_collected and not schedule.can_fill(size):
                 if COLLECT not in self.timers:
                     self.timers.start(COLLECT, COLLECT_SECONDS, lambda: self._start_calls(True))
                 return
-            if items := schedule.take(size):
-                running = Running(items, self._host.clock(), schedule.is_suspended)
+            if items := schedule.take():
+                running = Running(items, self._host.clock(), schedule.outage.is_suspended)
                 self.last_call_at = monotonic()
                 self._running[running] = self._loop.create_task(
                     self._run(running), context=self._context.copy()
@@ -163,6 +165,11 @@ class Runner:
     async def _run(self, running: Running) -> None:
         deliveries = [delivery for _, delivery in running.items]
         lanes = dict.fromkeys(lane for lane, _ in running.items)
+        if deliveries[0].crashes and self.handler.options.batch:
+            text = (
+                "the process ended during a call of handler %s, whose messages are tried in smaller batches"
+            )
+            self._warnings.log(logging.WARNING, "crash", "", text, self.handler.name)
         try:
             if self._reporter.must_announce(deliveries):
                 async with self._reporter.announce(deliveries):
@@ -177,7 +184,7 @@ class Runner:
         for lane in lanes:
             self.schedule.release(lane)
         if running.is_probe and not any(lane.is_stalled for lane in lanes):
-            self.schedule.repeat_probe()
+            self.schedule.outage.repeat_probe()
         self._start_calls(has_collected=_has_leftovers(running))
 
     # ---- watching
@@ -200,8 +207,8 @@ class Runner:
                     logging.WARNING, "hanging", running.items[0][0].name, "%s", self._describe(running)
                 )
         problem = self._describe(next(iter(self._hanging))) if self._hanging else ""
-        if outage := self.schedule.outage:
-            problem = f"handler {self.handler.name} keeps its messages until an outage ends: {outage}"
+        if self.schedule.is_held_up:
+            problem = self._calls.problem
         self._reporter.pending.problem = problem
         if self._hanging:
             self._start_calls()

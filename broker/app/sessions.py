@@ -21,6 +21,7 @@ class Delivery(ABC):
         self.offset = int(fields.get("offset", 0))
         self.incident = fields.get("suspect", "")  # names the end of a worker that it may have caused
         self.crashes = int(fields.get("crashes", 0))
+        self.is_last_chance = self.crashes > 0 and "may-share" not in fields  # so it needs a call of its own
         self.was_announced = False  # as a suspect, in a batch
         identity = fields.get("message-id")
         if identity is None:
@@ -31,6 +32,11 @@ class Delivery(ABC):
         )
         message.mark = Arrival(identity, received_at, fields.get("sender-user"))
         self.failed_at = inf  # when it last failed, in real time
+
+    @property
+    def has_predecessors(self) -> bool:
+        """True if the handler has had earlier messages, possibly before its start."""
+        return self.offset > 1
 
     @property
     def endangers_queues(self) -> bool:

@@ -32,6 +32,11 @@ class Timers:
         if timer := self._timers.pop(key, None):
             timer.handle.cancel()
 
+    def hasten(self, key: object) -> None:
+        """Let a timer fire in the next iteration of the event loop, if it exists."""
+        if timer := self._timers.get(key):
+            self.start(key, 0, timer.callback)
+
     def cancel_all(self) -> None:
         for key in tuple(self._timers):
             self.cancel(key)

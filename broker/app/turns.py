@@ -27,13 +27,24 @@ class Lane:
     group: object = None
     limit: int | None = None  # of its messages in one call
     # These describe the first message:
-    error_type: type[BaseException] | None = None
     attempts: int = 0
     is_resting: bool = False
     is_stalled: bool = False
+    is_unproven: bool = False  # stalled only because no other call succeeds
     successes_before: int = 0  # the handler's count when it first failed
+    successes_at_failure: int | None = None  # the same for its latest failure
     failing_since: float = 0.0
     tried_alone_at: float = -inf
+
+    @property
+    def has_failed(self) -> bool:
+        return self.successes_at_failure is not None
+
+    def forget_failures(self) -> None:
+        self.successes_at_failure = None
+        self.attempts = 0
+        self.tried_alone_at = -inf
+        self.is_stalled = self.is_resting = self.is_unproven = False
 
     def isolate(self, limit: int | None) -> None:
         self.group = self

@@ -33,3 +33,8 @@ async def application(form, **options):
 async def start_application(app):
     if isinstance(app, RemoteBroker):
         await app.start()
+
+
+def problems(broker):
+    """Return the problem list as one text."""
+    return "\n".join(each.text for service in broker._core.services for each in service.problems())

@@ -69,6 +69,44 @@ async def test_only_the_message_that_crashes_the_process_becomes_a_dead_letter(i
     assert letter.message.text == "3" and "process ended" in letter.error
 
 
+KILLED_IN_BATCH = """
+import asyncio, os, sys
+from broker import Broker
+
+broker = Broker(listen=[], store="db")
+
+@broker.on("t", batch=100)
+async def save(numbers: list[int]):
+    if sys.argv[1] == "fill":
+        raise ConnectionError
+    if int(sys.argv[1]) in numbers:
+        os._exit(9)
+    print(len(numbers))
+    if 99 in numbers:
+        broker.request_stop()
+
+async def main():
+    async with broker:
+        if sys.argv[1] == "fill":
+            await asyncio.gather(*(broker.publish("t", number, qos=1) for number in range(100)))
+        else:
+            await broker.serve()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kills", [1, 4])
+@run_async
+async def test_batch_that_is_killed_is_halved(kills, tmp_path):
+    await run(tmp_path, KILLED_IN_BATCH, "fill")
+    for _ in range(kills):
+        assert (await run(tmp_path, KILLED_IN_BATCH, "0")).returncode == 9
+    sizes = list(map(int, (await run(tmp_path, KILLED_IN_BATCH, "-1")).stdout.split()))
+    assert sizes == [50, 50] if kills == 1 else sum(sizes) == 99
+
+
 KILLED = """
 import asyncio, os, sys
 from broker import Broker

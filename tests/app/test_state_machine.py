@@ -1,4 +1,4 @@
-"""Random publishes, outages, bad and hanging messages, restarts and deploys.
+"""Random publishes, outages, bad and hanging messages, restarts, and good and bad deploys.
 
 Nothing is lost, each device stays in order, and the devices without a hanging call make progress.
 A fixed tour comes first, because the states that random steps meet depend on timing.
@@ -7,8 +7,10 @@ A fixed tour comes first, because the states that random steps meet depend on ti
 import asyncio
 import random
 from collections import Counter, defaultdict
+from typing import Annotated
 
 import pytest
+from pydantic import BeforeValidator
 
 from broker import Broker, Capacity, Config, Message, Reject, RemoteBroker, Router, Unavailable
 from broker.app import remote, schedule
@@ -24,10 +26,12 @@ DEVICES = "abcde"
 TOPICS = ["site/{device}/+", "site/{device}/#", "+/{device}/+"]
 BAD = {"fails": "KeyError", "rejected": "Reject", "malformed": "invalid message"}
 OUTAGES = [ConnectionError, Unavailable]
+MISTAKES = [AttributeError, KeyError, RuntimeError, TimeoutError, ConnectionError, "model"]
 LANE_PLACES = 4
 STATES = [  # to meet with single messages, and again with batches
     *(f"{error.__name__} outlasts the attempts" for error in OUTAGES),
     *(f"dead letter: {kind}" for kind in BAD),
+    *(f"bad deploy: {mistake}" for mistake in MISTAKES),
     "success during an outage",
     "restart during an outage",
     "restart during a hanging call",
@@ -46,6 +50,8 @@ class Machine:
         self.name = "save"
         self.is_batched = False
         self.outage = None  # the type of its error
+        self.mistake = None  # of the deployed handler, which fails for every message
+        self.mistaken_calls = 0
         self.kinds = []  # by the number of the message
         self.expected = defaultdict(list)
         self.stored = defaultdict(dict)
@@ -56,6 +62,9 @@ class Machine:
         self.states = States()
 
     async def insert(self, rows):
+        if self.mistake:
+            self.mistaken_calls += 1
+            raise self.mistake("celcius")
         for device, number, message in rows:
             self.identities[number].add((message.id, message.received_at))
             if device in self.hanging and self.hanging[device][0] == number:
@@ -80,10 +89,16 @@ class Machine:
         self.states.meet("success during an outage", self.outage)
 
     async def start(self):
-        async def one(device: str, number: int, message: Message):
+        def refuse(value):
+            self.mistaken_calls += 1
+            raise ValueError("a field is missing")
+
+        model = Annotated[int, BeforeValidator(refuse)] if self.mistake == "model" else int
+
+        async def one(device: str, number: model, message: Message):
             await self.insert([(device, number, message)])
 
-        async def many(device: list[str], numbers: list[int], messages: list[Message]):
+        async def many(device: list[str], numbers: list[model], messages: list[Message]):
             await self.insert(list(zip(device, numbers, messages, strict=True)))
 
         self.outage_calls.clear()
@@ -153,6 +168,22 @@ class Machine:
         self.is_batched = self.dice.random() < 0.4
         await self.change_topic(self.dice.choice(TOPICS))
 
+    async def deploy_mistake(self, mistake=None):
+        """Run a handler that always fails until every device could have used up its attempts, then fix it."""
+        self.outage = Unavailable  # the retries here are so quick that all devices must be waiting already
+        await asyncio.gather(*[self.send(device, "good") for device in 2 * DEVICES])
+        await self.stop()
+        self.outage = None
+        self.mistake = mistake or self.dice.choice(MISTAKES)
+        self.mistaken_calls = 0
+        await self.start()
+        await until(lambda: self.mistaken_calls > 4 * DEFAULT_ATTEMPTS * len(DEVICES))
+        self.states.meet(f"bad deploy: {self.mistake}", self.backlog())
+        await self.stop()
+        self.mistake = None
+        await self.start()
+        assert all(self.kinds[number] in BAD for number in await self.dead_letters())
+
     async def change_topic(self, topic):
         self.states.meet("new topic with a backlog", topic != self.topic and self.backlog())
         self.topic = topic
@@ -186,6 +217,9 @@ class Machine:
         first = len(self.kinds)
         for error in OUTAGES:
             await self.outlast_attempts(error)
+        for mistake in MISTAKES:
+            await self.deploy_mistake(mistake)
+        await self.check_progress()
         await self.deploy_with_backlog()
         for number in await self.dead_letters():
             self.states.meet(f"dead letter: {self.kinds[number]}", number >= first)
@@ -253,7 +287,7 @@ async def test_nothing_is_lost_order_holds_and_healthy_devices_progress(
     monkeypatch.setattr(remote, "GRACE_SECONDS", 0.02)
     monkeypatch.setattr(handler_consumer, "LANE_PLACES", LANE_PLACES)
     machine = Machine(seed, is_remote, tmp_path / "db")
-    steps = [machine.publish] * 24 + [machine.check_progress] * 10 + [machine.rename]
+    steps = [machine.publish] * 24 + [machine.check_progress] * 10 + [machine.rename, machine.deploy_mistake]
     steps += [machine.toggle_outage, machine.toggle_hanging, machine.restart, machine.deploy] * 4
     machine.dice.shuffle(steps)
     await machine.start()

@@ -163,6 +163,8 @@ class HandlerConsumer(BaseConsumer):
             pairs.append(("suspect", self._incident))
         if crashes := self.cursor.lanes.crashes.get(record.offset):
             pairs.append(("crashes", str(crashes)))
+            if not 0 < self._settings.maximum_deliveries <= crashes + 2:  # it would outlast another crash
+                pairs.append(("may-share", "true"))
         if record.message.expires_at is not None and member.report and member.report.keeps_expired:
             record = record._replace(message=without_expiry(record.message))
         return handler_message(self.log, record, member.qos, pairs)

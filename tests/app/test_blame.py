@@ -1,0 +1,163 @@
+"""Whether a failure is the message's or the handler's, with the default delays on the test kit's clock."""
+
+import asyncio
+import sqlite3
+from collections import defaultdict
+
+import pytest
+
+from broker import Broker, RemoteBroker, Router, Unavailable
+from broker.testing import MqttBroker
+from tests.app.support import problems
+
+
+@pytest.fixture
+def app(request):
+    return RemoteBroker("tcp://127.0.0.1:1") if getattr(request, "param", "") == "remote" else Broker()
+
+
+@pytest.fixture
+def mqtt(app, caplog):
+    caplog.set_level("WARNING", "broker")
+    with MqttBroker(app=app, allow_hook_errors=True, timeout=30) as mqtt:
+        yield mqtt
+
+
+def publish(mqtt, messages):
+    async def send():
+        await asyncio.gather(*(mqtt.broker.publish(f"d/{name}", json=each) for name, each in messages))
+
+    asyncio.run(send())
+    mqtt.wait_for_handlers()
+
+
+def dead_letters(mqtt):
+    async def read():
+        [queue, *_] = await mqtt.broker.queues.list()
+        return await mqtt.broker.queues.dead_letters(queue.name, limit=1000)
+
+    mqtt.wait_for_handlers()
+    return [each.message.json() for each in asyncio.run(read())]
+
+
+def deploy(app, stored, mistake=None):
+    def save(device: str, reading: dict):
+        if mistake:
+            raise mistake("celcius")
+        stored[device].append(reading["n"])
+
+    def take_list(reading: list): ...
+
+    router = Router()
+    router.on("d/{device}", name="save")(take_list if mistake == "model" else save)
+    app.include(router)
+    return router
+
+
+@pytest.mark.parametrize("app", ["embedded", "remote"], indirect=True)
+@pytest.mark.parametrize("mistake", [AttributeError, TimeoutError, "model"])
+def test_bad_deploy_is_reported_and_costs_no_message(app, mqtt, mistake):
+    stored = defaultdict(list)
+    good = deploy(app, stored)
+    publish(mqtt, [(device, {"n": 0}) for device in "abcd"])
+    app.exclude(good)
+    bad = deploy(app, stored, mistake)
+    for number in (1, 2):
+        for device in "abcd":
+            publish(mqtt, [(device, {"n": number})])
+            mqtt.clock.advance(2)
+        assert "handler save fails on several topics and succeeds on none" in problems(mqtt.broker)
+        mqtt.clock.advance(200)
+    app.exclude(bad)
+    deploy(app, stored)
+    assert dead_letters(mqtt) == []
+    assert stored == {device: [0, 1, 2] for device in "abcd"}
+    assert "fails" not in problems(mqtt.broker)
+
+
+@pytest.mark.parametrize(("devices", "stagger"), [(1, 0), (4, 0), (4, 3)])
+def test_device_with_one_bad_reading_in_ten_is_current_within_three_minutes(app, mqtt, devices, stagger):
+    stored = defaultdict(list)
+    expected = defaultdict(list)
+    deploy(app, stored)
+    for second in range(220):
+        for device in range(devices):
+            is_bad = (second + stagger * device) % 10 == 0
+            mqtt.publish(f"d/{device}", json={} if is_bad else {"n": second})
+            expected[str(device)] += [] if is_bad else [second]
+        mqtt.clock.advance(1)
+        if second >= 180:
+            mqtt.wait_for_handlers()
+            assert stored == expected
+    assert dead_letters(mqtt) == [{}] * 22 * devices
+
+
+@pytest.mark.parametrize(("bad", "seconds"), [({}, 92), ("text", 0)])
+def test_bad_messages_on_two_topics_are_dead_letters(app, mqtt, bad, seconds):
+    deploy(app, defaultdict(list))
+    publish(mqtt, [("a", bad), ("b", bad)])
+    mqtt.clock.advance(seconds)
+    assert dead_letters(mqtt) == [bad, bad]
+
+
+@pytest.mark.parametrize("bad", [{}, "text"])
+def test_bad_messages_on_many_topics_are_dead_letters_while_another_works(app, mqtt, bad):
+    deploy(app, defaultdict(list))
+    publish(mqtt, [(device, bad) for device in "abcdef"])
+    for _ in range(26):
+        publish(mqtt, [("fine", {"n": 0})])
+        mqtt.clock.advance(5)
+    assert dead_letters(mqtt) == [bad] * 6
+
+
+def test_another_error_on_a_topic_with_a_recurring_one_is_retried(app, mqtt):
+    limits = {"a": 1}
+    stored = []
+
+    @app.on("d/{device}")
+    def save(device: str, reading: dict):
+        number = reading["n"]
+        stored.append(number * limits[device])
+
+    publish(mqtt, [("a", {}), ("a", {"n": 1}), ("a", {})])
+    mqtt.clock.advance(92)
+    limits.clear()
+    publish(mqtt, [("a", {"n": 2})])
+    limits["a"] = 1
+    mqtt.clock.advance(31)
+    assert (dead_letters(mqtt), stored) == ([{}, {}], [1, 2])
+
+
+@pytest.mark.parametrize("others_work", [False, True])
+def test_timeout_is_an_outage_unless_other_messages_succeed(app, mqtt, others_work):
+    @app.on("d/{device}")
+    async def save(device: str):
+        if device == "slow":
+            raise TimeoutError
+
+    publish(mqtt, [("slow", 1)])
+    for _ in range(20):
+        publish(mqtt, [("quick", 2)] * others_work)
+        mqtt.clock.advance(15)
+    assert dead_letters(mqtt) == [1] * others_work
+
+
+@pytest.mark.parametrize("topics", [1, 3])
+@pytest.mark.parametrize("error", [TimeoutError, sqlite3.OperationalError, Unavailable])
+def test_batch_that_is_too_slow_shrinks(app, mqtt, error, topics):
+    batches = []
+    failures = [Unavailable(retry_after=300)]  # lets a backlog form
+
+    @app.on("d/{device}", batch=100, concurrency=1)
+    async def save(numbers: list[int]):
+        if failures:
+            raise failures.pop()
+        if len(numbers) > 40:
+            raise error("canceling statement due to statement timeout")
+        batches.append(numbers)
+
+    publish(mqtt, [(number % topics, number) for number in range(400)])
+    mqtt.clock.advance(310)
+    mqtt.wait_for_handlers()
+    assert sorted(each for batch in batches for each in batch) == list(range(400))
+    assert len(batches) < 40
