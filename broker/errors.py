@@ -89,7 +89,7 @@ class UnreadableFile(ConfigError):
 
 
 class NotFound(BrokerError):
-    """There is no such user or ban."""
+    """There is no such user, ban, queue or handler."""
 
 
 class AlreadyExists(BrokerError):

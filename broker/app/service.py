@@ -136,7 +136,7 @@ class HandlerService(Service):
             elif count := self._queues.handler_queues.count_waiting(log_name):
                 yield (
                     f"{count} messages stay in the queue {queue}, which has no handler now; restore that, "
-                    "move them with `pybroker ctl move`, or delete the queue"
+                    "move them with `pybroker ctl move` or broker.queues.move_backlog, or delete the queue"
                 )
 
     def _subscribe(self, handler: Handler) -> Session:

@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 from broker.cli.ctl_bridges import AddAction, Output, index_or_all
 from broker.cli.ctl_capacity import Table
+from broker.errors import BrokerError
 
 if TYPE_CHECKING:
     from broker.operations.admin.remote import RemoteBroker
@@ -18,14 +19,15 @@ COLUMNS = ("index", "consumer", "reason", "time", "topic", "size", "payload", "e
 
 
 def add_actions(add_action: AddAction, table: Table) -> None:
-    add = add_action("dead", "list or retry the dead letters of a queue", partial(_dead, table)).add_argument
-    add("queue", metavar="QUEUE", help="the queue that they came from")
+    add = add_action("dead", "list, retry or delete dead letters", partial(_dead, table)).add_argument
+    add("queue", metavar="NAME", help="the queue or handler that they came from")
     add("--consumer", metavar="NAME", default="", help="only those of this client or $share/GROUP")
     add("--retry", metavar="INDEX|all", type=index_or_all, help="give back to the consumer that failed")
+    add("--delete", action="store_true", help="delete all of them")
     add("--limit", metavar="N", type=index_or_all, default=0, help="list only this many")
     add = add_action("move", "give the backlog of a renamed handler to its successor", _move).add_argument
-    add("queue", metavar="OLD", help="the queue of the former handler, which is deleted")
-    add("to", metavar="NEW", help="the queue of the present one")
+    add("queue", metavar="OLD", help="the former handler or its queue, which is deleted")
+    add("to", metavar="NEW", help="the present handler or its queue")
 
 
 def _move(broker: RemoteBroker, args: argparse.Namespace) -> Output:
@@ -42,6 +44,13 @@ def _move(broker: RemoteBroker, args: argparse.Namespace) -> Output:
 
 def _dead(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
     path = f"/dead-letters/{quote(args.queue, safe='', errors='surrogateescape')}"
+    if args.delete:
+        if args.retry is not None or args.consumer or args.limit:
+            raise BrokerError(
+                "--delete deletes all dead letters, and takes no --retry, --consumer or --limit"
+            )
+        result = broker.call("DELETE", path)
+        return result, [f"deleted {result['deleted']} dead letters of {args.queue}"]
     if args.retry is not None:
         result = broker.call("POST", path, {"index": args.retry, "consumer": args.consumer})
         return result, [f"moved {result['retried']} dead letters back to the queue {args.queue}"]

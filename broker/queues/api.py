@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Iterable
+from dataclasses import replace
 from datetime import timedelta
 from itertools import count
 
 from broker.embedding.arguments import check_text
-from broker.errors import PacketTooLarge, TopicNameInvalid
+from broker.errors import Conflict, NotFound, PacketTooLarge, TopicNameInvalid
 from broker.packet.packets import Properties
 from broker.queues.arguments import build_job, check_client_name, check_group, check_index, queue_log_names
 from broker.queues.dead_letters import DeadLetter, read_dead_letters, retry_dead_letters
@@ -25,6 +26,7 @@ from broker.queues.names import (
     DELAYS,
     QUEUE,
     ReadOptions,
+    dead_log_name,
     parse_in_flight,
     parse_start,
     queue_log_name,
@@ -35,6 +37,8 @@ from broker.queues.service import QueueService
 from broker.queues.sink import ProgramAppend
 from broker.queues.storage import QueueClient
 from broker.topic.name import check_topic_name
+
+OFFSETS_PER_QUEUE = 10**12  # keeps the offsets of the dead letters of several queues apart
 
 
 class LogAdministration:
@@ -199,15 +203,45 @@ class Queues(LogAdministration):
 
     # ---- dead letters
 
+    async def _find_queues(self, name: str) -> builtins.list[str]:
+        """Return the queue of this name, or else those of the handler. Raise NotFound."""
+        check_text("a queue name", name)
+        await self._logs.refresh()
+        if QUEUE + name in self._logs or dead_log_name(name) in self._logs:
+            return [name]
+        handlers = self._service.handler_queues.by_name()
+        if name in handlers:
+            return handlers[name]
+        if any(name in queues for queues in handlers.values()):  # its handler has only just been added
+            return [name]
+        self._log_name(name)
+        known = f"; the handlers are {', '.join(map(repr, handlers)):.500}" if handlers else ""
+        raise NotFound(f"there is no queue or handler {name!r}{known}")
+
+    async def _find_queue(self, name: str) -> str:
+        """Like `_find_queues`, for a call that needs a single queue. Also raise Conflict."""
+        queue, *others = await self._find_queues(name)
+        if others:
+            raise Conflict(f"handler {name!r} has several queues; name {' or '.join([queue, *others])}")
+        return queue
+
     @in_broker_loop
     async def dead_letters(
         self, queue: str, *, start: int = 1, limit: int = 100
     ) -> builtins.list[DeadLetter]:
-        """Return up to *limit* dead letters of a queue, oldest first, beginning at the offset *start*."""
+        """Return up to *limit* dead letters of a queue, oldest first, beginning at the offset *start*.
+
+        Here and in the next three methods, a handler's name stands for its queues, and an unknown name raises
+        NotFound. The queues of a handler with several filters are listed one after another.
+        """
         self._check()
-        self._log_name(queue)
-        await self._logs.refresh()
-        return await read_dead_letters(self._logs, queue, start, limit)
+        letters: builtins.list[DeadLetter] = []
+        for number, name in enumerate(await self._find_queues(queue)):
+            base = number * OFFSETS_PER_QUEUE
+            if start < base + OFFSETS_PER_QUEUE:
+                found = await read_dead_letters(self._logs, name, max(1, start - base), limit - len(letters))
+                letters += [replace(each, offset=base + each.offset) for each in found]
+        return letters
 
     @in_broker_loop
     async def retry_dead_letters(
@@ -219,9 +253,22 @@ class Queues(LogAdministration):
         or Conflict if a consumer has been deleted. The dead letters that cannot be given back are kept.
         """
         self._check(writing=True)
-        self._log_name(queue)
-        await self._logs.refresh()
-        return await retry_dead_letters(self._logs, queue, index, consumer)
+        names = await self._find_queues(queue) if index is None else [await self._find_queue(queue)]
+        return sum([await retry_dead_letters(self._logs, name, index, consumer) for name in names])
+
+    @in_broker_loop
+    async def delete_dead_letters(self, queue: str) -> int:
+        """Delete all dead letters of a queue. Return their number."""
+        self._check()
+        deleted = 0
+        for name in await self._find_queues(queue):
+            if (log := self._logs.get(dead_log_name(name))) is not None:
+                oldest = log.oldest
+                await log.trim(log.newest + 1, is_moved=True)  # so it is not reported as a loss
+                deleted += log.oldest - oldest
+                await self._service.sync(log.name)
+        self._service.membership.discard_dropped()
+        return deleted
 
     @in_broker_loop
     async def move_backlog(self, queue: str, to: str) -> int:
@@ -231,8 +278,9 @@ class Queues(LogAdministration):
         published. Raise NotFound, or Conflict if the former handler still runs or has unrelated topics.
         """
         self._check(writing=True)
-        await self._logs.refresh()
-        return await self._service.handler_queues.move(self._log_name(queue), self._log_name(to))
+        source = await self._find_queue(queue)
+        target = await self._find_queue(to)
+        return await self._service.handler_queues.move(QUEUE + source, QUEUE + target)
 
     # ---- clients
 

@@ -470,7 +470,10 @@ class BaseConsumer(ABC):
             text = (
                 f"{job} is a dead letter for {quote(self.cursor.client_name)} ({assignment.error or reason})"
             )
-            self._context.report("dead", dead_log, f"{text}; it is kept in {dead_log}")
+            self._report_dead_letter(dead_log, f"{text}; it is kept in {dead_log}")
+
+    def _report_dead_letter(self, dead_log: str, text: str) -> None:
+        self._context.report("dead", dead_log, text)
 
     def _postpone(self, assignment: Assignment, delay: float) -> None:
         """Replace the record with a delayed copy for this consumer, so that it does not hold the cursor."""

@@ -149,6 +149,7 @@ class QueueService(Service):
         if not self.has_streams:
             return
         await self.logs.enforce_retention()  # messages have aged while the broker was down
+        await self.handler_queues.load()
         for prefix in sorted({QUEUE, STREAM}.difference(self._prefixes)):
             logger.info("%s topics are ordinary topics, because protocol.dollar_topics lists them", prefix)
 

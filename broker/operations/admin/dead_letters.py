@@ -5,11 +5,10 @@ from __future__ import annotations
 from broker.operations.admin.messages import PREVIEW_BYTES, describe_payload
 from broker.operations.admin.openapi import BOOLEAN, DATE_TIME, INTEGER, STRING, record
 from broker.operations.admin.paging import PAGING, page_of
-from broker.operations.admin.routing import API, Field, Json, not_found, route
+from broker.operations.admin.routing import API, Field, Json, route
 from broker.queues.api import Queues
 from broker.queues.dead_letters import DeadLetter
 from broker.queues.names import INTEGER as DIGITS
-from broker.queues.names import dead_log_name
 from broker.queues.service import QueueService
 from broker.transport.http11 import HttpError
 
@@ -43,16 +42,10 @@ def _describe(letter: DeadLetter) -> Json:
 class DeadLetterRoutes:
     def __init__(self, service: QueueService) -> None:
         self._queues = Queues(service)
-        self._logs = service.logs
-
-    async def _check_exists(self, name: str) -> None:
-        if await self._queues.describe(name) is None and dead_log_name(name) not in self._logs:
-            raise not_found("queue", name)
 
     @route("GET", API + "/dead-letters/{name}", page_of(DEAD_LETTER), *PAGING, scope="shared")
     async def list_dead_letters(self, name: str, limit: int, cursor: str) -> Json:
-        """List the dead letters of a queue, oldest first. `index` is the one that the job had there."""
-        await self._check_exists(name)
+        """List the dead letters of a queue or handler, oldest first. `index` is the job's in its queue."""
         if cursor and not DIGITS.fullmatch(cursor):
             raise HttpError(400, "cursor must be the `next` value of the previous page")
         letters = await self._queues.dead_letters(name, start=int(cursor or 1), limit=limit + 1)
@@ -69,8 +62,12 @@ class DeadLetterRoutes:
     )
     async def retry_dead_letters(self, name: str, index: int, consumer: str) -> Json:
         """Give dead letters back to the queue, each for the consumer for which it failed."""
-        await self._check_exists(name)
         count = await self._queues.retry_dead_letters(name, index=index or None, consumer=consumer or None)
         if index and not count:
             raise HttpError(404, f"there is no such dead letter with the index {index}")
         return {"retried": count}
+
+    @route("DELETE", API + "/dead-letters/{name}", record(deleted=INTEGER), scope="shared")
+    async def delete_dead_letters(self, name: str) -> Json:
+        """Delete all dead letters of a queue or handler."""
+        return {"deleted": await self._queues.delete_dead_letters(name)}

@@ -130,7 +130,7 @@ class QueueRoutes(LogRoutes):
 
         `after_others` is true if they come after messages that the other handler has already received.
         """
-        target = await self._queues.describe(to)
+        target = await self._queues.describe(await self._queues._find_queue(to))
         moved = await self._queues.move_backlog(name, to)
         return {"moved": moved, "after_others": bool(moved and target and target.newest)}
 

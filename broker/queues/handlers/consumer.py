@@ -10,6 +10,7 @@ are marked `suspect`. For a while, a worker reports its calls with those before 
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections import OrderedDict, defaultdict
 
@@ -209,6 +210,10 @@ class HandlerConsumer(BaseConsumer):
                 return
         assignment.record = record._replace(message=with_stamp(self.log, record))
         super().dead_letter(assignment, reason)
+
+    def _report_dead_letter(self, dead_log: str, text: str) -> None:
+        """Leave the problem list to `WaitingDeadLetters`, whose entry ends with a retry."""
+        self._context.warnings.log(logging.WARNING, "dead", dead_log, "%s", text)
 
     def discard_dropped(self) -> None:
         oldest = self.log.oldest

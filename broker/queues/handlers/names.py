@@ -50,11 +50,16 @@ def handler_filter(log_name: str) -> str | None:
     return topic_filter
 
 
+def handler_name(log_name: str) -> str:
+    """Return the name of the handler that has this log, after that of any service."""
+    return _unescape(log_name.split("/")[2])
+
+
 def sibling_log_name(log_name: str, topic_filter: str) -> str | None:
     """Return the log of the handler with the same name and *topic_filter*, or None if there can be none."""
     prefix = EMBEDDED if log_name.startswith(EMBEDDED) else SHARED
     try:
-        sibling = handler_log_name(prefix, _unescape(log_name.split("/")[2]), topic_filter)
+        sibling = handler_log_name(prefix, handler_name(log_name), topic_filter)
     except ValueError:
         return None
     return sibling if handler_filter(sibling) else None

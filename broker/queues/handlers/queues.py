@@ -16,9 +16,11 @@ from broker.queues.handlers.names import (
     HANDLER_GROUP,
     filters_overlap,
     handler_filter,
+    handler_name,
     sibling_log_name,
 )
 from broker.queues.handlers.reports import WorkerReport
+from broker.queues.handlers.waiting_dead import WaitingDeadLetters
 from broker.queues.membership import Membership
 from broker.queues.names import GROUP, QUEUE, dead_log_name
 from broker.queues.storage import Log, Logs
@@ -53,6 +55,7 @@ class HandlerQueues:
         self._problems: dict[str, str] = {}
         self._warned_at: dict[str, float] = {}
         self._due = 0.0
+        self.dead_letters = WaitingDeadLetters(logs)
 
     def add_embedded(self, log_name: str) -> None:
         self._embedded[log_name] = handler_filter(log_name) or ""
@@ -74,6 +77,7 @@ class HandlerQueues:
         else:
             for table in (self._existing, self._progress, self._problems, self._warned_at, self._read_at):
                 table.pop(log_name, None)
+            self.dead_letters.forget(log_name)
         return True
 
     def rules(self) -> list[tuple[str, str]]:
@@ -84,6 +88,16 @@ class HandlerQueues:
             for name, each in (shared | self._embedded).items()
             if name not in self._unfed
         ]
+
+    def by_name(self) -> dict[str, list[str]]:
+        """Return the queues of each handler. One with several filters has several."""
+        queues: dict[str, list[str]] = {}
+        for log_name in sorted(self._existing | self._embedded):
+            queues.setdefault(handler_name(log_name), []).append(log_name.removeprefix(QUEUE))
+        return queues
+
+    async def load(self) -> None:
+        await self.dead_letters.refresh(tuple(self._existing))
 
     def count_waiting(self, log_name: str) -> int:
         """Return the number of messages that the handler has not settled."""
@@ -100,6 +114,9 @@ class HandlerQueues:
         members = (member for name in self._existing for member in self._membership.members_of(name))
         texts = {member.report.problem for member in members if member.report and member.report.problem}
         yield from (Problem(text, "queues") for text in sorted(texts))
+        yield from (
+            Problem(text, "queues") for text in map(self.dead_letters.describe, self._existing) if text
+        )
 
     # ---- moving backlogs
 
@@ -195,6 +212,8 @@ class HandlerQueues:
     # ---- periodic work
 
     def sweep(self, now: float) -> Iterator[Coroutine[Any, Any, None]]:
+        if changed := list(filter(self.dead_letters.is_outdated, self._existing)):
+            yield self.dead_letters.refresh(changed)
         if now < self._due:
             return
         self._due = now + CHECK_SECONDS
@@ -239,7 +258,9 @@ class HandlerQueues:
         if is_abandoned:
             return (
                 f"{waiting} messages wait in the queue {queue} or among its dead letters, but this program "
-                "no longer has that handler; move them with `pybroker ctl move`, or delete the queue"
+                "no longer has that handler; if you have renamed it, keep its former name with "
+                f"@broker.on(..., name={handler_name(log.name)!r}). Otherwise move them with "
+                "broker.queues.move_backlog or `pybroker ctl move`, or delete the queue"
             )
         settled = log.newest - waiting
         known, since = self._progress.get(log.name, (-1, now))

@@ -1,0 +1,99 @@
+"""Report the dead letters of handlers for as long as they wait."""
+
+from __future__ import annotations
+
+import logging
+import shlex
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import NamedTuple
+
+from broker.errors import MqttError
+from broker.queues.handlers.names import handler_name
+from broker.queues.handlers.reports import printable
+from broker.queues.messages import DEAD_ERROR, read_dead_letter
+from broker.queues.names import QUEUE, dead_log_name
+from broker.queues.storage import Log, Logs
+
+logger = logging.getLogger("broker.queues")
+
+UNIT_SECONDS = {"days": 86400, "hours": 3600, "minutes": 60}
+
+
+class Ends(NamedTuple):
+    """What the first and the last record of a dead-letter queue say."""
+
+    position: tuple[str, int, int]  # the epoch, and the offsets of both
+    oldest_at: float  # in store time
+    latest_error: str
+
+
+class WaitingDeadLetters:
+    """Counts are always current. The error and the deadline are those of the latest `refresh`.
+
+    The methods take the names of the handlers' own logs.
+    """
+
+    def __init__(self, logs: Logs) -> None:
+        self._logs = logs
+        self._ends: dict[str, Ends] = {}
+
+    def _find(self, log_name: str) -> Log | None:
+        dead = self._logs.get(dead_log_name(log_name.removeprefix(QUEUE)))
+        return dead if dead is not None and dead.newest >= dead.oldest else None
+
+    def is_outdated(self, log_name: str) -> bool:
+        dead = self._find(log_name)
+        known = self._ends.get(log_name)
+        return (None if dead is None else _position(dead)) != (None if known is None else known.position)
+
+    def forget(self, log_name: str) -> None:
+        self._ends.pop(log_name, None)
+
+    async def refresh(self, log_names: Iterable[str]) -> None:
+        """Read what has changed, and log the dead letters of a handler that was not known to have any."""
+        for log_name in log_names:
+            if (dead := self._find(log_name)) is None:
+                self.forget(log_name)
+                continue
+            with suppress(MqttError):  # the store reports its own failure
+                position = _position(dead)
+                first = await dead.read(dead.oldest)
+                last = await dead.read(dead.newest)
+                if first and last:
+                    is_new = log_name not in self._ends
+                    _, fields = read_dead_letter(last[-1].message)
+                    error = printable(fields.get(DEAD_ERROR) or fields.get("dead-reason", "unknown"))
+                    self._ends[log_name] = Ends(position, first[0].timestamp_ms / 1000, error)
+                    if is_new and (text := self.describe(log_name)):
+                        logger.warning("%s", text)
+
+    def describe(self, log_name: str) -> str:
+        """Return the problem, or "" if the handler has no dead letters."""
+        if (dead := self._find(log_name)) is None:
+            return ""
+        name = printable(handler_name(log_name))
+        count = dead.newest + 1 - dead.oldest
+        letters = "1 dead letter" if count == 1 else f"{count} dead letters"
+        parts = [f"handler {name} has {letters} from the queue {log_name.removeprefix(QUEUE)}"]
+        if ends := self._ends.get(log_name):
+            parts.append(f"the latest error is {ends.latest_error}")
+            if age := dead.retention.maximum_age:
+                left = ends.oldest_at + age - self._logs.time.now()
+                parts.append(f"the oldest is deleted in {_describe_duration(left)}")
+        parts.append(
+            f"use `pybroker ctl dead {shlex.quote(name)}` with `--retry all` or `--delete`, "
+            f"or broker.queues.retry_dead_letters({name!r})"
+        )
+        return "; ".join(parts)
+
+
+def _position(log: Log) -> tuple[str, int, int]:
+    return log.epoch, log.oldest, log.newest
+
+
+def _describe_duration(seconds: float) -> str:
+    for unit, length in UNIT_SECONDS.items():
+        if seconds >= 2 * length:
+            return f"{seconds / length:.1f} {unit}"
+    return f"{max(0, seconds):.0f} s"

@@ -1,0 +1,71 @@
+"""The dead letters of a handler stay visible, and are addressed by its name."""
+
+import asyncio
+import os
+import subprocess
+import sys
+
+import pytest
+
+from broker import Broker, Config, Conflict, Http, NotFound, Reject
+from tests.app.support import problems
+from tests.support.peer import run_async
+from tests.support.waiting import until
+
+TOKEN = "a-token-for-this-test"
+
+
+async def make_dead_letters(store, seen):
+    """Return a stopped broker whose handler has rejected three messages on two filters, and now works."""
+    broker = Broker(Config(http=Http(listen="127.0.0.1:0", token=TOKEN)), listen=[], store=store)
+
+    @broker.on("a/#")
+    @broker.on("b/#")
+    async def save(number: int):
+        seen.append(number)
+        if len(seen) <= 3:
+            raise Reject(f"no device {number}")
+
+    async with broker:
+        for number, topic in enumerate("aab"):
+            await broker.publish(topic, number, qos=1)
+        await until(lambda: len(seen) == 3)
+    return broker
+
+
+@run_async
+async def test_dead_letters_are_a_problem_across_restarts_until_they_are_retried(tmp_path, caplog):
+    seen = []
+    broker = await make_dead_letters(tmp_path / "db", seen)
+    caplog.clear()
+    async with broker:
+        text = (
+            "handler save has 2 dead letters from the queue @app/save/a/**; "
+            "the latest error is Reject: no device 1; the oldest is deleted in 7.0 days"
+        )
+        assert text in caplog.text and text in problems(broker)
+        letters = await broker.queues.dead_letters("save")
+        assert [each.message.text for each in letters] == ["0", "1", "2"]
+        for letter in letters:
+            assert await broker.queues.dead_letters("save", start=letter.offset, limit=1) == [letter]
+        with pytest.raises(NotFound, match="the handlers are 'save'"):
+            await broker.queues.retry_dead_letters("safe")
+        with pytest.raises(Conflict, match="several queues"):
+            await broker.queues.retry_dead_letters("save", index=1)
+        assert await broker.queues.retry_dead_letters("save") == 3
+        await until(lambda: len(seen) == 6)
+        assert problems(broker) == ""
+
+
+@run_async
+async def test_operator_deletes_dead_letters_by_the_name_of_the_handler(tmp_path):
+    def ctl(*arguments):
+        command = [sys.executable, "-m", "broker", "ctl", "--url", broker.http_address, "dead", *arguments]
+        environ = os.environ | {"PYBROKER_HTTP_TOKEN": TOKEN}
+        return asyncio.to_thread(subprocess.run, command, env=environ, capture_output=True, text=True)
+
+    async with await make_dead_letters(tmp_path / "db", []) as broker:
+        assert "no queue or handler 'safe'" in (await ctl("safe")).stderr
+        assert "takes no --retry" in (await ctl("save", "--delete", "--limit", "1")).stderr
+        assert (await ctl("save", "--delete")).stdout == "deleted 3 dead letters of save\n"
+        assert problems(broker) == ""
