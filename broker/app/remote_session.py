@@ -94,7 +94,7 @@ class PlainSubscriber(Subscriber):
 class RemoteDelivery(Delivery):
     def __init__(self, job: Job, subscriber: Subscriber, fields: Mapping[str, str]) -> None:
         packet = job.packet
-        message = Message(packet.topic_name, packet.payload, packet.qos, False, packet.properties)
+        message = Message(packet.topic_name, packet.payload, packet.qos, packet.retain, packet.properties)
         super().__init__(message, fields)
         self._job = job
         self._subscriber = subscriber
@@ -108,7 +108,7 @@ class RemoteDelivery(Delivery):
         if monotonic() >= self._expires_at:
             self.ack()
             return True
-        return self.message.qos > 0 and self._subscriber.forget_if_interrupted(self._job)
+        return self._job.packet.qos > 0 and self._subscriber.forget_if_interrupted(self._job)
 
     def ack(self) -> None:
         self._subscriber.answer(self._job, ACKNOWLEDGE)

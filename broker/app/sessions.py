@@ -9,14 +9,35 @@ from datetime import UTC, datetime
 from math import inf
 from typing import Protocol
 
+from broker.embedding.program import AddedProperty
 from broker.packet.message import Arrival, Message
 from broker.queues.handlers.reports import WorkerReport
+
+PRIVATE_FIELDS = frozenset({"sender-qos", "sender-retain", "may-share"})
+
+
+def _as_published(message: Message, fields: Mapping[str, str]) -> Message:
+    """Return a copy with the publisher's flags, in which no property of the broker hides one of its own."""
+    pairs = message.properties["user_property"]
+    own = pairs[: -len(fields)]
+    hidden = PRIVATE_FIELDS.union(name for name, _ in own) if own else PRIVATE_FIELDS
+    added = [AddedProperty(pair) for pair in pairs[-len(fields) :] if pair[0] not in hidden]
+    return Message(
+        message.topic_name,
+        message.payload,
+        int(fields.get("sender-qos", message.qos)),
+        "sender-retain" in fields,
+        {**message.properties, "user_property": own + added},
+        expires_at=message.expires_at,
+    )
 
 
 class Delivery(ABC):
     """A message that waits for an answer. *fields* are the broker's User Properties."""
 
     def __init__(self, message: Message, fields: Mapping[str, str]) -> None:
+        if fields:
+            message = _as_published(message, fields)
         self.message = message
         self.offset = int(fields.get("offset", 0))
         self.incident = fields.get("suspect", "")  # names the end of a worker that it may have caused

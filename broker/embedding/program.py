@@ -32,6 +32,12 @@ DEFAULT_MAXIMUM = DefaultMaximum(10_000)
 RECENT_SECONDS = 10.0
 
 
+class AddedProperty(tuple[str, str]):
+    """A User Property that the broker has added for a handler. A handler that relays does not pass it on."""
+
+    __slots__ = ()
+
+
 def build_message(
     topic_name: str, payload: Payload, qos: int, retain: bool, properties: Properties | None, json: Any = ...
 ) -> Message:
@@ -54,6 +60,10 @@ def forwarded_properties(properties: Properties) -> Properties:
             **forwarded,
             "user_property": list(pairs.items() if isinstance(pairs, Mapping) else pairs),
         }
+    elif isinstance(pairs, list) and AddedProperty in map(type, pairs):
+        forwarded = {name: value for name, value in forwarded.items() if name != "user_property"}
+        if own := [pair for pair in pairs if type(pair) is not AddedProperty]:
+            forwarded = {**forwarded, "user_property": own}
     if isinstance(correlation := forwarded.get("correlation_data"), str):
         forwarded = {**forwarded, "correlation_data": correlation.encode()}
     try:

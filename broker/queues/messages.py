@@ -26,8 +26,10 @@ DEAD_ERROR = "dead-error"
 RETRY = "$retry"
 DUE = "$due"
 # On the messages of handlers: the identity, the arrival in Unix milliseconds, the tags of the handlers that
-# got it if there are several, and any User Name, with spaces between them.
+# got it if there are several, and any User Name, with spaces between them. A log keeps no RETAIN flag, so
+# that is one more tag.
 STAMP = "$stamp"
+RETAIN_TAG = ",retain"
 MAX_STAMP_BYTES = 65535
 
 Pairs = list[tuple[str, str]]
@@ -118,6 +120,8 @@ class MessageBuilder:
 def stamped(message: Message, unix_ms: int, log_names: Sequence[str], user_name: str | None) -> Message:
     """Return the copy of a new message for the queues of these handlers."""
     tags = ",".join(map(_tag, log_names)) if len(log_names) > 1 else ""
+    if message.retain:
+        tags += RETAIN_TAG
     stamp = f"{os.urandom(12).hex()} {unix_ms} {tags}" + ("" if user_name is None else f" {user_name}")
     copy = message.with_()
     _add_pairs(copy, [(STAMP, stamp.encode()[:MAX_STAMP_BYTES].decode(errors="ignore"))])
@@ -152,13 +156,17 @@ def was_appended_to(message: Message, log_name: str) -> bool:
 
 
 def handler_message(log: Log, record: Record, qos: int, more: Pairs) -> Message:
-    """Return the message for a handler's worker, with its position, identity and sender."""
+    """Return the message for a handler's worker, with its position, identity, sender and flags."""
     stored = record.message
-    identity, unix_ms, _, *user_name = _stamp_of(log, record)
+    identity, unix_ms, tags, *user_name = _stamp_of(log, record)
     pairs = [pair for pair in _pairs(stored) if pair[0] not in (RETRY, STAMP)]
     pairs += [("offset", str(record.offset)), ("epoch", log.epoch), ("timestamp", unix_ms)]
     pairs += [("queue", log.name.removeprefix(QUEUE)), ("message-id", identity), ("sender", stored.client_id)]
     pairs += [("sender-user", each) for each in user_name]
+    if stored.qos != qos:
+        pairs.append(("sender-qos", f"{stored.qos:d}"))
+    if tags.endswith(RETAIN_TAG):
+        pairs.append(("sender-retain", "true"))
     properties = {**stored.properties, "user_property": pairs + more}
     return Message(
         stored.topic_name, stored.payload, qos, False, properties, stored.client_id, stored.expires_at

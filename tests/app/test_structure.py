@@ -147,3 +147,25 @@ def test_excluded_router_leaves_its_backlog_to_its_successor(form):
         mqtt.publish("d/1", 2, qos=1)
         mqtt.wait_for_handlers()
     assert seen == [1, 2]
+
+
+@FORMS
+@run_async
+async def test_handler_gets_what_was_published_and_a_relay_passes_on_nothing_else(form, tmp_path):
+    own = [("timestamp", "2026-01-01T00:00:00Z"), ("offset", "+1"), ("sender", "x"), ("sender-retain", "x")]
+    seen = []
+    async with application(form, store=tmp_path / "db") as (broker, app), broker.subscribe("out") as relayed:
+
+        @app.on("in")
+        async def relay(message: Message):
+            seen.append(dict(message.properties["user_property"]))
+            await app.publish("out", qos=message.qos, retain=message.retain, properties=message.properties)
+
+        await start_application(app)
+        for qos, retain, pairs in [(0, True, own), (1, False, own), (2, True, [])]:
+            properties = {"content_type": "text/plain"} | ({"user_property": pairs} if pairs else {})
+            await broker.publish("in", "x", qos=qos, retain=retain, properties=properties)
+            message = await asyncio.wait_for(anext(relayed), 30)
+            assert (message.qos, message.retain, message.properties) == (qos, retain, properties)
+    assert seen[0].items() >= set(own)
+    assert seen[2]["offset"] == "3" and seen[2]["timestamp"].isdecimal()
