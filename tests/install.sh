@@ -51,6 +51,7 @@ missing_servers() {
 
 needs_consul() { ! is_quick && ! has consul && [ ! -x ../build/consul/bin/consul ]; }
 needs_minio() { ! is_quick && ! has minio && [ ! -x ../build/minio/bin/minio ]; }
+needs_newer_mosquitto() { ! is_quick && [ ! -x ../build/mosquitto/sbin/mosquitto ]; }
 needs_nats() { ! PATH=$PATH:/usr/local/sbin:/usr/sbin has nats-server && [ ! -x ../build/nats/usr/sbin/nats-server ]; }
 needs_newer_nats() { [ "$suite" = --full ] && [ ! -x ../build/nats-trixie/usr/sbin/nats-server ]; }
 needs_newest_nats() { [ "$suite" = --full ] && [ ! -x ../build/nats-sid/usr/sbin/nats-server ]; }
@@ -150,6 +151,10 @@ if needs_minio && has micromamba; then
     micromamba create -qy -p "${PWD%/*}/build/minio" --override-channels -c conda-forge minio-server=2025.01.20 ||
         advice+=" Put minio on the PATH (micromamba could not install it)."
 fi
+if needs_newer_mosquitto && has micromamba; then
+    micromamba create -qy -p "${PWD%/*}/build/mosquitto" --override-channels -c conda-forge mosquitto=2.0.20 ||
+        advice+=" Put mosquitto 2.0.20 or later in build/mosquitto (micromamba could not install it)."
+fi
 if needs_postgresql && has micromamba; then
     micromamba create -qy -p "${PWD%/*}/build/postgresql" --override-channels -c conda-forge postgresql=17 ||
         advice+=" Put PostgreSQL's initdb on the PATH (micromamba could not install it)."
@@ -158,7 +163,7 @@ if needs_newer_python && has micromamba; then
     micromamba create -qy -p "${PWD%/*}/build/python3.14" --override-channels -c conda-forge python=3.14 ||
         advice+=" Put python3.14 on the PATH (micromamba could not install it)."
 fi
-if { needs_consul || needs_minio || needs_postgresql || needs_newer_python || needs_wine; } && ! has micromamba; then
+if { needs_consul || needs_minio || needs_newer_mosquitto || needs_postgresql || needs_newer_python || needs_wine; } && ! has micromamba; then
     advice+=" Install micromamba from conda-forge (Debian does not package it)."
 fi
 if ! is_quick && ! has promtool && [ ! -x ../build/prometheus/usr/bin/promtool ] && has dpkg-deb; then

@@ -92,6 +92,7 @@ class RemoteBroker(Router):
         self._loop: asyncio.AbstractEventLoop | None = None  # in which the handlers run
         self._runners: Runners | None = None
         self._stopping = asyncio.Event()
+        self._taken_ids: set[str] = set()
         self._is_lent = False  # the test kit starts and stops it
         self._on_failure: Callable[[str, BaseException], None] = lambda name, error: None
 
@@ -167,7 +168,9 @@ class RemoteBroker(Router):
 
     def _subscribe(self, handler: Handler) -> RemoteSession:
         queues, _ = self._link()
-        return RemoteSession(queues._server, queues._loop(), self._full_name(handler), handler.topic_filter)
+        return RemoteSession(
+            queues._server, queues._loop(), self._full_name(handler), handler.topic_filter, self._taken_ids
+        )
 
     def _full_name(self, handler: Handler) -> str:
         return f"{self._service}.{handler.name}" if self._service else handler.name

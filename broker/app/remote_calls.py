@@ -16,6 +16,8 @@ from broker.runtime.futures import cancel_and_wait, resolve
 from broker.runtime.locks import KeyedLocks
 from broker.runtime.timing import sleep
 
+MAX_FETCHES = 10  # of retained messages at once, so that they fit into a usual window and keep their QoS
+
 
 class Caller(JobPublisher):
     """Implements Inbox. A new connection subscribes when the next request needs it."""
@@ -26,6 +28,7 @@ class Caller(JobPublisher):
         self._filters: set[str] = set()  # of the current connection
         self._retained: dict[str, asyncio.Future[Message | None]] = {}  # by topic
         self._subscribing = KeyedLocks()
+        self._fetching = asyncio.Semaphore(MAX_FETCHES)
         self._tasks: set[asyncio.Task[None]] = set()
         self.requests = Requests(self, self._publish_once)
 
@@ -101,15 +104,25 @@ class Caller(JobPublisher):
         async def fetch(connection: OutgoingConnection) -> Message | None:
             found = self._retained[topic_name] = asyncio.get_running_loop().create_future()
             try:
-                await _subscribe(connection, SubscribeRequest(topic_name, 1))
-                await connection.ping()  # its answer follows the retained message
+                # PINGRESP can overtake a message that waits for the broker's window, but none with QoS 0.
+                for qos in (1, 0):
+                    await _subscribe(connection, SubscribeRequest(topic_name, qos))
+                    await connection.ping()
+                    if found.done():
+                        break
+                if not qos and topic_name in self._filters:
+                    await _subscribe(connection, SubscribeRequest(topic_name, 1, retain_handling=NO_RETAINED))
             finally:
                 del self._retained[topic_name]
             return found.result() if found.done() else None
 
+        async def fetch_in_turn(connection: OutgoingConnection) -> Message | None:
+            async with self._fetching:
+                return await fetch(connection)
+
         try:
             async with self._subscribing.lock(topic_name):
-                return await self.run(fetch, self._timeout)
+                return await self.run(fetch_in_turn, self._timeout)
         finally:
             self._keep(asyncio.create_task(self._unsubscribe_if_unused(topic_name)))
 

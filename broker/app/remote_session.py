@@ -1,4 +1,4 @@
-"""Read a handler's messages in another process, from pybroker's queue or else a shared subscription."""
+"""Read a handler's messages in another process, from pybroker's queue or else a persistent session."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ import asyncio
 import hashlib
 import logging
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import islice
-from typing import Any
 
+from broker.app.plain_subscriber import PlainSubscriber
 from broker.app.sessions import Delivery
 from broker.app.worker_ids import claim_client_id
-from broker.errors import ReasonCode
+from broker.errors import NotAuthorized, ReasonCode
 from broker.hook.login import REPLY_PREFIX
 from broker.outgoing.mqtt import ConnectionEnded, OutgoingConnection
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
-from broker.queues.handlers.names import HANDLER_GROUP, SHARED, handler_log_name
+from broker.queues.handlers.names import HANDLER_GROUP, SERVER_PROPERTY, SHARED, handler_log_name
 from broker.queues.handlers.reports import REPORT_OPTION, WINDOW_PLACES, WorkerReport
 from broker.queues.names import GROUP
 from broker.queues.remote import ACKNOWLEDGE, MESSAGES_PER_TURN
@@ -31,25 +31,20 @@ from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.handlers")
 
-SESSION_SECONDS = 7 * 24 * 3600
-WEAKER_PROMISES = (
-    "handler %s uses the persistent session %s and a shared subscription, because the broker has no queues "
-    "of pybroker. These promises are weaker: that broker's limits decide how many messages wait; order holds "
-    "only with one worker; one device's backlog can hold up others; a dead letter is only logged; a message "
-    "that crashes the worker comes back; after a change of name or filter, this session keeps its backlog "
-    "and collects more until you remove it; and a message has no sender, and gets a new id at each delivery"
-)
-
 
 class QueueSubscriber(Subscriber):
     """Reads a handler's queue. Its messages stay with this worker while it is busy, to keep their order."""
 
     async def has_queues(self, log_name: str) -> bool:
-        """Every release of pybroker refuses this filter outside a group. To others it is an ordinary one."""
+        """pybroker refuses this filter outside a group, and states its name.
+
+        Releases up to 0.5.0 only call the filter invalid. Another broker may forbid it, but finds it valid.
+        """
 
         async def subscribe(connection: OutgoingConnection) -> bool:
             suback = await connection.subscribe([SubscribeRequest(log_name, 1)])
-            return suback.reason_codes[0] >= ReasonCode.UNSPECIFIED_ERROR
+            is_stated = SERVER_PROPERTY in suback.properties.get("user_property", ())
+            return is_stated or suback.reason_codes[0] == ReasonCode.TOPIC_FILTER_INVALID
 
         return await self._when_connected(subscribe)
 
@@ -58,34 +53,6 @@ class QueueSubscriber(Subscriber):
         if self._is_connected.is_set() and self._filters:
             with suppress(ConnectionEnded):
                 await self._subscribe(list(self._filters), [(REPORT_OPTION, text)])
-
-    async def _give_back_waiting_jobs(self) -> None:
-        pass
-
-
-class PlainSubscriber(Subscriber):
-    """Reads a shared subscription. Its session keeps the subscription and the unanswered messages."""
-
-    def __init__(self, server: Server, client_id: str) -> None:
-        super().__init__(server, client_id, [])
-        self._warnings = LogLimiter(log)
-
-    async def _connect(self) -> OutgoingConnection:
-        session = {"session_expiry_interval": SESSION_SECONDS, "receive_maximum": WINDOW_PLACES}
-        return await self._server.connect(self.client_id, session)
-
-    def _accept(self, connection: OutgoingConnection, packets: Sequence[Any]) -> None:
-        if len(self._taken) + len(self._inbox) > WINDOW_PLACES:  # Receive Maximum does not limit QoS 0
-            text = "%d messages wait for a handler, so further ones with QoS 0 are dropped"
-            self._warnings.log(logging.WARNING, "full", "", text, WINDOW_PLACES)
-            packets = [each for each in packets if each.qos]
-        super()._accept(connection, packets)
-
-    def _remember(self, job: Job) -> None:
-        """Any position in the message is its publisher's, and does not identify it."""
-
-    async def _unsubscribe(self, topic_filters: list[str]) -> None:
-        pass
 
     async def _give_back_waiting_jobs(self) -> None:
         pass
@@ -124,6 +91,10 @@ class RemoteDelivery(Delivery):
 class PlainDelivery(RemoteDelivery):
     """To another broker, any answer means that the message is finished."""
 
+    @property
+    def has_predecessors(self) -> bool:
+        return self._job.connection.connack.session_present
+
     def screen_response_topic(self, warnings: LogLimiter) -> None:
         """Remove a Response Topic outside `$reply/`, because the sender's permissions are unknown here."""
         properties = dict(self.message.properties)
@@ -148,7 +119,15 @@ class PlainDelivery(RemoteDelivery):
 class RemoteSession:
     """Implements Session. The connection runs in *loop*, which is another thread's."""
 
-    def __init__(self, server: Server, loop: asyncio.AbstractEventLoop, name: str, topic_filter: str) -> None:
+    def __init__(
+        self,
+        server: Server,
+        loop: asyncio.AbstractEventLoop,
+        name: str,
+        topic_filter: str,
+        taken_ids: set[str],
+    ) -> None:
+        self._taken_ids = taken_ids  # by workers on this host; shared with the next sessions
         self._server = server
         self._loop = loop
         self._name = name
@@ -165,14 +144,18 @@ class RemoteSession:
         options = [("ack-wait", "0"), ("in-flight", str(WINDOW_PLACES)), (REPORT_OPTION, report.encode())]
         own = self._subscriber = QueueSubscriber(self._server, f"handler-{secrets.token_hex(4)}", options)
         if await own.has_queues(self._log_name):
-            await own.add([f"{GROUP}{HANDLER_GROUP}/{self._log_name}"], [])
+            try:
+                await own.add([f"{GROUP}{HANDLER_GROUP}/{self._log_name}"], [])
+            except NotAuthorized as error:
+                queues = "/".join([*self._log_name.split("/")[:3], "#"])
+                advice = f"the login must be allowed to read {self._topic_filter!r} and {queues!r}"
+                raise NotAuthorized(f"{error}; {advice}") from None
             return
         await own.close()
         group = "handler-" + hashlib.sha256(self._log_name.encode()).hexdigest()[:12]
-        client_id = self._cleanup.enter_context(claim_client_id(group))
-        self._subscriber = PlainSubscriber(self._server, client_id)
-        await self._subscriber.add([f"{GROUP}{group}/{self._topic_filter}"], [])
-        log.warning(WEAKER_PROMISES, self._name, client_id)
+        client_id = self._cleanup.enter_context(claim_client_id(group, self._taken_ids))
+        self._subscriber = PlainSubscriber(self._server, client_id, self._name, group, report.origin)
+        await self._subscriber.open(self._topic_filter)
 
     async def receive(self) -> list[Delivery]:
         subscriber = self._subscriber
@@ -195,6 +178,8 @@ class RemoteSession:
             await await_in_loop(self._loop, self._subscriber.send_report(report.encode()))
 
     async def close(self) -> None:
+        if isinstance(self._subscriber, PlainSubscriber) and self._subscriber.is_displaced:
+            self._taken_ids.add(self._subscriber.client_id)
         with self._cleanup:
             if self._subscriber is not None:
                 await await_in_loop(self._loop, self._subscriber.close())

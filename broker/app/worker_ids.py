@@ -6,7 +6,7 @@ import os
 import socket
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager, suppress
 
 from broker.errors import BrokerError
@@ -15,12 +15,18 @@ MAX_WORKERS = 256
 
 
 @contextmanager
-def claim_client_id(group: str) -> Iterator[str]:
-    """Yield the host's name with the lowest number that no other worker has. Raise BrokerError."""
+def claim_client_id(group: str, taken: Container[str]) -> Iterator[str]:
+    """Yield the host's name with the lowest number that no other worker has. Raise BrokerError.
+
+    The locks do not reach a worker with another temporary folder. *taken* has the known IDs of those.
+    """
     for number in range(MAX_WORKERS):
+        client_id = f"{group}-{socket.gethostname()}-{number}"
+        if client_id in taken:
+            continue
         if (descriptor := _try_lock(f"pybroker-{group}-{number}.lock")) is not None:
             try:
-                yield f"{group}-{socket.gethostname()}-{number}"
+                yield client_id
             finally:
                 os.close(descriptor)
             return

@@ -18,7 +18,13 @@ from broker.errors import (
     WildcardSubscriptionsNotSupported,
 )
 from broker.packet.packets import Properties
-from broker.queues.handlers.names import EMBEDDED, HANDLER_GROUP, HANDLER_PREFIXES, handler_filter
+from broker.queues.handlers.names import (
+    EMBEDDED,
+    HANDLER_GROUP,
+    HANDLER_PREFIXES,
+    SERVER_PROPERTY,
+    handler_filter,
+)
 from broker.queues.handlers.reports import REPORT_OPTION, WorkerReport
 from broker.topic.name import has_wildcard, split_share
 
@@ -140,7 +146,8 @@ def parse_filter(topic_filter: str) -> tuple[Target, Start | None]:
         raise refusal(TopicFilterInvalid, "this queue belongs to a handler of the broker's program")
     if handler_filter(rest) and group != HANDLER_GROUP:
         error = refusal(TopicFilterInvalid, f"the queue of a handler is read as $share/{HANDLER_GROUP}/")
-        error.is_routine = not group  # a RemoteBroker recognises pybroker by this
+        error.is_routine = not group  # a RemoteBroker asks in this way which broker this is
+        error.user_properties = [SERVER_PROPERTY]
         raise error
     if rest.startswith(QUEUE):
         return Target(queue_log_name(rest.removeprefix(QUEUE), TopicFilterInvalid), group=group), None

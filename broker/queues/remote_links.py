@@ -329,9 +329,12 @@ class Subscriber:
             await self._connection.close()
         self._fail(StopAsyncIteration())
 
+    def _make_request(self, topic_filter: str) -> SubscribeRequest:
+        return SubscribeRequest(topic_filter, 1, retain_handling=NO_RETAINED)
+
     async def _subscribe(self, topic_filters: list[str], options: Pairs) -> None:
         assert self._connection is not None
-        requests = [SubscribeRequest(each, 1, retain_handling=NO_RETAINED) for each in topic_filters]
+        requests = map(self._make_request, topic_filters)
         suback = await self._connection.subscribe(requests, {"user_property": self._options + options})
         for topic_filter, code in zip(topic_filters, suback.reason_codes, strict=True):
             if code >= ReasonCode.UNSPECIFIED_ERROR:

@@ -54,7 +54,7 @@ def test_an_hour_without_the_database_ends_by_itself(app, mqtt, error, devices):
         if device == "ignored":
             return
         if is_down:
-            probes.append(device)
+            probes.extend([device] * (number == 0))
             raise error("the database is down")
         stored[device].append(number)
 

@@ -18,6 +18,7 @@ EMBEDDED: Final = "$queue/@app/"
 SHARED: Final = "$queue/@on/"
 HANDLER_PREFIXES: Final = (EMBEDDED, SHARED)
 HANDLER_GROUP: Final = "handlers"
+SERVER_PROPERTY: Final = ("server", "pybroker")  # tells a worker that the broker has these queues
 DEAD_SUFFIX: Final = ".dead"
 MAX_NAME_LENGTH: Final = 250  # leaves room for the suffix of the dead-letter queue
 WILDCARDS: Final = {"+": "*", "#": "**"}
