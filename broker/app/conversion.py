@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
+import re
 import sys
 import types
 import typing
@@ -25,7 +26,9 @@ from broker.embedding.scalars import SCALAR_ERRORS, SCALARS, JsonFloat
 Converter = Callable[[Any], Any]
 
 MAX_SHOWN_CHARACTERS = 60
+JSON_LITERAL = re.compile(r"true|false|-?[0-9][0-9.eE+-]*")
 QUALIFIERS = ("Required", "NotRequired", "ReadOnly")  # of typing or typing_extensions
+PYDANTIC_TEXT_MODULES = ("pydantic.types", "pydantic.networks")
 SUPPORTED = "bytes, str, a number, bool, dict, list, a dataclass or a pydantic model"
 
 
@@ -75,16 +78,34 @@ def payload_converter(annotation: Any) -> Callable[[bytes], Any]:
         return lambda data: _call_pydantic(validate, _decode(data))
     builder = _Builder()
     convert_value = builder.build(annotation)
-    if _is_scalar(annotation):
-        return partial(_convert_text, convert_value)
+    if is_scalar(annotation):
+        return partial(_convert_text, _for_text(annotation, convert_value))
     return partial(_convert_json, convert_value, parse_float=JsonFloat if builder.needs_digits else None)
 
 
 def level_converter(annotation: Any) -> Callable[[str], Any]:
     """Return the function that turns a topic level into *annotation*."""
-    if annotation is not Any and not _is_scalar(annotation):
+    if annotation is not Any and not is_scalar(annotation):
         raise TypeError(f"a topic level cannot be converted to {annotation!r}; use str, a number or an Enum")
-    return _Builder().build(annotation)
+    return _for_text(annotation, _Builder().build(annotation))
+
+
+def _for_text(annotation: Any, convert: Converter) -> Converter:
+    """Text has no types, so `21` must reach a strict constraint of pydantic as a number."""
+    annotation = _resolve_alias(annotation)
+    members = get_args(annotation) if _is_union(annotation) else [annotation]
+    if not any(get_origin(each) is Annotated for each in members):
+        return convert
+
+    def convert_text(text: str) -> Any:
+        try:
+            return convert(text)
+        except InvalidValue:
+            if not JSON_LITERAL.fullmatch(text):
+                raise
+            return _convert_json(convert, text.encode())
+
+    return convert_text
 
 
 def item_type(annotation: Any, default: Any) -> Any:
@@ -166,17 +187,18 @@ def _without_none(annotation: Any) -> Any:
     return Union[tuple(each for each in get_args(annotation) if each is not type(None))]  # noqa: UP007
 
 
-def _is_scalar(annotation: Any) -> bool:
+def is_scalar(annotation: Any) -> bool:
     """Return True if the type is written as plain text instead of JSON."""
     annotation = _resolve_alias(annotation)
     if get_origin(annotation) is Annotated:
-        return _is_scalar(get_args(annotation)[0])
+        return is_scalar(get_args(annotation)[0])
     if _is_union(annotation):
-        return all(map(_is_scalar, get_args(_without_none(annotation)) or [_without_none(annotation)]))
+        return all(map(is_scalar, get_args(_without_none(annotation)) or [_without_none(annotation)]))
     if hasattr(annotation, "__supertype__"):  # a NewType
-        return _is_scalar(annotation.__supertype__)
+        return is_scalar(annotation.__supertype__)
     is_enum = isinstance(annotation, type) and issubclass(annotation, Enum)
-    return is_enum or get_origin(annotation) is Literal or annotation in SCALARS
+    is_pydantic_text = isinstance(annotation, type) and annotation.__module__ in PYDANTIC_TEXT_MODULES
+    return is_enum or is_pydantic_text or get_origin(annotation) is Literal or annotation in SCALARS
 
 
 # ---- single values, from JSON or from text
@@ -289,6 +311,10 @@ class _Builder:
             return lambda value: _call_pydantic(validate, self._pass_on(value))
         if dataclasses.is_dataclass(kind) or hasattr(kind, "__required_keys__"):
             return self._build_once(annotation, self._build_record)
+        if (
+            hasattr(kind, "__get_pydantic_core_schema__") and "pydantic" in sys.modules
+        ):  # as AwareDatetime has
+            return _build_pydantic(annotation)
         return None
 
     def _build_collection(self, annotation: Any) -> Converter | None:

@@ -21,7 +21,7 @@ def encode_payload(payload: Payload, value: Any = ...) -> bytes:
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload)
     if isinstance(payload, int | float):
-        return encode_json(payload)
+        return json.dumps(payload).encode()
     raise TypeError(
         f"payload is bytes, str or a number, not {type(payload).__name__}; pass other values as json="
     )
@@ -33,7 +33,11 @@ def encode_result(result: Any) -> bytes:
 
 
 def encode_json(value: Any) -> bytes:
-    return json.dumps(value, default=_simplify).encode()
+    """JSON has no NaN or infinity, so they become null, as in pydantic and JavaScript."""
+    text = json.dumps(value, default=_simplify)
+    if "NaN" in text or "Infinity" in text:
+        text = json.dumps(json.loads(text, parse_constant=lambda name: None))
+    return text.encode()
 
 
 def _simplify(value: Any) -> Any:

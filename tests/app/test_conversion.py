@@ -70,7 +70,19 @@ class Extended(typing_extensions.TypedDict):
 
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+
+
+@dataclass
+class Event:
+    time: pydantic.AwareDatetime
+
+
 VALID = [
+    (pydantic.StrictInt, b"21", 21),
+    (pydantic.StrictBool, b"true", True),
+    (pydantic.StrictStr, b"21", "21"),
+    (pydantic.AwareDatetime, b"2030-01-01T12:00:00Z", NOON),
+    (Event, b'{"time": "2030-01-01T12:00:00Z"}', Event(NOON)),
     (bytes, b"\xff", b"\xff"),
     (str, "\ufeff grüß ".encode(), " grüß "),
     (int, b" 42\r\n", 42),
@@ -114,6 +126,8 @@ VALID = [
     (Page[int], b'{"items": ["1"]}', Page([1])),
 ]
 INVALID = [
+    (pydantic.StrictInt, b"21.5", "valid integer"),
+    (Event, b'{"time": "2030-01-01T12:00:00"}', "timezone"),
     (str, b"\xff", "'data': expected UTF-8 text"),
     (int, b"4.5", "expected a whole number, got '4.5'"),
     (int, b"inf", "expected a whole number"),
@@ -217,6 +231,14 @@ async def test_levels_and_the_message_are_passed_by_name():
         "heat",
         "2030-01-01T12:00:00+00:00",
     ]
+
+
+@run_async
+async def test_json_has_null_for_a_number_that_is_not_finite():
+    model = pydantic.create_model("Sample", value=(float, ...))(value=float("nan"))
+    async with Broker(listen=[]) as broker:
+        await broker.publish("t", json=[model, float("-inf"), "NaN"], retain=True)
+        assert (await broker.get_retained("t")).text == '[{"value": null}, null, "NaN"]'
 
 
 def two_payloads(devce: str, reading: Reading): ...
