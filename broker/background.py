@@ -14,8 +14,7 @@ from typing import Any, Self, TypeVar, cast
 from broker.app.application import F, Router
 from broker.broker import Broker
 from broker.config import Config
-from broker.embedding.arguments import check_callable
-from broker.embedding.blocking import BlockingSubscription, CallbackThread
+from broker.embedding.blocking import BlockingSubscription, CallbackThread, check_callback
 from broker.embedding.program import DEFAULT_MAXIMUM
 from broker.embedding.thread import BrokerThread, blocking, stop_at_exit
 from broker.errors import BrokerError
@@ -235,10 +234,7 @@ class BackgroundBroker(Router):
 
         A subscription that is made before the first `start` also gets the wills that the start publishes.
         """
-        if callback is not None:
-            check_callable("callback", callback)
-            if inspect.iscoroutinefunction(callback):
-                raise TypeError("callback must be a plain function; in a coroutine, use Broker.subscribe")
+        check_callback(callback)
 
         def open_subscription() -> BlockingSubscription:
             local = self.broker.subscribe(topic_filter, qos=qos, retained=retained, maximum=maximum)

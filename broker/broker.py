@@ -122,7 +122,7 @@ class Broker(Router):
 
             hooks.insert(
                 len(recipe.hooks),
-                FunctionLogin(self._login, config, recipe.clock, self._application.middleware),
+                FunctionLogin(self._login, config, recipe.clock, self._application),
             )
         self._core = build_core(recipe.resolved_config, hooks, recipe.clock, recipe.wall)
         self._recipe = recipe
@@ -322,6 +322,7 @@ class Broker(Router):
         If another process has the store or a port, keep trying for *wait* seconds. A broker that has stopped
         can start again. Raises OSError, ConfigError, StoreError. After an error nothing is left open.
         """
+        self._application.enter()
         await self._lifecycle.start(wait)
 
     def run(self) -> None:
@@ -333,6 +334,7 @@ class Broker(Router):
 
     async def serve(self) -> None:
         """Start if necessary, serve until cancelled or asked to stop, then stop."""
+        self._application.enter()
         await self._in_loop(self._lifecycle.serve, self.start, self.stop)
 
     def request_stop(self) -> None:
@@ -345,6 +347,7 @@ class Broker(Router):
         MQTT 5.0 clients get DISCONNECT 0x8B. Wills of sessions that end with their connection are published.
         Do nothing unless the broker runs in this process. Cancelling this call skips only the grace time.
         """
+        await self._application.leave()
         await self._lifecycle.stop()
 
     async def _in_loop(self, work: Callable[..., Coroutine[Any, Any, T]], *args: object) -> T:

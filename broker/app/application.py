@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from broker.config.schema import Default
@@ -26,6 +27,22 @@ class Application:
         self.parents: list[Application] = []  # those that include this one
         self.on_added: Callable[[Handler], None] | None = None  # set while the handlers run
         self.on_removed: Callable[[Handler], None] = lambda handler: None
+        # The test kit runs the broker in a thread of its own. It sets this to wait for the handlers.
+        self.wait_for_calls: Callable[[], Awaitable[object]] | None = None
+        self.loop: asyncio.AbstractEventLoop | None = None  # for coroutines, if that is not the broker's
+
+    def enter(self) -> None:
+        """Note that the program starts its broker. In a test, coroutines then run in the caller's loop."""
+        if self.wait_for_calls is not None:
+            self.loop = asyncio.get_running_loop()
+
+    async def leave(self) -> None:
+        """In a test, let the calls finish before the program closes what they use."""
+        if self.wait_for_calls is not None and self.loop is asyncio.get_running_loop():
+            try:
+                await self.wait_for_calls()
+            finally:
+                self.loop = None
 
     def add(self, handler: Handler) -> None:
         handler = handler.within(self.middleware)
@@ -66,9 +83,10 @@ class Router:
         name: str | None = None,
         concurrency: int = DEFAULT_CONCURRENCY,
         attempts: int = DEFAULT_ATTEMPTS,
-        order_by: str | Sequence[str] | None = None,
+        order_by: str | Sequence[str] | Literal[False] | None = None,
         timeout: float | None = None,
         batch: int | None = None,
+        batch_wait: float = 0.05,
         overflow: Literal["reject", "drop_oldest"] = "reject",
         keep_expired: bool = False,
     ) -> Callable[[F], F]:
@@ -85,8 +103,10 @@ class Router:
             attempts: How often a message is tried before it becomes a dead letter, even in an outage. By
                 default it is tried 8 times, and the calls during an outage do not count.
             order_by: The name of a level, or several. Topics that agree in them are handled in order.
+                "sender" stands for the client ID, unless a level has that name. False keeps no order.
             timeout: The seconds after which a call fails. A coroutine is cancelled, but a thread runs on.
             batch: Handle up to this many messages, at most 1,000, in one call. Each parameter gets a list.
+            batch_wait: The seconds for which a batch that is not full waits for more messages.
             overflow: Whether a full queue refuses publishers, or drops its oldest messages.
             keep_expired: Also handle the messages whose Message Expiry Interval has passed.
 
@@ -98,7 +118,9 @@ class Router:
 
         pattern = TopicPattern(topic)
         order = pattern.order(order_by)
-        options = Options(name, concurrency, attempts, order, timeout, batch, overflow, keep_expired)
+        options = Options(
+            name, concurrency, attempts, order, timeout, batch, overflow, keep_expired, batch_wait
+        )
 
         def register(function: F) -> F:
             self._application.add(Handler(pattern, function, options))
@@ -110,11 +132,13 @@ class Router:
         """Decorate a generator function that takes a `Call`, and yields once to let that call run.
 
         It surrounds each handler of this object, and a broker's login function, in the thread or task of
-        the call. The first one to be added is the outermost. Raise TypeError for another kind of function.
+        the call. The first one to be added is the outermost. One with `async def` runs in the event loop,
+        outside those that run in a thread. Returning before `yield` skips the call.
+        Raise TypeError for another kind of function.
         """
-        from broker.app.middleware import make_middleware
+        from broker.app.middleware import Middleware
 
-        self._application.middleware.append(make_middleware(function))
+        self._application.middleware.append(Middleware(function))
         return function
 
     def include(self, router: Router) -> None:

@@ -10,8 +10,12 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import Any, NoReturn, Self, TypeVar, cast
 
 from broker.app.application import Router
-from broker.app.remote import RemoteBroker
+from broker.app.remote import GRACE_SECONDS, RemoteBroker
+from broker.embedding.blocking import BlockingSubscription, CallbackThread, check_callback
+from broker.embedding.program import DEFAULT_MAXIMUM
 from broker.embedding.thread import BrokerThread, blocking, stop_at_exit
+from broker.packet.message import Message
+from broker.runtime.timing import monotonic
 
 T = TypeVar("T")
 
@@ -42,6 +46,7 @@ class BackgroundRemoteBroker(Router):
         )
         self._application = self.broker._application
         self._thread: BrokerThread | None = None
+        self._readers: list[CallbackThread] = []
         self._locks: dict[int, threading.Lock] = {}  # by process, because a fork may copy a held one
 
     def _ensure_thread(self) -> BrokerThread:
@@ -82,7 +87,10 @@ class BackgroundRemoteBroker(Router):
         thread = self._thread
         if thread is None or thread.is_forked_copy or self.broker._is_lent:
             return
+        deadline = monotonic() + GRACE_SECONDS
+        CallbackThread.wait_until_idle(self._readers, deadline)
         thread.call(self.broker.stop)
+        CallbackThread.join_all(self._readers, deadline)
         self._thread = None
         stop_at_exit.discard(self)
         if close_thread:
@@ -94,6 +102,29 @@ class BackgroundRemoteBroker(Router):
 
     def __exit__(self, *exc_info: object) -> None:
         self.stop()
+
+    def subscribe(
+        self,
+        topic_filter: str,
+        callback: Callable[[Message], object] | None = None,
+        *,
+        qos: int = 2,
+        retained: bool = True,
+        maximum: int = DEFAULT_MAXIMUM,
+    ) -> BlockingSubscription:
+        """Like `BackgroundBroker.subscribe`, with the limits and errors of `RemoteBroker.subscribe`."""
+        check_callback(callback)
+
+        async def subscribe() -> BlockingSubscription:
+            remote = self.broker.subscribe(topic_filter, qos=qos, retained=retained, maximum=maximum)
+            subscription = BlockingSubscription(await remote.__aenter__(), lambda: None)
+            if callback is not None:
+                reader = CallbackThread(subscription, topic_filter, callback)
+                reader.start()
+                self._readers = [*filter(CallbackThread.is_alive, self._readers), reader]
+            return subscription
+
+        return self._call(subscribe)
 
     publish = blocking(RemoteBroker.publish)
     request = blocking(RemoteBroker.request)

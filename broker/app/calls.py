@@ -11,12 +11,13 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
+from broker.app.application import Application
 from broker.app.blame import Verdict
 from broker.app.conversion import InvalidValue
 from broker.app.failures import describe_error, is_from_dependency, unwrap_group
 from broker.app.handler import Handler
 from broker.app.loops import MAX_HOPS, count_hops, current_call
-from broker.app.middleware import Call
+from broker.app.middleware import SKIPPED, Around, Call
 from broker.app.reporter import Reporter
 from broker.app.schedule import Item, Schedule
 from broker.app.sessions import Delivery, Session
@@ -51,6 +52,7 @@ class Host:
     on_failure: Callable[[str, BaseException], None]
     clock: Callable[[], float]
     report_seconds: float
+    application: Application
 
 
 class Entry(NamedTuple):
@@ -113,7 +115,7 @@ class Calls:
         started_at = monotonic()
         result, error = await self._try_call(entries)
         if error is None:
-            if is_probe:
+            if is_probe and result is not SKIPPED:
                 schedule.outage.end()
             await self._finish(entries, result)
             return
@@ -141,9 +143,12 @@ class Calls:
 
         Otherwise a bad message at the front of every lane would look like a failing handler for ever.
         """
-        errors = [first_error]
+        errors: list[BaseException | None] = [first_error]  # None for a message that was skipped
         for delivery in list(islice(lane.deliveries, 1, 1 + LOOK_AHEAD_MESSAGES)):
-            is_outage = isinstance(errors[-1], TimeoutError) or is_from_dependency(errors[-1])
+            latest = errors[-1]
+            is_outage = latest is not None and (
+                isinstance(latest, TimeoutError) or is_from_dependency(latest)
+            )
             if is_outage or monotonic() > deadline or delivery.crashes or delivery.is_outdated:
                 return
             try:
@@ -152,9 +157,12 @@ class Calls:
                 errors.append(unfit)
                 continue
             result, error = await self._try_call(entries)
-            if error is None:
+            if error is None and result is not SKIPPED:
                 for each in errors:
-                    self._fail(lane, Verdict.GIVE_UP, each)
+                    if each is None:
+                        self._skip(lane)
+                    else:
+                        self._fail(lane, Verdict.GIVE_UP, each)
                 await self._finish(entries, result)
                 return
             errors.append(error)
@@ -177,15 +185,12 @@ class Calls:
         if handler.options.batch:
             arguments = {name: [entry.arguments[name] for entry in entries] for name in arguments}
         label = (entries[0].lane.name, messages[0].id) if len(entries) == 1 else (None, None)
-        around = [partial(each, Call("handler", handler.name, messages)) for each in handler.middleware()]
         started_at = monotonic()
         token = current_call.set((messages, started_at))
         try:
             if self.threads.abandoned:
                 self._check_hanging_threads(label)
-            call = handler.function.call(arguments, partial(self.threads.run, label), around)
-            seconds = handler.options.timeout
-            result = await (call if seconds is None else self._limit(call, seconds))
+            result = await self._run(partial(handler.function.call, arguments), messages, label)
             self._worked_at = max(self._worked_at, started_at)
             return result
         finally:
@@ -194,15 +199,27 @@ class Calls:
             self._reporter.pending.calls += 1
             self._reporter.pending.microseconds += int(1e6 * (monotonic() - started_at))
 
-    async def _limit(self, call: Awaitable[Any], seconds: float) -> Any:
+    async def _run(self, call: Callable[..., Awaitable[Any]], messages: list[Message], label: object) -> Any:
+        """Give *call* the handler's threads, middleware and event loop, and apply its timeout."""
+        handler = self._handler
+        in_thread = partial(self.threads.run, label)
+        around = Around(Call("handler", handler.name, messages), handler.middleware())
+        loop = self._host.application.loop
+        seconds = handler.options.timeout
+        if seconds is None:
+            return await call(in_thread, around, loop)
+
+        def check_timeout() -> None:
+            if limit.expired():
+                raise TimeoutError(f"the call has not returned within its timeout of {seconds:g} s") from None
+
         try:
             async with asyncio.timeout(None) as limit:
                 self._timers.start(limit, seconds, partial(limit.reschedule, 0))
-                return await call
+                return await call(in_thread, around._replace(check_timeout=check_timeout), loop)
         except TimeoutError:
-            if not limit.expired():
-                raise
-            raise TimeoutError(f"the call has not returned within its timeout of {seconds:g} s") from None
+            check_timeout()
+            raise
         finally:
             self._timers.cancel(limit)
 
@@ -217,22 +234,58 @@ class Calls:
     # ---- outcomes
 
     async def _finish(self, entries: list[Entry], result: Any) -> None:
+        if result is SKIPPED:
+            for entry in entries:
+                self._skip(entry.lane)
+            return
         if result is not None and not self._handler.options.batch:
             await self._answer(entries[0].delivery.message, result)
         for entry in entries:
             entry.delivery.ack()
         self._schedule.record_success([entry.lane for entry in entries])
 
+    def _skip(self, lane: Lane) -> None:
+        """Finish the lane's first message. That is no success, because the function has not run."""
+        lane.deliveries[0].ack()
+        self._schedule.remove_first(lane)
+
     async def _refuse(self, lane: Lane, error: Exception) -> None:
         """Judge a lane's first message, for which the function cannot be called."""
         if not isinstance(error, InvalidValue):
             self._fail(lane, self._schedule.blame.judge(lane, error), error)
+            return
+        if not lane.has_failed and self._handler.middleware() and await self._show_unfit(lane, error):
             return
         verdict = self._schedule.unfit.judge(lane, error)
         if verdict is Verdict.GIVE_UP or self._has_later_fit(lane):
             self._fail(lane, Verdict.GIVE_UP, error)
         else:
             self._report(lane, verdict, error)
+
+    async def _show_unfit(self, lane: Lane, error: InvalidValue) -> bool:
+        """Raise *error* in the middleware. Return True if that has skipped or rejected the message.
+
+        Nothing else counts, because middleware that turns each error into an outage would stop the topic.
+        """
+        delivery = lane.deliveries[0]
+
+        def refuse() -> None:
+            raise error
+
+        try:
+            result = await self._run(
+                partial(self._handler.function.run, refuse), [delivery.message], (None, None)
+            )
+        except Reject as rejection:
+            self._fail(lane, Verdict.GIVE_UP, rejection)
+            return True
+        except (Exception, SystemExit, asyncio.CancelledError) as raised:
+            if self._is_ending() and isinstance(raised, asyncio.CancelledError):
+                raise
+            return False
+        if result is SKIPPED:
+            self._skip(lane)
+        return result is SKIPPED
 
     def _has_later_fit(self, lane: Lane) -> bool:
         """Return True if the lane's next or newest payload shows that the annotations can be met."""

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import sys
 import typing
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from functools import partial
 from pathlib import PurePath
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, SimpleNamespace
 from typing import Any
 
-from broker.app.middleware import django_connections, release_shared_django_connections, uses_django
+from broker.app.middleware import Around, django_connections, release_shared_django_connections, uses_django
+from broker.app.other_loop import call_in_other_loop
 from broker.embedding.arguments import check_callable
+from broker.runtime.threads import runs_in_other_thread
 from broker.runtime.timing import thread_time
 
 EMPTY = inspect.Parameter.empty
@@ -22,7 +25,7 @@ CPU_DECAY = 0.9  # for each call
 INJECTION_PACKAGES = ("fastapi", "fast_depends", "faststream")
 MARKER_NAMES = ("Depends", "Dependant", "Security", "Context", "Header", "Cookie", "Query", "Path", "Body")
 
-Around = Sequence[Callable[[], AbstractContextManager[object]]]
+Loop = asyncio.AbstractEventLoop | None
 RunInThread = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
@@ -45,6 +48,13 @@ def find_origin(module: Mapping[str, Any]) -> str:
     parts = PurePath(module.get("__file__") or "").parts
     folder = [name for name in parts[-depth - 1 : -depth] if not any(map(str.isdigit, name))]
     return "/".join([*folder, *parts[-depth:]])
+
+
+async def _await_fully(start: Callable[[], Awaitable[Any]]) -> Any:
+    result = await start()
+    while isinstance(result, CoroutineType):  # a forgotten `await` would skip the work
+        result = await result
+    return result
 
 
 class UserFunction:
@@ -106,42 +116,59 @@ class UserFunction:
                 "at the top level of the module, above the function"
             ) from None
 
-    async def call(self, arguments: Mapping[str, Any], in_thread: RunInThread, around: Around) -> Any:
-        """Return the function's result, or None if one of *around* has suppressed its exception."""
-        if self._is_async:
-            result = await self._await(partial(self._function, **arguments), around)
-        else:
-            in_place = () if self._wraps_coroutine else around
-            result = await in_thread(partial(copy_context().run, self._call_blocking, arguments, in_place))
-            if inspect.isawaitable(result):  # from a decorator's plain wrapper
-                result = await self._await(lambda: result, around if self._wraps_coroutine else ())
+    async def call(
+        self, arguments: Mapping[str, Any], in_thread: RunInThread, around: Around, loop: Loop = None
+    ) -> Any:
+        """Return the function's result, or what `Around` makes of it.
+
+        Coroutines run in *loop*, if that is running.
+        """
+        result = await self.run(partial(self._function, **arguments), in_thread, around, loop)
         if isinstance(result, GeneratorType | AsyncGeneratorType):  # a decorator has hidden the `yield`
             raise TypeError(f"{self.name} cannot use yield, or return a generator")
         return result
 
+    async def run(self, start: Callable[[], Any], in_thread: RunInThread, around: Around, loop: Loop) -> Any:
+        """Call *start* and the middleware in the threads where this function and its middleware run."""
+        if loop is not None and runs_in_other_thread(loop) and self._awaits(around):
+            home = asyncio.get_running_loop()
+
+            def from_home(function: Callable[[], Any]) -> Awaitable[Any]:
+                return call_in_other_loop(home, partial(in_thread, function))
+
+            return await call_in_other_loop(loop, partial(self.run, start, from_home, around, None))
+        if self._is_async:
+            return await self._await(start, around)
+        if self._wraps_coroutine:  # a decorator's plain wrapper
+            bare = around._replace(layers=())
+            return await self._await(partial(self._run_in_thread, start, in_thread, bare), around)
+        inner = partial(self._run_in_thread, start, in_thread, around.select(is_async=False))
+        return await around.select(is_async=True).run(inner)
+
+    def _awaits(self, around: Around) -> bool:
+        return self._is_async or self._wraps_coroutine or any(each.is_async for each in around.layers)
+
+    async def _run_in_thread(self, start: Callable[[], Any], in_thread: RunInThread, around: Around) -> Any:
+        result = await in_thread(partial(copy_context().run, self._call_blocking, start, around))
+        if inspect.isawaitable(result):
+            return await self._await(lambda: result, around._replace(layers=()))
+        return result
+
     async def _await(self, start: Callable[[], Awaitable[Any]], around: Around) -> Any:
         try:
-            with ExitStack() as stack:
-                for enter in around:
-                    stack.enter_context(enter())
-                result = await start()
-                while isinstance(result, CoroutineType):  # a forgotten `await` would skip the work
-                    result = await result
-                return result
+            return await around.run(partial(_await_fully, start))
         except Exception:
             if uses_django():
                 await release_shared_django_connections()
             raise
 
-    def _call_blocking(self, arguments: Mapping[str, Any], around: Around) -> Any:
+    def _call_blocking(self, start: Callable[[], Any], around: Around) -> Any:
         started_at = thread_time()
         try:
             with ExitStack() as stack:
                 if uses_django():
                     stack.enter_context(django_connections())
-                for enter in around:
-                    stack.enter_context(enter())
-                return self._function(**arguments)
+                return around.run_blocking(start) if around.layers else start()
         except StopIteration as error:  # a future cannot hold it, so its waiter would wait for ever
             raise RuntimeError(f"{self.name} raised StopIteration") from error
         finally:

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import copy
+import logging
 import math
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from difflib import SequenceMatcher
+from typing import Any, Literal
 
-from broker.app.conversion import InvalidValue, item_type, level_converter, payload_converter
+from broker.app.conversion import InvalidValue, is_scalar, item_type, level_converter, payload_converter
 from broker.app.functions import EMPTY, UserFunction
 from broker.app.middleware import Middleware
 from broker.embedding.arguments import check_text
 from broker.errors import Reject, TopicFilterInvalid
 from broker.packet.message import Message
 from broker.queues.handlers.reports import WorkerReport
-from broker.queues.storage.lanes import Order
+from broker.queues.storage.lanes import SENDER, UNORDERED, Order
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter, has_wildcard
+
+log = logging.getLogger("broker.handlers")
 
 PLACEHOLDER = re.compile(r"\{([^\W\d]\w*)(:path)?\}")
 MAX_BATCH_MESSAGES = 1000
@@ -56,18 +60,22 @@ class TopicPattern:
                 f"invalid topic {text!r}: a handler has a queue and shares its messages by itself"
             )
 
-    def order(self, order_by: str | Sequence[str] | None) -> Order:
+    def order(self, order_by: str | Sequence[str] | Literal[False] | None) -> Order:
         """Return the indexes of the named levels. Raise ValueError."""
         if order_by is None:
             return None
+        if order_by is False:
+            return (UNORDERED,)
         single = {name: place.start for name, place in self.placeholders.items() if place.stop is not None}
         names = [order_by] if isinstance(order_by, str) else order_by
         try:
-            return tuple(sorted(single[name.strip("{}")] for name in names))
+            indexes = {"sender": SENDER} | single
+            return tuple(sorted(indexes[name.strip("{}")] for name in names))
         except (KeyError, TypeError, AttributeError):
             known = ", ".join(single) or "it has none"
             raise ValueError(
-                f"order_by must name single levels of the topic ({known}), got {order_by!r}"
+                f'order_by must name single levels of the topic ({known}) or "sender", or be False, '
+                f"got {order_by!r}"
             ) from None
 
 
@@ -82,7 +90,8 @@ class Options:
     timeout: float | None
     batch: int | None
     overflow: str
-    keep_expired: bool = False
+    keep_expired: bool
+    batch_wait: float
 
     def __post_init__(self) -> None:
         for option in ("concurrency", "attempts", "batch"):
@@ -96,8 +105,17 @@ class Options:
             type(self.timeout) in (int, float) and 0 < self.timeout < math.inf
         ):
             raise ValueError(f"timeout must be a positive number of seconds, got {self.timeout!r}")
+        if not (type(self.batch_wait) in (int, float) and 0 <= self.batch_wait < math.inf):
+            raise ValueError(f"batch_wait must be 0 or more seconds, got {self.batch_wait!r}")
         if self.overflow not in ("reject", "drop_oldest"):
             raise ValueError(f'overflow must be "reject" or "drop_oldest", got {self.overflow!r}')
+
+
+def _are_similar(first: str, second: str) -> bool:
+    """Return True for `device` and `device_id`, `deviceId` or `devcie`."""
+    shorter, longer = sorted((first.lower(), second.lower()), key=len)
+    is_part = shorter in longer.split("_") or (len(shorter) > 2 and longer.startswith(shorter))
+    return is_part or SequenceMatcher(None, shorter, longer).ratio() >= 0.75
 
 
 class Handler:
@@ -167,6 +185,21 @@ class Handler:
                 self._payload = (name, payload_converter(self._annotation(name, bytes)))
             except TypeError as error:
                 raise TypeError(f"parameter {name} of {function.name}: {error}") from None
+            self._warn_of_near_miss(name, pattern)
+
+    def _warn_of_near_miss(self, name: str, pattern: TopicPattern) -> None:
+        """Warn if the parameter for the payload was probably meant to get the topic, or a part of it."""
+        annotation = self._annotation(name, bytes)
+        if annotation is not bytes and not is_scalar(annotation):
+            return
+        unused = [each for each in pattern.placeholders if each not in self.function.parameters]
+        if similar := [each for each in unused if _are_similar(name, each)]:
+            advice = f"to get the topic level, call it {similar[0]}"
+        elif name.removesuffix("s") in ("topic", "topic_name"):
+            advice = "to get the topic, take a Message and read its topic"
+        else:
+            return
+        log.warning("parameter %s of handler %s gets the payload; %s", name, self.name, advice)
 
     def arguments(self, message: Message) -> dict[str, Any]:
         """Return the function's arguments. Raise InvalidValue or Reject."""

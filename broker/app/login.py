@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from broker.app.application import Application
 from broker.app.failures import is_from_dependency, unwrap_group
 from broker.app.functions import EMPTY, UserFunction
-from broker.app.middleware import Call, Middleware
+from broker.app.middleware import SKIPPED, Around, Call
 from broker.auth.throttle import LoginThrottle, UnclearAnswer
 from broker.auth.workers import Workers, count_hash_threads
 from broker.config import Config
@@ -38,9 +39,9 @@ class FunctionLogin(LoginHook):
         function: Callable[..., Any],
         config: Config,
         clock: Callable[[], float],
-        middleware: Sequence[Middleware] = (),
+        application: Application,
     ) -> None:
-        self._middleware = middleware
+        self._application = application
         self._function = UserFunction(function)
         self.id = self._function.name
         parameters = self._function.parameters
@@ -91,7 +92,7 @@ class FunctionLogin(LoginHook):
                 raise
             raise self._report_outage(error) from error
         if result is not True and not isinstance(result, Permissions):
-            raise login_refusal(self.id, result)
+            raise login_refusal(self.id, None if result is SKIPPED else result)
         return result
 
     def _report_outage(self, error: Exception) -> MqttError:
@@ -113,7 +114,7 @@ class FunctionLogin(LoginHook):
         try:
             is_hashing = function.cpu_seconds > HASH_CPU_SECONDS
             workers = self._hash_workers if is_hashing else self._workers
-            around = [partial(each, Call("login", self.id, client=client)) for each in self._middleware]
-            return await function.call(arguments, workers.run, around)
+            around = Around(Call("login", self.id, client=client), self._application.middleware)
+            return await function.call(arguments, workers.run, around, self._application.loop)
         finally:
             resolve(first_call)

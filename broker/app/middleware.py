@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+import traceback
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from broker.hook.base import ClientInfo
 from broker.packet.message import Message
+
+SKIPPED = object()
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,14 +34,77 @@ class Call:
     client: ClientInfo | None = None
 
 
-Middleware = Callable[[Call], AbstractContextManager[object]]
+class Middleware:
+    """A decorated generator function. The constructor raises TypeError."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        inner = inspect.unwrap(function)
+        self.is_async = inspect.isasyncgenfunction(inner)
+        if not (self.is_async or inspect.isgeneratorfunction(inner)):
+            raise TypeError("middleware must be a function that yields once: def around(call): yield")
+        self.make_context: Callable[[Call], Any] = function  # it may be a context manager already
+        if inspect.isasyncgenfunction(function):
+            self.make_context = asynccontextmanager(function)
+        elif inspect.isgeneratorfunction(function):
+            self.make_context = contextmanager(function)
 
 
-def make_middleware(function: Callable[..., Any]) -> Middleware:
-    """Raise TypeError."""
-    if not inspect.isgeneratorfunction(inspect.unwrap(function)):
-        raise TypeError("middleware must be a plain function that yields once: def around(call): yield")
-    return contextmanager(function) if inspect.isgeneratorfunction(function) else function
+class Around(NamedTuple):
+    """The middleware of one call, outermost first.
+
+    Running it returns SKIPPED if a layer skips the call, and None if one suppresses its exception.
+    """
+
+    call: Call
+    layers: Sequence[Middleware]
+    # Raises TimeoutError once the broker has given up the call, so that each layer sees that outcome.
+    check_timeout: Callable[[], None] = lambda: None
+
+    def select(self, is_async: bool) -> Around:
+        if not self.layers:
+            return self
+        return self._replace(layers=[each for each in self.layers if each.is_async == is_async])
+
+    def run_blocking(self, function: Callable[[], Any]) -> Any:
+        with ExitStack() as stack:
+            for layer in self.layers:
+                try:
+                    stack.enter_context(layer.make_context(self.call))
+                except RuntimeError as error:
+                    if _is_skip(error):
+                        return SKIPPED
+                    raise
+                stack.callback(self.check_timeout)
+            return function()
+
+    async def run(self, start: Callable[[], Awaitable[Any]]) -> Any:
+        if not self.layers:
+            return await start()
+        async with AsyncExitStack() as stack:
+            for layer in self.layers:
+                try:
+                    if layer.is_async:
+                        await stack.enter_async_context(layer.make_context(self.call))
+                    else:
+                        stack.enter_context(layer.make_context(self.call))
+                except RuntimeError as error:
+                    if _is_skip(error):
+                        return SKIPPED
+                    raise
+                stack.push(self._explain_cancellation)
+            return await start()
+
+    def _explain_cancellation(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, asyncio.CancelledError):
+            self.check_timeout()
+
+
+def _is_skip(error: RuntimeError) -> bool:
+    """Return True if contextlib reports that the middleware itself has returned before its `yield`."""
+    return str(error) == "generator didn't yield" and all(
+        frame.f_globals["__name__"] in (__name__, "contextlib")
+        for frame, _ in traceback.walk_tb(error.__traceback__)
+    )
 
 
 def uses_django() -> bool:

@@ -20,12 +20,14 @@ from broker.app.handler import Handler
 from broker.app.loops import mark_hop
 from broker.app.remote_calls import Caller
 from broker.app.remote_session import RemoteSession
+from broker.app.remote_subscription import RemoteSubscription, make_request
 from broker.app.requests import DEFAULT_TIMEOUT_SECONDS
 from broker.app.runners import Runners
 from broker.embedding.arguments import check_text
 from broker.embedding.lifecycle import ALREADY_RUNNING
+from broker.embedding.local import LocalSubscription
 from broker.embedding.payloads import Payload
-from broker.embedding.program import build_message
+from broker.embedding.program import DEFAULT_MAXIMUM, build_message, check_subscription
 from broker.embedding.signals import stop_on_signals
 from broker.errors import BrokerError
 from broker.packet.message import Message
@@ -139,6 +141,7 @@ class RemoteBroker(Router):
 
         If the broker cannot be reached, a warning is logged, and the handlers start when it is back.
         """
+        self._application.enter()
         if not self._is_lent:
             await self._start()
 
@@ -156,6 +159,7 @@ class RemoteBroker(Router):
             self._on_failure,
             self._clock,
             REPORT_SECONDS,
+            self._application,
         )
         runners = self._runners = Runners(host)
         self._application.on_added = self._add
@@ -198,6 +202,7 @@ class RemoteBroker(Router):
 
     async def stop(self) -> None:
         """Give running handlers five seconds to finish, and close the connections."""
+        await self._application.leave()
         if not self._is_lent:
             await self._stop()
 
@@ -230,6 +235,7 @@ class RemoteBroker(Router):
 
     async def serve(self) -> None:
         """Start if necessary, run the handlers until cancelled or asked to stop, then stop."""
+        self._application.enter()
         if self._loop is None:
             await self.start()
         try:
@@ -307,6 +313,20 @@ class RemoteBroker(Router):
         message = build_message(topic_name, payload, 1, False, properties, json)
         check_topic_name(topic_name)
         return await self._call(lambda caller: caller.request(message, timeout, reply_topic))
+
+    def subscribe(
+        self, topic_filter: str, *, qos: int = 2, retained: bool = True, maximum: int = DEFAULT_MAXIMUM
+    ) -> LocalSubscription:
+        """Like `Broker.subscribe`, on a connection of its own, and at QoS 1 at most.
+
+        `async with` waits for the broker's answer. It and the iteration raise MqttError or ConnectionError.
+        Messages are missed while the connection is lost, or while *maximum* are unread.
+        """
+        check_subscription(topic_filter, qos, maximum)
+        queues, caller = self._link()
+        subscription = RemoteSubscription(queues._loop(), make_request(topic_filter, qos, retained), maximum)
+        queues._loop().call_soon_threadsafe(caller.start_subscription, subscription)
+        return subscription
 
     async def get_retained(self, topic_name: str) -> Message | None:
         """Like `Broker.get_retained`."""

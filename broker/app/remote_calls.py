@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from contextlib import suppress
 
+from broker.app.remote_subscription import RemoteSubscription
 from broker.app.reply_turns import Interrupted
 from broker.app.requests import Requests
 from broker.errors import ReasonCode
@@ -30,7 +32,28 @@ class Caller(JobPublisher):
         self._subscribing = KeyedLocks()
         self._fetching = asyncio.Semaphore(MAX_FETCHES)
         self._tasks: set[asyncio.Task[None]] = set()
+        self._subscriptions: dict[RemoteSubscription, asyncio.Task[None]] = {}
+        self._opening: deque[RemoteSubscription] = deque()
         self.requests = Requests(self, self._publish_once)
+
+    def start_subscription(self, subscription: RemoteSubscription) -> None:
+        task = asyncio.create_task(subscription.run(self._server, self._timeout))
+        self._subscriptions[subscription] = task
+        task.add_done_callback(lambda _: self._subscriptions.pop(subscription))
+        self._opening.append(subscription)
+        self._keep(asyncio.create_task(self._wait_for_subscriptions()))
+
+    async def _wait_for_subscriptions(self) -> None:
+        while self._opening:
+            if self._opening[0].is_answered.is_set():
+                self._opening.popleft()
+            else:
+                await self._opening[0].is_answered.wait()
+
+    async def _connect(self) -> OutgoingConnection:
+        """Let no message overtake an earlier call of `subscribe`."""
+        await self._wait_for_subscriptions()
+        return await super()._connect()
 
     async def publish_message(self, message: Message) -> int:
         """Return the Reason Code, which is 0 at QoS 0. Raise MqttError or ConnectionError."""
@@ -127,6 +150,9 @@ class Caller(JobPublisher):
             self._keep(asyncio.create_task(self._unsubscribe_if_unused(topic_name)))
 
     async def close(self) -> None:
+        for subscription in self._subscriptions:
+            subscription.close()
+        await asyncio.gather(*self._subscriptions.values())
         await cancel_and_wait(self._tasks)
         await super().close()
 

@@ -14,6 +14,7 @@ from broker.app.schedule import Item, Schedule
 from broker.app.timers import Timers
 from broker.config.schema import Default
 from broker.errors import BrokerError
+from broker.queues.storage.lanes import UNORDERED
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import cancel_and_wait, fail, resolve
 from broker.runtime.timing import monotonic, sleep
@@ -21,7 +22,6 @@ from broker.runtime.timing import monotonic, sleep
 log = logging.getLogger("broker.handlers")
 
 RESUBSCRIBE_SECONDS = 2.0
-COLLECT_SECONDS = 0.05  # a batch that is not full waits this long for more
 HANGING_SECONDS = 60.0
 LAST_REPORT_SECONDS = 1.0
 COLLECT = "collect"
@@ -80,6 +80,10 @@ class Runner:
     def resume(self) -> None:
         self._is_paused = False
         self._start_calls()
+
+    def end_collecting(self) -> None:
+        """Start a batch that is waiting for more messages."""
+        self._start_calls(has_collected=True)
 
     def pause(self) -> None:
         self._is_paused = True
@@ -153,7 +157,7 @@ class Runner:
         while schedule.has_ready and len(self._running) < limit and not self._is_paused:
             if size > 1 and not has_collected and not schedule.can_fill(size):
                 if COLLECT not in self.timers:
-                    self.timers.start(COLLECT, COLLECT_SECONDS, lambda: self._start_calls(True))
+                    self.timers.start(COLLECT, self.handler.options.batch_wait, self.end_collecting)
                 return
             if items := schedule.take():
                 running = Running(items, self._host.clock(), schedule.outage.is_suspended)
@@ -225,7 +229,9 @@ class Runner:
             effect = f"all topics wait, because no other call can start (concurrency={options.concurrency})"
         else:
             effect = "that topic waits" if len(topics) == 1 else f"its {len(topics)} topics wait"
-            if options.order is not None:
+            if options.order == (UNORDERED,):
+                effect = "other messages go on"
+            elif options.order is not None:
                 effect += ", with those that share the order"
         advice = "set a limit with @broker.on(..., timeout=...)"
         if options.timeout is not None:

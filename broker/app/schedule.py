@@ -26,7 +26,7 @@ from broker.app.timers import Timers
 from broker.app.turns import STALLED, Half, Lane, Turns
 from broker.app.unfit import UnfitLanes
 from broker.errors import Unavailable
-from broker.queues.storage.lanes import lane_name
+from broker.queues.storage.lanes import UNORDERED, lane_name
 from broker.runtime.backoff import MAX_GROWTH_STEPS, Backoff
 
 RETRY_DELAYS = Backoff(first=1.0, maximum=30.0)
@@ -69,7 +69,8 @@ class Schedule:
         return [delivery for lane in self._lanes.values() for delivery in lane.deliveries]
 
     def add(self, delivery: Delivery) -> None:
-        name = lane_name(delivery.message.topic_name, self._options.order)
+        order = self._options.order
+        name = str(delivery.message.id) if order == (UNORDERED,) else lane_name(delivery.message, order)
         lane = self._lanes.get(name)
         if lane is None:
             lane = self._lanes[name] = Lane(name)

@@ -90,6 +90,7 @@ class HandlerService(Service):
                 self._report_failure,
                 self._core.clock,
                 REPORT_SECONDS,
+                self._application,
             )
             self._runners = Runners(host)
         return self._runners
@@ -163,6 +164,8 @@ class HandlerService(Service):
             core.flush_pending()
             while not is_stored and self._count_waiting() and monotonic() < deadline:
                 await sleep(DRAIN_POLL_SECONDS)
+                for runner in runners:
+                    runner.end_collecting()
                 if all(
                     self.is_idle(each, self.log_name(each.handler)) for each in runners
                 ):  # the rest wait for a retry

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import math
 import threading
@@ -9,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Self
 
+from broker.embedding.arguments import check_callable
 from broker.embedding.local import LocalSubscription
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
@@ -68,6 +70,13 @@ class BlockingSubscription:
 
     def __exit__(self, *exc_info: object) -> None:
         self.close()
+
+
+def check_callback(callback: Callable[[Message], object] | None) -> None:
+    if callback is not None:
+        check_callable("callback", callback)
+        if inspect.iscoroutinefunction(callback):
+            raise TypeError("callback must be a plain function; in a coroutine, use Broker.subscribe")
 
 
 class CallbackThread(threading.Thread):

@@ -73,6 +73,15 @@ def forwarded_properties(properties: Properties) -> Properties:
     return forwarded
 
 
+def check_subscription(topic_filter: str, qos: int, maximum: int) -> None:
+    """Validate the arguments of `Broker.subscribe`."""
+    check_text("topic_filter", topic_filter)
+    check_qos(qos)
+    if not isinstance(maximum, int | float):
+        raise wrong_type("maximum", "a number of messages", maximum)
+    check_topic_filter(topic_filter)
+
+
 class LocalSubscriptions:
     """The open results of `Broker.subscribe`."""
 
@@ -86,11 +95,7 @@ class LocalSubscriptions:
 
     def open(self, topic_filter: str, qos: int, retained: bool, maximum: int) -> LocalSubscription:
         """Implement `Broker.subscribe`."""
-        check_text("topic_filter", topic_filter)
-        check_qos(qos)
-        if not isinstance(maximum, int | float):
-            raise wrong_type("maximum", "a number of messages", maximum)
-        check_topic_filter(topic_filter)
+        check_subscription(topic_filter, qos, maximum)
         core = self._core
         limits = core.config.limits
         client_id = f"$local/{next(self._numbers)}"

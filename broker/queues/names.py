@@ -147,7 +147,7 @@ def parse_filter(topic_filter: str) -> tuple[Target, Start | None]:
     if handler_filter(rest) and group != HANDLER_GROUP:
         error = refusal(TopicFilterInvalid, f"the queue of a handler is read as $share/{HANDLER_GROUP}/")
         error.is_routine = not group  # a RemoteBroker asks in this way which broker this is
-        error.user_properties = [SERVER_PROPERTY]
+        error.user_properties = (SERVER_PROPERTY,)
         raise error
     if rest.startswith(QUEUE):
         return Target(queue_log_name(rest.removeprefix(QUEUE), TopicFilterInvalid), group=group), None

@@ -55,6 +55,7 @@ class MqttBroker:
             Environment variables are not read.
         app: The application's `Broker`, `BackgroundBroker` or remote form of either. Its handlers, login and
             hooks run in this test broker, and its calls go there. Its own settings are not used.
+            A `Router` works too.
         hooks: One hook or a list of hooks. They run in the broker's thread.
         listen: One address or a list. The default is a free TCP port on 127.0.0.1, even if a `Config` or
             a file sets `listen`.
@@ -119,6 +120,7 @@ class MqttBroker:
             self._close_thread()
             raise
         self._latest_driver = driver
+        self._calls.on_awaited = driver.note_test_loop
 
     def stop(self) -> None:
         """Close all connections and end the broker's thread. Do nothing if it is not running.
@@ -170,6 +172,7 @@ class MqttBroker:
 
     async def __aenter__(self) -> Self:
         await acquire_in_thread(self.start, self.stop)
+        self._driver.note_test_loop()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
@@ -239,6 +242,8 @@ class MqttBroker:
         qos: int = 0,
         retain: bool = False,
         properties: Mapping[str, Any] | None = None,
+        user_name: str | None = None,
+        client_id: str = "",
     ) -> Any:
         """Send a message to the subscribers. It needs no permission, and `expect` does not see it.
 
@@ -249,13 +254,19 @@ class MqttBroker:
             qos: 0, 1 or 2.
             retain: Whether to keep the message for future subscribers.
             properties: MQTT 5 properties, such as `{"response_topic": "replies"}`.
+            user_name: The user that handlers see as the sender. No login or permission is checked.
+            client_id: The client that they see as the sender.
 
         Raises:
             MqttError: If the topic, the QoS or a property is invalid, or a limit is reached.
             BrokerError: If the broker is offline.
         """
         message = build_message(topic_name, payload, qos, retain, properties, json)
-        return self._calls.run("publish", partial(self._driver.publish, message))
+        check_text("client_id", client_id)
+        if user_name is not None:
+            check_text("user_name", user_name)
+        message.client_id = client_id
+        return self._calls.run("publish", partial(self._driver.publish, message, user_name))
 
     def get_retained(self, topic_name: str) -> Any:
         """Return the retained `Message` of a topic, or None. The broker first handles what has arrived."""

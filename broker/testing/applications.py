@@ -7,11 +7,12 @@ it is given back, the application's calls to start and stop it do nothing.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import cast
 
+from broker.app.application import Router
 from broker.app.background_remote import BackgroundRemoteBroker
 from broker.app.remote import RemoteBroker
 from broker.app.runner import Runner
@@ -23,24 +24,33 @@ from broker.embedding.arguments import wrong_type
 from broker.hook.base import HookBase
 from broker.queues.remote import RemoteQueues
 
-App = Broker | BackgroundBroker | RemoteBroker | BackgroundRemoteBroker
+Lender = Broker | BackgroundBroker | RemoteBroker | BackgroundRemoteBroker
+App = Lender | Router
 Clock = Callable[[], float]
 
 
 class Loan:
     """The part of the test broker that depends on the application. This one is for tests without any."""
 
-    def __init__(self, app: App | None = None) -> None:
+    def __init__(self, app: Lender | None = None) -> None:
         self._lender = app
         self._cleanup = ExitStack()
 
     def check_settings(self, config: Config) -> None:
         """Warn if the test's settings allow what the application's deny."""
 
-    def take(self) -> None:
+    def take(self, wait_for_calls: Callable[[], Awaitable[object]]) -> None:
         """Take over the application's object, in the kit's thread."""
         if self._lender is not None:
             self._cleanup.enter_context(self._lender._lend())
+        if isinstance(self._lender, Broker | RemoteBroker):  # the blocking forms have a loop of their own
+            application = self._lender._application
+            application.wait_for_calls = wait_for_calls
+            self._cleanup.callback(setattr, application, "wait_for_calls", None)
+            self._cleanup.callback(setattr, application, "loop", None)
+
+    def note_test_loop(self) -> None:
+        """Called in the task of an asyncio test, whenever that uses the kit."""
 
     def create_broker(self, config: Config, hooks: Sequence[HookBase], clock: Clock, wall: Clock) -> Broker:
         return Broker(config, hooks=hooks, clock=clock, wall=wall)
@@ -67,7 +77,9 @@ def make_loan(app: object) -> Loan:
         return EmbeddedLoan(app)
     if isinstance(app, RemoteBroker | BackgroundRemoteBroker):
         return RemoteLoan(app)
-    raise wrong_type("app", "the Broker, BackgroundBroker or RemoteBroker that has the handlers", app)
+    if isinstance(app, Router):
+        return RouterLoan(app)
+    raise wrong_type("app", "the Router, Broker, BackgroundBroker or RemoteBroker that has the handlers", app)
 
 
 class EmbeddedLoan(Loan):
@@ -87,6 +99,22 @@ class EmbeddedLoan(Loan):
     def create_broker(self, config: Config, hooks: Sequence[HookBase], clock: Clock, wall: Clock) -> Broker:
         self._broker._assemble(self._recipe.for_test(config, hooks, clock, wall))
         return self._broker
+
+
+class RouterLoan(EmbeddedLoan):
+    """No program starts a broker for the router, so an asyncio test's own loop runs its coroutines."""
+
+    def __init__(self, router: Router) -> None:
+        super().__init__(Broker())
+        self._router = router
+
+    def take(self, wait_for_calls: Callable[[], Awaitable[object]]) -> None:
+        super().take(wait_for_calls)
+        self._broker.include(self._router)
+        self._cleanup.callback(self._broker.exclude, self._router)
+
+    def note_test_loop(self) -> None:
+        self._broker._application.enter()
 
 
 class RemoteLoan(Loan):

@@ -32,6 +32,7 @@ class Calls:
 
     def __init__(self) -> None:
         self.thread: BrokerThread | None = None
+        self.on_awaited: Callable[[], None] = lambda: None
         self._coroutines: list[tuple[Coroutine[Any, Any, Any], str]] = []
 
     def run(self, name: str, work: Work[Any]) -> Any:
@@ -45,6 +46,7 @@ class Calls:
             raise AssertionError(str(failure)) from None
 
     async def _wait(self, work: Work[T]) -> T:
+        self.on_awaited()
         try:
             return await asyncio.wrap_future(self._running_thread().submit(work))
         except Unmet as failure:

@@ -12,12 +12,13 @@ from broker.app.runner import Runner
 from broker.app.service import HandlerService
 from broker.broker import Broker
 from broker.config import Config
-from broker.core.source import PROGRAM
+from broker.core.source import PROGRAM, Sender
 from broker.errors import BrokerError, MqttError, ServerShuttingDown, StreamEnded
 from broker.hook.base import ClientInfo, HookBase
 from broker.mqtt.client import Client
 from broker.mqtt.handlers.deadlines import keep_alive_deadline
 from broker.packet.message import Message
+from broker.runtime.threads import await_in_loop
 from broker.runtime.timing import monotonic, sleep
 from broker.testing.applications import make_loan
 from broker.testing.calls import Unmet
@@ -30,6 +31,7 @@ from broker.topic.name import has_wildcard, split_share
 CLOCK_START = 1_000_000.0  # a whole number, because the broker rounds the time of a client's last packet up
 SETTLE_TIMEOUT_SECONDS = 1.0  # reached only if a hook keeps waiting or a client keeps sending
 MAX_HANDLER_SECONDS = 5.0  # for which a step of the clock waits while handlers keep getting messages
+COLLECT_SECONDS = 0.2  # a test that waits for its handlers cuts a longer `batch_wait` short
 SETTLE_POLL_SECONDS = 0.001
 ITERATIONS_TO_READ = 3  # for the loop to poll its sockets, read them and start the handlers
 
@@ -42,6 +44,7 @@ class Driver:
     def __init__(self, config: Config, hooks: Sequence[HookBase], real_time: bool, app: object) -> None:
         self._loan = make_loan(app)
         self._loan.check_settings(config)
+        self.note_test_loop = self._loan.note_test_loop
         self.config = config
         self.history = History(config)
         self.injector = FaultInjector()
@@ -59,7 +62,8 @@ class Driver:
     async def open(self) -> None:
         asyncio.get_running_loop().set_exception_handler(self._on_loop_error)
         async with AsyncExitStack() as cleanup:
-            self._loan.take()
+            loop = asyncio.get_running_loop()
+            self._loan.take(lambda: await_in_loop(loop, self.wait_for_handlers(MAX_HANDLER_SECONDS)))
             cleanup.callback(self._loan.give_back)
             self.config = await choose_ports(self.config, cleanup.enter_context(ExitStack()))
             self._create_broker()
@@ -226,7 +230,8 @@ class Driver:
 
     async def wait_for_handlers(self, seconds: float) -> list[str]:
         """Return the names of the handlers that are still busy after *seconds*."""
-        deadline = monotonic() + seconds
+        began = monotonic()
+        deadline = began + seconds
         while True:
             await self.settle()
             if not self._busy_runners():
@@ -235,6 +240,9 @@ class Driver:
             busy = self._busy_runners()
             if not busy or monotonic() >= deadline:
                 return [each.handler.name for each in busy]
+            if monotonic() - began >= COLLECT_SECONDS:
+                for runner in busy:
+                    runner.end_collecting()
             await sleep(SETTLE_POLL_SECONDS)
 
     # ---- messages and clients
@@ -258,12 +266,15 @@ class Driver:
         await self.settle()
         self.history.clear()
 
-    async def publish(self, message: Message) -> None:
+    async def publish(self, message: Message, user_name: str | None) -> None:
         self._check_online()
+        source = PROGRAM
+        if message.client_id or user_name is not None:
+            source = Sender("program", message.client_id, ClientInfo(message.client_id, user_name=user_name))
         self.history.test_topics.add(message.topic_name)
         self.history.from_test.add(id(message))
         try:
-            receipt = await self.broker._core.publishing.publish(PROGRAM, message)
+            receipt = await self.broker._core.publishing.publish(source, message)
         finally:
             self.history.from_test.remove(id(message))
         outcome = "" if receipt.matched else ", which had no subscriber"

@@ -352,7 +352,9 @@ async def test_clients_cannot_create_read_or_fill_the_queues_of_handlers():
     async with broker:
         tenant = RemoteBroker(broker.addresses[0], user_name="tenant")
         tenant.on("#")(lambda: None)
-        with pytest.raises(NotAuthorized, match="refused the subscription"):
+        with pytest.raises(
+            NotAuthorized, match=r"refused the subscription.*allowed to read '#' and '\$queue/@on/.*/#'"
+        ):
             await tenant.start()
         async with device(broker, username="admin") as client:
             for topic_filter in ("$share/handlers/$queue/@app/own/n", "$queue/@on/x/**"):

@@ -113,6 +113,7 @@ def single(data: int): ...
         (single, {"batch": 10}, "annotate data as list"),
         (single, {"batch": 1001}, "at most 1000"),
         (single, {"order_by": "rest"}, r"single levels of the topic \(device\)"),
+        (single, {"batch_wait": -1}, "0 or more seconds"),
         (single, {"timeout": 0}, "positive number"),
         (single, {"overflow": "drop"}, "drop_oldest"),
     ],
@@ -169,3 +170,58 @@ async def test_handler_gets_what_was_published_and_a_relay_passes_on_nothing_els
             assert (message.qos, message.retain, message.properties) == (qos, retain, properties)
     assert seen[0].items() >= set(own)
     assert seen[2]["offset"] == "3" and seen[2]["timestamp"].isdecimal()
+
+
+@FORMS
+@pytest.mark.parametrize(("order_by", "passing"), [("sender", [100]), (False, list(range(1, 101)))])
+def test_order_is_kept_by_sender_or_not_at_all(form, order_by, passing):
+    app = Broker() if form == "embedded" else RemoteBroker("tcp://127.0.0.1:1")
+    missing = {0}
+    seen = []
+
+    @app.on("requests", order_by=order_by)
+    async def answer(number: int):
+        if number in missing:
+            raise KeyError(number)
+        seen.append(number)
+
+    with MqttBroker(app=app, allow_hook_errors=True, timeout=30) as mqtt:
+        for number in range(101):
+            mqtt.publish("requests", number, client_id=f"client{number // 100}")
+        mqtt.wait_for_handlers()
+        assert sorted(seen) == passing
+        missing.clear()
+        mqtt.clock.advance(31)
+        mqtt.wait_for_handlers()
+    assert seen[len(passing) :] == sorted(set(range(101)).difference(passing))
+
+
+@pytest.mark.parametrize(
+    ("function", "advice"),
+    [
+        (lambda device: None, "call it device_id"),
+        (lambda devcie_id: None, "call it device_id"),
+        (lambda topic: None, "take a Message"),
+        (lambda device_id, device: None, ""),
+        (lambda data: None, ""),
+    ],
+)
+def test_parameter_that_nearly_names_a_level_gets_a_warning(function, advice, caplog):
+    Router().on("p/{device_id}/ping")(function)
+    assert advice in caplog.text and bool(caplog.text) == bool(advice)
+
+
+@run_async
+async def test_batch_waits_as_long_as_it_is_told_but_not_beyond_a_stop():
+    broker = Broker(listen=[])
+    batches = []
+
+    @broker.on("t", batch=3, batch_wait=600)
+    async def save(numbers: list[int]):
+        batches.append(numbers)
+
+    async with broker:
+        for number in range(4):
+            await broker.publish("t", number)
+            await asyncio.sleep(0.07)
+    assert batches == [[0, 1, 2], [3]]

@@ -187,7 +187,7 @@ class LaneWindow:
                 records.append(record)
                 self._forget(record.offset)
         for record in records:
-            self._add(lane_key(record.message.topic_name, self._order), record)
+            self._add(lane_key(record.message, record.offset, self._order), record)
         for offset in self.records.keys() - cursor.window():
             self._forget(offset)
         for offset in wanted:
@@ -246,7 +246,7 @@ class LaneWindow:
         may_park = self._cursor.may_park()
         take_room = self._room_taker()
         for record in page:
-            key = lane_key(record.message.topic_name, self._order)
+            key = lane_key(record.message, record.offset, self._order)
             if parked := advance.parked.get(key) or self._cursor.lanes.parked.get(key):
                 advance.parked[key] = Parked(parked.first, record.offset, parked.records + 1)
             elif take_room(key, record) or not may_park:
@@ -262,7 +262,7 @@ class LaneWindow:
         for record in page:
             if not met:
                 break
-            key = lane_key(record.message.topic_name, self._order)
+            key = lane_key(record.message, record.offset, self._order)
             parked = met.get(key)
             if parked is None or not parked.first <= record.offset <= parked.last:
                 continue

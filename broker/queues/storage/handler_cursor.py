@@ -59,7 +59,7 @@ class HandlerCursor(Cursor):
     def is_unfinished(self, record: Record) -> bool:
         if record.offset >= self.next_offset or record.offset in self.outstanding:
             return True
-        parked = self.lanes.parked.get(lane_key(record.message.topic_name, self.lanes.order))
+        parked = self.lanes.parked.get(lane_key(record.message, record.offset, self.lanes.order))
         return parked is not None and record.offset >= parked.first
 
     # ---- the window

@@ -10,22 +10,32 @@ import zlib
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from broker.packet.message import Message
+
 CLIENT_EVENTS = "$SYS/clients/"
 
 Order = tuple[int, ...] | None  # the topic levels that define a lane, or None for the whole topic
+# No topic has these levels, so a broker that does not know them keeps a stricter order.
+SENDER = 100_000
+UNORDERED = 100_001
+UNORDERED_LANES = 256  # spread such messages over the workers
 
 
-def lane_name(topic_name: str, order: Order) -> str:
-    """Return the part of the topic that the messages of its lane have in common."""
+def lane_name(message: Message, order: Order) -> str:
+    """Return what the messages of a lane have in common."""
+    topic_name = message.topic_name
     if order is None:
         return topic_name.rpartition("/")[0] if topic_name.startswith(CLIENT_EVENTS) else topic_name
     levels = topic_name.split("/")
-    return "/".join(levels[index] for index in order if index < len(levels))
+    name = "/".join(levels[index] for index in order if index < len(levels))
+    return f"{name}/{message.client_id}" if SENDER in order else name
 
 
-def lane_key(topic_name: str, order: Order) -> int:
+def lane_key(message: Message, offset: int, order: Order) -> int:
     """Return a short, stable form of `lane_name`. Lanes with equal keys only share their turns."""
-    return zlib.crc32(lane_name(topic_name, order).encode())
+    if order and UNORDERED in order:
+        return offset % UNORDERED_LANES
+    return zlib.crc32(lane_name(message, order).encode())
 
 
 class Parked(NamedTuple):
