@@ -7,7 +7,8 @@ import time
 
 import pytest
 
-from broker import BackgroundRemoteBroker
+from broker import BackgroundRemoteBroker, Message, Reject
+from tests.app.support import problems
 from tests.support.waiting import wait_until
 
 
@@ -115,3 +116,22 @@ def test_backlog_follows_a_new_filter_and_order_to_another_node(cluster):
         new.publish("a/other", 150, qos=1)
         wait_until(lambda: len(seen) >= 151, "the backlog")
     assert seen == list(range(151))
+
+
+@pytest.mark.parametrize("order_by", ["sender", pytest.param(False, marks=pytest.mark.full)])
+def test_other_node_reports_retries_and_deletes_dead_letters_which_keep_their_flags(cluster, order_by):
+    near, far = cluster.node(), cluster.node()
+    seen = []
+
+    @near.broker.on("t", order_by=order_by)
+    def save(message: Message):
+        seen.append((message.qos, message.retain))
+        raise Reject(f"call {len(seen)}")
+
+    far.run(far.broker.publish("t", "x", qos=2, retain=True))
+    wait_until(lambda: "the latest error is Reject: call 1" in problems(far.broker))
+    assert far.run(far.broker.queues.retry_dead_letters("save")) == 1
+    wait_until(lambda: "the latest error is Reject: call 2" in problems(far.broker))
+    assert far.run(far.broker.queues.delete_dead_letters("save")) == 1
+    wait_until(lambda: "dead letter" not in problems(near.broker))
+    assert seen == [(2, True)] * 2
