@@ -32,6 +32,7 @@ def test_server_checks_logins_and_stops_quietly(tmp_path):
                     break
                 time.sleep(0.1)
             assert done.stdout == "greetings/first hello\n"
+            assert server.stdout.readline().startswith("starting")
             assert server.stdout.readline() == "first hello\n"
             assert "not authorised" in run_clients("wrong").stderr
         finally:

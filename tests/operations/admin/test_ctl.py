@@ -186,7 +186,7 @@ def test_dead_letters_and_consumers(site, ctl):
     assert site.reject_all("a/b?", "audit", 1) == [4]
     assert "moved 6 " in ctl(port, "dead", "a/b?", "--retry", "all")
     assert listed() == []
-    assert ctl(port, "dead", "nothing", status=1) == "pybroker: there is no queue 'nothing'\n"
+    assert ctl(port, "dead", "nothing", status=1) == "pybroker: there is no queue or handler 'nothing'\n"
 
     assert ctl(port, "delete", "consumer", "$share/audit") == "deleted the consumer $share/audit\n"
     assert ctl(port, "consumers").splitlines()[1].split()[:4] == ["$share/mailers", "yes", "no", "a/b?"]
