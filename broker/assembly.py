@@ -20,6 +20,7 @@ from broker.core.access import Access
 from broker.core.admission import Admission
 from broker.core.ban_service import BanService
 from broker.core.bans import BanTable
+from broker.core.bridge_states import BridgeStates
 from broker.core.device_events import DeviceEvents
 from broker.core.distribution import LocalDistributor
 from broker.core.drop_reporter import DropReporter
@@ -107,6 +108,8 @@ def build_services(core: MqttState) -> list[Service]:
         from broker.bridge.service import BridgeService
 
         services.append(BridgeService(core, queues.logs))
+    if core.journal.has_store:
+        services.append(BridgeStates(core))
     if node is not None:
         from broker.cluster.sessions import ClusterSessions
 

@@ -8,6 +8,7 @@ from typing import Final
 
 from broker.bridge.context import RETAIN, BridgeContext
 from broker.bridge.progress import Progress
+from broker.config.bridge import LOOP_PROPERTY
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt
 from broker.core.sink import TopicSink
 from broker.core.source import SYS, Sender, Source
@@ -125,13 +126,14 @@ class BridgeBacklog(TopicSink):
     # ---- retained messages
 
     async def add_retained(self) -> None:
-        """Append the local retained messages, except those that came in through this bridge."""
+        """Append the local retained messages, except those that came in through this bridge or will."""
         context = self._context
         for rule in self._rules.all:
             for chunk in await context.core.router.find_retained(rule.topic_filter):
                 for message in map(as_message, context.core.router.still_retained(chunk)):
                     target = self._rules.translate(message.topic_name)
-                    if target is not None and target.rule is rule:
+                    is_outdated = context.differences.awaits_remote_value(message.topic_name)
+                    if target is not None and target.rule is rule and not is_outdated:
                         self._add_retained(message)
                 await sleep(0)
 
@@ -148,6 +150,23 @@ class BridgeBacklog(TopicSink):
                 self._forget_change(topic_name)
             if count % TOPICS_PER_STEP == 0:
                 await sleep(0)
+
+    def add_current(self, topic_name: str) -> bool:
+        """Append a topic's retained value. Return False if none can go out. Raise MqttError without room."""
+        core = self._context.core
+        message = core.retained.get(topic_name, core.clock())
+        if message is None or not self._context.differences.can_send(topic_name):
+            return False
+        properties = dict(message.properties)
+        pairs = properties.pop("user_property", ())
+        mark = (LOOP_PROPERTY, self._context.loop_digest(message.payload))  # it has this if it came in here
+        if others := [pair for pair in pairs if tuple(pair) != mark]:
+            properties["user_property"] = others
+        if outgoing := self._outgoing(SYS, message.with_(retain=True, qos=1, properties=properties)):
+            self.add_again(outgoing)
+            self._context.differences.record_sent([topic_name])
+            self.on_append()
+        return True
 
     def _add_retained(self, message: Message) -> None:
         context = self._context
@@ -198,6 +217,7 @@ class BridgeBacklog(TopicSink):
                 self._context.drop(message, "bridge_offline")
                 return message, UNMATCHED
             if self._record_change(message):
+                self._context.differences.record_sent([message.topic_name])
                 return message, MATCHED
         can_retry = self._can_retry(source, outgoing)
         is_release = message.qos == 2 and source.origin == "client" and source.session is not None
@@ -221,6 +241,7 @@ class BridgeBacklog(TopicSink):
             return message, UNMATCHED
         if message.retain:
             self._forget_change(message.topic_name)
+            self._context.differences.record_sent([message.topic_name])
         if batch:
             return message, Receipt(True, batch)
         self.on_append()

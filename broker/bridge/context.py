@@ -7,8 +7,9 @@ import socket
 from hashlib import blake2b
 from typing import Final
 
+from broker.bridge.differences import Differences
 from broker.bridge.rules import build_rules
-from broker.config.bridge import Bridge
+from broker.config.bridge import LOOP_PROPERTY, Bridge
 from broker.core.source import Sender
 from broker.core.state import Core
 from broker.hook.base import ClientInfo
@@ -21,7 +22,6 @@ from broker.runtime.diagnostics import LogLimiter
 log = logging.getLogger("broker.bridge")
 
 CLIENT_ID_PREFIX: Final = "$bridge/"
-LOOP_PROPERTY: Final = "pybroker-via"
 LOOP_DIGEST_BYTES: Final = 6
 RETAIN: Final = "retain"  # log records have no RETAIN flag, so their unused ClientID field holds this instead
 
@@ -48,6 +48,7 @@ class BridgeContext:
         # The publisher of incoming messages.
         self.source = Sender("client", info.client_id, info, allows_answer=self._allows_answer)
         self.outgoing_rules, self.incoming_rules = build_rules(settings)
+        self.differences = Differences(self)
         self.is_connected = False
         self.sent = 0
         self.received = 0

@@ -5,8 +5,9 @@ from __future__ import annotations
 from math import ceil
 from typing import Final
 
-from broker.bridge.context import LOOP_DIGEST_BYTES, LOOP_PROPERTY, RETAIN, BridgeContext
+from broker.bridge.context import LOOP_DIGEST_BYTES, RETAIN, BridgeContext
 from broker.config import Limits
+from broker.config.bridge import LOOP_PROPERTY
 from broker.errors import MqttError, PacketTooLarge
 from broker.outgoing.mqtt import ServerLimits
 from broker.packet.message import Message

@@ -46,43 +46,60 @@ class Fetches:
         self._identifiers.add(identifier)
         if not topic_filter.startswith("$share/"):  # which fetches nothing
             self._fetches.append(Fetch(topic_filter, identifier))
-        self._ends_at = self._clock() + QUIET_SECONDS
+        self.prolong()
         return {"subscription_identifier": identifier} if identifier else NO_PROPERTIES
+
+    @property
+    def is_over(self) -> bool:
+        return self._clock() > self._ends_at
+
+    def expects(self, packet: Publish) -> bool:
+        """Return True if *packet* counts as fetched. `is_repeat` or `take` then records its arrival."""
+        return bool(self._find_waiting(packet))
+
+    def take(self, packet: Publish) -> bool:
+        """Record the arrival of *packet*, and return True if it was fetched."""
+        waiting = self._find_waiting(packet)
+        # Overlapping filters each fetch a copy.
+        for each in waiting if self._has_identifiers else waiting[:1]:
+            each.seen_topics.add(packet.topic_name)
+        return bool(waiting)
+
+    def prolong(self) -> None:
+        self._ends_at = self._clock() + QUIET_SECONDS
 
     def is_repeat(
         self, packet: Publish, message: Message, find: Callable[[str, float], Message | None]
     ) -> bool:
         """Return True if *packet* was fetched, and *find* has its local form *message* already."""
-        if not self._fetches:
+        if not (self.expects(packet) and message.retain):
             return False
         now = self._clock()
-        if now > self._ends_at:
-            self._fetches.clear()
-            return False
-        identifiers = packet.properties.get("subscription_identifier", ())
-        if self._has_identifiers and self._identifiers.isdisjoint(identifiers):  # the fetch waits behind it
-            self._ends_at = now + QUIET_SECONDS
-            return False
-        waiting = [
-            each
-            for each in (self._fetches if message.retain else ())
-            if (each.identifier in identifiers or not self._has_identifiers)
-            and packet.topic_name not in each.seen_topics
-            and match(each.topic_filter, packet.topic_name)
-        ]
-        if not waiting:
-            return False
         known = find(message.topic_name, now)
         is_repeat = (
             known is not None and _is_unchanged(known, message) and not _is_renewed(known, packet, now)
         )
         if is_repeat or not self.may_confuse_backlog:
-            # Overlapping filters each fetch a copy.
-            for each in waiting if self._has_identifiers else waiting[:1]:
-                each.seen_topics.add(packet.topic_name)
+            self.take(packet)
             if known is not None:
-                self._ends_at = now + QUIET_SECONDS
+                self.prolong()
         return is_repeat
+
+    def _find_waiting(self, packet: Publish) -> list[Fetch]:
+        if not self._fetches or self.is_over:
+            self._fetches.clear()
+            return []
+        identifiers = packet.properties.get("subscription_identifier", ())
+        if self._has_identifiers and self._identifiers.isdisjoint(identifiers):  # the fetch waits behind it
+            self.prolong()
+            return []
+        return [
+            each
+            for each in (self._fetches if packet.retain else ())
+            if (each.identifier in identifiers or not self._has_identifiers)
+            and packet.topic_name not in each.seen_topics
+            and match(each.topic_filter, packet.topic_name)
+        ]
 
 
 def _is_unchanged(known: Message, fetched: Message) -> bool:

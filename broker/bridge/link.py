@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from broker.bridge.backlog import BridgeBacklog
-from broker.bridge.context import BridgeContext, log
+from broker.bridge.context import RETAIN, BridgeContext, log
 from broker.bridge.dialer import Dialer, load_tls_files
 from broker.bridge.outbox import Outbox
 from broker.bridge.receiver import Receiver
@@ -18,12 +18,11 @@ from broker.bridge.requests import Requests
 from broker.bridge.sender import Sender
 from broker.bridge.set_aside import SetAside
 from broker.config.bridge import Bridge
-from broker.core.receipt import Receipt
+from broker.core.bridge_states import publish_bridge_state
 from broker.core.state import Core
 from broker.errors import BrokerError, ReasonCode
 from broker.outgoing.mqtt import ConnectRefused, OutgoingConnection, ServerLimits, describe_reason
 from broker.outgoing.mqtt.connection import FIRST_FAILURE_CODE
-from broker.packet.message import Message
 from broker.packet.packets import Publish, SubscribeRequest
 from broker.queues.storage import Logs
 from broker.runtime.backoff import Backoff
@@ -32,6 +31,7 @@ from broker.runtime.futures import cancel_and_wait
 from broker.runtime.timing import sleep
 
 STABLE_SECONDS: Final = 10.0  # a connection that lasts this long resets the back-off
+NO_RETAINED: Final = 2  # a value of Retain Handling
 TICK_SECONDS: Final = 0.25
 BEHIND_SECONDS: Final = 60.0  # a backlog that takes longer at the link's pace is a problem
 QUICK_RETRY_SECONDS: Final = 1.0  # from the start of a connection that a packet may have ended to the next
@@ -91,6 +91,8 @@ class Link:
             yield f"has {gauges['queued']} messages waiting, and sends {gauges['pace']} a second ({limit})"
         if problem := self.outbox.retain_support.describe_problem():
             yield problem
+        if problem := context.differences.describe_problem():
+            yield problem
         yield from self._requests.problems()
         if context.incoming_problem:
             yield context.incoming_problem
@@ -107,6 +109,9 @@ class Link:
     async def start(self) -> None:
         self.backlog.load()
         self.set_aside.load()
+        await self.context.differences.load()
+        if problem := self.context.differences.describe_problem():
+            log.warning("bridge %s %s", self._settings.name, problem)
         try:
             await self._load_progress()
         except BrokerError as error:  # each attempt to connect tries again
@@ -205,17 +210,21 @@ class Link:
                 await self._publish_remote_state(connection)
                 await self._subscribe(connection, receiver, two_way=False)
                 await self._synchronize(connection)
+                context.differences.begin_fetch()
                 sender = Sender(context, self.outbox, connection)
                 sender.start()
                 tasks.create_task(self._tick(sender))
                 # Subscribing fetches retained messages, which must not replace newer ones in the backlog.
                 await sender.caught_up
+                context.differences.record_sent(self._held_up_topics())
                 await self._subscribe(connection, receiver, two_way=True)
+                tasks.create_task(self._watch_fetch(receiver))
                 while self._requests.problems():
                     await sleep(TICK_SECONDS)
                     await self._requests.retry_forbidden(connection)
         finally:
             self._set_connected(False)
+            context.differences.end_fetch(is_complete=False)
             ending = connection.ended.result() if connection.ended.done() else None
             may_blame_request = self._requests.finish(ending)
             may_blame_message = sender is not None and sender.stop(is_explained=may_blame_request)
@@ -233,6 +242,18 @@ class Link:
         self.connections += is_connected
         self.changed_at = self._core.clock()
 
+    def _held_up_topics(self) -> Iterator[str]:
+        """Yield the local two-way topics whose retained messages the remote broker has yet to accept."""
+        for flight in self.backlog.progress.flights.values():
+            target = self.context.incoming_rules.translate(flight.topic_name)
+            if target is not None and flight.record.message.client_id == RETAIN:
+                yield target.topic_name
+
+    async def _watch_fetch(self, receiver: Receiver) -> None:
+        while not receiver.fetches.is_over:
+            await sleep(TICK_SECONDS)
+        self.context.differences.end_fetch(is_complete=True)
+
     async def _tick(self, sender: Sender) -> None:
         while True:
             await sleep(TICK_SECONDS)
@@ -242,12 +263,12 @@ class Link:
     async def _publish_local_state(self) -> None:
         context = self.context
         if context.local_state_topic:
-            retain = self._core.config.limits.retain_available
-            message = Message(context.local_state_topic, b"1" if context.is_connected else b"0", 1, retain)
-            self._core.flush_pending()
-            result = self._core.publishing.commit(self.backlog.state_source, message)
-            if not isinstance(result, Receipt):
-                await result
+            await publish_bridge_state(
+                self._core,
+                self.backlog.state_source,
+                context.local_state_topic,
+                is_connected=context.is_connected,
+            )
 
     async def _publish_remote_state(self, connection: OutgoingConnection) -> None:
         if topic_name := self.context.state_topic:
@@ -267,22 +288,38 @@ class Link:
                 levels[rule.subscription] = max(rule.qos, levels.get(rule.subscription, 0))
         if levels:
             await receiver.take_backlog()
+        fetches_own = two_way and context.differences.is_outdated
         # One filter in each packet, because some services limit their number.
         requests = {
             _name_subscription(topic_filter): partial(
-                self._subscribe_to, connection, receiver, topic_filter, qos
+                self._subscribe_to, connection, receiver, topic_filter, qos, fetches_own
             )
             for topic_filter, qos in levels.items()
         }
         await self._requests.make(connection, requests)
 
     async def _subscribe_to(
-        self, connection: OutgoingConnection, receiver: Receiver, topic_filter: str, qos: int
+        self,
+        connection: OutgoingConnection,
+        receiver: Receiver,
+        topic_filter: str,
+        qos: int,
+        fetches_own: bool,
     ) -> None:
         no_local = not topic_filter.startswith("$share/")  # [MQTT-3.8.3-4]
         qos = min(qos, connection.limits.maximum_qos)
-        properties = receiver.fetches.begin(topic_filter)
-        answer = await connection.subscribe([SubscribeRequest(topic_filter, qos, no_local, True)], properties)
+        request = partial(SubscribeRequest, topic_filter, qos, retain_as_published=True)
+        requests = [request(no_local=no_local)]
+        if fetches_own and no_local:
+            # No Local can hide the retained messages that this bridge sent. So subscribe without it, and
+            # replace that subscription in the same packet. With 3.1.1, pybroker takes a repeat to mean that.
+            lasting = request(no_local=True, retain_handling=NO_RETAINED)
+            requests = [request(no_local=False), lasting]
+            if self.context.is_v5:  # mosquitto 2.0 keeps the options of a filter's first subscription
+                await connection.subscribe([lasting])
+            else:  # without Retain Handling, both fetch
+                receiver.fetches.begin(topic_filter)
+        answer = await connection.subscribe(requests, receiver.fetches.begin(topic_filter))
         if answer.reason_codes[0] >= FIRST_FAILURE_CODE:
             reason = describe_reason(answer.reason_codes[0], answer.properties)
             self.context.refused_filters[topic_filter] = reason
@@ -297,6 +334,8 @@ class Link:
             "out": [f"{rule.topic_filter} {rule.new_prefix}" for rule in context.outgoing_rules.all],
         }
         previous = json.loads(self._core.notes.get(context.note_key) or b"{}")
+        if connection.connack.session_present and self._core.notes.durable and "out" not in previous:
+            context.differences.mark_outdated()  # the store that knew this session is lost
         is_current = settings.queue_offline and not self._needs_retained
         retain = settings.retain and connection.limits.retain_available
         self.backlog.open()

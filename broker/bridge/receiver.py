@@ -172,18 +172,23 @@ class Receiver:
         properties = NO_PROPERTIES if packet.block is None else copied(packet.block)
         remote = Message(packet.topic_name, packet.payload, packet.qos, packet.retain, properties)
         try:
-            message = self._local_message(remote)
+            message = self._local_message(packet, remote)
             if message is None:
                 return ()
             context.core.flush_pending()
             result: Receipt | Awaitable[Receipt]
-            if self.fetches.is_repeat(packet, message, context.core.retained.get):
+            is_fetched = message.retain and self.fetches.expects(packet)
+            if is_repeat := self.fetches.is_repeat(packet, message, context.core.retained.get):
                 result = self._publishing.duplicate_receipt()
             else:
                 if message.retain:
                     self._check_retained_quota(message)
                 result = self._commit(message)
             receipt = result if isinstance(result, Receipt) else await result
+            if message.retain:
+                context.differences.record_received(
+                    message.topic_name, replaces_by_fetch=is_fetched and not is_repeat
+                )
         except MqttError as refusal:
             if remote.qos and isinstance(refusal, QuotaExceeded | StoreUnavailable):
                 raise
@@ -245,7 +250,7 @@ class Receiver:
             hold.acknowledgement.add_done_callback(partial(_undo_if_failed, undo))
         return waits
 
-    def _local_message(self, remote: Message) -> Message | None:
+    def _local_message(self, packet: Publish, remote: Message) -> Message | None:
         """Return the message to publish, or None if it is the bridge's own. Raise MqttError."""
         context = self._context
         limits = context.core.config.limits
@@ -271,8 +276,14 @@ class Receiver:
                 if outgoing is None or outgoing.topic_name != remote.topic_name:
                     context.drop(remote, "bridge_loop")
                 return None
-            # Subscribing fetches the retained messages that this bridge sent. Take those that are missing.
-            if context.core.hooks.store_retained.is_handled or context.core.retained.has_topic(topic_name):
+            # Subscribing fetches the retained messages that this bridge sent.
+            if context.core.hooks.store_retained.is_handled:
+                return None
+            is_fetched = self.fetches.take(packet)
+            if is_fetched and context.core.retained.has_topic(topic_name):
+                self.fetches.prolong()
+            context.core.flush_pending()
+            if not context.differences.wants_own_value(topic_name, remote, is_fetched=is_fetched):
                 return None
             properties = remote.properties
         message = Message(

@@ -1,4 +1,4 @@
-"""`pybroker ctl bridges` and `pybroker ctl set-aside`."""
+"""`pybroker ctl bridges`, `set-aside` and `differences`."""
 
 from __future__ import annotations
 
@@ -19,6 +19,12 @@ Output = tuple[Any, list[str]]
 
 BRIDGE_COLUMNS = ("name", "address", "connected", "queued", "retrying", "set_aside", "sent", "received")
 MESSAGE_COLUMNS = ("index", "seconds_ago", "topic", "qos", "size", "reason")
+REMEDIES = {  # the help, and the word in the answer
+    "send": ("give the remote broker the local values", "queued for the remote broker"),
+    "send_all": ("also those that are not listed, after a restore there", "queued for the remote broker"),
+    "delete": ("delete them here and, for outgoing topics, on the remote broker", "deleted"),
+    "keep": ("leave both ends as they are", "left as they are"),
+}
 
 
 def add_actions(add_action: AddAction, table: Table) -> None:
@@ -31,6 +37,14 @@ def add_actions(add_action: AddAction, table: Table) -> None:
     add("--show", metavar="INDEX", type=_index, help="print this message with its whole payload")
     add("--retry", metavar="INDEX|all", type=index_or_all, help="move to the end of the backlog")
     add("--delete", metavar="INDEX|all", type=index_or_all, help="delete for good")
+
+    summary = "list or settle the retained topics that may differ across a bridge, as after a restore"
+    action = add_action("differences", summary, partial(_differences, table))
+    action.add_argument("bridge", metavar="BRIDGE", help="the name of the bridge")
+    action.add_argument("--topic", metavar="FILTER", default="", help="only these local topics")
+    add = action.add_mutually_exclusive_group().add_argument
+    for remedy, (text, _) in REMEDIES.items():
+        add(f"--{remedy.replace('_', '-')}", dest="remedy", action="store_const", const=remedy, help=text)
 
 
 def _index(text: str) -> int:
@@ -73,3 +87,19 @@ def _set_aside(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> 
         return message, [f"{key}: {message[key]}" for key in (*MESSAGE_COLUMNS, "encoding", "payload")]
     messages = list(islice(broker.items(f"/bridge-messages/{name}"), args.limit or None))
     return messages, table(messages, MESSAGE_COLUMNS)
+
+
+def _differences(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    path = f"/bridge-differences/{quote(args.bridge, safe='', errors='surrogateescape')}"
+    if args.remedy:
+        result = broker.call("POST", path, {"remedy": args.remedy, "topic_filter": args.topic})
+        lines = [f"retained values {REMEDIES[args.remedy][1]}: {result['settled']}"]
+        if result["remaining"]:
+            cause = "" if args.topic else "; a topic without an outgoing rule needs --delete or --keep"
+            lines.append(f"still listed: {result['remaining']}{cause}")
+        return result, lines
+    items = broker.call("GET", path, topic_filter=args.topic)["items"]
+    if not items:
+        return items, ["no retained topic is known to differ"]
+    advice = "a topic's next retained message settles it, and so does --send, --delete or --keep"
+    return items, [*table(items, ("topic", "cause")), advice]

@@ -29,6 +29,13 @@ def run(args: argparse.Namespace) -> int:
     print(f"restored {', '.join(names)} in {folder}")
     for warning in warnings:
         print(f"warning: {warning}")
+    print(
+        "note: users, rules and bans are as in the backup; repeat later removals, or copy the newer files in"
+    )
+    print(
+        "note: if another pybroker has a bridge to this one, run there: "
+        "pybroker ctl differences BRIDGE --send-all"
+    )
     if AUTHORITY_KEY in names:
         print(f"if the name or address has changed, run: pybroker init --renew {shlex.quote(str(folder))}")
     print(f"start the broker with: {start_command(folder)}")

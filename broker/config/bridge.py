@@ -23,6 +23,7 @@ from broker.errors import TopicFilterInvalid
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.topic.name import check_topic_filter
 
+LOOP_PROPERTY = "pybroker-via"  # the User Property of `loop_detection`
 DEFAULT_PORTS = {"tcp": 1883, "mqtt": 1883, "tls": 8883, "mqtts": 8883, "ws": 80, "wss": 443}
 ADDRESS_FORMS = 'like "tcp://host:1883", "tls://host:8883" or "wss://host/mqtt", without credentials'
 

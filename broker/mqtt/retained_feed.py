@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from broker.config.bridge import LOOP_PROPERTY
 from broker.core.state import Core
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
 from broker.mqtt.output import FEED_COST_PER_ITERATION, MIN_FEED_COST_PER_CLIENT
 from broker.packet.enums import Version
-from broker.packet.message import Retained, as_message, retained_packets
+from broker.packet.message import Message, Retained, as_message, retained_packets
 from broker.session.session import Session
 from broker.topic.subscription import Subscription
 
@@ -27,13 +28,22 @@ MAX_RETAINED_WRITE_BYTES: Final = 64 * 1024  # of the payloads that are written 
 class RetainedFeed:
     """The retained messages that one subscription has yet to receive."""
 
-    __slots__ = ("_client", "_core", "_session", "_subscription")
+    __slots__ = ("_client", "_core", "_hides_own", "_session", "_subscription")
 
-    def __init__(self, core: Core, client: Client, session: Session, subscription: Subscription) -> None:
+    def __init__(
+        self,
+        core: Core,
+        client: Client,
+        session: Session,
+        subscription: Subscription,
+        *,
+        fetches_own: bool = False,
+    ) -> None:
         self._core = core
         self._client = client
         self._session = session
         self._subscription = subscription
+        self._hides_own = subscription.no_local and not fetches_own
 
     def start(self, chunks: Iterator[list[Retained]], allowance: int) -> int:
         """Send up to *allowance* now and leave the rest to the write loop. Return the unused allowance."""
@@ -139,6 +149,13 @@ class RetainedFeed:
                 batch.append(retained)
         return batch, singles
 
+    def _is_hidden(self, message: Message) -> bool:
+        """Apply No Local. A bridge gets the messages that it has marked, to compare them with its own."""
+        if not self._hides_own or message.client_id != self._session.client_id:
+            return False
+        is_marked = any(name == LOOP_PROPERTY for name, _ in message.properties.get("user_property", ()))
+        return not (is_marked and self._subscription.retain_as_published and self._subscription.identifiers)
+
     def _send_single(self, retained: Retained) -> Iterator[int]:
         client = self._client
         session = self._session
@@ -148,8 +165,7 @@ class RetainedFeed:
         qos = min(message.qos, subscription.qos)
         while session.client is client and (client.full or session.should_defer(message, qos)):
             yield 0
-        is_own = subscription.no_local and message.client_id == session.client_id
-        if is_own or not self._is_subscribed() or not router.still_retained([retained]):
+        if self._is_hidden(message) or not self._is_subscribed() or not router.still_retained([retained]):
             return
         if router.read_permissions is not None and not self._may_receive(message):  # revoked while waiting
             return

@@ -44,11 +44,13 @@ class Grant:
     subscription: Subscription
     prepared: Prepared
     existed: bool = False
+    is_superseded: bool = False  # by the next filter of its packet
+    fetches_own: bool = False  # No Local does not apply to the retained messages
 
     def wants_retained(self) -> bool:
         """Apply the Retain Handling option [MQTT-3.3.1-9 to -11]."""
         options = self.subscription.options
-        if options.share_name:
+        if options.share_name or self.is_superseded:
             return False
         return options.retain_handling == 0 or (options.retain_handling == 1 and not self.existed)
 
@@ -101,10 +103,11 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
     for grant in grants:
         if grant.wants_retained():
             chunks = await core.subscriptions.initial_messages(grant.subscription.topic_filter)
-            searches.append((grant.subscription, chunks))
+            searches.append((grant, chunks))
     allowance = INITIAL_RETAINED_COST
-    for subscription, chunks in searches:
-        allowance = RetainedFeed(core, client, session, subscription).start(chunks, allowance)
+    for grant, chunks in searches:
+        feed = RetainedFeed(core, client, session, grant.subscription, fetches_own=grant.fetches_own)
+        allowance = feed.start(chunks, allowance)
 
 
 def _send_after(announced: asyncio.Future[Any], client: Client, suback: Suback) -> None:
@@ -188,6 +191,12 @@ async def _decide(
             new_filters.add(topic_filter)
             new_bytes += size
         outcomes.append(Grant(subscription, prepared))
+    if client.options.is_bridge and len(packet.requests) == 2 and packet.requests[0] == packet.requests[1]:
+        # MQTT 3 has no options. A restored bridge repeats its filter to get its own retained messages too.
+        first, second = outcomes
+        if isinstance(first, Grant) and isinstance(second, Grant):
+            first.is_superseded = True
+            second.fetches_own = True
     return outcomes
 
 

@@ -1,17 +1,23 @@
-"""Routes for bridges and the messages that they have set aside."""
+"""Routes for bridges, the messages that they have set aside, and retained values that may differ."""
 
 from __future__ import annotations
 
+import asyncio
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from broker.core.source import PROGRAM
 from broker.core.state import Core
 from broker.errors import StoreUnavailable
 from broker.operations.admin.messages import MESSAGE, PREVIEW_BYTES, describe_payload
 from broker.operations.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, nullable, record
 from broker.operations.admin.paging import PAGING, page_of
 from broker.operations.admin.routing import API, Field, Json, not_found, route
+from broker.packet.message import Message
+from broker.topic.match import match
+from broker.topic.name import check_topic_filter
 from broker.transport.http11 import HttpError
 
 if TYPE_CHECKING:
@@ -19,6 +25,7 @@ if TYPE_CHECKING:
     from broker.bridge.set_aside import SetAsideMessage
 
 MAX_LISTED_RETRIES = 20
+TOPICS_PER_STEP = 500
 COUNTS = ("connections", "sent", "received", "queued", "queued_bytes", "retrying", "set_aside", "pace")
 BRIDGE = record(
     name=STRING,
@@ -32,6 +39,13 @@ BRIDGE = record(
 )
 SET_ASIDE = record(index=INTEGER, seconds_ago=NUMBER, reason=STRING, **MESSAGE["properties"])
 INDEX = Field("index", "The index of one message. 0 means all of them.", 0)
+DIFFERENCE = record(topic=STRING, cause={**STRING, "enum": ("restored", "different")})
+REMEDY = Field(
+    "remedy",
+    "`send` the local values, `delete` or `keep` them. `send_all` also sends those that are not listed.",
+    choices=("send", "send_all", "delete", "keep"),
+)
+TOPIC_FILTER = Field("topic_filter", "Only the local topics that match this.", "")
 
 
 def find_links(core: Core) -> dict[str, Link]:
@@ -79,6 +93,45 @@ class BridgeRoutes:
         _check_found(index, count)
         return {"deleted": count}
 
+    @route("GET", API + "/bridge-differences/{name}", record(items=array(DIFFERENCE)), TOPIC_FILTER)
+    async def list_differences(self, name: str, topic_filter: str) -> Json:
+        """List the retained topics that may have another value on the remote broker."""
+        causes = self._find(name).context.differences.causes()
+        return {"items": [{"topic": each, "cause": causes[each]} for each in _select(causes, topic_filter)]}
+
+    @route(
+        "POST",
+        API + "/bridge-differences/{name}",
+        record(settled=INTEGER, remaining=INTEGER),
+        REMEDY,
+        TOPIC_FILTER,
+    )
+    async def settle_differences(self, name: str, remedy: str, topic_filter: str) -> Json:
+        """Settle those topics. Only a topic with an outgoing rule can be sent; its deletion crosses too."""
+        core = self._core
+        link = self._find(name)
+        differences = link.context.differences
+        if remedy.startswith("send") and not link.backlog.takes(1):
+            raise HttpError(409, "the bridge is not connected, and queues nothing (bridges.queue_offline)")
+        listed = await differences.find_bridged_topics() if remedy == "send_all" else differences.causes()
+        topic_names = _select(listed, topic_filter)
+
+        async def settle(topic_name: str) -> bool:
+            if remedy != "send_all" and topic_name not in differences:  # a value has crossed meanwhile
+                return False
+            if remedy.startswith("send"):
+                return link.backlog.add_current(topic_name)
+            if remedy == "delete":
+                await core.publishing.publish(PROGRAM, Message(topic_name, b"", 1, retain=True))
+            differences.settle(topic_name)
+            return True
+
+        count = 0
+        for start in range(0, len(topic_names), TOPICS_PER_STEP):
+            count += sum(await asyncio.gather(*map(settle, topic_names[start : start + TOPICS_PER_STEP])))
+        await core.journal.drain(core.config.capacity.grace_time)
+        return {"settled": count, "remaining": len(differences.causes())}
+
     def _find(self, name: str) -> Link:
         if name not in find_links(self._core):
             raise not_found("bridge", name)
@@ -125,6 +178,12 @@ class BridgeRoutes:
 
     def _age(self, timestamp_ms: int) -> float:
         return round(max(0.0, self._core.store_time.now() - timestamp_ms / 1000), 1)
+
+
+def _select(topic_names: Iterable[str], topic_filter: str) -> list[str]:
+    if topic_filter:
+        check_topic_filter(topic_filter)
+    return sorted(each for each in topic_names if not topic_filter or match(topic_filter, each))
 
 
 def _check_found(index: int, count: int) -> None:

@@ -21,6 +21,7 @@ from broker.operations.installation.archive import Summary, describe_code
 from broker.operations.installation.files import SECRET_MODE, SETTINGS, NewFiles, store_files
 from broker.operations.installation.hook_modules import find_hook_modules
 from broker.operations.installation.locations import import_folders, store_file
+from broker.store.repair.copying import mark_as_copy
 
 
 def restore_backup(source: Path, folder: Path) -> Summary:
@@ -42,6 +43,8 @@ def restore_backup(source: Path, folder: Path) -> Summary:
                 shutil.copyfileobj(archive.extractfile(member) or io.BytesIO(), file)
         for name in outputs:
             files.make_folder(folder / (name if name == config.message_log.path else os.path.dirname(name)))
+        if config.bridges and (store := store_file(config)) in names:
+            mark_as_copy(f"{folder}/{store}")
         return Summary(names, [*_give_to_user(files, folder, config.user), *_describe_gaps(config, folder)])
 
 
@@ -100,6 +103,11 @@ def _describe_gaps(config: Config, folder: Path) -> Iterator[str]:
                 f"the forward {forward.name} writes to a new database, {os.path.abspath(folder / path)}; "
                 f"to continue the old one, copy it there or change `to` in {SETTINGS}"
             )
+    for bridge in config.bridges:
+        yield (
+            f"the remote broker of the bridge {bridge.name} may have newer retained values; the bridge "
+            f"fetches those that it can, and `pybroker ctl differences {bridge.name}` lists the other topics"
+        )
     store = store_file(config)
     if store and not (folder / store).exists():
         yield f"the backup lacks the store (sessions, messages and bans); copy it to {folder / store}"

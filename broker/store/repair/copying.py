@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import sqlite3
+from contextlib import closing, suppress
 
 from broker.store.base import Table
 from broker.store.database import check_format, damaged_error, run_check, tables_in, translate_errors
@@ -36,9 +38,28 @@ def _copy(path: str, copy: sqlite3.Connection, new_path: str) -> None:
     copy.execute("BEGIN")
     if Table.LOG in tables_in(copy):
         _renew_epochs(copy)
+    _mark_bridges(copy)
     copy.execute("REPLACE INTO meta VALUES ('clean', 1)")
     copy.execute("DELETE FROM meta WHERE key IN ('probe', 'boot')")
     copy.execute("COMMIT")
+
+
+def mark_as_copy(path: str) -> None:
+    """Add the marks that a backup from release 0.5.0 or earlier lacks. Raise StoreError."""
+    with translate_errors(path), closing(sqlite3.connect(path)) as copy, copy:
+        _mark_bridges(copy)
+
+
+def _mark_bridges(copy: sqlite3.Connection) -> None:
+    """Tell each bridge that the remote broker may be ahead of this store."""
+    if Table.NOTE not in tables_in(copy):
+        return
+    query = "SELECT id, value FROM note WHERE key GLOB 'bridge/*' AND key NOT GLOB 'bridge/*/*'"
+    for row_id, value in copy.execute(query).fetchall():
+        with suppress(ValueError, TypeError):  # a hook may use this owner too
+            if "out" in (state := json.loads(value)):
+                marked = json.dumps(state | {"copied": True}).encode()
+                copy.execute("UPDATE note SET value = ? WHERE id = ?", (marked, row_id))
 
 
 def _renew_epochs(copy: sqlite3.Connection) -> None:

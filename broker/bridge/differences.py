@@ -1,0 +1,152 @@
+"""Tracks the retained topics whose values may differ between the two ends of a bridge.
+
+A bridge forwards changes, so it cannot repair an end that has gone back in time. A backup therefore marks the
+bridges in its store. After a restore, each of their retained topics is in doubt until a value crosses the
+bridge, and the remote value wins. Without that mark, a difference is only listed: either end may be newer.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+from broker.packet.message import Message, as_message
+from broker.runtime.diagnostics import quote
+from broker.runtime.timing import sleep
+
+if TYPE_CHECKING:
+    from broker.bridge.context import BridgeContext
+
+RESTORED: Final = b"restored"
+DIFFERENT: Final = b"different"
+MAX_NAMED_TOPICS: Final = 3
+
+
+class Differences:
+    def __init__(self, context: BridgeContext) -> None:
+        self._context = context
+        self._notes = context.core.notes
+        self._prefix = f"{context.note_key}/differs/"
+        self._outdated_key = f"{context.note_key}/outdated"
+        self._causes: dict[str, bytes] = {}  # by local topic
+        self._under_way: set[str] | None = None  # during a fetch, the topics whose local values it may lack
+
+    def __contains__(self, topic_name: str) -> bool:
+        return topic_name in self._causes
+
+    async def load(self) -> None:
+        context = self._context
+        for key, cause in self._notes.items_with_prefix(self._prefix):
+            self._causes[key.removeprefix(self._prefix)] = cause
+        state = json.loads(self._notes.get(context.note_key) or b"{}")
+        if state.pop("copied", False):
+            for topic_name in await self.find_bridged_topics():
+                self._add(topic_name, RESTORED)
+            self.mark_outdated()
+            self._notes.put(context.note_key, json.dumps(state).encode())
+        for topic_name in list(self._causes):
+            if not (self._is_bridged(topic_name) and context.core.retained.has_topic(topic_name)):
+                self.settle(topic_name)
+
+    async def find_bridged_topics(self) -> list[str]:
+        """Return the local retained topics that cross this bridge."""
+        context = self._context
+        found: dict[str, None] = {}
+        for topic in context.settings.topics:
+            for chunk in await context.core.router.find_retained(topic.local_prefix + topic.split_share()[1]):
+                found |= dict.fromkeys(
+                    filter(self._is_bridged, (as_message(each).topic_name for each in chunk))
+                )
+                await sleep(0)
+        return list(found)
+
+    def _is_bridged(self, topic_name: str) -> bool:
+        context = self._context
+        if topic_name == context.local_state_topic:
+            return False
+        return self.can_send(topic_name) or self._can_fetch(topic_name)
+
+    def can_send(self, topic_name: str) -> bool:
+        context = self._context
+        return context.settings.retain and context.outgoing_rules.translate(topic_name) is not None
+
+    def _can_fetch(self, topic_name: str) -> bool:
+        return any(rule.can_produce(topic_name) for rule in self._context.incoming_rules.all)
+
+    def _add(self, topic_name: str, cause: bytes) -> None:
+        self._causes[topic_name] = cause
+        self._notes.put(self._prefix + topic_name, cause)
+
+    def settle(self, topic_name: str) -> None:
+        if self._causes.pop(topic_name, None):
+            self._notes.delete(self._prefix + topic_name)
+
+    def awaits_remote_value(self, topic_name: str) -> bool:
+        return self._causes.get(topic_name) == RESTORED and self._can_fetch(topic_name)
+
+    # ---- fetching
+
+    @property
+    def is_outdated(self) -> bool:
+        """True from the restore or loss of the store until the end of a fetch."""
+        return self._notes.get(self._outdated_key) is not None
+
+    def mark_outdated(self) -> None:
+        self._notes.put(self._outdated_key, b"1")
+
+    def begin_fetch(self) -> None:
+        self._under_way = set()
+
+    def end_fetch(self, *, is_complete: bool) -> None:
+        self._under_way = None
+        if is_complete:
+            self._notes.delete(self._outdated_key)
+
+    def record_sent(self, topic_names: Iterable[str]) -> None:
+        """Record that the local values of these topics are on their way to the remote broker."""
+        for topic_name in topic_names:
+            self.settle(topic_name)
+            if self._under_way is not None:
+                self._under_way.add(topic_name)
+
+    def record_received(self, topic_name: str, *, replaces_by_fetch: bool) -> None:
+        if replaces_by_fetch and self.is_outdated and topic_name in (self._under_way or ()):
+            self._add(topic_name, DIFFERENT)  # the two values may have passed each other
+        else:
+            self.settle(topic_name)
+
+    def wants_own_value(self, topic_name: str, remote: Message, *, is_fetched: bool) -> bool:
+        """Return True if a retained message that this bridge once sent must be retained here."""
+        core = self._context.core
+        if topic_name in (self._under_way or ()):
+            return False
+        local = core.retained.get(topic_name, core.clock())
+        if local is None:
+            return True
+        if local.payload == remote.payload:
+            self.settle(topic_name)
+        elif is_fetched and self.awaits_remote_value(topic_name):
+            return True
+        elif is_fetched and self._under_way is not None:
+            self._add(topic_name, DIFFERENT)
+            self._context.warn("differs", f"the remote broker retains another value for {quote(topic_name)}")
+        return False
+
+    # ---- reporting
+
+    def causes(self) -> dict[str, str]:
+        """Return `restored` or `different` by topic, without the values that have expired."""
+        has_topic = self._context.core.retained.has_topic
+        return {name: cause.decode() for name, cause in self._causes.items() if has_topic(name)}
+
+    def describe_problem(self) -> str:
+        if not (causes := self.causes()):
+            return ""
+        names = ", ".join(map(quote, list(causes)[:MAX_NAMED_TOPICS]))
+        more = f" and {len(causes) - MAX_NAMED_TOPICS} more" if len(causes) > MAX_NAMED_TOPICS else ""
+        since = " since a restore" if RESTORED.decode() in causes.values() else ""
+        return (
+            f"may have other retained values than the remote broker{since}, for {names}{more}; "
+            f"see `pybroker ctl differences {self._context.settings.name}`"
+        )

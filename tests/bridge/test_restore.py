@@ -1,0 +1,164 @@
+"""After a restore, the two ends of a bridge agree, or the topics that may differ are listed."""
+
+import json
+
+import pytest
+
+from broker import Config, Http
+from broker.cli.main import main
+from broker.config import Bridge, Store
+from tests.bridge.conftest import free_port, topic
+from tests.bridge.support import frequent_ticks as frequent_ticks
+from tests.bridge.test_admin import ctl as ctl
+from tests.bridge.test_admin import problems
+from tests.operations.admin.support import Site
+from tests.support.waiting import wait_until
+
+RULES = [topic(f"{each}/#", each, remote_prefix="r/") for each in ("both", "in", "out")]
+
+
+@pytest.fixture
+def start(site, tmp_path):
+    def start(port, store, **settings):
+        bridge = Bridge(
+            name="up", address=f"127.0.0.1:{port}", topics=tuple(RULES), retry_delay=0.05, **settings
+        )
+        config = Config(
+            listen=(), store=Store(path=tmp_path / store), http=Http(listen="0"), bridges=(bridge,)
+        )
+        edge = Site(site.thread, config, ())
+        site.stack.callback(edge.close)
+        wait_until(lambda: edge.get("bridges")["items"][0]["connected"])
+        return edge
+
+    return start
+
+
+def start_remote(site, kind):
+    return site.mosquitto() if kind == "mosquitto" else site.serve(Config(listen=("127.0.0.1:0",))).port()
+
+
+def retain(edge, values):
+    for topic_name, payload in values.items():
+        edge.publish(topic_name, payload, qos=1, retain=True)
+    wait_until(lambda: not edge.get("bridges")["items"][0]["queued_bytes"])
+
+
+def values_of(running):
+    return {each.topic_name: each.payload.decode() for each in running.run(running.broker.list_retained())}
+
+
+def stop(running):
+    running.run(running.broker.stop())
+
+
+def back_up(folder):
+    assert main(["store", "backup", str(folder / "db"), str(folder / "copy")]) == 0
+
+
+def listed(edge):
+    return [each["topic"] for each in edge.get("bridge-differences/up")["items"]]
+
+
+@pytest.mark.parametrize("kind", ["mosquitto", "pybroker"])
+@pytest.mark.parametrize(
+    "settings", [{}, {"version": "3.1.1"}, {"loop_detection": False}, {"clean_start": True}], ids=str
+)
+def test_remote_value_wins_after_a_restore(site, start, tmp_path, kind, settings):
+    port = start_remote(site, kind)
+    edge = start(port, "db", **settings)
+    retain(edge, {"both/changed": "old", "both/same": "old", "both/deleted": "old"})
+    stop(edge)
+    back_up(tmp_path)
+    edge = start(port, "db", **settings)
+    site.client(port).publish("r/both/fetched", "x", 1, True)
+    wait_until(lambda: "both/fetched" in values_of(edge))
+    retain(edge, {"both/changed": "new", "both/added": "new", "both/deleted": ""})
+    expected = values_of(edge) | {"both/deleted": "old"}
+    stop(edge)
+
+    edge = start(port, "copy", **settings)
+    wait_until(
+        lambda: listed(edge) == ["both/deleted"] and values_of(edge) == expected, lambda: values_of(edge)
+    )
+    assert "since a restore, for 'both/deleted'; see `pybroker ctl differences up`" in problems(edge)[0]
+    remote = site.client(port, "r/both/changed")
+    assert remote.payloads(1) == [b"new"]
+
+    def count_received(marker):
+        remote.publish("r/both/marker", marker, 1, True)
+        wait_until(lambda: values_of(edge).get("both/marker") == marker)
+        retain(edge, {"out/commit": marker})
+        return edge.get("bridges")["items"][0]["received"]
+
+    before = count_received("1")
+    retain(edge, {"both/deleted": "again"})
+    assert count_received("2") == before + 1  # no echo
+    assert problems(edge) == []
+
+
+def test_own_values_return_after_a_lost_store(site, start):
+    port = start_remote(site, "pybroker")
+    edge = start(port, "db", version="3.1.1")
+    retain(edge, {"both/a": "1"})
+    stop(edge)
+    edge = start(port, "empty", version="3.1.1")
+    wait_until(lambda: values_of(edge) == {"both/a": "1"})
+
+
+def test_operator_settles_what_a_fetch_cannot_show(site, start, ctl, tmp_path, caplog):
+    hub = site.serve(Config(listen=("127.0.0.1:0",)))
+    edge = start(hub.port(), "db")
+    for name in ("r/in/a", "r/both/a"):
+        hub.publish(name, "old", qos=1, retain=True)
+    retain(edge, {"out/a": "old", "out/b": "old", "local": "old"})
+    wait_until(lambda: len(values_of(edge)) == 5)
+    retain(edge, {"local": "committed"})
+    back_up(tmp_path)
+    for name in ("r/in/a", "r/both/a"):
+        hub.publish(name, "", qos=1, retain=True)
+    wait_until(lambda: len(values_of(edge)) == 3)
+    retain(edge, {"out/a": "new", "out/b": "new"})
+    stop(edge)
+
+    stop(start(hub.port(), "copy"))
+    assert "may have other retained values" in caplog.text
+    edge = start(hub.port(), "copy")
+    assert listed(edge) == ["both/a", "in/a", "out/a", "out/b"]
+    assert "left as they are: 1" in ctl(edge, "differences", "up", "--keep", "--topic=out/b")
+    assert "remote broker: 2\nstill listed: 1" in ctl(edge, "differences", "up", "--send")
+    wait_until(lambda: values_of(hub) == {"r/both/a": "old", "r/out/a": "old", "r/out/b": "new"})
+    assert json.loads(ctl(edge, "differences", "up", "--json")) == [{"topic": "in/a", "cause": "restored"}]
+    assert "deleted: 1" in ctl(edge, "differences", "up", "--delete")
+    assert "in/a" not in values_of(edge) and problems(edge) == []
+
+
+def test_restore_of_the_remote_broker_is_noticed(site, start, ctl, tmp_path):
+    listen = (f"127.0.0.1:{free_port()}",)
+    hub = site.serve(Config(listen=listen, store=Store(path=tmp_path / "db")))
+    edge = start(hub.port(), "edge", maximum_retry_delay=0.1)
+    retain(edge, {"both/a": "old", "out/a": "old"})
+    back_up(tmp_path)
+    retain(edge, {"both/a": "new", "out/a": "new"})
+    stop(hub)
+    hub = site.serve(Config(listen=listen, store=Store(path=tmp_path / "copy")))
+    wait_until(lambda: listed(edge) == ["both/a"])
+    ctl(edge, "differences", "up", "--send-all")
+    wait_until(lambda: values_of(hub) == {"r/both/a": "new", "r/out/a": "new"})
+    assert problems(edge) == []
+
+
+@pytest.mark.parametrize("keeps_bridge", [False, True])
+def test_start_resets_a_state_topic_that_no_bridge_has(site, start, tmp_path, keeps_bridge):
+    port = start_remote(site, "pybroker")
+    edge = start(port, "db", local_state_topic="state")
+    retain(edge, {"out/commit": "1"})
+    assert values_of(edge)["state"] == "1"
+    back_up(tmp_path)  # as a kill leaves it
+    stop(edge)
+    edge = (
+        start(port, "copy")
+        if keeps_bridge
+        else site.serve(Config(listen=(), store=Store(path=tmp_path / "copy")))
+    )
+    assert values_of(edge)["state"] == "0"
