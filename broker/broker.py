@@ -572,7 +572,7 @@ class Broker(Router):
         """Remove a user's password and rules, and end its sessions. Raise as `set_password` does.
 
         A user that could also log in another way, such as with a certificate, keeps its `deny` rules. It is
-        banned until it is added or granted a topic again.
+        banned until it is added or granted a topic again, even if the store is lost.
         """
         await self._change_users("delete_user", listener, user_name=user_name)
 
@@ -623,7 +623,7 @@ class Broker(Router):
     ) -> None:
         """Lift a ban. Raise NotFound."""
         subject = _ban_subject(address, user_name, client_id)
-        await self._in_loop(lambda: self._service(BanService).remove(*subject))
+        await self._in_loop(lambda: self._operations.unban(*subject))
 
     # ---- management
 

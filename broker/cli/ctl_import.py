@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from broker.auth.hashes import DEFAULT_ITERATIONS, GENERATED_ITERATIONS, generate_password, hash_pbkdf2
 from broker.cli.ctl_bridges import Output
+from broker.cli.sheet_columns import IGNORED, STATED_ROLES
 from broker.cli.user_sheet import UserSheet, as_text_cell, encode_passwords
 from broker.errors import BrokerError, ConfigError
 from broker.operations.installation.files import SECRET_MODE, NewFiles
@@ -36,22 +37,65 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("--generate", metavar="NEW_FILE", type=Path, help="make the missing passwords, and save them here")
     add("--name-column", metavar="HEADING", default="", help="the column that has the user names")
-    add("--update", action="store_true", help="add the rules to users that exist already, too")
+    add(
+        "--column",
+        metavar="HEADING=ROLE",
+        type=_parse_role,
+        action="append",
+        default=[],
+        help=f"say what a column has: {', '.join(STATED_ROLES)}; repeatable",
+    )
+    add(
+        "--ignore-column",
+        metavar="HEADING",
+        action="append",
+        default=[],
+        help="say that a column has no bearing on access; repeatable",
+    )
+    add(
+        "--update",
+        action="store_true",
+        help="add the rules to existing users too, and name their other rules",
+    )
+    add("--replace-rules", action="store_true", help="as --update, and remove the grants that FILE lacks")
+    add(
+        "--replace-passwords",
+        action="store_true",
+        help="give existing users the passwords in FILE; with --generate, the others in FILE get new ones",
+    )
     add("--check", action="store_true", help="only say what would change")
+
+
+def _parse_role(text: str) -> tuple[str, str]:
+    heading, separator, role = text.rpartition("=")
+    if not separator or role not in STATED_ROLES:
+        raise argparse.ArgumentTypeError(
+            f"expected HEADING= and one of {', '.join(STATED_ROLES)}, got {text!r}"
+        )
+    return heading, role
 
 
 def import_users(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     from broker.operations.admin.routing import MAX_IMPORT_BYTES
 
-    sheet = UserSheet(args.file, args.rules, args.name_column)
+    roles = dict(args.column) | dict.fromkeys(args.ignore_column, IGNORED)
+    sheet = UserSheet(args.file, args.rules, args.name_column, roles)
+    if args.replace_rules and not sheet.has_rules:
+        raise ConfigError(f"{args.file} has no column of rules, so --replace-rules would remove every grant")
     rules = [f"{name}:{rule}" for name, row in sheet.rows.items() for rule in row.rules]
     request = {"users": list(sheet.rows), "rules": rules, "update": args.update, "listener": args.listener}
+    # A broker of 0.5.0 would refuse these fields.
+    request |= {name: True for name in ("replace_rules", "replace_passwords") if getattr(args, name)}
     if len(json.dumps(request)) + HASH_CHARACTERS * len(sheet.rows) > MAX_IMPORT_BYTES:
         raise ConfigError(f"the users and rules of {args.file} exceed {MAX_IMPORT_BYTES >> 20} MiB; split it")
     broker.set_timeout(TIMEOUT_SECONDS)
     result = _check(broker, request)
-    chosen = {name: sheet.rows[name].password for name in result["added"] if sheet.rows[name].password}
-    generated = {name: generate_password() for name in result["added"] if name not in chosen}
+    names = dict.fromkeys(result["added"])  # the users that get a password
+    if args.replace_passwords:
+        names |= {name: None for name, row in sheet.rows.items() if row.password or args.generate}
+        result["passwords_replaced"] = len(names) - len(result["added"])
+    chosen = {name: sheet.rows[name].password for name in names if sheet.rows[name].password}
+    generated = {name: generate_password() for name in names if name not in chosen}
     if not args.generate:
         cause = "has no password; give it one, or use --generate"
         sheet.refuse([(sheet.rows[name].line_number, f"{quote(name)} {cause}") for name in generated])
@@ -62,8 +106,10 @@ def import_users(broker: RemoteBroker, args: argparse.Namespace) -> Output:
             f"name a new file for the passwords of the {_count(len(generated), 'user')} not yet added, "
             "for which no earlier password is in force"
         )
+        if args.replace_passwords:
+            advice = "name a new file for the new passwords"
         NewFiles(args.generate.parent).check_free([args.generate.name], advice)
-    if args.check or not (result["added"] or result["rules_added"]):
+    if args.check or not (names or result["rules_added"] or result.get("rules_removed")):
         return result, _describe(result, sheet, args.check)
     hashes = _hash_chosen(chosen, args.iterations)
     for name, password in generated.items():
@@ -131,8 +177,18 @@ def _describe(result: dict[str, Any], sheet: UserSheet, is_check: bool) -> list[
     lines = [
         f"{verb} {_count(len(result['added']), 'user')} and {_count(result['rules_added'], 'rule')}{nodes}"
     ]
-    if result["existing"]:
-        lines.append(f"{_count(result['existing'], 'user')} existed already; an import changes no password")
+    if count := result.get("passwords_replaced"):
+        lines.append(
+            f"{'would replace' if is_check else 'replaced'} the passwords of {_count(count, 'existing user')}"
+        )
+    elif result["existing"]:
+        lines.append(
+            f"{_count(result['existing'], 'user')} existed already; "
+            "only --replace-passwords changes a password"
+        )
+    if count := result.get("rules_removed"):
+        lines.append(f"{'would remove' if is_check else 'removed'} {_count(count, 'rule')}:")
+        lines += (f"  {each}" for each in result["excess_rules"])
     if sheet.ignored_columns:
         lines.append(f"ignored the columns {', '.join(map(quote, sheet.ignored_columns))}")
     return [*lines, *result["notes"]]

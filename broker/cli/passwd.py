@@ -20,6 +20,7 @@ import sys
 
 from broker.auth.hashes import DEFAULT_ITERATIONS, hash_argon2, hash_pbkdf2
 from broker.auth.password_file import BLANKS, MAX_PASSWORD_BYTES, check_password, check_user_name, update_user
+from broker.auth.removal_comments import read_decisions
 from broker.errors import BrokerError, ConfigError
 from broker.runtime.text_files import read_lines
 
@@ -52,6 +53,12 @@ def run(args: argparse.Namespace) -> int:
         raise BrokerError(f"cannot write {args.file}: {error.strerror}") from None
     action = "removed" if args.delete else "changed the password of" if existed else "added"
     print(f"{args.file}: {action} {args.user}")
+    decision = read_decisions(read_lines(args.file))[0].get(args.user)
+    if decision and decision.is_removed and not args.delete:
+        print(
+            f"warning: {args.user} was removed, and stays banned until `pybroker ctl unban --user`",
+            file=sys.stderr,
+        )
     print("a running broker applies this at `pybroker ctl reload` or SIGHUP", file=sys.stderr)
     return 0
 

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import io
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
 from broker.auth.acl.file import ACCESS_WORDS, normalize_rule
+from broker.auth.acl.report import check_syntax
 from broker.auth.password_file import check_password, check_user_name
+from broker.cli import sheet_columns as columns
+from broker.cli.sheet_columns import fold, simplify
 from broker.config.file import read_text
 from broker.errors import ConfigError
 from broker.runtime.diagnostics import quote
@@ -20,27 +25,17 @@ MAX_TITLE_LINES = 30
 MAX_NAMED_ROWS = 50
 DELIMITERS = ",;\t|"
 BLANKS = " \t\n\u00a0\u200b\ufeff"
-NAME_HEADINGS = (
-    "username",
-    "user",
-    "login",
-    "deviceid",
-    "device",
-    "name",
-)  # the first that a file has counts
-DENY_HEADING = re.compile(r"deny|denied|forbid|(blocked|excluded)topic|noaccess")
-# These may also mean something harmless, such as a block of flats, so their cells decide.
-RESTRICTING_HEADING = re.compile(r"block|exclu|except|notallow|disallow|prohibit|restrict|banned|disabled")
-RESTRICTING_CELL = re.compile(r"(?!n/a$).*[^\d/\s]/.*|#|yes|true|x", re.IGNORECASE | re.DOTALL)
-ENABLING_HEADING = re.compile(r"(is)?(enabled?|active|status|state)")
-DISABLING_CELL = re.compile(r"no|false|0|inactive|disabled|blocked|banned|revoked", re.IGNORECASE)
+WORKBOOK_SIGNATURES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 # The forms of mosquitto, crypt, bcrypt, Argon2, passlib, Django, mosquitto-go-auth and LDAP.
 PASSWORD_HASH = re.compile(
     r"(\$([1567y]|2[aby]|argon2\w*|pbkdf2[-\w]*|scrypt)\$|pbkdf2(_\w+)?\$|\{S?SHA\d*\}).{20,}", re.IGNORECASE
 )
 FORMULA = re.compile(r"=(\$?[A-Z]{1,3}\$?\d+|[A-Z.]+\(.*\))")
 TOTAL = re.compile(r"(grand |sub)?totals?|sum", re.IGNORECASE)
-DAMAGED_CELL = re.compile(r"\d([.,]\d+)?E\+\d+|#(N/A|REF!|VALUE!|NAME\?|DIV/0!)")
+ROUNDED_NUMBER = re.compile(r"\d([.,]\d+)?E\+\d+")
+# Spreadsheets translate their errors, but keep the form: #N/A, #¡VALOR!, #DIV/0!, #NOM ?, ### and Err:502.
+ERROR_NAME = re.compile(r"#[¡¿]?[^\W\d](?:[^\W\d]|[/. ])*+0?\s?[!?]?|##+")
+ERROR_NUMBER = re.compile(r"[^\W\d]+\.?\s?:\s?5\d\d")
 # What a spreadsheet would take for a formula, a date or a truth value, or would change as a number.
 NOT_TEXT = re.compile(
     r"[-=+@'].*|true|false|(?![1-9]\d{0,10}$)\d[-\d.,/ %]*(e[-+]?\d+)?"
@@ -58,14 +53,34 @@ class Row(NamedTuple):
 class UserSheet:
     """The rows of a file by user name. The constructor raises ConfigError, which names the bad rows."""
 
-    def __init__(self, path: str, shared_rules: Sequence[str], name_column: str = "") -> None:
+    def __init__(
+        self, path: str, shared_rules: Sequence[str], name_column: str, roles: Mapping[str, str]
+    ) -> None:
+        """*roles* says what the operator has stated about columns, by heading."""
         self.path = path
         self.rows: dict[str, Row] = {}
         self._shared_rules = [normalize_rule(each) for each in shared_rules]
+        for rule in self._shared_rules:
+            check_syntax(rule)
+        _refuse_workbook(path)
         lines = io.StringIO(read_text(path).rstrip("\x1a")).readlines()
-        start, delimiter = self._find_headings(
-            lines, [_simplify(name_column)] if name_column else NAME_HEADINGS
-        )
+        names = [each for each in columns.NAME_HEADINGS if each not in map(simplify, roles)]
+        if name_column or not names:
+            names = [simplify(name_column)]
+        start, delimiter = self._find_headings(lines, names)
+        try:
+            self._roles = columns.find_roles(self._titles, names, roles)
+        except ConfigError as error:
+            raise ConfigError(f"{path} {error}") from None
+        self.has_rules = bool(shared_rules) or any(each in ACCESS_WORDS for each in self._roles)
+        self.ignored_columns = [
+            title
+            for title, role in zip(self._titles, self._roles, strict=True)
+            if title and role in (columns.UNKNOWN, columns.IGNORED)
+        ]
+        self._unknown_cells: dict[int, set[str]] = {
+            index: set() for index, role in enumerate(self._roles) if role == columns.UNKNOWN
+        }
         faults = []
         for number, cells in self._records(lines, start, delimiter):
             try:
@@ -74,6 +89,7 @@ class UserSheet:
                 faults.append((number, str(error)))
             if len(self.rows) + len(faults) > MAX_USERS:
                 raise ConfigError(f"{path} has more than {MAX_USERS} rows; split it")
+        self._check_unknown_columns()
         self.refuse(faults)
         if not self.rows:
             raise ConfigError(f"{path} has no rows below its headings")
@@ -89,14 +105,30 @@ class UserSheet:
                 error.add_note(line)
             raise error
 
+    def _check_unknown_columns(self) -> None:
+        doubts = [
+            f"the column {quote(self._titles[index])} of {self.path} {doubt}"
+            for index, cells in self._unknown_cells.items()
+            if (
+                doubt := columns.describe_doubt(
+                    self._titles[index], cells - {""}, columns.PASSWORD in self._roles
+                )
+            )
+        ]
+        if doubts:
+            error = ConfigError(f"nothing was imported, because {doubts[0]}")
+            for doubt in doubts[1:MAX_NAMED_ROWS]:
+                error.add_note(f"  and {doubt}")
+            raise error
+
     def _find_headings(self, lines: list[str], names: Sequence[str]) -> tuple[int, str]:
         """Return the number of the line with the most known headings, and its delimiter."""
-        known = {*names, "password", *ACCESS_WORDS}
+        known = {*names, *columns.PASSWORD_HEADINGS, *columns.RULE_HEADINGS}
         candidates = []
         for number, line in enumerate(lines[:MAX_TITLE_LINES], 1):
             for delimiter in DELIMITERS:
                 titles = next(csv.reader([line[: csv.field_size_limit()]], delimiter=delimiter), [])
-                headings = set(map(_simplify, titles))
+                headings = set(map(simplify, titles))
                 if headings.intersection(names):
                     candidates.append((len(headings & known), -number, len(titles), delimiter, titles))
         if not candidates:
@@ -106,19 +138,8 @@ class UserSheet:
             )
         _, negative_number, _, delimiter, titles = max(candidates)
         self._is_spaced = all(each.startswith(" ") for each in titles[1:])  # typed as `a, b, c`
-        self._headings = [_simplify(each) for each in titles]
-        self._name_heading = next(each for each in names if each in self._headings)
-        for heading in (self._name_heading, "password"):
-            if self._headings.count(heading) > 1:
-                raise ConfigError(f"{self.path} has two columns {quote(heading)}")
-        used = ("", self._name_heading, "password", *ACCESS_WORDS)
-        self.ignored_columns = [each.strip(BLANKS) for each in titles if _simplify(each) not in used]
-        for title in self.ignored_columns:
-            if DENY_HEADING.search(_simplify(title)):
-                raise ConfigError(
-                    f"nothing was imported, because the column {quote(title)} of {self.path} would deny "
-                    "nothing; name it 'deny', or remove it"
-                )
+        self._headings = [simplify(each) for each in titles]
+        self._titles = [each.strip(BLANKS) for each in titles]
         return -negative_number, delimiter
 
     def _records(self, lines: list[str], start: int, delimiter: str) -> Iterator[tuple[int, list[str]]]:
@@ -129,7 +150,7 @@ class UserSheet:
         number = start + 1
         try:
             for cells in reader:
-                is_heading = all(_simplify(a) == b for a, b in zip(cells, self._headings, strict=False))
+                is_heading = all(simplify(a) == b for a, b in zip(cells, self._headings, strict=False))
                 if "".join(cells).strip(BLANKS) and not (is_heading and len(cells) > 1):
                     yield number, cells
                 number = start + reader.line_num + 1
@@ -141,29 +162,41 @@ class UserSheet:
             raise ConfigError("it has more cells than there are headings; quote a cell that has a delimiter")
         if any(self._headings[len(cells) :]):
             raise ConfigError("it has fewer cells than there are headings")
-        pairs = list(zip(self._headings, cells, strict=False))
-        for heading, cell in pairs:
-            if RESTRICTING_HEADING.search(heading) and RESTRICTING_CELL.fullmatch(cell.strip(BLANKS)):
-                raise ConfigError(
-                    f"{quote(cell)} in the column {quote(heading)} would restrict nothing; "
-                    "put topics in a column 'deny', or remove the row or the column"
-                )
-            if ENABLING_HEADING.fullmatch(heading) and DISABLING_CELL.fullmatch(cell.strip(BLANKS)):
-                raise ConfigError(
-                    f"{quote(cell)} in the column {quote(heading)} would not keep the user out; "
-                    "remove the row or the column"
-                )
+        pairs = list(zip(self._roles, cells, strict=False))
+        for index, (role, cell) in enumerate(pairs):
+            if role == columns.UNKNOWN:
+                self._unknown_cells[index].add(cell.strip(BLANKS))
+            columns.check_harmless(self._titles[index], role, cell.strip(BLANKS))
         values = dict(pairs)
-        name = _read_name(values[self._name_heading])
+        name = _read_name(values.get(columns.NAME, ""))
         if name in self.rows:
             raise ConfigError(f"{quote(name)} is also on line {self.rows[name].line_number}")
         rules = [*self._shared_rules, *(rule for pair in pairs for rule in _read_rules(*pair))]
-        password = _read_password(values.get("password", ""))
+        password = _read_password(values.get(columns.PASSWORD, ""))
         self.rows[name] = Row(number, password, [_insert_name(each, name) for each in rules])
 
 
-def _simplify(heading: str) -> str:
-    return re.sub(r"[-_\s\"\u200b\ufeff]", "", heading).casefold()
+def _refuse_workbook(path: str) -> None:
+    if os.path.isfile(path):  # a pipe can be read only once
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            if file.read(4) in WORKBOOK_SIGNATURES:
+                raise ConfigError(f"{path} is a workbook; save its sheet as CSV in UTF-8")
+
+
+def _is_damaged(cell: str) -> bool:
+    """Return True for what a spreadsheet shows in place of a value."""
+    if ERROR_NAME.fullmatch(cell):
+        return cell == cell.upper()
+    return bool(ERROR_NUMBER.fullmatch(cell) or ROUNDED_NUMBER.fullmatch(cell))
+
+
+def _is_placeholder(cell: str) -> bool:
+    """A reference to an empty cell gives 0, and a condition without an alternative gives FALSE."""
+    return (
+        fold(cell) in columns.TRUTH_WORDS
+        or fold(cell) in columns.PLACEHOLDERS
+        or bool(re.fullmatch(r"0[.,]0+", cell))
+    )
 
 
 def _read_name(cell: str) -> str:
@@ -172,7 +205,7 @@ def _read_name(cell: str) -> str:
         name = name[1:]
     elif formula := re.fullmatch(r'="([^"]*)"', name):
         name = formula[1]
-    elif DAMAGED_CELL.fullmatch(name):
+    elif _is_damaged(name):
         raise ConfigError(
             f"the spreadsheet has turned the name into {quote(name)}; format the column as text"
         )
@@ -187,8 +220,11 @@ def _read_password(cell: str) -> str:
         return ""
     if cell != cell.strip(BLANKS):
         raise ConfigError("the password starts or ends with a space")
-    if DAMAGED_CELL.fullmatch(cell) or cell.casefold() in ("-", "n/a", "na", "null", "none"):
-        raise ConfigError("the password is a placeholder or a rounded number; correct it, or empty the cell")
+    if _is_damaged(cell) or _is_placeholder(cell):
+        raise ConfigError(
+            "the password is a spreadsheet's error, a placeholder or a rounded number; "
+            "correct it, or empty the cell"
+        )
     if FORMULA.fullmatch(cell):
         raise ConfigError("the password is a formula; save the values instead")
     if PASSWORD_HASH.fullmatch(cell):
@@ -205,6 +241,13 @@ def _read_rules(heading: str, cell: str) -> list[str]:
         return []
     filters = [each.strip(BLANKS) for each in re.split(r"[\n;,]", cell)]
     for each in filters:
+        is_answer = fold(each) in (*columns.TICKS, "n", "all", "any")
+        if is_answer or _is_placeholder(each) or _is_damaged(each) or FORMULA.fullmatch(each):
+            raise ConfigError(
+                f"{quote(each)} would be taken as the name of a topic to {heading}; "
+                "write a topic filter such as plant/#, or empty the cell"
+            )
+        check_syntax(f"{heading} {each}")
         first_level, slash, rest = each.partition("/")
         if slash and f" {first_level}/" in rest:  # a single topic may have spaces too
             raise ConfigError(f"{quote(each)} looks like several topics; separate them with commas")

@@ -104,18 +104,18 @@ class BanService(Service):
                     is_related = value == (client_id if kind == "client_id" else visit.user_name)
                 yield self.table.find(visit.address, visit.user_name, client_id) if is_related else None
 
-    async def ban_removed_user(self, user_name: str) -> None:
-        """Ban a user for good. An earlier ban keeps its reason, so `lift_removal` leaves it alone."""
-        key = ban_key("user_name", user_name)
-        earlier = self.table.describe(key)
-        await self._put("user_name", key, None, _with_removal(earlier.reason) if earlier else REMOVAL_REASON)
+    def removal_ban(self, user_name: str) -> tuple[str, bytes]:
+        """Return the key and the stored form of a removed user's ban. An earlier ban keeps its reason."""
+        earlier = self.table.of_user(user_name)
+        reason = _with_removal(earlier.reason) if earlier else REMOVAL_REASON
+        return ban_key("user_name", user_name), encode_ban(reason, inf)
 
-    async def lift_removal(self, user_name: str) -> bool:
-        """Lift the ban that `ban_removed_user` has made. Return False if there is none."""
-        is_removed = self.table.entries.get(f"user_name/{user_name}") == (REMOVAL_REASON, inf)
-        if is_removed:
-            await self.remove("user_name", user_name)
-        return is_removed
+    def is_removed(self, user_name: str) -> bool:
+        reason, expires_at = self.table.entries.get(f"user_name/{user_name}", ("", 0))
+        return expires_at == inf and reason.endswith(REMOVAL_REASON)
+
+    def removed_users(self) -> Iterator[str]:
+        return filter(self.is_removed, (key.partition("/")[2] for key in self.table.entries))
 
     @replaceable
     async def save(self, key: str, stored: bytes) -> None:

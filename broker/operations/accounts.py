@@ -183,6 +183,10 @@ class Accounts:
             methods |= {method for method, is_possible in found.items() if is_possible}
         return sorted(methods)
 
+    def authenticators(self) -> list[Authenticator]:
+        candidates = (*(each.authenticator for each in self._policies), *self._core.hooks.all)
+        return [each for each in candidates if isinstance(each, Authenticator)]
+
     def loaded_files(self) -> LoadedFiles:
         """Return the files of all listeners."""
         hashes = {each.path: each.hashes for each in (*self._readers, *self._other_readers)}
@@ -239,14 +243,16 @@ class Accounts:
 
         return await self._edit(path, change)
 
-    async def add_passwords(self, hashes: Mapping[str, str]) -> None:
-        """Add users to the password file, without applying it. Raise AlreadyExists."""
+    async def edit_passwords(self, new: Mapping[str, str], replaced: Mapping[str, str]) -> None:
+        """Add users and replace the hashes of others, without applying the file. Raise AlreadyExists."""
         path = self.require_password_file()
+        hashes = {**new, **replaced}
 
         def change(lines: Lines) -> list[ChangedLine]:
-            if taken := [name for name, old in edit_users(lines, hashes).items() if old != hashes[name]]:
+            old = edit_users(lines, hashes)
+            if taken := [name for name, encoded in new.items() if old.get(name, encoded) != encoded]:
                 raise AlreadyExists(f"{path} has the users {list_briefly(taken)} already")
-            return [ChangedLine(name, "", encoded, [encoded]) for name, encoded in hashes.items()]
+            return [ChangedLine(name, "", each, [old.get(name, each), each]) for name, each in hashes.items()]
 
         await self._edit(path, change)
 

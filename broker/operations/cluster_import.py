@@ -14,6 +14,7 @@ from broker.mqtt.state import MqttState
 from broker.operations.access_record import AccessRecord
 from broker.operations.accounts import Accounts, ChangedLine
 from broker.operations.node_requests import IMPORT_USERS, Json, NodeRequests
+from broker.operations.removals import Removals
 from broker.operations.user_changes import UserChanges
 from broker.runtime.diagnostics import quote
 
@@ -24,12 +25,14 @@ class ClusterImport:
         core: MqttState,
         nodes: NodeRequests,
         record: AccessRecord,
+        removals: Removals,
         run_alone: Callable[..., Awaitable[Any]],
     ) -> None:
         """*run_alone* calls a coroutine function under the lock of reloads."""
         self._core = core
         self._nodes = nodes
         self._record = record
+        self._removals = removals
         self._run_alone = run_alone
         nodes.handlers[IMPORT_USERS] = self._answer
 
@@ -43,7 +46,7 @@ class ClusterImport:
             await self._run_alone(partial(self._save, arguments["listener"], changes.accounts.changed_lines))
 
     async def _import_here(self, listener: str, **arguments: Any) -> UserChanges:
-        changes = UserChanges(self._core, listener)
+        changes = UserChanges(self._core, self._removals, listener)
         await changes.import_users(**arguments)
         return changes
 
@@ -61,7 +64,7 @@ class ClusterImport:
 
         def is_in_force(line: ChangedLine) -> bool:
             if line.rule:
-                return line.rule in rules_of(line.subject)
+                return (line.rule in rules_of(line.subject)) == bool(line.value)
             return line.value == accounts.hash_of(str(line.subject))
 
         await self._record.save(listener, list(filter(is_in_force, lines)))

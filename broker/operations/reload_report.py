@@ -10,6 +10,7 @@ from broker.auth.acl.report import find_mistakes
 from broker.auth.acl.rules import EVERYONE, Rule, RuleSet, Subject
 from broker.core.state import Core
 from broker.operations.accounts import Accounts, LoadedFiles, list_briefly
+from broker.operations.login_permissions import warn_about_login_permissions
 from broker.operations.reloading import ReloadResult
 from broker.runtime.text_files import in_steps
 
@@ -20,7 +21,9 @@ async def add_effects(result: ReloadResult, core: Core, before: LoadedFiles) -> 
     accounts = Accounts(core)
     after = accounts.loaded_files()
     removed = await asyncio.to_thread(_compare_users, result, before, after)
-    wider = await asyncio.to_thread(_compare_rules, result, before, after)
+    wider, restricted = await asyncio.to_thread(_compare_rules, result, before, after)
+    wider += warn_about_login_permissions(core, "", restricted)
+    wider += _describe_banned_additions(core, before, after)
     wider += _describe_remaining_logins(core, accounts, removed)
     for text in wider:
         log.warning("%s", text)
@@ -56,11 +59,23 @@ def _describe_remaining_logins(core: Core, accounts: Accounts, removed: set[str]
     ]
 
 
+def _describe_banned_additions(core: Core, before: LoadedFiles, after: LoadedFiles) -> list[str]:
+    bans = core.access.bans
+    names = {
+        name
+        for name in (key.partition("/")[2] for key in bans.entries)
+        for path, hashes in after.hashes.items()
+        if name in hashes and name not in before.hashes.get(path, ()) and bans.of_user(name)
+    }
+    advice = "lift that with `pybroker ctl unban --user NAME`"
+    return [f"the added users {list_briefly(sorted(names))} stay banned; {advice}"] if names else []
+
+
 def describe_other_edits(before: LoadedFiles, after: LoadedFiles, own: Container[Subject]) -> list[str]:
     """Name the edits by hand that came into force with a live change to the *own* subjects."""
     result = ReloadResult()
     _compare_users(result, before, after, own)
-    wider = _compare_rules(result, before, after, own)
+    wider, _ = _compare_rules(result, before, after, own)
     return [f"also applied an edit of the file, which {text}" for text in (*result.notes, *wider)]
 
 
@@ -87,9 +102,13 @@ def _compare_users(
 
 def _compare_rules(
     result: ReloadResult, before: LoadedFiles, after: LoadedFiles, skipped: Container[Subject] = ()
-) -> list[str]:
-    """Add the notes and mistakes. Return a text for each file that has lost `deny` rules."""
+) -> tuple[list[str], set[Subject]]:
+    """Add the notes and mistakes.
+
+    Return a text for each file that has lost `deny` rules, and the subjects that may now do less.
+    """
     wider = []
+    restricted: set[Subject] = set()
     for path in before.rules | after.rules:
         old = _rules_by_text(before.rules.get(path), skipped)
         new = _rules_by_text(after.rules.get(path), skipped)
@@ -101,14 +120,21 @@ def _compare_rules(
         result.notes.extend(_describe(path, {"added the rules": added, "removed the rules": removed}))
         if added:
             result.warnings.extend(find_mistakes(path, [new[text] for text in added], None))
-    return wider
+        if path in after.rules:
+            restricted.update(_subject_of(old[text]) for text in removed)
+            restricted.update(_subject_of(new[text]) for text in added if new[text].access == "deny")
+    return wider, restricted
+
+
+def _subject_of(rule: Rule) -> Subject:
+    return EVERYONE if rule.is_pattern else rule.user_name
 
 
 def _rules_by_text(rules: RuleSet | None, skipped: Container[Subject]) -> dict[str, Rule]:
     return {
         _text_of(rule): rule
         for rule in in_steps(() if rules is None else rules.iterate())
-        if (EVERYONE if rule.is_pattern else rule.user_name) not in skipped
+        if _subject_of(rule) not in skipped
     }
 
 

@@ -10,6 +10,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from broker.config import Config
+from broker.core.ban_service import BanService
+from broker.core.bans import BanKind
 from broker.core.service import Problem, Service
 from broker.core.slices import Step
 from broker.errors import AlreadyExists, BrokerError, ConfigError
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from broker.operations.account_scope import AccountScope
     from broker.operations.node_requests import NodeRequests
     from broker.operations.reloading import ReloadResult
+    from broker.operations.removals import Removals
 
 log = logging.getLogger("broker")
 
@@ -51,6 +54,7 @@ class Operations(Service):
         self._core = core
         self._lock = asyncio.Lock()  # keeps a slow reload or edit from undoing a later one
         self._record: AccessRecord | None = None
+        self._removals: Removals | None = None
         self._mount_warnings: list[str] = []
         self.nodes: NodeRequests | None = None  # set while the broker runs in a cluster
         self.local = Disconnector(core)
@@ -70,7 +74,7 @@ class Operations(Service):
             self.nodes.handlers[name] = partial(self._change_own_files, action)
         for action in DISCONNECTIONS:
             self.nodes.handlers["POST", action] = partial(self._disconnect_here, action)
-        self._import = ClusterImport(self._core, self.nodes, self._record, self._run_alone)
+        self._import = ClusterImport(self._core, self.nodes, self._record, self.removals, self._run_alone)
         cluster.on_command(CATCH_UP, self._catch_up)
 
     async def start(self) -> None:
@@ -81,13 +85,16 @@ class Operations(Service):
         self._record = None
 
     def sweep(self, now: float) -> Iterator[Step]:
-        if self._record is not None and not self._lock.locked() and self._record.is_due(now):
+        if self._record is None or self._lock.locked():
+            return
+        if self._record.is_due(now) or self.removals.is_due(now):
             yield self._catch_up()
 
     def problems(self) -> Iterator[Problem]:
         yield from map(Problem, self._mount_warnings)
-        if self._record is not None:
-            yield from (Problem(text, "users") for text in self._record.failures)
+        for record in (self._record, self._removals):
+            if record is not None:
+                yield from (Problem(text, "users") for text in record.failures)
 
     # ---- clients and sessions
 
@@ -115,6 +122,24 @@ class Operations(Service):
 
         return AccountScope(self._core, listener)
 
+    @property
+    def removals(self) -> Removals:
+        from broker.operations.removals import Removals
+
+        if self._removals is None:
+            self._removals = Removals(self._core)
+        return self._removals
+
+    async def unban(self, kind: BanKind, value: str) -> None:
+        """Lift a ban, which for a removed user also changes the files. Raise BrokerError."""
+        bans = next(each for each in self._core.services if isinstance(each, BanService))
+        if kind != "user_name" or not bans.is_removed(value):
+            await bans.remove(kind, value)
+            return
+        await self._run_alone(partial(self.removals.readmit, value))
+        if self.nodes is not None:
+            await self._catch_up_everywhere(self.nodes)
+
     async def change_users(self, action: str, **arguments: Any) -> Json:
         """Run a method of `UserChanges` on every node, and return its report. Raise BrokerError."""
         from broker.operations.user_changes import prepare_arguments
@@ -133,15 +158,18 @@ class Operations(Service):
             return await self._change_own_files(action, **arguments)
         else:
             report = await self._import.run(arguments)
+        await self._catch_up_everywhere(nodes)
+        return report
+
+    async def _catch_up_everywhere(self, nodes: NodeRequests) -> None:
         with contextlib.suppress(BrokerError):  # a node that misses this catches up at a sweep
             await asyncio.gather(self._catch_up(), nodes.cluster.ask_all(CATCH_UP, timeout=5))
-        return report
 
     async def _change_own_files(self, action: str, listener: str, **arguments: Any) -> Json:
         from broker.operations.user_changes import UserChanges
 
         async def change() -> Json:
-            changes = UserChanges(self._core, listener)
+            changes = UserChanges(self._core, self.removals, listener)
             try:
                 await changes.run(action, arguments)
             finally:
@@ -155,6 +183,9 @@ class Operations(Service):
     async def _catch_up(self, request: bytes = b"") -> bytes:
         if self._record is not None:
             await self._run_alone(self._record.catch_up)
+        access = self._core.access
+        if self._removals or access.has_logins or access.permissions is not None:  # or else it has no files
+            await self._run_alone(self.removals.synchronize)
         return b""
 
     # ---- reloading
@@ -181,6 +212,7 @@ class Operations(Service):
                 core.access.reload_error = str(error)
                 raise
             core.access.reload_error = ""
+            restored += await self.removals.synchronize()
             await add_effects(result, core, before)
             self._mount_warnings = await asyncio.to_thread(find_replaced_files, core)
             for text in self._mount_warnings:

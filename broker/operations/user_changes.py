@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
 from typing import Any
 
@@ -18,7 +18,7 @@ from broker.auth.acl.report import mistakes_in_rules
 from broker.auth.acl.rules import EVERYONE, Subject
 from broker.auth.hashes import MAX_ITERATIONS, hash_pbkdf2
 from broker.auth.password_file import check_password, check_user_name
-from broker.core.ban_service import BanService
+from broker.core.ban_service import REMOVAL_REASON
 from broker.embedding.arguments import check_text, wrong_type
 from broker.errors import AlreadyExists, BrokerError, ConfigError, NotFound
 from broker.mqtt.state import MqttState
@@ -33,7 +33,9 @@ from broker.operations.accounts import (
     list_briefly,
 )
 from broker.operations.disconnection import Disconnector
+from broker.operations.login_permissions import warn_about_login_permissions
 from broker.operations.reload_report import describe_other_edits
+from broker.operations.removals import Removals
 from broker.operations.user_import import UserImport
 from broker.runtime.diagnostics import quote
 
@@ -84,9 +86,10 @@ def normalize_rules(rules: Sequence[str]) -> list[str]:
 class UserChanges:
     """One change. The caller holds the lock of reloads, and each *password* is a hash."""
 
-    def __init__(self, core: MqttState, listener: str) -> None:
+    def __init__(self, core: MqttState, removals: Removals, listener: str) -> None:
         self._core = core
-        self._bans = next(each for each in core.services if isinstance(each, BanService))
+        self._bans = core.access.bans
+        self._removals = removals
         self.scope = AccountScope(core, listener)
         self.accounts = self.scope.chosen
         self.report: dict[str, Any] = {"status": "changed"}  # with `notes` and `warnings`, if there are any
@@ -117,6 +120,9 @@ class UserChanges:
     def _warn_about_mistakes(self, subject: Subject, rules: Sequence[str]) -> None:
         self._warn_all(islice(mistakes_in_rules(subject, rules), MAX_LISTED))
 
+    def _warn_about_logins(self, restricted: Collection[Subject]) -> None:
+        self._warn_all(warn_about_login_permissions(self._core, self.accounts.listener, restricted))
+
     async def add_user(self, user_name: str, password: str, rules: Sequence[str]) -> None:
         """Write the rules first, so that a crash cannot leave a user without its `deny` rules."""
         accounts = self.accounts
@@ -139,28 +145,47 @@ class UserChanges:
         if earlier:
             self._note(f"{quote(user_name)} keeps {_summarize(earlier)}, which the ACL file already had")
         self._warn_about_mistakes(user_name, rules)
+        if any(map(is_denial, rules)):
+            self._warn_about_logins({user_name})
         self._warn_all([*gaps, *self.scope.other_passwords(user_name, [accounts])])
         self._warn_all(accounts.warn_about_nested_names([user_name]))
         await self._readmit(user_name)
 
     async def import_users(
-        self, users: Sequence[str], entries: Sequence[str], update: bool, check: bool
+        self,
+        users: Sequence[str],
+        entries: Sequence[str],
+        update: bool,
+        check: bool,
+        replace_rules: bool = False,
+        replace_passwords: bool = False,
     ) -> None:
         """See `UserImport.prepare`; *entries* are its rules. With *check*, only report what would change."""
-        change = UserImport(self.scope)
-        await change.prepare(users, entries, update)
+        change = UserImport(self.scope, update or replace_rules, replace_rules, replace_passwords)
+        await change.prepare(users, entries)
         rule_count = sum(map(len, change.rules.values()))
-        if not check and (change.hashes or change.rules):
+        excess = change.list_excess()
+        if not check and (change.hashes or change.new_passwords or change.edits):
             await change.apply()
             names = list_briefly(list(change.hashes)) or "none"
             log.info("imported %d rules and %d users: %s", rule_count, len(change.hashes), names)
+            if replace_rules and excess:
+                log.info("the import removed %s", _summarize(excess))
+            if change.new_passwords:
+                log.info("the import changed the passwords of %s", list_briefly(list(change.new_passwords)))
         self.report.update(
             status="checked" if check else "imported",
             added=list(change.hashes),
             existing=len(change.existing),
             rules_added=rule_count,
+            rules_removed=len(excess) if replace_rules else 0,
+            passwords_replaced=len(change.new_passwords),
+            excess_rules=excess,
             notes=list(change.notes()),
-            warnings=list(change.warnings(self._bans.table)),
+            warnings=list(change.warnings(self._bans)),
+        )
+        self._warn_about_logins(
+            {name for name, edit in change.edits.items() if edit.old or any(map(is_denial, edit.rules))}
         )
 
     async def set_password(self, user_name: str, password: str) -> None:
@@ -235,23 +260,9 @@ class UserChanges:
         return self._core.journal.has_store and not self._core.journal.ready
 
     async def _ban(self, user_name: str, methods: list[str]) -> None:
-        cluster = self._core.cluster
-        if self._is_store_closed() or (cluster is not None and cluster.state == "stopped"):
-            self._warn(
-                f"{quote(user_name)} can still log in with {' or '.join(methods)}, because the broker is "
-                "not running; ban it after the start"
-            )
-            return
-        is_stored = self._bans.is_stored
-        try:
-            await self._bans.ban_removed_user(user_name)
-        except BrokerError:
-            if not self._bans.table.of_user(user_name):
-                raise
-            is_stored = False
-        self._note(f"banned {quote(user_name)}, which could otherwise log in with {' or '.join(methods)}")
-        if not is_stored:
-            self._warn(f"the ban of {quote(user_name)} is not stored, so a restart ends it (store.path)")
+        self._warn_all(await self._removals.remove(user_name))
+        if self._bans.of_user(user_name):
+            self._note(f"banned {quote(user_name)}, which could otherwise log in with {' or '.join(methods)}")
 
     async def _delete_rules(self, accounts: Accounts, user_name: str, keeps_denials: bool) -> None:
         await accounts.read_again()
@@ -263,13 +274,15 @@ class UserChanges:
             self._note(f"kept {_summarize(kept)} of {quote(user_name)}, which restrict its other logins")
 
     async def _readmit(self, user_name: str) -> None:
-        if await self._bans.lift_removal(user_name):
+        ban = self._bans.of_user(user_name)
+        if ban is not None and ban.reason != REMOVAL_REASON:
+            self._warn(f"{quote(user_name)} is banned; lift that with `pybroker ctl unban --user`")
+        elif await self._removals.readmit(user_name):
             self._warn(
                 f"lifted the ban from the removal of {quote(user_name)}, so any earlier certificate, key or "
                 "token with that name is accepted again"
             )
-        elif self._bans.table.of_user(user_name):
-            self._warn(f"{quote(user_name)} is banned; lift that with `pybroker ctl unban --user`")
+            self._warn_all(self._removals.failures)
 
     async def set_rules(
         self, user_name: str, rules: Sequence[str], keep: bool = False, remove: Sequence[str] = ()
@@ -300,6 +313,8 @@ class UserChanges:
         self._warn_all(gaps)
         if grants := [each for each in removed if not is_denial(each)]:
             self._note(f"removed {_summarize(grants)} of {whom}")
+        if grants or any(map(is_denial, normalize_rules(rules))):
+            self._warn_about_logins({subject})
         if denials := [each for each in removed if is_denial(each)]:
             self._warn(f"removed {_summarize(denials)} of {whom}, so other rules may now grant those topics")
 

@@ -65,6 +65,41 @@ def test_import_reaches_all_nodes_or_none(cluster, tmp_path, capsys, count, seco
     assert not any("eve" in path.read_text() for path in tmp_path.glob("*/rules"))
 
 
+def test_corrected_sheet_reaches_a_node_that_starts_from_a_template(cluster, tmp_path, capsys):
+    other = cluster.node(files(tmp_path / "b"), name="b")
+    admin = Admin(cluster, files(tmp_path / "a"))
+    sheet = tmp_path / "users.csv"
+    sheet.write_text("user,password,read\nann,new,a\n")
+    admin.ctl(capsys, "import-users", str(sheet), "--iterations=1", "--replace-rules", "--replace-passwords")
+    for node in (other, cluster.node(files(tmp_path / "c"), name="c")):
+        assert users_of(node) == {"ann": ["read a"], "bob": []}
+        node.connect("plug", user_name="ann", password=b"new")
+
+
+def test_removals_and_readmissions_reach_the_files_of_every_node(cluster, tmp_path):
+    def start(name):
+        return cluster.node(files(tmp_path / name) | {"auth.jwt.secret": "s" * 40}, name=name)
+
+    def banned(node):
+        return sorted(each.value for each in node.run(node.broker.list_bans()))
+
+    files(tmp_path / "a")
+    with open(tmp_path / "a/passwords", "a") as file:  # from before NATS lost its data
+        file.write('# pybroker removed user: "cy" at 5\n')
+    first, second, third = map(start, "abc")
+    for name in ("ann", "bob"):
+        first.run(first.broker.delete_user(name))
+    assert banned(third) == ["ann", "bob", "cy"]
+    third.stop()
+    first.run(first.broker.add_user("ann", "ann-secret", iterations=1))
+    second.run(second.broker.unban(user_name="bob"))
+    for name, node in zip("abcd", (first, second, start("c"), start("d")), strict=True):
+        assert banned(node) == ["cy"]
+        node.connect(name, **ANN)
+        text = (tmp_path / name / "passwords").read_text()
+        assert text.count("readmitted user") == 2 and 'removed user: "cy"' in text
+
+
 def remove_line(path, start):
     path.write_text("".join(each for each in path.read_text().splitlines(True) if not each.startswith(start)))
 

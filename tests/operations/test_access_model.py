@@ -63,6 +63,8 @@ GAINS = "gains a right"
 DISCONNECTED = "is disconnected"
 ADMITTED = "can log in now"
 REFUSED = "can no longer log in"
+STAYS_REMOVED = "was removed, which the store does not know"
+STAYS_ADDED = "was added again, which the store does not know"
 
 # A few random steps seldom take a right away. Each row has a step, its arguments, and the states to meet.
 DENY_ANN = {"ann": ("two", ["deny plant/locks"])}
@@ -88,6 +90,15 @@ TOUR = [
     ("add_user", ("ann", "two", [], False), [ADMITTED]),
     ("edit_by_hand", ("ann", None, [], False), [DISCONNECTED]),
     ("import_users", (DENY_ANN, (), ""), [ADMITTED]),
+    ("copy_store", (), []),
+    ("delete_user", ("ann", True), [DISCONNECTED]),
+    ("copy_store", (), []),
+    ("restore_store", (0,), [STAYS_REMOVED]),
+    ("lose_store", (), [STAYS_REMOVED, ADMITTED]),
+    ("add_user", ("ann", "one", ["read notes"], False), [ADMITTED]),
+    ("restore_store", (1,), [STAYS_ADDED, REFUSED]),
+    ("import_users", (DENY_ANN, ("--replace-rules",), ""), [LOSES_READ]),
+    ("import_users", (DENY_ANN, ("--replace-passwords",), ""), [DISCONNECTED, ADMITTED]),
 ]
 
 names = st.sampled_from(NAMES)
@@ -102,18 +113,22 @@ class Model:
         self.has_other_login = has_other_login
         self.passwords = {"ann": "one"}
         self.rules = {name: {"deny plant/locks", "write notes"} for name in NAMES}
-        self.bans = {}  # the cause, by name
+        self.bans = set()  # those of the operator, which only the store has
+        self.removed = set()
 
     def add(self, name, password, rules):
         self.passwords[name] = password
         self.rules[name] |= set(rules)
         self.readmit(name)
 
-    def import_users(self, rows, updates):
+    def import_users(self, rows, flags):
         for name, (password, rules) in rows.items():
-            if updates or name not in self.passwords:
+            if "--replace-rules" in flags:
+                self.rules[name] &= {"deny plant/locks"}
+            if {"--update", "--replace-rules"} & set(flags) or name not in self.passwords:
                 self.rules[name] |= set(rules)
-            self.passwords.setdefault(name, password)
+            if "--replace-passwords" in flags or name not in self.passwords:
+                self.passwords[name] = password
 
     def set_rules(self, name, rules):
         self.rules[name] = set(rules)
@@ -121,18 +136,24 @@ class Model:
             self.readmit(name)
 
     def readmit(self, name):
-        if self.bans.get(name) == "removal":
-            del self.bans[name]
+        if name in self.removed - self.bans:
+            self.removed.remove(name)
+
+    def use_store_of(self, older):
+        """Only the operator's bans go back, except where a later readmission has lifted them."""
+        self.bans = older.bans - (older.removed - self.removed)
 
     def delete(self, name):
         self.passwords.pop(name, None)
         self.rules[name] &= {"deny plant/locks"} if self.has_other_login else set()
         if self.has_other_login:
-            self.bans.setdefault(name, "removal")
+            self.removed.add(name)
 
     def rights(self, name, credential):
         """Return the allowed actions, or None if the login is refused."""
-        if name in self.bans or (credential in PASSWORDS and credential != self.passwords.get(name)):
+        if name in self.bans | self.removed or (
+            credential in PASSWORDS and credential != self.passwords.get(name)
+        ):
             return None
         if "deny plant/locks" in self.rules[name]:
             return self.rules[name] - {"deny plant/locks"}
@@ -190,6 +211,7 @@ class Installation(RuleBasedStateMachine):
         self.credentials = PASSWORDS if method == "password" else (*PASSWORDS, method)
         self.model = Model(has_other_login=method != "password")
         self.backups = []
+        self.store_copies = []
         self.devices = {}  # they stay connected during the next step
         self.rights = {}  # of each login, after the previous step
         self.hashes = {}  # of each user, after the previous step
@@ -204,6 +226,9 @@ class Installation(RuleBasedStateMachine):
         self.first_folder = self.folder
         self.write_files()
         self.start()
+        self.retain_topics()
+
+    def retain_topics(self):
         for topic in TOPICS:
             self.broker.publish(topic, "x", qos=1, retain=True)
 
@@ -249,7 +274,9 @@ class Installation(RuleBasedStateMachine):
 
     @rule(
         rows=st.dictionaries(names, st.tuples(passwords, rule_sets), min_size=1),
-        flags=st.sampled_from([(), ("--update",), ("--check",)]),
+        flags=st.sampled_from(
+            [(), ("--update",), ("--check",), ("--replace-rules",), ("--replace-passwords",)]
+        ),
         bad_row=st.sampled_from(["", "", "a:b,one,,,", "cy,one,a/#/b,,"]),
     )
     def import_users(self, rows, flags, bad_row):
@@ -261,7 +288,7 @@ class Installation(RuleBasedStateMachine):
         sheet.write_text("\n".join([*lines, bad_row]))
         assert self.change(True, None, "import-users", sheet, "--iterations=1", *flags) == (not bad_row)
         if not bad_row and "--check" not in flags:
-            self.model.import_users(rows, "--update" in flags)
+            self.model.import_users(rows, flags)
 
     @rule(name=names, password=passwords, uses_ctl=st.booleans())
     def set_password(self, name, password, uses_ctl):
@@ -289,12 +316,14 @@ class Installation(RuleBasedStateMachine):
     @rule(name=names, uses_ctl=st.booleans())
     def ban(self, name, uses_ctl):
         assert self.change(uses_ctl, lambda: self.broker.ban(user_name=name), "ban", "--user", name)
-        self.model.bans[name] = "operator"
+        self.model.bans.add(name)
 
     @rule(name=names, uses_ctl=st.booleans())
     def unban(self, name, uses_ctl):
         is_done = self.change(uses_ctl, lambda: self.broker.unban(user_name=name), "unban", "--user", name)
-        assert is_done == bool(self.model.bans.pop(name, None))
+        assert is_done == (name in self.model.bans | self.model.removed)
+        self.model.bans.discard(name)
+        self.model.readmit(name)
 
     @rule(name=names, password=st.none() | passwords, rules=rule_sets, restarts=st.booleans())
     def edit_by_hand(self, name, password, rules, restarts):
@@ -329,6 +358,34 @@ class Installation(RuleBasedStateMachine):
         archive, self.model = self.backups.pop(0)
         self.folder = self.new_path()
         assert run_command("restore", archive, self.folder)
+        self.store_copies = []  # they belong to the other installation
+        self.start()
+
+    @rule()
+    def copy_store(self):
+        path = self.new_path()
+        assert run_command("store", "backup", self.folder / "broker.db", path)
+        self.store_copies.append((path, copy.deepcopy(self.model)))
+
+    @precondition(lambda self: self.store_copies)
+    @rule(index=st.integers(0, 3))
+    def restore_store(self, index):
+        self.replace_store(*self.store_copies[index % len(self.store_copies)])
+
+    @rule()
+    def lose_store(self):
+        self.replace_store(None, Model(self.model.has_other_login))
+        self.retain_topics()
+
+    def replace_store(self, source, older):
+        self.teardown()
+        for path in self.folder.glob("broker.db*"):
+            path.unlink()
+        if source:
+            assert run_command("store", "backup", source, self.folder / "broker.db")
+        self.states.meet(STAYS_REMOVED, older.passwords.keys() - self.model.passwords.keys())
+        self.states.meet(STAYS_ADDED, self.model.passwords.keys() - older.passwords.keys())
+        self.model.use_store_of(older)
         self.start()
 
     def connect(self, name, credential):

@@ -307,10 +307,9 @@ def test_backup_that_would_not_start_fails(name, capsys):
 
 
 @run_async
-async def test_removal_before_the_start_keeps_the_restrictions_and_warns(caplog):
+async def test_removal_before_the_start_keeps_the_restrictions_and_bans():
     broker = make_broker(BOTH + f'auth.jwt.secret = "{"s" * 40}"', store="broker.db")
     await broker.delete_user("ann")
-    assert "'ann' can still log in with a token" in caplog.text
     async with broker:
-        assert await login(broker, "ann", "ann-secret") == REFUSED
+        assert await login(broker, "ann", "ann-secret") == BANNED
         assert (await broker.list_users())[-1].rules == ["deny locks/#"]

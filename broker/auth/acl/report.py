@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 
 from broker.auth.acl.file import ACCESS_WORDS, TRAILING_COMMENT
 from broker.auth.acl.rules import EVERYONE, PLACEHOLDER, Rule, Subject
+from broker.errors import ConfigError
 from broker.runtime.diagnostics import quote
 
 MAX_LINES = 20
 MAX_RULES_PER_LINE = 8
+# The wildcards and placeholders of shells, regular expressions, templates, SQL, NATS and EMQX.
+FOREIGN_SYNTAX = re.compile(
+    r"\$?\{[^{}/]*\}|[*?|<>{}\[\]\\^…]|\.\.\.|%(?![uc]|[0-9A-F]{2})\w?"
+    r"|\$\(|(?<=/)[$:](?i:user|client)\w*|^eq |^!"
+)
 
 
 def describe_rules(rules: Sequence[Rule]) -> list[str]:
@@ -49,6 +56,27 @@ def mistakes_in_rules(subject: Subject, rules: Iterable[str]) -> Iterator[str]:
         yield from _mistakes_in(Rule(0, subject is EVERYONE, user_name, access, topic_filter), None)
 
 
+def check_syntax(rule: str, user_name: str | None = None) -> None:
+    """Raise ConfigError if a normalized rule seems to be written for another product."""
+    if text := _describe_foreign_syntax(rule.partition(" ")[2], user_name):
+        raise ConfigError(f"{text}; if the topic really has that name, use `pybroker ctl rules`")
+
+
+def _describe_foreign_syntax(topic_filter: str, user_name: str | None) -> str:
+    text = topic_filter
+    if user_name and FOREIGN_SYNTAX.search(user_name):  # such as `auth0|17`
+        text = text.replace(user_name, "_")
+    if "$queue/" in text and "/@" in text:  # the queue of a handler has * in its name
+        text = text.replace("*", "_")
+    found = FOREIGN_SYNTAX.search(text)
+    if found is None:
+        return ""
+    return (
+        f"{quote(found[0])} in {quote(topic_filter)} is taken literally; "
+        "the wildcards are + and #, and the placeholder for the user name is %u"
+    )
+
+
 def _mistakes_in(rule: Rule, users: frozenset[str] | None) -> Iterator[str]:
     topic_filter = rule.topic_filter
     if rule.user_name is not None:
@@ -62,6 +90,8 @@ def _mistakes_in(rule: Rule, users: frozenset[str] | None) -> Iterator[str]:
         yield f"{quote(topic_filter)} has no effect; name the topic without $share/GROUP/ or $stream/"
     if not rule.is_pattern and PLACEHOLDER.search(topic_filter):
         yield f"{quote(topic_filter)} is taken literally; %u and %c work only in pattern lines"
+    if text := _describe_foreign_syntax(topic_filter, rule.user_name):
+        yield text
     if topic_filter[0] in "\"'" or not topic_filter.isprintable():
         yield f"the topic {quote(topic_filter)} includes quotes or an invisible character"
 

@@ -127,7 +127,7 @@ class AdminService(Service):
                 ClientRoutes(core, operations.local, self._pager),
                 DeviceRoutes(core, operations.local, self._pager),
                 UserRoutes(core, operations, self._pager),
-                BanRoutes(core, self._pager),
+                BanRoutes(core, operations, self._pager),
                 self._rates,
                 MessageRoutes(core, self._broker, self._pager),
                 QueueRoutes(queues, self._pager),

@@ -35,6 +35,9 @@ IMPORTED = record(
     added=array(STRING),
     existing=INTEGER,
     rules_added=INTEGER,
+    rules_removed=INTEGER,
+    passwords_replaced=INTEGER,
+    excess_rules=array(STRING),
     notes=array(STRING),
     warnings=array(STRING),
 )
@@ -98,12 +101,17 @@ class UserRoutes:
         Field("users", "`NAME:HASH` for a new user, as in a password file, or else `NAME`.", is_list=True),
         Field("rules", "Entries such as `NAME:read sensors/#`.", ()),
         Field("update", "Add the rules to existing users too.", False),
+        Field("replace_rules", "As `update`, and remove the users' other grants (`excess_rules`).", False),
+        Field("replace_passwords", "Let a hash replace that of an existing user.", False),
         Field("check", "Change nothing, and list the new users in `added`. They need no hash.", False),
         LISTENER,
         scope="cluster",
     )
     async def import_users(self, rules: list[str], **arguments: Any) -> Json:
         """Add many users with their rules, either all of them or none."""
+        for name in ("replace_rules", "replace_passwords"):
+            if not arguments[name]:  # a node of 0.5.0 does not know them
+                del arguments[name]
         return await self._operations.change_users("import_users", entries=rules, **arguments)
 
     @route("DELETE", API + "/users/{user_name}", DONE, LISTENER, scope="cluster")
@@ -148,7 +156,8 @@ class UserRoutes:
 
 
 class BanRoutes:
-    def __init__(self, core: Core, pager: Pager) -> None:
+    def __init__(self, core: Core, operations: Operations, pager: Pager) -> None:
+        self._operations = operations
         self._service = next(each for each in core.services if isinstance(each, BanService))
         self._pager = pager
 
@@ -188,4 +197,4 @@ class BanRoutes:
     @route("DELETE", f"{API}/bans", None, BAN_KIND, BAN_VALUE, scope="shared")
     async def remove_ban(self, kind: BanKind, value: str) -> None:
         """Lift a ban."""
-        await self._service.remove(kind, value)
+        await self._operations.unban(kind, value)

@@ -1,0 +1,178 @@
+"""A removal outlasts the store, and a restriction says which logins it does not bind."""
+
+import getpass
+import os
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import jwt
+import pytest
+
+from broker import Permissions
+from broker.cli.main import main
+from tests.auth.support import PASSWORDS, connected, entry, login, make_broker, problems
+from tests.operations.test_access_model import SECRET, Device
+from tests.support.peer import run_async
+from tests.support.ports import free_port
+from tests.support.releases import unpack_release
+from tests.support.tools import require_tool
+from tests.support.waiting import until
+
+RULES = 'acl.file = "rules"\n'
+TOKENS = f'auth.jwt.secret = "{SECRET}"\n'
+CALLBACK = 'auth.http.url = "http://127.0.0.1:1/never-asked"\n'
+ALL = PASSWORDS + RULES + TOKENS
+BANNED = 0x8A
+KEPT = {"properties": {"session_expiry_interval": 7200}}
+
+
+@pytest.fixture(autouse=True)
+def rules():
+    Path("rules").write_text("pattern plant/#\nuser bob\ntopic read a\n")
+
+
+def token(name, **claims):
+    return jwt.encode({"sub": name, "exp": time.time() + 3600, **claims}, SECRET)
+
+
+@pytest.mark.parametrize(
+    ("settings", "name"),
+    [(ALL, "bob"), (RULES + TOKENS, "bob"), (ALL, ' zoë: "x" at 1\u2028')],
+    ids=["passwords", "acl", "odd name"],
+)
+@run_async
+async def test_restored_store_brings_back_neither_the_user_nor_its_session(settings, name, caplog):
+    async with make_broker(settings, store="db") as broker:
+        assert await login(broker, "x", token(name), **KEPT) == name
+        assert main(["store", "backup", "db", "copy"]) == 0
+        await broker.delete_user(name)
+    async with make_broker(settings, store="copy") as broker:
+        assert await login(broker, "x", token(name)) == BANNED
+        assert await broker.list_sessions() == []
+        assert [each.value for each in await broker.list_bans()] == [name]
+    assert "whose bans the store lacked" in caplog.text
+
+
+@run_async
+async def test_removal_by_release_0_5_0_is_copied_to_the_file():
+    Path("broker.toml").write_text(ALL)
+    program = """from broker import BackgroundBroker
+with BackgroundBroker("broker.toml", listen="memory:", store="db") as broker: broker.delete_user("bob")"""
+    release = unpack_release("863af706", Path("release").absolute())
+    subprocess.run([sys.executable, "-c", program], env=os.environ | {"PYTHONPATH": str(release)}, check=True)
+    assert "bob" not in Path("passwords").read_text()
+    assert main(["store", "backup", "db", "copy"]) == 0
+    for store in ("db", "empty"):
+        async with make_broker(ALL, store=store) as broker:
+            assert await login(broker, "bob", token("bob")) == BANNED
+    await make_broker(ALL, store="db").add_user("bob", "new", iterations=1)
+    async with make_broker(ALL, store="copy") as broker:
+        assert await login(broker, "bob", "new") == "bob"
+
+
+@run_async
+async def test_older_password_file_does_not_undo_a_second_removal():
+    async with make_broker(ALL, store="db") as broker:
+        await broker.delete_user("bob")
+        await broker.add_user("bob", "new", iterations=1)
+        shutil.copy("passwords", "older")
+        await broker.delete_user("bob")
+        shutil.copy("older", "passwords")
+        assert "the added users 'bob' stay banned" in str((await broker.reload()).warnings)
+    async with make_broker(ALL) as broker:
+        assert await login(broker, "bob", "new") == BANNED
+
+
+@run_async
+async def test_removal_that_no_file_records_warns(caplog):
+    async with make_broker(TOKENS, store="db") as broker:
+        await login(broker, "bob", token("bob"), **KEPT)
+        await broker.delete_user("bob")
+    assert "a lost or restored store admits it again" in caplog.text
+
+
+@run_async
+async def test_damaged_comment_is_a_problem():
+    Path("passwords").write_text(entry("ann") + "# pybroker removed user: “bob” at 1\n")
+    async with make_broker(ALL) as broker:
+        assert "line 2: the comment about a removed user is damaged" in str(problems(broker))
+
+
+@run_async
+async def test_mosquitto_reads_and_edits_a_file_with_removals():
+    async with make_broker(ALL) as broker:
+        await broker.delete_user("ann")
+        await broker.delete_user("bob")
+        await broker.add_user("ann", "new", iterations=101)
+    subprocess.run([require_tool("mosquitto_passwd"), "-b", "passwords", "cy", "x"], check=True)
+    port = free_port()
+    Path("conf").write_text(f"user {getpass.getuser()}\nlistener {port} 127.0.0.1\npassword_file passwords\n")
+    comments = [each.split(": ") for each in Path("passwords").read_text().splitlines() if each[0] == "#"]
+    with (
+        open("log", "w") as log,
+        subprocess.Popen([require_tool("mosquitto"), "-c", "conf"], stderr=log) as server,
+    ):
+        try:
+            await until(lambda: "running" in Path("log").read_text(), Path("log").read_text)
+            for name, password in [
+                ("ann", "new"),
+                ("cy", "x"),
+                ("bob", "bob-secret"),
+                ("bob", None),
+                *comments,
+            ]:
+                device = Device(f"tcp://127.0.0.1:{port}", name, password)
+                device.close()
+                assert device.is_admitted == (name in ("ann", "cy"))
+        finally:
+            server.kill()
+    async with make_broker(ALL) as broker:
+        assert [await login(broker, "x", token(each)) for each in ("ann", "bob")] == ["ann", BANNED]
+
+
+async def deny_by_hand(broker):
+    Path("rules").write_text(Path("rules").read_text() + "user bob\ntopic deny plant/locks\n")
+    await broker.reload()
+
+
+@pytest.mark.parametrize(
+    "restrict",
+    [
+        lambda broker: broker.set_rules("bob", ["read a", "deny plant/locks"]),
+        lambda broker: broker.set_rules("bob", []),
+        lambda broker: broker.set_common_rules("everyone", ["plant/#", "deny plant/locks"]),
+        lambda broker: broker.add_user("cy", "x", ["deny plant/locks"], iterations=1),
+        deny_by_hand,
+    ],
+)
+@run_async
+async def test_restriction_names_the_logins_that_it_does_not_bind(restrict, caplog):
+    acl = [{"permission": "allow", "action": "all", "topic": "plant/#"}]
+    async with (
+        make_broker(ALL) as broker,
+        connected(broker, "x", token("bob", acl=acl)) as bob,
+        connected(broker, "x", token("cy", acl=acl)),
+    ):
+        await broker.set_rules("ann", ["read a"])
+        assert "does not stop" not in caplog.text
+        await restrict(broker)
+        assert await bob.publish("plant/locks", qos=1) == 0x10
+    assert "gets the topic from a token" in caplog.text and "pybroker ctl ban --user" in caplog.text
+    assert "connected with permissions of their own: '" in caplog.text
+
+
+@run_async
+async def test_restriction_names_only_the_methods_that_can_apply(caplog):
+    async with make_broker(PASSWORDS + RULES + CALLBACK) as broker:
+        await broker.set_rules("ann", ["deny a"])
+        assert "does not stop" not in caplog.text
+        await broker.set_rules("cy", ["deny a"])
+        assert "from the HTTP callback, because" in caplog.text
+    broker = make_broker(RULES)
+    broker.login(lambda user_name, password: Permissions())
+    async with broker:
+        await broker.set_rules("ann", ["deny b"])
+    assert "from the login function, because" in caplog.text
