@@ -146,7 +146,7 @@ def describe_doubt(title: str, cells: Collection[str], has_passwords: bool) -> s
                 f"NAME:HASH, or make new passwords with --generate and --ignore-column {_as_argument(title)}"
             )
         doubt, roles = "may have the passwords", [PASSWORD]
-    elif all(fold(each) in TRUTH_WORDS for each in cells):
+    elif _are_answers({fold(each) for each in cells}):
         doubt, roles = "says yes or no, and may disable users", [ENABLED, DISABLED]
     elif LIKE_GRANT.search(words) or any(map(WILDCARD.search, cells)):
         doubt, roles = "may have rules", list(ACCESS_WORDS)
@@ -155,6 +155,11 @@ def describe_doubt(title: str, cells: Collection[str], has_passwords: bool) -> s
     others = f" (or {', '.join(roles[1:])})" if roles[1:] else ""
     heading = _as_argument(title)
     return f"{doubt}; use --column {heading}={roles[0]}{others}, or --ignore-column {heading}"
+
+
+def _are_answers(cells: set[str]) -> bool:
+    """Return True if a column has nothing but yes and no, or has both among other values."""
+    return cells <= TRUTH_WORDS or cells == {"0", "1"} or bool(cells & TRUE_WORDS and cells & FALSE_WORDS)
 
 
 def _as_argument(title: str) -> str:

@@ -84,7 +84,10 @@ class Removals:
         changed = [name for name in changed if latest[name].is_removed == self._bans.is_removed(name)]
         warnings = []
         if banned := [name for name in changed if latest[name].is_removed]:
-            warnings.append(f"banned the removed users {list_briefly(banned)}, whose bans the store lacked")
+            if self._bans.is_stored:  # otherwise every start does this
+                warnings.append(
+                    f"banned the removed users {list_briefly(banned)}, whose bans the store lacked"
+                )
             await self._end_sessions(set(banned))
         if lifted := [name for name in changed if not latest[name].is_removed]:
             warnings.append(

@@ -79,6 +79,9 @@ def test_doubtful_column_needs_a_statement(ctl):
         write_sheet(heading, [cell])
         assert "--ignore-column" in ctl(*IMPORT, status=2)
         assert "would add 1 user" in ctl(*IMPORT, "--check", "--ignore-column", heading)
+    for cells in (["1", "0"], ["WAHR", "FALSCH", "#NV"]):
+        write_sheet("In Betrieb", cells)
+        assert "may disable users" in ctl(*IMPORT, status=2)
     write_sheet("Käytössä", ["TOSI", "EPÄTOSI"])
     assert "line 3" in ctl(*IMPORT, "--column=Käytössä=enabled", status=2)
     assert "has no column 'Tabu'" in ctl(*IMPORT, "--column=Tabu=deny", status=2)
