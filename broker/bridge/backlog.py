@@ -7,6 +7,7 @@ from math import inf
 from typing import Final
 
 from broker.bridge.context import RETAIN, BridgeContext
+from broker.bridge.differences import Differences
 from broker.bridge.progress import Progress
 from broker.config.bridge import LOOP_PROPERTY
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt
@@ -49,6 +50,7 @@ class BridgeBacklog(TopicSink):
         self.watches_ordinary_topics = any(not rule.topic_filter.startswith("$") for rule in self._rules.all)
         self.name = LOG_PREFIX + settings.name
         self.progress = Progress(context)
+        self.differences = Differences(context)
         self.state_source = Sender("sys")  # the publisher on `local_state_topic`
         self.on_append: Callable[[], None] = lambda: None  # after an append that needs no commit
         self._names = (self.name,)
@@ -132,7 +134,7 @@ class BridgeBacklog(TopicSink):
             for chunk in await context.core.router.find_retained(rule.topic_filter):
                 for message in map(as_message, context.core.router.still_retained(chunk)):
                     target = self._rules.translate(message.topic_name)
-                    is_outdated = context.differences.awaits_remote_value(message.topic_name)
+                    is_outdated = self.differences.awaits_remote_value(message.topic_name)
                     if target is not None and target.rule is rule and not is_outdated:
                         self._add_retained(message)
                 await sleep(0)
@@ -155,7 +157,7 @@ class BridgeBacklog(TopicSink):
         """Append a topic's retained value. Return False if none can go out. Raise MqttError without room."""
         core = self._context.core
         message = core.retained.get(topic_name, core.clock())
-        if message is None or not self._context.differences.can_send(topic_name):
+        if message is None or not self.differences.can_send(topic_name):
             return False
         properties = dict(message.properties)
         pairs = properties.pop("user_property", ())
@@ -164,7 +166,7 @@ class BridgeBacklog(TopicSink):
             properties["user_property"] = others
         if outgoing := self._outgoing(SYS, message.with_(retain=True, qos=1, properties=properties)):
             self.add_again(outgoing)
-            self._context.differences.record_sent([topic_name])
+            self.differences.record_sent([topic_name])
             self.on_append()
         return True
 
@@ -217,7 +219,7 @@ class BridgeBacklog(TopicSink):
                 self._context.drop(message, "bridge_offline")
                 return message, UNMATCHED
             if self._record_change(message):
-                self._context.differences.record_sent([message.topic_name])
+                self.differences.record_sent([message.topic_name])
                 return message, MATCHED
         can_retry = self._can_retry(source, outgoing)
         is_release = message.qos == 2 and source.origin == "client" and source.session is not None
@@ -241,7 +243,7 @@ class BridgeBacklog(TopicSink):
             return message, UNMATCHED
         if message.retain:
             self._forget_change(message.topic_name)
-            self._context.differences.record_sent([message.topic_name])
+            self.differences.record_sent([message.topic_name])
         if batch:
             return message, Receipt(True, batch)
         self.on_append()

@@ -7,7 +7,6 @@ import socket
 from hashlib import blake2b
 from typing import Final
 
-from broker.bridge.differences import Differences
 from broker.bridge.rules import build_rules
 from broker.config.bridge import LOOP_PROPERTY, Bridge
 from broker.core.source import Sender
@@ -48,7 +47,6 @@ class BridgeContext:
         # The publisher of incoming messages.
         self.source = Sender("client", info.client_id, info, allows_answer=self._allows_answer)
         self.outgoing_rules, self.incoming_rules = build_rules(settings)
-        self.differences = Differences(self)
         self.is_connected = False
         self.sent = 0
         self.received = 0

@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from broker.bridge.context import BridgeContext
 from broker.packet.message import Message, as_message
 from broker.runtime.diagnostics import quote
 from broker.runtime.timing import sleep
-
-if TYPE_CHECKING:
-    from broker.bridge.context import BridgeContext
 
 RESTORED: Final = b"restored"
 DIFFERENT: Final = b"different"

@@ -46,6 +46,7 @@ class Link:
         self.context = context = BridgeContext(core, settings)
         core.access.reserved_client_ids.add(context.source.client_id)
         self.backlog = BridgeBacklog(context, logs)
+        self.differences = self.backlog.differences
         self.set_aside = SetAside(context, logs, self.backlog)
         self.outbox = Outbox(context, self.backlog, self.set_aside)
         self._requests = Requests(context)
@@ -91,7 +92,7 @@ class Link:
             yield f"has {gauges['queued']} messages waiting, and sends {gauges['pace']} a second ({limit})"
         if problem := self.outbox.retain_support.describe_problem():
             yield problem
-        if problem := context.differences.describe_problem():
+        if problem := self.differences.describe_problem():
             yield problem
         yield from self._requests.problems()
         if context.incoming_problem:
@@ -109,8 +110,8 @@ class Link:
     async def start(self) -> None:
         self.backlog.load()
         self.set_aside.load()
-        await self.context.differences.load()
-        if problem := self.context.differences.describe_problem():
+        await self.differences.load()
+        if problem := self.differences.describe_problem():
             log.warning("bridge %s %s", self._settings.name, problem)
         try:
             await self._load_progress()
@@ -194,7 +195,7 @@ class Link:
         context = self.context
         sender = None
         try:
-            receiver = Receiver(context, connection)
+            receiver = Receiver(context, connection, self.differences)
             if not connection.connack.session_present:
                 self.outbox.forget_session()
                 receiver.forget_session()
@@ -210,13 +211,13 @@ class Link:
                 await self._publish_remote_state(connection)
                 await self._subscribe(connection, receiver, two_way=False)
                 await self._synchronize(connection)
-                context.differences.begin_fetch()
+                self.differences.begin_fetch()
                 sender = Sender(context, self.outbox, connection)
                 sender.start()
                 tasks.create_task(self._tick(sender))
                 # Subscribing fetches retained messages, which must not replace newer ones in the backlog.
                 await sender.caught_up
-                context.differences.record_sent(self._held_up_topics())
+                self.differences.record_sent(self._held_up_topics())
                 await self._subscribe(connection, receiver, two_way=True)
                 tasks.create_task(self._watch_fetch(receiver))
                 while self._requests.problems():
@@ -224,7 +225,7 @@ class Link:
                     await self._requests.retry_forbidden(connection)
         finally:
             self._set_connected(False)
-            context.differences.end_fetch(is_complete=False)
+            self.differences.end_fetch(is_complete=False)
             ending = connection.ended.result() if connection.ended.done() else None
             may_blame_request = self._requests.finish(ending)
             may_blame_message = sender is not None and sender.stop(is_explained=may_blame_request)
@@ -252,7 +253,7 @@ class Link:
     async def _watch_fetch(self, receiver: Receiver) -> None:
         while not receiver.fetches.is_over:
             await sleep(TICK_SECONDS)
-        self.context.differences.end_fetch(is_complete=True)
+        self.differences.end_fetch(is_complete=True)
 
     async def _tick(self, sender: Sender) -> None:
         while True:
@@ -288,7 +289,7 @@ class Link:
                 levels[rule.subscription] = max(rule.qos, levels.get(rule.subscription, 0))
         if levels:
             await receiver.take_backlog()
-        fetches_own = two_way and context.differences.is_outdated
+        fetches_own = two_way and self.differences.is_outdated
         # One filter in each packet, because some services limit their number.
         requests = {
             _name_subscription(topic_filter): partial(
@@ -335,7 +336,7 @@ class Link:
         }
         previous = json.loads(self._core.notes.get(context.note_key) or b"{}")
         if connection.connack.session_present and self._core.notes.durable and "out" not in previous:
-            context.differences.mark_outdated()  # the store that knew this session is lost
+            self.differences.mark_outdated()  # the store that knew this session is lost
         is_current = settings.queue_offline and not self._needs_retained
         retain = settings.retain and connection.limits.retain_available
         self.backlog.open()

@@ -16,6 +16,7 @@ from math import inf
 from typing import Any, Final
 
 from broker.bridge.context import BridgeContext
+from broker.bridge.differences import Differences
 from broker.bridge.fetches import Fetches
 from broker.bridge.output import GatedOutput
 from broker.bridge.retries import PATIENCE_SECONDS
@@ -75,10 +76,13 @@ class RetriedCommit(FutureWaiter):
 class Receiver:
     """Skips `Admission.admit`: the bridge's topic rules are its permissions."""
 
-    def __init__(self, context: BridgeContext, connection: OutgoingConnection) -> None:
+    def __init__(
+        self, context: BridgeContext, connection: OutgoingConnection, differences: Differences
+    ) -> None:
         core = context.core
         self._context = context
         self._connection = connection
+        self._differences = differences
         self._admission = core.admission
         self._publishing = core.publishing
         self._journal = core.journal
@@ -186,7 +190,7 @@ class Receiver:
                 result = self._commit(message)
             receipt = result if isinstance(result, Receipt) else await result
             if message.retain:
-                context.differences.record_received(
+                self._differences.record_received(
                     message.topic_name, replaces_by_fetch=is_fetched and not is_repeat
                 )
         except MqttError as refusal:
@@ -283,7 +287,7 @@ class Receiver:
             if is_fetched and context.core.retained.has_topic(topic_name):
                 self.fetches.prolong()
             context.core.flush_pending()
-            if not context.differences.wants_own_value(topic_name, remote, is_fetched=is_fetched):
+            if not self._differences.wants_own_value(topic_name, remote, is_fetched=is_fetched):
                 return None
             properties = remote.properties
         message = Message(

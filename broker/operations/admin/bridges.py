@@ -96,7 +96,7 @@ class BridgeRoutes:
     @route("GET", API + "/bridge-differences/{name}", record(items=array(DIFFERENCE)), TOPIC_FILTER)
     async def list_differences(self, name: str, topic_filter: str) -> Json:
         """List the retained topics that may have another value on the remote broker."""
-        causes = self._find(name).context.differences.causes()
+        causes = self._find(name).differences.causes()
         return {"items": [{"topic": each, "cause": causes[each]} for each in _select(causes, topic_filter)]}
 
     @route(
@@ -110,7 +110,7 @@ class BridgeRoutes:
         """Settle those topics. Only a topic with an outgoing rule can be sent; its deletion crosses too."""
         core = self._core
         link = self._find(name)
-        differences = link.context.differences
+        differences = link.differences
         if remedy.startswith("send") and not link.backlog.takes(1):
             raise HttpError(409, "the bridge is not connected, and queues nothing (bridges.queue_offline)")
         listed = await differences.find_bridged_topics() if remedy == "send_all" else differences.causes()
