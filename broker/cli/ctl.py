@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 MAX_COLUMN_WIDTH = 60
 PATHS = {"consumers": "/queue-clients"}  # where the API has another name
-DELAY_CONSUMER = "$share/@delay"
 
 # The summary and the columns of each list.
 LISTS = {
@@ -52,8 +51,8 @@ LISTS = {
     ),
     "subscriptions": ("list the subscriptions", "client_id filter qos"),
     "retained": ("list the retained messages", "topic qos size payload"),
-    "queues": ("list the queues and their lag", "name messages bytes consumers lag"),
-    "consumers": ("list the clients and groups of the queues", "name persistent active queues lag"),
+    "queues": ("list the queues and their lag", "name messages bytes consumers lag waiting"),
+    "consumers": ("list the clients and groups of the queues", "name persistent active queues lag waiting"),
     "streams": ("list the streams", "name messages bytes"),
 }
 
@@ -171,6 +170,7 @@ def _summarize_cursors(consumer: Mapping[str, Any]) -> dict[str, Any]:
         "active": consumer["session"] is not None,
         "queues": ",".join(cursor["name"] for cursor in cursors),
         "lag": sum(cursor["lag"] for cursor in cursors),
+        "waiting": sum(cursor.get("waiting", 0) for cursor in cursors),
     }
 
 
@@ -190,25 +190,24 @@ def _disconnect(broker: RemoteBroker, args: argparse.Namespace) -> Output:
 def _trim(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     query = {"before": args.before} if args.keep is None else {"keep": args.keep}
     result = broker.call("DELETE", f"/{args.kind}-messages/{_path_segment(args.name)}", **query)
-    return result, [f"deleted {result['deleted']} messages from the {args.kind} {args.name}"]
+    lines = [f"deleted {result['deleted']} messages from the {args.kind} {args.name}"]
+    if waiting := _count_waiting(broker, args):
+        lines.append(f"{waiting} waiting jobs will still run; deleting the queue deletes them")
+    return result, lines
 
 
 def _delete(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     path = PATHS.get(f"{args.kind}s", f"/{args.kind}s")
-    delayed = _count_delayed(broker) if args.kind == "queue" else 0
+    waiting = _count_waiting(broker, args)
     broker.call("DELETE", f"{path}/{_path_segment(args.name)}")
-    lines = [f"deleted the {args.kind} {args.name}"]
-    if delayed:
-        lines.append(
-            f"Delayed messages are not deleted ({delayed} for all queues together). "
-            "Any that are for this queue will create it again."
-        )
-    return {args.kind: args.name}, lines
+    line = f"deleted the {args.kind} {args.name}"
+    return {args.kind: args.name}, [f"{line} and its {waiting} waiting jobs" if waiting else line]
 
 
-def _count_delayed(broker: RemoteBroker) -> int:
-    consumers = broker.items(PATHS["consumers"], search=DELAY_CONSUMER)
-    return sum(_summarize_cursors(each)["lag"] for each in consumers if each["name"] == DELAY_CONSUMER)
+def _count_waiting(broker: RemoteBroker, args: argparse.Namespace) -> int:
+    if args.kind != "queue":
+        return 0
+    return int(broker.call("GET", f"/queues/{_path_segment(args.name)}").get("waiting", 0))
 
 
 def _path_segment(name: str) -> str:
@@ -247,7 +246,7 @@ def _table(items: Sequence[Mapping[str, Any]], columns: Sequence[str]) -> list[s
 
 
 def _cell(item: Mapping[str, Any], column: str) -> str:
-    value = item[column]
+    value = item.get(column)  # an older broker lacks some
     if value is None:
         return "-"
     if isinstance(value, bool):

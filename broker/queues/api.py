@@ -35,7 +35,7 @@ from broker.queues.names import (
 from broker.queues.policy import QueuePolicy
 from broker.queues.service import QueueService
 from broker.queues.sink import ProgramAppend
-from broker.queues.storage import QueueClient
+from broker.queues.storage import Log, QueueClient
 from broker.topic.name import check_topic_name
 
 OFFSETS_PER_QUEUE = 10**12  # keeps the offsets of the dead letters of several queues apart
@@ -63,29 +63,37 @@ class LogAdministration:
         if writing:
             self._service.core.journal.check_writable()
 
+    async def _refresh(self) -> None:
+        await self._logs.refresh()
+        if self._is_queues:
+            await self._service.waiting_jobs.update()
+
+    def _describe_log(self, log: Log) -> QueueDescription:
+        return describe_log(log, self._service.waiting_jobs.count(log.name))
+
     @in_broker_loop
     async def list(self) -> builtins.list[QueueDescription]:
         """Return a description of each queue or stream, sorted by name."""
         self._check()
-        await self._logs.refresh()
+        await self._refresh()
         logs = self._logs.under(QUEUE if self._is_queues else "").values()
         return sorted(
-            (describe_log(log) for log in logs if not log.is_provisional), key=lambda each: each.name
+            (self._describe_log(log) for log in logs if not log.is_provisional), key=lambda each: each.name
         )
 
     @in_broker_loop
     async def describe(self, name: str) -> QueueDescription | None:
         """Return the description of a queue or stream, or None if it does not exist."""
         self._check()
-        await self._logs.refresh()
+        await self._refresh()
         log = self._logs.get(self._log_name(name))
-        return None if log is None or log.is_provisional else describe_log(log)
+        return None if log is None or log.is_provisional else self._describe_log(log)
 
     @in_broker_loop
     async def trim(self, name: str, before: int) -> int:
         """Delete the messages below index *before*, acknowledged or not. Return their number."""
         self._check()
-        await self._logs.refresh()
+        await self._refresh()
         check_index("before", before)
         log = self._logs.get(self._log_name(name))
         if log is None:
@@ -102,11 +110,13 @@ class LogAdministration:
         """Delete the messages and all cursors. Return False if *name* is not defined.
 
         Subscriptions stay. They continue from index 1 of a new epoch once the name is used again.
-        A delayed message that is not due yet stays too, and will create its queue again.
+        A queue's delayed jobs and waiting retries are deleted with it.
         """
         self._check()
-        await self._logs.refresh()
+        await self._refresh()
         log_name = self._log_name(name)
+        if self._is_queues:
+            return await self._service.waiting_jobs.delete_queue(log_name)
         if log_name not in self._logs:
             return False
         await self._logs.remove(log_name)

@@ -23,6 +23,7 @@ from broker.queues.messages import MessageBuilder, dead_letter, delayed, read_re
 from broker.queues.names import GROUP, QUEUE, Target, dead_log_name, delay_log_name
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
 from broker.queues.storage import Cursor, Lease, Logs, Record
+from broker.queues.storage.generations import Origin, is_replayed
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.extension import replaceable
 
@@ -243,7 +244,8 @@ class BaseConsumer(ABC):
         earlier = self.cursor.deliver(self.lease, offset) - 1
         unstarted = self._context.attempts.get(self.cursor, offset).count_unstarted(earlier) if earlier else 0
         if record.message.properties and (retry := read_retry(record.message)):
-            if retry.consumer != self.cursor.client_name:
+            is_repeat = retry.origin and is_replayed(retry.origin, self.cursor.generation, self.log.oldest)
+            if is_repeat or retry.consumer != self.cursor.client_name:
                 self.cursor.ack(self.lease, offset)
                 return None
             earlier += retry.deliveries
@@ -380,12 +382,19 @@ class BaseConsumer(ABC):
             return False
         if not requeue or self._is_stream:
             self.dead_letter(assignment, "rejected")
+        elif self._is_last_delivery(assignment):
+            self.dead_letter(assignment, "maximum_deliveries")
         elif delay and self._policy is DEFAULT_POLICY:
             self._postpone(assignment, delay)
         else:
             self._attempts_of(assignment).answered += 1
             self.requeue(assignment, self._settings.reject_delay if delay is None else delay)
         return True
+
+    def _is_last_delivery(self, assignment: Assignment) -> bool:
+        """Return True if a retry would only wait to become a dead letter. Handlers count for themselves."""
+        left = self._chances_left(assignment.redelivered + 1, self._attempts_of(assignment))
+        return assignment.member.report is None and left is not None and left <= 0
 
     def release(self, assignment: Assignment) -> None:
         """Take back a record that the member has not started, without counting that delivery."""
@@ -480,7 +489,8 @@ class BaseConsumer(ABC):
         self._attempts_of(assignment).answered += 1
         excused = self._context.attempts.get(self.cursor, assignment.record.offset).excused
         deliveries = assignment.redelivered + 1 - excused
-        copy = retry_copy(assignment.record.message, self.cursor.client_name, deliveries)
+        origin = Origin(assignment.record.offset, self.cursor.generation)
+        copy = retry_copy(assignment.record.message, self.cursor.client_name, deliveries, origin)
         message = delayed(copy, self._core.store_time.now() + delay, [self.log.name])
         self._try_move(assignment, delay_log_name(delay), message, delay)
 

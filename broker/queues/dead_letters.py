@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 
 from broker.errors import Conflict, QuotaExceeded, StoreUnavailable
 from broker.packet.message import Message
+from broker.queues.handlers.names import handler_filter
 from broker.queues.messages import (
     DEAD_ERROR,
     DEAD_TIME,
@@ -18,7 +19,8 @@ from broker.queues.messages import (
     without_pairs,
 )
 from broker.queues.names import QUEUE, dead_log_name
-from broker.queues.storage import Append, Log, Logs, Record
+from broker.queues.storage import Append, Cursor, Log, Logs, Record
+from broker.queues.storage.generations import Origin
 from broker.queues.storage.policy import Unread
 from broker.runtime.diagnostics import quote
 from broker.runtime.locks import KeyedLocks
@@ -72,6 +74,15 @@ def _describe(record: Record, queue: str, time: StoreTime) -> DeadLetter | None:
         record.offset,
         fields.get(DEAD_ERROR, ""),
     )
+
+
+def _origin(letter: DeadLetter, cursor: Cursor) -> Origin | None:
+    """Return None if the letter's index may be that of a deleted queue, or of another handler's queue."""
+    log = cursor.log
+    defined_ms = int(log.storage.time.to_unix(log.defined_at) * 1000)
+    if handler_filter(log.name) or round(letter.timestamp.timestamp() * 1000) < defined_ms:
+        return None
+    return Origin(letter.index, cursor.generation)
 
 
 async def _dead_log(logs: Logs, queue: str) -> Log | None:
@@ -161,7 +172,8 @@ class DeadLetterRetry:
         unread = Unread(self._cursors[name].ack_floor + 1, name)
         self._unread = min(unread, self._unread or unread)
         stamped, _ = read_dead_letter(record.message)
-        return retry_copy(stamped.with_(topic_name=letter.message.topic_name), name, 0)
+        origin = _origin(letter, self._cursors[name])
+        return retry_copy(stamped.with_(topic_name=letter.message.topic_name), name, 0, origin)
 
     async def _move_page(self, page: list[Record]) -> None:
         """Move the records that fit. Room is checked first, because a cluster refuses an append too late."""

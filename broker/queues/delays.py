@@ -2,7 +2,7 @@
 
 A job waits in one of the logs `$queue/@delay/N`, where N is a power of two. It leaves after N seconds, for
 its queue or for the log that fits the rest of its delay. Each log is thus in order of time, and only its
-first record needs attention. Waiting jobs take no memory, and no time at start-up.
+first record needs attention. `waiting_jobs.py` knows which queues the jobs are waiting for.
 
 The broker reads these logs as the group `@delay`, so in a cluster any node can continue the work.
 """
@@ -19,9 +19,10 @@ from broker.errors import BrokerError, StoreUnavailable
 from broker.queues.consumer import Assignment, ConsumerContext, Member
 from broker.queues.feed import Feed
 from broker.queues.membership import Membership
-from broker.queues.messages import read_delayed
+from broker.queues.messages import delayed, read_delayed
 from broker.queues.names import DELAYS, ReadOptions, Target, delay_log_name
 from broker.queues.storage import Log
+from broker.queues.waiting_jobs import WaitingJobs
 from broker.runtime.futures import cancel_and_wait
 from broker.runtime.timing import sleep
 
@@ -42,9 +43,10 @@ class DelayFeed(Feed):
 
 
 class Delays:
-    def __init__(self, context: ConsumerContext, membership: Membership) -> None:
+    def __init__(self, context: ConsumerContext, membership: Membership, waiting_jobs: WaitingJobs) -> None:
         self._context = context
         self._membership = membership
+        self._waiting_jobs = waiting_jobs
         self._movers: dict[str, asyncio.Task[None]] = {}  # by log name
         self._swept = asyncio.Event()
         self._is_trimming = False
@@ -71,6 +73,7 @@ class Delays:
                 if unread is not None and unread.offset > log.oldest:
                     with suppress(StoreUnavailable):
                         await log.trim(unread.offset)
+            await self._waiting_jobs.update()
         finally:
             self._is_trimming = False
 
@@ -100,19 +103,28 @@ class Delays:
             leaves_at = min(due, assignment.record.timestamp_ms / 1000 + seconds)
             if not await self._wait(assignment, leaves_at):
                 continue
+            index = self._waiting_jobs.index(assignment.consumer.log)
+            log_names = index.without_deleted(assignment.record.offset, log_names)
+            if not log_names:
+                assignment.consumer.ack(assignment)
+                continue
             core.journal.check_writable()
             remaining = due - core.store_time.now()
             if remaining > 0:
-                message = assignment.record.message
+                message = delayed(message, due, log_names)
                 log_names = [delay_log_name(remaining)]
             assignment.consumer.move(assignment, log_names, message)
         await sleep(0)
 
     async def _wait(self, assignment: Assignment, until: float) -> bool:
-        """Return True at store time *until*, or False if the record has to be taken again."""
+        """Return True when the record may leave, by store time *until*. Return False if it was given back."""
         core = self._context.core
         give_up_at = core.clock() + HOLD_SECONDS
-        while core.store_time.now() < until and assignment.is_current:
+        index = self._waiting_jobs.index(assignment.consumer.log)
+        while assignment.is_current:
+            await index.catch_up()  # a later record may delete this one
+            if core.store_time.now() >= until or assignment.record.offset <= index.clear_until:
+                break
             if core.clock() >= give_up_at:
                 assignment.consumer.release(assignment)
             else:

@@ -13,7 +13,10 @@ from broker.queues.storage.handler_cursor import HandlerCursor
 
 @dataclass(frozen=True, slots=True)
 class QueueDescription:
-    """A queue or stream. It holds the indexes from *oldest* to *newest*, with a total size of *bytes*."""
+    """A queue or stream. It holds the indexes from *oldest* to *newest*, with a total size of *bytes*.
+
+    *waiting* counts a queue's delayed jobs and retries, which get an index when they are due.
+    """
 
     name: str
     epoch: str
@@ -21,6 +24,7 @@ class QueueDescription:
     newest: int
     oldest: int
     bytes: int
+    waiting: int = 0
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -78,10 +82,10 @@ class ClientDescription:
         }
 
 
-def describe_log(log: Log) -> QueueDescription:
+def describe_log(log: Log, waiting: int = 0) -> QueueDescription:
     name = log.name.removeprefix(QUEUE)
     defined_at = _moment(log.storage.time.to_unix(log.defined_at))
-    return QueueDescription(name, log.epoch, defined_at, log.newest, log.oldest, log.size)
+    return QueueDescription(name, log.epoch, defined_at, log.newest, log.oldest, log.size, waiting)
 
 
 def describe_client(client: QueueClient, logs: Logs) -> ClientDescription:

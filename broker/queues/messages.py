@@ -13,6 +13,7 @@ from broker.packet.wire import varint_bytes
 from broker.queues.names import DELAY_PROPERTY, INTEGER, QUEUE, dead_log_name
 from broker.queues.storage import Log, Record
 from broker.queues.storage.copies import without_expiry
+from broker.queues.storage.generations import Origin
 from broker.runtime.store_time import StoreTime
 
 MAX_PRESET_BYTES = 4096  # presetting copies the payload, which only an MQTT 5 subscriber needs
@@ -212,11 +213,14 @@ def moved_dead_letter(record: Record, time: StoreTime) -> Message:
 class Retry(NamedTuple):
     consumer: str
     deliveries: int  # of the records that this one replaces
+    origin: Origin | None  # unknown up to version 0.5.0
 
 
-def retry_copy(message: Message, consumer: str, deliveries: int) -> Message:
+def retry_copy(message: Message, consumer: str, deliveries: int, origin: Origin | None = None) -> Message:
     """Return a copy that every reader of its queue skips, except *consumer*."""
     copy = without_pairs(message, RETRY)
+    if origin is not None:  # under the same name, so that a node of 0.5.0 hides it from subscribers too
+        _add_pairs(copy, [(RETRY, f"{origin.offset} {origin.generation}")])
     _add_pairs(copy, [(RETRY, f"{deliveries} {consumer}")])
     return copy
 
@@ -226,7 +230,14 @@ def read_retry(message: Message) -> Retry | None:
     if not pairs or pairs[-1][0] != RETRY:
         return None
     deliveries, _, consumer = pairs[-1][1].partition(" ")
-    return Retry(consumer, int(deliveries)) if INTEGER.fullmatch(deliveries) else None
+    return Retry(consumer, int(deliveries), _read_origin(pairs)) if INTEGER.fullmatch(deliveries) else None
+
+
+def _read_origin(pairs: Pairs) -> Origin | None:
+    if len(pairs) < 2 or pairs[-2][0] != RETRY:
+        return None
+    offset, _, generation = pairs[-2][1].partition(" ")
+    return Origin(int(offset), generation) if INTEGER.fullmatch(offset) else None
 
 
 def delayed(message: Message, due: float, log_names: Sequence[str]) -> Message:

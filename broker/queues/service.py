@@ -26,6 +26,7 @@ from broker.queues.status import StatusTopics
 from broker.queues.storage import Log, Logs
 from broker.queues.storage.deleted_streams import DeletedStreams
 from broker.queues.storage.storage import LogStorage
+from broker.queues.waiting_jobs import WaitingJobs
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.extension import replaceable
 from broker.runtime.threads import await_in_loop, running_loop
@@ -63,6 +64,7 @@ class QueueService(Service):
         warnings = LogLimiter(logger, core.clock)
         context = self._context = ConsumerContext(core, self.logs, warnings, attempts=self.make_attempts())
         self.logs.clients.on_unread_deleted = self._report_unread
+        self.waiting_jobs = WaitingJobs(self.logs)
         self._delays: Delays | None = None
         self.membership = self.make_membership(context)
         self.handler_counts = context.handler_counts
@@ -88,6 +90,7 @@ class QueueService(Service):
         storage = LogStorage(core.journal, core.budget, core.store_time, core.shortage)
         logs = Logs(storage, core.config.queues.cursor_interval, core.config.queues.maximum_clients)
         logs.deleted_streams = DeletedStreams(core.notes)
+        logs.clients.notes = core.notes
         core.shortage.history = logs.history
         return logs
 
@@ -179,7 +182,7 @@ class QueueService(Service):
         if self._delays is None and self.logs.under(DELAYS):
             from broker.queues.delays import Delays
 
-            self._delays = Delays(self._context, self.membership)
+            self._delays = Delays(self._context, self.membership, self.waiting_jobs)
         if self._delays is not None and self.loop is not None:
             yield from self._delays.sweep()
         if now >= self._due["dropped"]:

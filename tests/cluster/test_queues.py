@@ -570,6 +570,45 @@ def test_delays_limits_and_dead_letters_across_nodes(cluster):
     assert a.run(a.broker.queues.describe("q")).oldest <= offsets([job])[0]
 
 
+def test_waiting_jobs_are_counted_and_deleted_on_any_node(cluster):
+    def waiting(node):
+        return {each.name: each.waiting for each in node.run(node.broker.queues.list())}
+
+    a, b = cluster.node(), cluster.node()
+    for queues in ("q", "q", ["q", "r"]):
+        a.run(a.broker.queues.publish("p", queues, "later", delay=6000))
+    assert waiting(a) == waiting(b) == {"q": 3, "r": 1}
+    assert b.run(b.broker.queues.delete("q"))
+    a.stop()
+    later = cluster.node()
+    wait_until(lambda: waiting(b) == waiting(later) == {"r": 1})
+
+
+def test_replay_on_another_node_gives_each_job_once(cluster):
+    async def read(node, answers, **options):
+        queues = node.broker.queues
+        seen = b""
+        async with queues.subscribe("w", "q", group="g", in_flight=1, **options) as session:
+            for answer in answers.split():
+                (job,) = await take(session, 1)
+                seen += job.message.payload
+                if answer == "retry":
+                    await job.retry(delay=0.01)
+                elif answer == "dead":
+                    await job.reject(requeue=False)
+                    while not await queues.retry_dead_letters("q"):
+                        await asyncio.sleep(0.01)
+                else:
+                    await job.ack()
+        return seen
+
+    a, b = cluster.node(), cluster.node()
+    a.run(fill(a.broker, "q", 2))
+    assert a.run(read(a, "ack retry dead ack")) == b"1222"
+    a.run(a.broker.queues.publish("p", "q", "3"))
+    assert b.run(read(b, "ack ack retry dead ack", seek="oldest")) == b"12333"
+
+
 def test_hung_worker_gives_its_job_to_another_node(cluster):
     cluster.settings["queues.ack_wait"] = 0.3
     a, b = cluster.node(), cluster.node()

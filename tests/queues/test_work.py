@@ -1,6 +1,5 @@
 """Groups as work queues: keeping their place and their jobs, sharing, hung workers, poison jobs, delays."""
 
-import asyncio
 from datetime import timedelta
 
 import pytest
@@ -8,42 +7,12 @@ import pytest
 from broker import MqttError, QuotaExceeded
 from broker.packet.packets import Puback, Publish
 from tests.queues.helpers import connect, fill, is_idle, offsets, pairs, settings, take, user_properties
+from tests.queues.workers import GROUP, next_job, pending, worker
 from tests.support.durable import Machine
-from tests.support.peer import WAIT, run_async
-from tests.support.wire import turns
+from tests.support.peer import run_async
 
-GROUP = "$share/g/$queue/q"
 DAYS = {"clean_start": False, "properties": {"session_expiry_interval": 6 * 86400}}
 DAY = 86400
-
-
-async def worker(machine, name, topic_filter=GROUP, connect_fields=None, **options):
-    client = await connect(machine.broker, name, **connect_fields or {})
-    assert (await client.read(topic_filter, **options)).reason_codes == [1]
-    return client
-
-
-async def pending(client):
-    """Return the messages that arrive until the broker has nothing more to send."""
-    packets = []
-    count = -1
-    while count < len(packets):
-        count = len(packets)
-        await turns()
-        client.send(Publish("$queue/barrier", b"", 1, packet_id=9))  # waits for the store, as reads do
-        while isinstance(packet := await client.recv(), Publish):
-            packets.append(packet)
-    return packets
-
-
-async def next_job(machine, client):
-    """Sweep until a message arrives, without letting time pass."""
-    arrival = asyncio.ensure_future(client.expect(Publish))
-    async with asyncio.timeout(WAIT):
-        while not arrival.done():
-            await machine.broker.sweep()
-            await asyncio.wait([arrival], timeout=0.002)
-    return arrival.result()
 
 
 async def finish(client, count):

@@ -113,6 +113,7 @@ class SharedClients(QueueClients):
         if isinstance(cursor, HandlerCursor):
             cursor.lanes = stored.lanes
         cursor.acked = stored.acked
+        cursor.generation = stored.generation
         cursor.outstanding = stored.deliveries()
         return cursor
 

@@ -25,7 +25,6 @@ class OpenCursor(Cursor):
         self, client_name: str, log: Log, node_id: str, save: Callable[[float | None], None]
     ) -> None:
         super().__init__(0, client_name, log, 1, lambda cursor: save(None))
-        self.generation = ""
         self.consumer: BaseConsumer | None = None
         self.reservations: dict[Feed, float] = {}  # the feeds that are about to join, with their deadlines
         self.dead_letters: dict[int, asyncio.Future[None]] = {}  # the copies being stored, by offset

@@ -26,6 +26,7 @@ from broker.queues.names import GROUP, OLDEST, ReadOptions, Target
 from broker.queues.policy import QueuePolicy
 from broker.queues.session_feed import SessionFeed
 from broker.queues.storage import Cursor, Log, QueueClient
+from broker.queues.storage.generations import new_generation
 from broker.queues.storage.registry import LOGS_PER_STEP
 from broker.runtime.timing import sleep
 
@@ -289,7 +290,8 @@ def _place_cursor(record: ClientRecord, log: Log, options: ReadOptions) -> Curso
     if known is not None and known.epoch == log.epoch and options.seek is None:
         return known
     start = max(1, start_offset(log, options.seek or options.start or OLDEST))
-    record.cursors[log.name] = CursorRecord(log.epoch, start - 1, start, turns=known.turns if known else [])
+    turns = known.turns if known else []
+    record.cursors[log.name] = CursorRecord(log.epoch, start - 1, start, new_generation(start), turns)
     return record.cursors[log.name]
 
 

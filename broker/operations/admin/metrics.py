@@ -164,6 +164,14 @@ def render(
     return "".join(families)
 
 
+def render_waiting_jobs(counts: Mapping[str, int]) -> str:
+    """*counts* are keyed by queue name."""
+    largest = {
+        name: counts[name] for name in heapq.nlargest(MAX_QUEUE_SERIES, counts, key=counts.__getitem__)
+    }
+    return _labelled("queue_waiting_messages", "Delayed jobs and retries that are not due.", "queue", largest)
+
+
 def render_backlogs(largest: Sequence[Session]) -> str:
     """Return the metrics of the sessions with the largest backlogs, which come first in *largest*."""
     # If two shortened client IDs are equal, the larger backlog is shown.

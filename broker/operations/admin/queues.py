@@ -25,7 +25,7 @@ from broker.queues.service import QueueService
 from broker.queues.storage import Cursor, Logs, QueueClient
 from broker.runtime.timing import sleep
 
-QUEUE_SCHEMA = record(**LOG_FIELDS, consumers=INTEGER, lag=INTEGER, dead_letters=INTEGER)
+QUEUE_SCHEMA = record(**LOG_FIELDS, consumers=INTEGER, lag=INTEGER, waiting=INTEGER, dead_letters=INTEGER)
 HANDLER = record(
     name=STRING,
     filter=STRING,
@@ -37,7 +37,12 @@ HANDLER = record(
     microseconds=INTEGER,
 )
 CURSOR = record(
-    name=STRING, acked_index=INTEGER, outstanding_index=array(INTEGER), ack_floor=INTEGER, lag=INTEGER
+    name=STRING,
+    acked_index=INTEGER,
+    outstanding_index=array(INTEGER),
+    ack_floor=INTEGER,
+    lag=INTEGER,
+    waiting=INTEGER,
 )
 CLIENT = record(
     name=STRING,
@@ -72,7 +77,10 @@ class QueueRoutes(LogRoutes):
 
     @route("GET", f"{API}/queues", page_of(QUEUE_SCHEMA), SEARCH, ORDER, *PAGING, scope="shared")
     async def list_queues(self, search: str, order: str, limit: int, cursor: str) -> Json:
-        """List the queues. `lag` is the backlog of the slowest consumer."""
+        """List the queues. `lag` is the backlog of the slowest consumer.
+
+        `waiting` counts the delayed jobs and retries that are not due yet.
+        """
         page = await self._page(search, order, limit, cursor)
         return page | {"items": self._with_lags(page["items"])}
 
@@ -83,7 +91,7 @@ class QueueRoutes(LogRoutes):
 
     @route("DELETE", API + "/queues/{name}", scope="shared")
     async def delete_queue(self, name: str) -> None:
-        """Delete a queue with its messages and cursors. Delayed messages that are not due yet stay."""
+        """Delete a queue with its messages, waiting jobs and cursors."""
         await self._delete(name)
 
     @route("DELETE", API + "/queue-messages/{name}", TRIM_SCHEMA, *TRIM_FIELDS, scope="shared")
@@ -142,6 +150,7 @@ class QueueRoutes(LogRoutes):
         return [
             queue
             | {"consumers": len(own), "lag": max(own, default=0), "dead_letters": self._count_dead(queue)}
+            | {"waiting": self._service.waiting_jobs.count(QUEUE + queue["name"])}
             for queue, own in pairs
         ]
 
@@ -206,4 +215,5 @@ class QueueRoutes(LogRoutes):
         result = describe_client(client, self._logs).to_json()
         for position in result["subscribed_to"]:
             position["lag"] = cursor_lag(client.cursors[QUEUE + position["name"]])
+            position["waiting"] = self._service.waiting_jobs.count_for(QUEUE + position["name"], client.name)
         return result

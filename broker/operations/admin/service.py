@@ -116,9 +116,7 @@ class AdminService(Service):
         operations = next(each for each in core.services if isinstance(each, Operations))
         capacity = CapacityRoutes(core, mqtt_server)
         self._access_files = None if core.cluster is None else AccessFileCheck(core.cluster, core)
-        self._status = StatusRoutes(
-            core, self._broker, mqtt_server, queues.logs, capacity, self._access_files
-        )
+        self._status = StatusRoutes(core, self._broker, mqtt_server, queues, capacity, self._access_files)
         self._routes = RouteTable(
             [
                 self._status,

@@ -31,7 +31,8 @@ from broker.operations.admin.queues import lags_by_queue
 from broker.operations.admin.routing import API, Json, route
 from broker.operations.node_requests import known_nodes
 from broker.operations.sys_topics import current_values
-from broker.queues.storage import Logs
+from broker.queues.names import QUEUE
+from broker.queues.service import QueueService
 from broker.stats import SYS_PREFIX
 from broker.transport.http11 import HttpError
 from broker.web.http import Response
@@ -68,7 +69,7 @@ class StatusRoutes:
         core: Core,
         broker: Controls,
         mqtt_server: MqttServer,
-        logs: Logs,
+        queues: QueueService,
         capacity: CapacityRoutes,
         access_files: AccessFileCheck | None,
     ) -> None:
@@ -76,7 +77,7 @@ class StatusRoutes:
         self._cluster = core.cluster
         self._broker = broker
         self._mqtt_server = mqtt_server
-        self._logs = logs
+        self._queues = queues
         self._capacity = capacity
         self._access_files = access_files
         self._listeners = next(each for each in core.services if isinstance(each, Listeners))
@@ -124,8 +125,10 @@ class StatusRoutes:
     @route("GET", "/metrics", STRING)
     async def get_metrics(self) -> Response:
         """Return the statistics in the Prometheus text format."""
-        lags = await lags_by_queue(self._logs)
+        lags = await lags_by_queue(self._queues.logs)
         text = metrics.render(self._values(), self._drop_causes, lags, self._core.budget.maximum)
+        waiting = self._queues.waiting_jobs.totals()
+        text += metrics.render_waiting_jobs({name.removeprefix(QUEUE): waiting[name] for name in waiting})
         text += metrics.render_backlogs(self._mqtt_server.backlogs.largest())
         if self._cluster is not None:
             text += metrics.render_nodes(self._cluster.name, self._cluster.state, self._nodes())

@@ -49,6 +49,7 @@ class LogRoutes:
     async def _refresh(self) -> None:
         self._service.check_usable(needs_queues=self._prefix == QUEUE)
         await self._logs.refresh()
+        await self._service.waiting_jobs.update()
 
     async def _page(self, search: str, order: str, limit: int, cursor: str) -> Json:
         await self._refresh()

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from broker.errors import QuotaExceeded, SessionActive
 from broker.queues.handlers.names import handler_filter
 from broker.queues.storage.cursor import Cursor, validate_start
+from broker.queues.storage.generations import new_generation
 from broker.queues.storage.handler_cursor import HandlerCursor
 from broker.queues.storage.lease import Leases
 from broker.queues.storage.log import Log
@@ -17,10 +18,12 @@ from broker.queues.storage.policy import Unread
 from broker.queues.storage.storage import LogStorage
 from broker.runtime.extension import replaceable
 from broker.store.base import Row, RowEncoder, Table
+from broker.store.notes import NoteStore
 
 CLIENT_OVERHEAD_BYTES = 400  # the Python objects of a client
 CURSOR_OVERHEAD_BYTES = 400
 GROUP_PREFIX = "$share/"  # of the name of a group
+GENERATION_NOTES = "$cursors/"
 
 
 @dataclass(eq=False, slots=True)
@@ -46,6 +49,10 @@ def _cursor_row(cursor: Cursor) -> Row:
     return cursor.to_row()
 
 
+def _generation_key(client_name: str, log_name: str) -> str:
+    return f"{GENERATION_NOTES}{log_name} {client_name}"
+
+
 class QueueClients:
     """All clients by name. Cursor movements are written every *cursor_interval* seconds, the rest at once."""
 
@@ -60,6 +67,7 @@ class QueueClients:
         self._trimmable: set[str] = set()  # logs whose cursors have changed since `trim_finished`
         self._moved: set[Cursor] = set()
         self._flush_timer: asyncio.TimerHandle | None = None
+        self.notes: NoteStore | None = None  # for the cursors' generations; a cluster keeps them in NATS
         leases.on_release = self.flush
         # Takes a log, the number of its deleted records that a client had not acknowledged, and that client.
         self.on_unread_deleted: Callable[[Log, int, str], None] = lambda log, count, client_name: None
@@ -156,7 +164,10 @@ class QueueClients:
         start = log.oldest if start is None or cursor is not None else validate_start(log, start)
         self._check_memory(CURSOR_OVERHEAD_BYTES)
         cursor = self._add_cursor(self._journal.new_id(), client, log, start)
+        if start <= log.newest:  # a deleted cursor of this client may have left retries
+            cursor.generation = new_generation(start)
         self._save(Table.CURSOR, _cursor_row, cursor)
+        self._save_generation(cursor)
         return cursor
 
     def delete_cursor(self, client: QueueClient, log_name: str) -> bool:
@@ -171,7 +182,7 @@ class QueueClients:
             del self._cursors[log_name]
             self._trimmable.discard(log_name)
         self._storage.budget.release(CURSOR_OVERHEAD_BYTES)
-        self._delete(Table.CURSOR, cursor.row_id)
+        self._delete_cursor_row(cursor.row_id, client.name, log_name)
         return True
 
     @replaceable
@@ -264,8 +275,20 @@ class QueueClients:
             client = self._clients.get(cursor.client_name)
             if client is not None and client.cursors.get(cursor.log.name) is cursor:
                 self._journal.put(Table.CURSOR, cursor.row_id, _cursor_row, cursor)
+                self._save_generation(cursor)
                 if cursor.log.is_unwritten:  # its row must not end before the cursor
                     cursor.log.save()
+
+    def _save_generation(self, cursor: Cursor) -> None:
+        if cursor.generation and self.notes is not None and self._storage.is_durable:
+            key = _generation_key(cursor.client_name, cursor.log.name)
+            if self.notes.get(key) != cursor.generation.encode():
+                self.notes.put(key, cursor.generation.encode())
+
+    def _delete_cursor_row(self, row_id: int, client_name: str, log_name: str) -> None:
+        self._delete(Table.CURSOR, row_id)
+        if self.notes is not None:
+            self.notes.delete(_generation_key(client_name, log_name))
 
     def _on_cursor_moved(self, cursor: Cursor) -> None:
         self._trimmable.add(cursor.log.name)
@@ -297,8 +320,13 @@ class QueueClients:
             client = self._clients.get(client_name)
             log = logs.get(log_name)
             if client is None or log is None:
-                self._delete(Table.CURSOR, row_id)
-            elif epoch != log.epoch or acked > log.newest:
-                self._save(Table.CURSOR, _cursor_row, self._add_cursor(row_id, client, log, log.oldest))
+                self._delete_cursor_row(row_id, client_name, log_name)
+                continue
+            if epoch != log.epoch or acked > log.newest:
+                cursor = self._add_cursor(row_id, client, log, log.oldest)
+                self._save(Table.CURSOR, _cursor_row, cursor)
             else:
-                self._add_cursor(row_id, client, log, acked + 1).restore(json.loads(outstanding))
+                cursor = self._add_cursor(row_id, client, log, acked + 1)
+                cursor.restore(json.loads(outstanding))
+            if self.notes is not None:
+                cursor.generation = (self.notes.get(_generation_key(client_name, log_name)) or b"").decode()

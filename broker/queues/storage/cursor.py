@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from broker.errors import LeaseLost
+from broker.queues.storage.generations import new_generation
 from broker.queues.storage.lease import Lease
 from broker.queues.storage.log import Log
 from broker.queues.storage.policy import Unread
@@ -33,6 +34,7 @@ class Cursor:
         self.acked = start - 1
         self.outstanding: dict[int, int] = {}  # in offset order
         self.next_offset = start  # the first offset that was never delivered
+        self.generation = ""  # see generations.py
         self._on_change = on_change
 
     @property
@@ -112,6 +114,7 @@ class Cursor:
         self.next_offset = validate_start(self.log, offset)
         self.acked = self.next_offset - 1
         self.outstanding.clear()
+        self.generation = new_generation(self.next_offset)
         self._on_change(self)
 
     def discard_dropped(self) -> None:

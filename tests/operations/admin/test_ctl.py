@@ -4,6 +4,7 @@ import subprocess
 import sys
 import threading
 from contextlib import closing, suppress
+from urllib.request import urlopen
 
 import pytest
 import trustme
@@ -12,7 +13,6 @@ from broker import Config, ConfigError, Http
 from broker.cli.main import main
 from broker.operations.admin.remote import RemoteBroker
 from tests.operations.admin.support import TOKEN
-from tests.support.waiting import wait_until
 from tests.system.end_to_end.process import daemon
 
 
@@ -40,7 +40,7 @@ def test_actions(site, ctl):
     assert ctl(port, "retained", "t/7").splitlines()[1:] == [r"t/7    0    7     \x1b[2J\nü"]
     assert len(json.loads(ctl(port, "retained", "--json"))) == 600
     assert len(json.loads(ctl(port, "--json", "retained", "--limit", 3))) == 3
-    assert ctl(port, "queues", "jobs").split()[-2:] == ["1", "1"]
+    assert ctl(port, "queues", "jobs").split()[-3:] == ["1", "1", "0"]
     explanation = ctl(port, "explain", "--client", "a", "--topic", "y")
     assert "does not receive" in explanation and "Fix: Subscribe to 'y'" in explanation
     assert ctl(port, "disconnect", "b/1") == "disconnected b/1\n"
@@ -74,12 +74,16 @@ def test_list_trim_and_delete(start, ctl, kind, prefix):
     assert "is a queue" in ctl(port, "delete", "stream", "$queue/other", status=1)
 
 
-def test_deleting_a_queue_mentions_the_delayed_messages_that_stay(site, ctl):
+def test_waiting_jobs_are_listed_and_deleted_with_their_queue(site, ctl):
     port = site.http_port
-    site.publish_all(["$queue/emails"], qos=1)
     site.publish_all(["$queue/emails"] * 2, qos=1, properties={"user_property": [("queue-delay", "600")]})
-    wait_until(lambda: "@delay" in ctl(port, "consumers"))
-    assert "Delayed messages are not deleted (2 for" in ctl(port, "delete", "queue", "emails")
+    heading, row = (line.split() for line in ctl(port, "queues").splitlines())
+    assert (heading[-1], row[0], row[-1]) == ("WAITING", "emails", "2")
+    with urlopen(f"http://127.0.0.1:{port}/metrics") as metrics:
+        assert b'pybroker_queue_waiting_messages{queue="emails"} 2\n' in metrics.read()
+    assert "2 waiting jobs will still run" in ctl(port, "trim", "queue", "emails", "--keep", 0)
+    assert "and its 2 waiting jobs" in ctl(port, "delete", "queue", "emails")
+    assert "emails" not in ctl(port, "queues")
 
 
 def test_https_with_a_token_and_a_renewed_certificate(start, ctl, tmp_path, capsys):

@@ -164,7 +164,7 @@ def test_trim_and_delete(start, browser, tmp_path, kind, prefix, width):
     assert page.evaluate("document.documentElement.scrollWidth") <= width
     page.get_by_role("button", name=f"Delete {kind}").click()
     expect(names).to_have_text(["plant/a"])
-    assert ("Delayed messages" in questions[-1]) == (kind == "queue")
+    assert ("waiting jobs" in questions[-1]) == (kind == "queue")
     page.close()
 
 

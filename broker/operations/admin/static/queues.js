@@ -30,7 +30,7 @@ function logTable(kind, title, emptyText, moreColumns) {
     columns: [
       [title, link],
       ["Messages", log => count(log.messages), "number"],
-      ["Size", log => bytes(log.bytes), "number"],
+      ["Size", log => bytes(log.bytes), kind === "queue" ? "number optional" : "number"],
       ["Newest index", log => count(log.indexes.newest), "number optional"],
       ...moreColumns,
     ],
@@ -43,6 +43,7 @@ function logTable(kind, title, emptyText, moreColumns) {
 const queues = logTable("queue", "Queue", "There are no queues. Publish to $queue/NAME to create one.", [
   ["Consumers", queue => count(queue.consumers), "number optional"],
   ["Lag", queue => (queue.consumers ? lag(queue) : null), "number"],
+  ["Waiting", queue => (queue.waiting ? count(queue.waiting) : null), "number"],
   ["Dead", deadLetters, "number"],
 ]);
 const streams = logTable("stream", "Topic", "There are no streams. Subscribe to $stream/TOPIC to create one.", []);
@@ -106,13 +107,15 @@ onSubmit(trimForm, async ({ keep }) => {
   const { kind, path } = selected;
   if (!confirm(`Delete all but the newest ${Number(keep)} messages, whether or not they have been read?`)) return;
   const { deleted } = await call("DELETE", `${kind}-messages/${path}?keep=${Number(keep)}`);
-  showFacts(await get(`${kind}s/${path}`));
-  return `Deleted ${count(deleted)} messages.`;
+  const log = await get(`${kind}s/${path}`);
+  showFacts(log);
+  const rest = log.waiting ? ` ${count(log.waiting)} waiting jobs will still run.` : "";
+  return `Deleted ${count(deleted)} messages.${rest}`;
 });
 onSubmit(deleteForm, async () => {
   const { kind, path } = selected;
-  const exception = kind === "queue" ? " Delayed messages that are not due yet stay, and will create it again." : "";
-  if (!confirm(`Delete this ${kind} with its messages?${exception}`)) return;
+  const contents = kind === "queue" ? "messages and waiting jobs" : "messages";
+  if (!confirm(`Delete this ${kind} with its ${contents}?`)) return;
   await call("DELETE", `${kind}s/${path}`);
   dialog.close();
   await refresh();
