@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import chain
 from typing import Any
+from unittest import mock
 
 from broker import (
     Broker,
@@ -319,6 +320,9 @@ class Conversation:
         self.sides = sides
         self.versions: dict[int, Version] = {}
 
+    # The end of a time slice lets output leave and frees its memory, at a point that depends on the load.
+    @mock.patch("broker.mqtt.input.TIME_SLICE_SECONDS", 3600.0)
+    @mock.patch("broker.core.slices.SLICE_SECONDS", 3600.0)
     async def step(self, event: dict[str, Any]) -> None:
         number = event["who"]
         if event["do"] == "connect":
@@ -330,7 +334,6 @@ class Conversation:
         elif number in self.versions:
             getattr(self, event["do"])(number, event)
         before: object = None
-        # Turns end by the clock: on a busy machine there are more of them, also such as change no figure.
         while before != (now := [side.progress() for side in self.sides]) or any(
             side.gives_way() for side in self.sides
         ):
