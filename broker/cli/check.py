@@ -4,6 +4,7 @@ Prints who may connect to each listener, what they may do, the store and every
 changed setting, and warns about unsafe ones. It loads hooks, passwords and
 certificates and checks addresses and paths, so run it as the broker's user.
 It looks at the tables of forwards, but writes nothing and calls no webhook.
+It reads the version of each NATS server of a cluster with replicas.
 It is safe to run beside a running broker.
 
 examples:
@@ -62,6 +63,10 @@ def run(args: argparse.Namespace) -> int:
     problems = [each.text for each in certificates.problems()[:1]]
     if config.forwards:
         problems += _check_forwards(broker)
+    if config.cluster.enabled and config.cluster.replicas > 1:
+        from broker.cluster.server_versions import inspect_servers
+
+        problems += inspect_servers(config.cluster)
     if config.http.listen:
         print(describe_http(config.http.listen, config))
     print(describe_store(config))

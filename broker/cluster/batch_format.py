@@ -22,6 +22,7 @@ from broker.cluster.errors import ClusterError
 
 PLAIN = b"\x01"
 INDEXED = b"\x02"
+EMPTY_BATCH = PLAIN  # its sequence proves where the log ends, which no read can
 INDEX_HEADER = Struct(">IIII")  # the counts of entries, of entries to retain and of choices; bytes of text
 MIN_INDEXED_ENTRIES = 4
 

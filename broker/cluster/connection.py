@@ -61,6 +61,7 @@ STORE_FAILED = 10077
 STREAM_FULL = -1  # replaces that code for a stream at its `max_bytes`
 
 Receiver = Callable[[Msg], Awaitable[None]]
+Objection = Callable[[dict[str, Any]], str | None]  # returns why an answer cannot be used
 
 
 class Stored(NamedTuple):
@@ -379,17 +380,21 @@ class NatsConnection:
         expected: Container[int] = (),
         headers: dict[str, str] | None = None,
         is_bulk: bool = False,
+        objection: Objection | None = None,
     ) -> dict[str, Any]:
         """Repeat a JetStream request until it succeeds or fails with an *expected* code. Raise Fenced.
 
         The answer to any attempt counts, so a node or a server that is short of CPU still makes progress.
+        An answer that meets an *objection* counts as a failure.
         """
         inbox = self._new_inbox(is_bulk)
         self._late_replies[inbox] = b""
         self._unconfirmed_bytes += len(data)
         try:
             with self.watch_retries() as note_failure:
-                return await self._repeat(note_failure, subject, data, expected, headers, is_bulk, inbox)
+                return await self._repeat(
+                    note_failure, subject, data, expected, headers, is_bulk, inbox, objection
+                )
         finally:
             del self._late_replies[inbox]
             self._unconfirmed_bytes -= len(data)
@@ -403,6 +408,7 @@ class NatsConnection:
         headers: dict[str, str] | None,
         is_bulk: bool,
         inbox: str,
+        objection: Objection | None,
     ) -> dict[str, Any]:
         node_id = self.lease.node_id
         timeout = 1.0
@@ -425,6 +431,8 @@ class NatsConnection:
             else:
                 self._late_replies[inbox] = b""
                 answer: dict[str, Any] = json.loads(reply)
+                if objection is not None and (reason := objection(answer)):
+                    answer = {"error": {"description": reason}}
                 if _is_stream_full(answer.get("error", {})):
                     answer["error"]["err_code"] = STREAM_FULL
                 if "error" not in answer or answer["error"].get("err_code") in expected:

@@ -40,8 +40,27 @@ class Copies:
 def _is_behind(follower: dict[str, Any]) -> bool:
     if follower.get("offline"):
         return True
-    is_heard = 0 < follower.get("active", 0) < SILENT_NANOSECONDS
-    return not follower["current"] and (not is_heard or follower.get("lag", 0) > MAX_LAG)
+    return not follower["current"] and (not _is_heard(follower) or follower.get("lag", 0) > MAX_LAG)
+
+
+def _is_heard(follower: dict[str, Any]) -> bool:
+    silence = follower.get("active", 0)  # 0 means either never or just now
+    return bool(silence < SILENT_NANOSECONDS if silence else follower["current"])
+
+
+def is_from_leader(group: dict[str, Any]) -> bool:
+    """Return True if a description with this `cluster` part comes from the stream's present leader.
+
+    A server that misses its leader describes its own copy, however old. A leader that is cut off answers
+    for up to 20 s, although the others may elect a new one after 4 s.
+    """
+    followers = group.get("replicas") or []
+    if not followers:
+        return True
+    names = {each["name"] for each in followers}
+    if not group.get("leader") or group["leader"] in names:  # only a leader leaves the leader out
+        return False
+    return 2 * sum(map(_is_heard, followers)) >= len(followers)
 
 
 def describe_missing(streams: Iterable[Copies]) -> dict[str, str]:

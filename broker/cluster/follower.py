@@ -91,7 +91,7 @@ class Follower:
     async def _ask(self) -> None:
         while (question := self._next_question) is not None:
             self._next_question = None
-            self.bounds = await self._stream.wait_for_bounds(self.sequence)
+            self.bounds = await self._stream.wait_for_bounds(max(self.sequence, self.newest))
             self.notify_at(self.bounds.last, question)
         self._is_asking = False
 
@@ -124,22 +124,16 @@ class Follower:
     async def _read_gap(self, end: int) -> None:
         if self.sequence:  # the initial load is not a gap
             self.gaps += 1
-        await self._read_until(end)
-        if self.sequence < end:
-            await self._stream.wait_for_bounds(end)  # late records must not be mistaken for holes
-            await self._read_until(end)
-            self.sequence = end
-        if self._replaces_records:
-            self._complete_from = (await self._stream.bounds()).last
-            self.newest = max(self.newest, self._complete_from)
-        self._discard_applied()
-
-    async def _read_until(self, end: int) -> None:
-        async for stored in self._stream.read(self._stream.subjects, self.sequence + 1, end):
+        async for stored in self._stream.read_known(self._stream.subjects, self.sequence + 1, end):
             await self._apply(stored)
             self.sequence = stored.sequence
             if not self._replaces_records:
                 self._release_waiters()
+        self.sequence = max(self.sequence, end)
+        if self._replaces_records:
+            self._complete_from = (await self._stream.bounds()).last
+            self.newest = max(self.newest, self._complete_from)
+        self._discard_applied()
 
     def _release_waiters(self) -> None:
         if self.sequence >= self._complete_from:

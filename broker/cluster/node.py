@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
 from broker.cluster.commands import Commands, EventCallback
@@ -30,9 +30,11 @@ from broker.cluster.migration import FORMAT, SHARED_USERS_FROM_STATE, Migration
 from broker.cluster.quota import Quota
 from broker.cluster.records import Records, SharedRecords
 from broker.cluster.sequencer import POLL_SECONDS, Sequencer
+from broker.cluster.server_versions import describe_unreliable
 from broker.cluster.snapshot import Snapshots
 from broker.cluster.streams import NatsStreams
 from broker.core.cluster import ClusterNode, CommandHandler
+from broker.core.service import Problem
 from broker.errors import MqttError, ReasonCode
 from broker.mqtt.state import MqttState
 from broker.runtime.diagnostics import quote
@@ -87,6 +89,7 @@ class Node(ClusterNode):
         self._started_at = 0.0
         self._last_log_record = 0
         self._fence_reason = ""
+        self._version_warning: str | None = None
         self._servers_behind: set[str] = set()  # as last logged
         self._supervisor: asyncio.Task[None] | None = None
         self.on_command("sync", self._answer_sync)
@@ -134,6 +137,16 @@ class Node(ClusterNode):
                 "add one, or raise capacity.maximum_bytes"
             )
         return found
+
+    def problems(self) -> Iterator[Problem]:
+        if self._version_warning:
+            yield Problem(self._version_warning)
+
+    def _check_version(self) -> None:
+        warning = describe_unreliable(self.nats.server_version, self.nats.url, self.settings.replicas)
+        if warning and warning != self._version_warning:
+            log.warning("%s", warning)
+        self._version_warning = warning
 
     def _check_copies(self) -> None:
         missing = describe_missing(stream.copies for stream in self.streams.all)
@@ -218,6 +231,7 @@ class Node(ClusterNode):
         self._lease.begin()
         await self.nats.open()
         self._set_state("joining")
+        self._check_version()
         await self.streams.ensure()
         await Migration(self.streams, self._snapshots).run()
         await self.quota.start()
@@ -242,6 +256,7 @@ class Node(ClusterNode):
                 await self._rejoin()
                 continue
             self._check_copies()
+            self._check_version()
             silent_seconds = silent_seconds + RETRY_SECONDS if stored_at == self.nats.stored_at else 0.0
             stored_at = self.nats.stored_at
             is_overdue = silent_seconds > self.members.renewal_seconds + UNAVAILABLE_AFTER_SECONDS

@@ -73,11 +73,16 @@ class Records:
 
         With *skips_newer* it may be left out instead, and the scan ends however fast records are written.
         """
-        end = (await self._stream.bounds()).last if skips_newer else None
-        async for stored in self._stream.read(self._stream.subject(f"{kind}.*"), end=end):
-            record = _decode(stored)
-            if record.value:
-                yield record
+        subject = self._stream.subject(f"{kind}.*")
+        end = (await self._stream.bounds()).last
+        ranges = [self._stream.read_known(subject, 1, end)]
+        if not skips_newer:
+            ranges.append(self._stream.read(subject, end + 1))
+        for records in ranges:
+            async for stored in records:
+                record = _decode(stored)
+                if record.value:
+                    yield record
 
     async def purge_tombstones_forever(self, is_responsible: Callable[[], bool]) -> None:
         """Remove the tombstones that every node has had time to see."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from itertools import takewhile
 
-from broker.cluster.batch_format import PLAIN, kept_entries, read_index
+from broker.cluster.batch_format import EMPTY_BATCH, PLAIN, kept_entries, read_index
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import Stored
 from broker.cluster.entries import INDEX_BITS, Addressee, Codec, Entry, end_of
@@ -24,7 +25,10 @@ from broker.cluster.trimming import Trimmer
 from broker.core.state import Core
 from broker.hook.base import Hold
 from broker.packet.message import Message
+from broker.runtime.diagnostics import LogLimiter
 from broker.runtime.timing import monotonic, sleep
+
+log = logging.getLogger("broker.cluster")
 
 TIME_SLICE_SECONDS = 0.01
 POLL_SECONDS = 1.0
@@ -49,6 +53,7 @@ class Sequencer:
         self._codec = codec
         self._congestion = congestion
         self._snapshots = snapshots
+        self._error_log = LogLimiter(log, monotonic)
         self._slice_seconds = TIME_SLICE_SECONDS  # what earlier batches have left of the time slice
         self._routing = asyncio.Lock()
         self._recent: deque[Stored] = deque()  # lets a session that moves here be replayed without NATS
@@ -106,8 +111,16 @@ class Sequencer:
         await self.follower.catch_up()
 
     async def reach(self, position: int) -> None:
+        """Wait until a position that any node has reached is routed here, or NATS is proven to have lost it."""
         if position > self.applied:
-            await self.catch_up()  # NATS may have lost the position in a power failure, so do not wait for it
+            await self.catch_up()
+        if position <= self.applied:
+            return
+        end = await self.trimmer.append(EMPTY_BATCH)
+        await self.follower.reach(end)
+        if end <= position >> INDEX_BITS:
+            text = "NATS has lost the end of stream %s, so saved sessions may miss messages"
+            self._error_log.log(logging.ERROR, "end", "", text, self._stream.name)
 
     # ---- writing
 
@@ -232,7 +245,7 @@ class Sequencer:
         newest_first = takewhile(lambda stored: stored.sequence >= first, reversed(self._recent))
         recent = [stored for stored in newest_first if stored.sequence <= last]
         last_uncached = recent[-1].sequence - 1 if recent else last
-        async for stored in self._stream.read(self._stream.subjects, first, last_uncached):
+        async for stored in self._stream.read_known(self._stream.subjects, first, last_uncached):
             yield stored
         while recent:
             yield recent.pop()

@@ -18,7 +18,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from broker.cluster.batch_format import kept_entries, read_index
+from broker.cluster.batch_format import EMPTY_BATCH, kept_entries, read_index
 from broker.cluster.entries import HEADER_BYTES, entry_end, has_payload, topic_of
 from broker.cluster.errors import ClusterError, WriteConflict
 from broker.cluster.records import Records
@@ -86,6 +86,9 @@ class Snapshots:
             clear()
             head, version = await self.read_head()
             bounds = await self._log.bounds()
+            if head.sequence > bounds.last:  # the answer may be outdated
+                end = await self._log.append(self._log.subjects, EMPTY_BATCH)
+                bounds = (await self._log.wait_for_bounds(end))._replace(last=end)
             try:
                 if head.sequence > bounds.last:  # NATS has lost the log or its end, and will reuse sequences
                     await self._put_head(head._replace(sequence=bounds.last, next_series=""), version)
@@ -101,7 +104,7 @@ class Snapshots:
                 continue
             first = max(head.sequence, 0) + 1
             missing = bounds.last + 1 - first
-            async for stored in self._log.read(self._log.subjects, first, bounds.last):
+            async for stored in self._log.read_known(self._log.subjects, first, bounds.last):
                 missing -= 1
                 apply(kept_entries(stored.data, read_index(stored.data)), stored.sequence, len(stored.data))
                 self.on_progress()

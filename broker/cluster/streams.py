@@ -12,9 +12,10 @@ from hashlib import blake2b
 from math import inf
 from typing import Any, NamedTuple
 
-from broker.cluster.connection import LARGE_WRITE_BYTES, RETRY_SECONDS, Msg, NatsConnection, Stored
-from broker.cluster.copies import Copies
+from broker.cluster.connection import LARGE_WRITE_BYTES, RETRY_SECONDS, Msg, NatsConnection, Objection, Stored
+from broker.cluster.copies import Copies, is_from_leader
 from broker.cluster.errors import ClusterError, Fenced, NoAnswer, NoResponders, WriteConflict
+from broker.cluster.server_versions import check_version
 from broker.config.cluster import Cluster
 from broker.runtime.timing import monotonic, sleep
 
@@ -35,8 +36,6 @@ CREATION_ADVICE = {
     10074: "set cluster.replicas to 1, or run a NATS cluster",
 }
 
-OLDEST_SERVER = (2, 9, 0)
-OLDEST_REPLICATED_SERVER = (2, 10, 27)  # conditional writes are not atomic in 2.9; this is the oldest tested
 PURGE_FREES_ROOM_FROM = (2, 10, 0)  # older servers count purged records against their limits until a restart
 NANOSECONDS = 1_000_000_000
 DUPLICATE_WINDOW_SECONDS = 120
@@ -68,7 +67,10 @@ class Mark(NamedTuple):
 
 
 class Stream:
-    """One stream. Reads are answered by its leader. One that was just elected may lack the newest records."""
+    """One stream. Any read may lack the newest records, for example if the leader was just elected.
+
+    Only a write, or an answer that reaches a known sequence, proves that nothing is missing.
+    """
 
     def __init__(self, nats: NatsConnection, name: str, subjects: str, config: dict[str, Any]) -> None:
         self.nats = nats
@@ -86,7 +88,12 @@ class Stream:
         return self.subjects.removesuffix(">") + suffix
 
     async def _call(
-        self, action: str, body: dict[str, Any], expected: Sequence[int] = (), is_bulk: bool = False
+        self,
+        action: str,
+        body: dict[str, Any],
+        expected: Sequence[int] = (),
+        is_bulk: bool = False,
+        objection: Objection | None = None,
     ) -> dict[str, Any]:
         """Fence the node if the stream stays missing. Joining again then creates it."""
         lease = self.nats.lease
@@ -95,7 +102,9 @@ class Stream:
         data = json.dumps(body).encode()
         deadline = inf
         while True:
-            answer = await self.nats.call(subject, data, [*expected, NO_STREAM], is_bulk=is_bulk)
+            answer = await self.nats.call(
+                subject, data, [*expected, NO_STREAM], is_bulk=is_bulk, objection=objection
+            )
             if NO_STREAM in expected or answer.get("error", {}).get("err_code") != NO_STREAM:
                 return answer
             problem = f"NATS stream {self.name} is missing"
@@ -241,17 +250,27 @@ class Stream:
 
     # ---- reading
 
-    async def bounds(self) -> Bounds:
-        answer = await self._call("STREAM.INFO", {})
+    def _object_unless_from_leader(self, answer: dict[str, Any]) -> str | None:
+        if is_from_leader(answer.get("cluster", {})):
+            return None
+        return f"stream {self.name} has no leader that is in touch with most servers"
+
+    async def describe_current(self) -> dict[str, Any]:
+        """Like `describe`, for a stream that must exist. Wait for an answer from its leader."""
+        answer = await self._call("STREAM.INFO", {}, objection=self._object_unless_from_leader)
         self.copies.observe(answer.get("cluster", {}))
-        state = answer["state"]
+        return answer
+
+    async def bounds(self) -> Bounds:
+        state = (await self.describe_current())["state"]
         return Bounds(state["first_seq"], state["last_seq"], state["bytes"])
 
     async def wait_for_bounds(self, known: int) -> Bounds:
         """Return the bounds once they reach a *known* sequence. Fence the node if they do not."""
         lease = self.nats.lease
-        deadline = monotonic() + lease.seconds
+        deadline = inf
         while (bounds := await self.bounds()).last < known:
+            deadline = min(deadline, monotonic() + lease.seconds)
             if monotonic() > deadline:
                 lease.fence(f"NATS has lost the end of stream {self.name}")
                 raise Fenced()
@@ -264,7 +283,9 @@ class Stream:
         offset = 0
         while True:
             query = {"subjects_filter": pattern, "offset": offset}
-            answer = await self._call("STREAM.INFO", query, is_bulk=True)
+            answer = await self._call(
+                "STREAM.INFO", query, is_bulk=True, objection=self._object_unless_from_leader
+            )
             page = answer["state"].get("subjects") or ()
             subjects.update(page)
             if not page or offset + len(page) >= answer.get("total", 0):
@@ -313,6 +334,16 @@ class Stream:
                     self.nats.lease.check(node_id)
                     yield stored
                     start = stored.sequence + 1
+
+    async def read_known(self, subject: str, start: int, end: int) -> AsyncIterator[Stored]:
+        """Like `read`, up to a sequence that is known to have existed. Late records do not pass for holes."""
+        async for stored in self.read(subject, start, end):
+            yield stored
+            start = stored.sequence + 1
+        if start <= end:
+            await self.wait_for_bounds(end)
+            async for stored in self.read(subject, start, end):
+                yield stored
 
     async def _consume(self, subject: str, start: int, end: int) -> AsyncIterator[Stored]:
         """Yield records from a temporary consumer. Stop early if anything goes wrong."""
@@ -438,14 +469,7 @@ class NatsStreams:
 
     async def check_server(self) -> None:
         """Raise ClusterError if the server is too old or has no JetStream."""
-        replicas = self._settings.replicas
-        oldest = OLDEST_REPLICATED_SERVER if replicas > 1 else OLDEST_SERVER
-        if self._nats.server_version < oldest:
-            found, needed = (".".join(map(str, each)) for each in (self._nats.server_version, oldest))
-            raise ClusterError(
-                f"nats-server {found} at {self._nats.url} is too old: "
-                f"cluster.replicas = {replicas} needs {needed} or later"
-            )
+        check_version(self._nats.server_version, self._nats.url, self._settings.replicas)
         if not await self._has_jetstream():
             raise ClusterError(
                 f"JetStream is not enabled at {self._nats.url}: start nats-server with -js, "

@@ -102,6 +102,7 @@ class Loader:
             if recorder.session is not None and recorder.session.subscriptions:
                 await self._join_replay(recorder)
             else:
+                await self._node.log.reach(recorder.head.seen)  # the next save must not lower the position
                 self._activate(recorder)
         finally:
             del self._writer.loading[client_id]

@@ -53,25 +53,19 @@ class StreamCopy:
 
     async def catch_up(self) -> bool:
         """Copy the new records. Return True if there were none."""
-        earlier, self._description = self._description, await self._cluster.describe(self.stream)
+        earlier, self._description = self._description, await self.stream.describe_current()
         if earlier and earlier["created"] != self._description["created"]:
             raise ClusterError(f"NATS stream {self.stream.name} was replaced during the backup; try again")
         end = self._description["state"]["last_seq"]
         if end == self._sequence:
             return True
-        await self._copy_until(end)
-        if self._sequence != end:  # the rest was replaced, or a leader that was just elected lacks it
-            end = max(end, self._sequence)
-            await self.stream.wait_for_bounds(end)
-            await self._copy_until(end)
-            self._sequence = end
-        return False
-
-    async def _copy_until(self, end: int) -> None:
-        async for stored in self.stream.read(self.stream.subjects, self._sequence + 1, end):
+        if end < self._sequence:
+            end = (await self.stream.wait_for_bounds(self._sequence)).last
+        async for stored in self.stream.read_known(self.stream.subjects, self._sequence + 1, end):
             self._write(stored)
             self._subjects.add(stored.subject)
-            self._sequence = stored.sequence
+        self._sequence = end
+        return False
 
     async def note_purges(self) -> None:
         for subject in self._subjects - await self.stream.list_subjects(self.stream.subjects):
