@@ -38,6 +38,27 @@ class Entry(NamedTuple):
     members: tuple[Addressee, ...]
 
 
+class LogRecord(NamedTuple):
+    """The `Message.record` of a message that is stored in the log."""
+
+    position: int
+    # A program may hand the message to a broker with a store, which then finds that it has no row yet.
+    journal: None = None
+    references: int = 0
+
+
+def note_position(message: Message, position: int) -> None:
+    """Let a QoS 2 message keep its position, by which all nodes recognize it."""
+    if message.qos == 2:
+        message.record = LogRecord(position)
+
+
+def position_of(message: Message) -> int:
+    """Return the position that was noted, or 0."""
+    record = (message.original or message).record
+    return record.position if isinstance(record, LogRecord) else 0
+
+
 def end_of(sequence: int) -> int:
     """Return the position that covers all entries of a batch."""
     return sequence << INDEX_BITS | LAST_INDEX

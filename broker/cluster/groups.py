@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import NatsConnection
 from broker.cluster.departures import Departure, Departures
-from broker.cluster.entries import Addressee, Codec
+from broker.cluster.entries import Addressee, Codec, note_position, position_of
 from broker.cluster.errors import WriteConflict
 from broker.cluster.members import Members
 from broker.cluster.records import Record, SharedRecords
@@ -378,6 +378,7 @@ class Groups:
         key = (shared_filter, member_id)
         subscription = self._local.get(key)
         if subscription is not None:
+            note_position(message, position)
             subscriber = subscription.subscriber
             is_offline = isinstance(subscriber, Session) and not subscriber.connected
             may_pass_on = is_offline and not (self.is_stopping or member_id in self._moving)
@@ -396,8 +397,7 @@ class Groups:
 
     def _pass_on_once(self, shared_filter: str, member_id: str, message: Message, position: int) -> None:
         """Give a former member's message to any member, which may be the same client on another node."""
-        append_id = f"pass-{position}-{name_hash(shared_filter)}" if message.qos else ""
-        if not self._append_for_other((shared_filter, ""), message, MemberReadiness.CONGESTED, append_id):
+        if not self._append_for_other((shared_filter, ""), message, MemberReadiness.CONGESTED, position):
             self._core.dropped(member_id, message, "no_shared_member")
 
     def pass_on(self, client_id: str, shared_filter: str, message: Message) -> bool:
@@ -409,8 +409,11 @@ class Groups:
         return self._append_for_other(key, message, worst)
 
     def _append_for_other(
-        self, key: Key, message: Message, worst: MemberReadiness, append_id: str = ""
+        self, key: Key, message: Message, worst: MemberReadiness, position: int = 0
     ) -> bool:
+        """Several nodes may pass one message on. If they know its *position*, NATS stores only the first."""
+        position = position or position_of(message)
+        append_id = f"pass-{position}-{name_hash(key[0])}" if position and message.qos else ""
         group = self._tree.group(key[0])
         chosen = None if group is None else group.choose(message, self.members.get(key))
         if chosen is None or self._readiness(chosen[0], message) > worst:

@@ -111,7 +111,7 @@ class Sequencer:
         await self.follower.catch_up()
 
     async def reach(self, position: int) -> None:
-        """Wait until a position that any node has reached is routed here, or NATS is proven to have lost it."""
+        """Wait until a saved position is routed here, or a write proves that NATS has lost it."""
         if position > self.applied:
             await self.catch_up()
         if position <= self.applied:

@@ -1,5 +1,7 @@
 """Clients and checks that several of the cluster's tests use."""
 
+import json
+
 from tests.conformance import wire
 from tests.queues.helpers import take
 from tests.support.nats import WAIT_SECONDS
@@ -44,6 +46,11 @@ def watch_for_death(node, observer):
 
 def gauge(node, name):
     return node.broker._core.cluster.gauges()[f"cluster/{name}"]
+
+
+def problems(node):
+    """Return the list of problems as one text. The node needs `http.listen`."""
+    return "\n".join(each["text"] for each in json.loads(node.get("/api/v1/status")[1])["problems"])
 
 
 def wait_rejoined(node):

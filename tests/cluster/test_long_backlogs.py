@@ -158,7 +158,9 @@ def test_missing_page_costs_only_its_own_messages_and_is_reported(cluster, caplo
         "subjects"
     ]
     assert cluster.server.api("STREAM.PURGE.MQ_STATE", filter=next(iter(pages)))["purged"] == 1
-    assert len(receive_until(resume(cluster.node(SMALL)), 11, [600_000])) == 11
+    node = cluster.node(SMALL)
+    assert len(receive_until(resume(node), 11, [600_000])) == 11
+    wait_until(lambda: "has lost 1 queued messages" in node.get("/api/v1/status")[1], "the problem")
     wait_until(lambda: "session 'device' has lost 1 queued messages" in caplog.text)
 
 

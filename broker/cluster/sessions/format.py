@@ -45,11 +45,15 @@ class Kind(IntEnum):
 
 
 Items = dict[int, dict[str, bytes]]  # by kind and key
+Change = tuple[bytes, ...]  # encoded, in pieces so that a payload is not copied
 
 # Earlier releases refuse an unknown field or kind, but pass over this key. So `Head.attempt_at` is stored as
 # the first change of the tail.
 ATTEMPT_TIME = struct.Struct(">d")
 ATTEMPT_PREFIX = CHANGE.pack(Kind.SOURCE, 1, ATTEMPT_TIME.size) + b"t"
+# Further keys of Kind.SOURCE that earlier releases pass over.
+FIRST_QUEUED_KEY = "q"  # no delivery with this number or a higher one had been sent
+POSITION_KEY_PREFIX = "p"  # and the number of a shared QoS 2 delivery: its message's position in the log
 
 
 @dataclass(slots=True)
@@ -125,6 +129,18 @@ def apply_changes(data: bytes) -> Items:
         if value_size:
             items[kind][key] = data[value_at:offset]
     return items
+
+
+def whole_changes(data: bytes) -> bytes:
+    """Return *data* without its last change, if that is cut off."""
+    offset = 0
+    while offset + CHANGE.size <= len(data):
+        _, key_size, value_size = CHANGE.unpack_from(data, offset)
+        end = offset + CHANGE.size + key_size + value_size
+        if end > len(data):
+            break
+        offset = end
+    return data[:offset]
 
 
 def encode_message(message: Message, clock_offset: float, has_payload: bool = True) -> bytes:

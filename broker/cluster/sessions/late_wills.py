@@ -49,7 +49,7 @@ class LateWills:
             head = Head.decode(record.value)
             if not (head.connected and head.will_id and node.members.is_live(head.owner)) or head.loading:
                 return False
-            items = apply_changes(await read_changes(node, head, self._page_slots))
+            items = apply_changes((await read_changes(node, head, self._page_slots))[-1])
             other = decode_message(items[Kind.WILL][""], 0.0)
         except (LookupError, ValueError, struct.error):  # it has no record, or the record has just changed
             return False

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import struct
 from collections.abc import Awaitable, Callable
 
+from broker.cluster.entries import note_position
 from broker.cluster.errors import Fenced
 from broker.cluster.node import Node
 from broker.cluster.sessions.format import (
+    POSITION_KEY_PREFIX,
     RECORD_KIND,
     Head,
     Items,
@@ -27,19 +28,17 @@ from broker.cluster.sessions.pages import (
 )
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.replay import Replay
+from broker.cluster.sessions.salvage import salvage_items
 from broker.cluster.sessions.writer import RecordWriter
 from broker.core.revocation import mark_restored_session
 from broker.core.will_permissions import restored_client_info
 from broker.errors import MqttError
 from broker.packet.enums import Version
-from broker.runtime.diagnostics import quote
 from broker.runtime.timing import monotonic
 from broker.session.context import NEVER
 from broker.session.session import Session
 from broker.session.will import PendingWill
 from broker.store.budget import MIN_SHARED_BYTES, ByteBudget
-
-log = logging.getLogger("broker.cluster")
 
 RestoreSource = Callable[[Session, bytes], Awaitable[None]]
 
@@ -111,27 +110,56 @@ class Loader:
 
     async def _read(self, recorder: Recorder) -> None:
         head = recorder.head
+        state = self._node.streams.state
         try:
-            try:
-                items, payloads = await self._read_parts(head)
-            except LookupError:  # a leader that was just elected may lack the newest records
-                await self._node.streams.state.wait_for_bounds(recorder.token)
-                items, payloads = await self._read_parts(head)
+            items, payloads, is_whole = await self._read_parts(head)
+            if not is_whole:  # a leader that was just elected may lack the newest records
+                await state.wait_for_bounds(recorder.token)
+                items, payloads, is_whole = await self._read_parts(head)
+            if not (is_whole or items[Kind.SUBSCRIPTION] or items[Kind.DELIVERY] or head.spill):
+                raise LookupError("none of its subscriptions and messages can be read")
             session = self._build_session(recorder, items, payloads)
         except Fenced:
             raise
         except (LookupError, ValueError, struct.error, MqttError) as error:
             self._discard(recorder)
-            if (await self._node.records.get(RECORD_KIND, head.client_id)).sequence == recorder.token:
-                log.error("discarded session %s: %s", quote(head.client_id), error)
-            return  # otherwise a later owner has replaced the pages, and the next save will notice
+            await self._report_damage(recorder, f"was discarded: {error}")
+            return
+        if not is_whole:
+            message_count = session.queued_count + len(session.inflight.entries)
+            loss = (
+                f"has lost part of its record in {state.name} (subscriptions kept: "
+                f"{len(session.subscriptions)}, messages kept: {message_count})"
+            )
+            if not await self._report_damage(recorder, loss):
+                self._discard(recorder)
+                return
+            recorder.needs_rewrite = True
         await self._restore_source(session, items[Kind.SOURCE].get("", b""))
 
-    async def _read_parts(self, head: Head) -> tuple[Items, dict[str, bytes]]:
-        """Return the items and the payloads that are stored apart. Raise LookupError if any is missing."""
+    async def _report_damage(self, recorder: Recorder, loss: str) -> bool:
+        """Return False instead if a later owner has replaced the pages. The next save will notice that."""
+        client_id = recorder.head.client_id
+        record = await self._node.records.get(RECORD_KIND, client_id, known=recorder.token)
+        if record.sequence != recorder.token:
+            return False
+        await self._writer.damaged.report(client_id, loss)
+        return True
+
+    async def _read_parts(self, head: Head) -> tuple[Items, dict[str, bytes], bool]:
+        """Return the usable items, the payloads that are stored apart, and whether nothing is missing."""
         slots = self._large_page_slots if has_large_pages(head) else self._page_slots
-        items = apply_changes(await read_changes(self._node, head, slots))
-        return items, {key: await self._writer.payloads.load(each) for key, each in head.payloads.items()}
+        fragments = await read_changes(self._node, head, slots)
+        has_all_pages = len(fragments) == 1
+        items = apply_changes(fragments[0]) if has_all_pages else salvage_items(head, fragments)
+        del fragments  # they are as large as the backlog
+        payloads = {}
+        for key, digest in head.payloads.items():
+            if payload := await self._writer.payloads.load(digest):
+                payloads[key] = payload
+            else:
+                items[Kind.DELIVERY].pop(key, None)
+        return items, payloads, has_all_pages and len(payloads) == len(head.payloads)
 
     def _join_replay(self, recorder: Recorder) -> asyncio.Task[None]:
         if self._next_replay is None or self._latest_task is None or self._latest_task.done():
@@ -193,6 +221,8 @@ class Loader:
             delivery.record = recorder
             delivery.row_id = int(key)
             delivery.message.payload = self._payloads.share(payloads.get(key) or delivery.message.payload)
+            if delivery.shared_filter:
+                note_position(delivery.message, int(items[Kind.SOURCE].get(POSITION_KEY_PREFIX + key, 0)))
             session.reserve_delivery(delivery)
             if delivery.packet_id:
                 session.ensure_inflight().restore(delivery)

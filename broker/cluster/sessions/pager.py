@@ -8,20 +8,19 @@ or is dropped when its turn to be read has come.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import OrderedDict
 from collections.abc import Callable
 from math import inf
 from typing import Any, NamedTuple
 
 from broker.cluster.node import Node
+from broker.cluster.sessions.damage import DamagedSessions
 from broker.cluster.sessions.format import SPILLS_FROM_STATE, Head
 from broker.cluster.sessions.pages import MAX_PAGE_BYTES
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.spill import PAGE, Page, Spill, decode_entries, spill_subject
 from broker.core.revocation import check_paged_messages
 from broker.packet.message import Message
-from broker.runtime.diagnostics import quote
 from broker.runtime.slots import Slots
 from broker.runtime.timing import sleep
 from broker.session import queue_limits
@@ -31,8 +30,6 @@ from broker.session.optional import Recheck
 from broker.session.runs import QueuedRun
 from broker.session.session import Session
 from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget
-
-log = logging.getLogger("broker.cluster")
 
 MAX_MEMORY_BYTES = 64 << 20  # of one offline backlog
 WINDOW_BYTES = 2 << 20  # read ahead for a connected client; each save writes what is left of it again
@@ -55,11 +52,16 @@ class SpillPager:
     """Implements SessionPager. *owns* tells if a session may be saved, and *save_soon* begins that."""
 
     def __init__(
-        self, node: Node, owns: Callable[[Recorder], bool], save_soon: Callable[[Recorder], None]
+        self,
+        node: Node,
+        damaged: DamagedSessions,
+        owns: Callable[[Recorder], bool],
+        save_soon: Callable[[Recorder], None],
     ) -> None:
         self._node = node
         self._core = node.core
         self._stream = node.streams.state
+        self._damaged = damaged
         self._owns = owns
         self._save_soon = save_soon
         self._spills: dict[Session, Spill] = {}
@@ -134,8 +136,8 @@ class SpillPager:
 
     def _close(self, session: Session, disk: DiskQueue) -> None:
         if disk.count:
-            text = "session %s has lost %d queued messages, which are missing from NATS stream %s"
-            log.error(text, quote(session.client_id), disk.count, self._stream.name)
+            loss = f"has lost {disk.count} queued messages, which are missing from {self._stream.name}"
+            self._node.spawn(self._damaged.report(session.client_id, loss))
             self._core.dropped(session.client_id, None, "store_failed")
         session.ensure_backlog().qos_0_count -= disk.qos_0_count
         self.discard(session)

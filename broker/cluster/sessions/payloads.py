@@ -102,16 +102,14 @@ class Payloads:
         async with self._write_slots:
             await self._stream.append(self._subject(digest), payload)
 
-    async def load(self, digest: str) -> bytes:
-        """Return a payload. Raise LookupError if it is missing."""
+    async def load(self, digest: str) -> bytes | None:
+        """Return a payload, or None if it is missing."""
         payload = self._payloads.get(digest)
         if payload is None:
             if digest not in self._reads:
                 self._reads[digest] = self._node.spawn(self._read(digest))
                 self._reads[digest].add_done_callback(lambda _: self._reads.pop(digest))
             payload = await asyncio.shield(self._reads[digest])
-        if payload is None:
-            raise LookupError("a payload of the record is missing")
         return payload
 
     async def _read(self, digest: str) -> bytes | None:

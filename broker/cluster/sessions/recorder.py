@@ -6,11 +6,15 @@ import asyncio
 import secrets
 from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
+from broker.cluster.entries import position_of
 from broker.cluster.quota import Quota
 from broker.cluster.sessions.format import (
+    FIRST_QUEUED_KEY,
+    POSITION_KEY_PREFIX,
     PROGRESS,
+    Change,
     Head,
     Kind,
     encode_change,
@@ -34,7 +38,12 @@ from broker.topic.subscription import Subscription
 MAX_PAGE_SERIES = 32  # each owner adds at most one
 DELIVERY_OVERHEAD_BYTES = 128  # in a record, including a reference to a payload
 
-NewDelivery = tuple[int, Delivery, Message, bytes]  # with its number, and the payload to store
+
+class NewDelivery(NamedTuple):
+    number: int
+    delivery: Delivery
+    message: Message
+    payload: bytes  # empty if it is stored apart
 
 
 def routed_shared_subscriptions(core: MqttState, session: Session) -> list[Subscription]:
@@ -300,7 +309,7 @@ class Recorder:
 
     # ---- saving
 
-    def update_head(self, applied: int, checkpoint: int) -> tuple[Iterator[bytes], int]:
+    def update_head(self, applied: int, checkpoint: int) -> tuple[Iterator[Change], int]:
         """Make `head` describe the session as it is now, at position *applied* in the message log.
 
         Return the encoded changes, which the caller must add to the record, and about the room they need.
@@ -352,6 +361,22 @@ class Recorder:
         head.will_due = None if will_due == NEVER else will_due
         return changes, size
 
+    def begin_tail(self, max_bytes: int) -> bytes:
+        """Return what the session needs most if a page is lost: its queue's start and its subscriptions."""
+        session = self.session
+        if session is None or not self.is_persistent or self.needs_rewrite:
+            return b""
+        tail = b""
+        if session.queue and isinstance(first := session.queue[0], Delivery) and first.record is self:
+            tail = encode_change(Kind.SOURCE, FIRST_QUEUED_KEY, b"%d" % first.row_id)
+        for topic_filter, subscription in session.subscriptions.items():
+            change = encode_change(Kind.SUBSCRIPTION, topic_filter, encode_subscription(subscription))
+            if len(tail) + len(change) > max_bytes:
+                break
+            if (Kind.SUBSCRIPTION, topic_filter) not in self._changes:  # those belong to the next save
+                tail += change
+        return tail
+
     def _should_compact(self, session: Session) -> bool:
         """Return True if most of the record is outdated, and NATS has room for a copy of the rest."""
         head = self.head
@@ -390,21 +415,21 @@ class Recorder:
         self.unstored_payloads[digest] = payload
         return True
 
-    def _take_changes(self, clock_offset: float, postpones: bool) -> Iterator[bytes]:
+    def _take_changes(self, clock_offset: float, postpones: bool) -> Iterator[Change]:
         """Return the changes so far. New deliveries are encoded only as the result is read."""
-        changes: list[bytes | NewDelivery] = []
+        changes: list[Change | NewDelivery] = []
         for (kind, key), item in self._changes.items():
             value = b""
             if isinstance(item, Subscription):
                 value = encode_subscription(item)
             elif item is not None:
                 value = encode_message(item, clock_offset, has_payload=False)
-                changes += (encode_change(kind, key, value, len(item.payload)), item.payload)
+                changes.append((encode_change(kind, key, value, len(item.payload)), item.payload))
                 continue
             elif kind is Kind.SOURCE and self.encode_source is not None:
                 value = self.encode_source()
                 self._source_bytes = len(value)
-            changes.append(encode_change(kind, key, value))
+            changes.append((encode_change(kind, key, value),))
         deliveries, self._deliveries = self._deliveries, {}
         for number, delivery in deliveries.items():
             key = str(number)
@@ -413,25 +438,26 @@ class Recorder:
                 continue
             if delivery is None:
                 self.head.payloads.pop(key, None)
-                changes.append(encode_change(Kind.DELIVERY, key, b""))
+                changes.append((encode_change(Kind.DELIVERY, key, b""),))
                 continue
             if number > self.head.last_delivery:
                 message = delivery.message
                 payload = b"" if self._refer_to_payload(key, message.payload) else message.payload
-                changes.append((number, delivery, message, payload))
+                changes.append(NewDelivery(number, delivery, message, payload))
             if delivery.packet_id:
                 progress = PROGRESS.pack(delivery.packet_id, delivery.state)
-                changes.append(encode_change(Kind.PROGRESS, key, progress))
+                changes.append((encode_change(Kind.PROGRESS, key, progress),))
         self._changes = {}
         return _encode_lazily(changes, clock_offset)
 
 
-def _encode_lazily(changes: list[bytes | NewDelivery], clock_offset: float) -> Iterator[bytes]:
+def _encode_lazily(changes: list[Change | NewDelivery], clock_offset: float) -> Iterator[Change]:
     for change in changes:
-        if isinstance(change, tuple):
+        if isinstance(change, NewDelivery):
             number, delivery, message, payload = change
             value = encode_delivery(delivery, message, clock_offset)
-            yield encode_change(Kind.DELIVERY, str(number), value, len(payload))
-            yield payload
+            yield encode_change(Kind.DELIVERY, str(number), value, len(payload)), payload
+            if delivery.shared_filter and (position := position_of(message)):
+                yield (encode_change(Kind.SOURCE, f"{POSITION_KEY_PREFIX}{number}", b"%d" % position),)
         else:
             yield change

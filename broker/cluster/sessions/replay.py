@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.cluster.entries import Entry
+from broker.cluster.entries import Entry, note_position
 from broker.cluster.node import Node
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sieve import Sieve
@@ -47,6 +47,8 @@ class Replay:
 
     def _visit(self, entry: Entry) -> None:
         message = entry.message
+        if entry.members:
+            note_position(message, entry.position)
         for subscription in self._tree.match(message.topic_name).direct if entry.is_direct else ():
             recorder = self.recorders[subscription.subscriber.client_id]
             effective = subscription.own if recorder.head.client_id == message.client_id else subscription

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -16,7 +16,7 @@ from broker.cluster.sessions.claims import Claims
 from broker.cluster.sessions.late_wills import LateWills
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.writer import RecordWriter
-from broker.core.service import Service
+from broker.core.service import Problem, Service
 from broker.errors import MqttError, ReasonCode, ServerShuttingDown
 from broker.hook.validation import future_error
 from broker.mqtt.state import MqttState
@@ -71,6 +71,7 @@ class ClusterSessions(Service, SessionDirectory):
             node.spawn(Adoption(node, self._claims, self._node_died).run()),
             node.spawn(self._writer.payloads.release_memory_forever()),
             node.spawn(self._writer.payloads.sweep_forever()),
+            node.spawn(self._writer.damaged.expire_forever()),
             node.spawn(balance_sessions(node, self._claims)),
         ]
 
@@ -91,6 +92,9 @@ class ClusterSessions(Service, SessionDirectory):
             log.warning("stopped without saving all sessions; they will continue from the last checkpoint")
         finally:
             self._forget_all(ServerShuttingDown("the broker is shutting down"))
+
+    def problems(self) -> Iterator[Problem]:
+        return self._writer.damaged.problems()
 
     async def _run_checkpoints(self) -> None:
         while True:

@@ -11,7 +11,8 @@ from broker.cluster.errors import Fenced, WriteConflict
 from broker.cluster.node import Node
 from broker.cluster.quota import FULL
 from broker.cluster.sessions.batches import Batches
-from broker.cluster.sessions.format import RECORD_KIND, Head
+from broker.cluster.sessions.damage import DamagedSessions
+from broker.cluster.sessions.format import RECORD_KIND, Change, Head
 from broker.cluster.sessions.pager import SpillPager, SpillSave
 from broker.cluster.sessions.pages import CONCURRENT_PAGES, delete_pages, write_changes
 from broker.cluster.sessions.payloads import Payloads
@@ -47,7 +48,8 @@ class RecordWriter:
         self.quota = node.quota
         self.batches = Batches(core.journal)
         self.payloads = Payloads(node, self._payloads_being_saved)
-        self.pager = SpillPager(node, self.owns, self._save_soon)
+        self.damaged = DamagedSessions(node)
+        self.pager = SpillPager(node, self.damaged, self.owns, self._save_soon)
         self.owned: dict[str, Recorder] = {}  # by ClientID
         self.loading: dict[str, Recorder] = {}  # claimed, but not yet complete enough to be saved
         self.connecting: set[str] = set()  # these ClientIDs stay claimed even without a session
@@ -187,7 +189,7 @@ class RecordWriter:
                 self.payloads.needs_sweep = True
 
     async def _write_head(
-        self, recorder: Recorder, changes: Iterator[bytes], spill: SpillSave | None, replaces_pages: bool
+        self, recorder: Recorder, changes: Iterator[Change], spill: SpillSave | None, replaces_pages: bool
     ) -> bool:
         node = self._node
         head = recorder.head
@@ -215,7 +217,9 @@ class RecordWriter:
                     await self.payloads.store(digest, payload)
                 if spill is not None:
                     await self.pager.write_pages(head.client_id, spill, self._page_slots)
-                await write_changes(node, head, changes, recorder.token, previous, self._page_slots)
+                await write_changes(
+                    node, head, changes, recorder.token, previous, self._page_slots, recorder.begin_tail
+                )
                 await self._put(recorder, head.encode())
         finally:
             self._storing.discard(recorder)

@@ -22,7 +22,7 @@ from broker.cluster.sessions.format import (
     encode_message,
     encode_subscription,
 )
-from broker.cluster.sessions.pages import MAX_PAGE_BYTES, MAX_TAIL_BYTES, page_subject
+from broker.cluster.sessions.pages import IMPORTED_SERIES, MAX_PAGE_BYTES, MAX_TAIL_BYTES, page_subject
 from broker.cluster.sessions.payloads import (
     MIN_PAYLOAD_BYTES,
     may_store_apart,
@@ -41,7 +41,6 @@ from broker.topic.name import split_share
 from broker.topic.subscription import Subscription
 
 DELIVERY_OVERHEAD_BYTES = 300  # in the memory of a node
-SERIES = "0"  # below the token of any claim, so the first owner begins a series of its own
 
 
 def _fits_log(target: Target, message: Message, what: str) -> bool:
@@ -95,16 +94,18 @@ class SessionImport:
             self._target.counts["sessions"] += 1
 
     async def _write_pages(self, head: Head, changes: bytearray, is_last: bool = False) -> None:
-        """Move the full pages out of *changes*. After the last call, the rest fits the head."""
+        """Move *changes* to pages once they are long. After the last call, the rest fits the head."""
         size = min(MAX_PAGE_BYTES, self._target.max_bytes)
-        while len(changes) > (min(MAX_TAIL_BYTES, size // 2) if is_last else size):
+        if len(changes) <= (min(MAX_TAIL_BYTES, size // 2) if is_last else size // 2):
+            return
+        while changes:
             page = bytes(changes[:size])
             del changes[:size]
-            number = head.pages.get(SERIES, 0)
+            number = head.pages.get(IMPORTED_SERIES, 0)
             await self._target.append(
-                self._state, page_subject(self._state, head, f"{SERIES}.{number}"), page
+                self._state, page_subject(self._state, head, f"{IMPORTED_SERIES}.{number}"), page
             )
-            head.pages[SERIES] = number + 1
+            head.pages[IMPORTED_SERIES] = number + 1
             head.paged_bytes += len(page)
 
     async def _add_subscription(self, head: Head, row: Row) -> bytes:
