@@ -12,13 +12,15 @@ import re
 import sys
 import urllib.error
 import urllib.request
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
+from itertools import permutations
 from pathlib import Path
 from typing import ClassVar
 from urllib.parse import urlsplit
 
 from broker import Broker, Config
 from broker.config.loading import load
+from tests.cluster.links import Route
 from tests.conformance.client import Raw
 from tests.conformance.server import LoopThread
 from tests.conformance.transports import Tcp
@@ -108,25 +110,42 @@ class DaemonNode(Node, Process):
 
 
 class Cluster:
-    """A context manager that stops everything it started. `settings` apply to every later node."""
+    """A context manager that stops everything it started. `settings` apply to every later node.
+
+    With *has_links*, the servers reach each other through proxies, which `stalled_link` needs.
+    """
 
     def __init__(
-        self, folder: Path, servers=1, *, program=None, nats_config="", jetstream=True, max_store="64GB"
+        self,
+        folder: Path,
+        servers=1,
+        *,
+        program=None,
+        nats_config="",
+        jetstream=True,
+        max_store="64GB",
+        has_monitoring=False,
+        has_links=False,
     ):
         self.folder = folder
         self.servers: list[NatsServer] = []
         self.daemons: list[DaemonNode] = []
         program = program or find_server((2, 10) if servers > 1 else (2, 9))
-        routes = [f"127.0.0.1:{free_port()}" for _ in range(servers)]
-        urls = json.dumps([f"nats://{route}" for route in routes])
+        self._route_ports = [free_port() for _ in range(servers)]
+        self._links = {}  # by the numbers of the connecting and the listening server
         with ExitStack() as cleanup:
-            for index, route in enumerate(routes):
+            for source, target in permutations(range(servers), 2) if has_links else ():
+                self._links[source, target] = Route(self._route_ports[target])
+                cleanup.callback(self._links[source, target].close)
+            for index in range(servers):
                 name = f"nats{index}"
                 config = f"server_name: {name}\nlisten: 127.0.0.1:{free_port()}\n{nats_config}"
                 if jetstream:
                     config += f"\njetstream {{store_dir: '{folder / name}', max_file_store: {max_store}}}"
-                if servers > 1:  # without no_advertise, a node would find its way around a proxy
-                    config += f"\ncluster {{name: mq, listen: {route}, routes: {urls}, no_advertise: true}}"
+                if has_monitoring:
+                    config += f"\nhttp: 127.0.0.1:{free_port()}"
+                if servers > 1:
+                    config += f"\ncluster {json.dumps(self._route_settings(index))}"
                 self.servers.append(NatsServer(program, folder, name, config))
                 cleanup.callback(self.servers[-1].kill)
             if servers > 1:
@@ -139,6 +158,18 @@ class Cluster:
             "cluster.servers": ",".join(server.url for server in self.servers),
             "cluster.replicas": servers,
         }
+
+    def _route_settings(self, index) -> dict:
+        settings = {
+            "name": "mq",
+            "listen": f"127.0.0.1:{self._route_ports[index]}",
+            "routes": [f"nats://127.0.0.1:{port}" for port in self._route_ports],
+            "no_advertise": True,  # or a node would find its way around a proxy
+        }
+        if self._links:
+            settings["routes"] = [link.url for (source, _), link in self._links.items() if source == index]
+            settings["advertise"] = f"127.0.0.1:{free_port()}"  # likewise for the other servers
+        return settings
 
     def __enter__(self) -> Cluster:
         return self
@@ -200,6 +231,26 @@ class Cluster:
             return running.get(info.get("cluster", {}).get("leader"))
 
         return wait_until(find, f"a leader of {stream}")
+
+    def place_leader(self, stream, server):
+        """Make *server* the leader of a stream. This needs nats-server 2.11."""
+
+        def is_placed():
+            if self.leader(stream) is server:
+                return True
+            server.api(f"STREAM.LEADER.STEPDOWN.{stream}", placement={"preferred": server.name})
+            return False
+
+        wait_until(is_placed, f"{server.name} to lead {stream}", interval=0.4)
+
+    @contextmanager
+    def stalled_link(self, first, second):
+        """Hold back all bytes between the servers with these numbers. Both still reach the third."""
+        with ExitStack() as repairs:
+            for link in (self._links[first, second], self._links[second, first]):
+                link.stall()
+                repairs.callback(link.heal)
+            yield
 
     def check_logs(self):
         """Print the daemons' logs for pytest's report, and fail if a node had an unhandled exception."""

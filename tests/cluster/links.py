@@ -1,8 +1,9 @@
-"""Proxies that stand for distant and for narrow links to NATS."""
+"""Proxies that stand for distant and for narrow links to NATS, and for the links between its servers."""
 
 import asyncio
 import contextlib
 import time
+from types import SimpleNamespace
 
 from tests.support.nats import NatsProxy
 
@@ -53,3 +54,13 @@ class NarrowDownlink(NatsProxy):
         async with self._turn:
             await asyncio.sleep(len(data) / self.bytes_per_second)
         return data
+
+
+class Route(NatsProxy):
+    """Carries the connections that one server makes to the route port of another."""
+
+    def __init__(self, port):
+        super().__init__(SimpleNamespace(port=port))
+
+    async def _read_operation(self, reader):
+        return await reader.read(1 << 16)
