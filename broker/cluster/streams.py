@@ -162,6 +162,9 @@ class Stream:
 
     # ---- writing
 
+    def new_append_id(self) -> str:
+        return f"{self.nats.lease.node_id}-{next(self._numbers)}"
+
     async def append(self, subject: str, data: bytes, expect: int | None = None, append_id: str = "") -> int:
         """Store a record once and return its sequence.
 
@@ -174,7 +177,7 @@ class Stream:
         if expect is not None:
             headers["Nats-Expected-Last-Subject-Sequence"] = str(expect)
         if append_id or expect is None:
-            headers["Nats-Msg-Id"] = append_id or f"{node_id}-{next(self._numbers)}"
+            headers["Nats-Msg-Id"] = append_id or self.new_append_id()
         is_bulk = len(data) > LARGE_WRITE_BYTES
         while True:
             answer = await self.write(subject, data, APPEND_ERRORS, headers)

@@ -15,7 +15,6 @@ other waits until `Stream.write` has had the leader replaced.
 from __future__ import annotations
 
 import asyncio
-import itertools
 
 from broker.cluster.connection import STREAM_FULL
 from broker.cluster.entries import INDEX_BITS
@@ -56,7 +55,6 @@ class Trimmer:
         self._members = members
         self._retained = retained
         self._snapshots = snapshots
-        self._numbers = itertools.count()
         self.snapshots_written = 0
         self.reset()
 
@@ -135,7 +133,7 @@ class Trimmer:
         may_change_id = not append_id
         with nats.watch_retries() as note_failure:
             while True:
-                write_id = write_id or f"{nats.lease.node_id}-{next(self._numbers)}"
+                write_id = write_id or self._stream.new_append_id()
                 answer = await self._stream.write(
                     self._stream.subjects, data, APPEND_ERRORS, {"Nats-Msg-Id": write_id}
                 )
