@@ -347,7 +347,7 @@ def anonymous(packet: Sent | Pubrel) -> Sent | Pubrel:
 
 
 def test_round_robin_position_is_not_restored() -> None:
-    law = RestartLaw()
+    law = RestartLaw(States())
     law.begin(queue_full="drop_newest", queue_qos_0=False, maximum=2)
     options = {"as_published": False, "handling": 0, "identifier": (), "no_local": False, "number": 0}
     law.subscribe(topic_filter="$share/g/a/#", qos=2, **options)
@@ -359,7 +359,7 @@ def test_round_robin_position_is_not_restored() -> None:
 
 
 def test_message_for_an_offline_session_while_the_store_fails():
-    law = RestartLaw()
+    law = RestartLaw(States())
     law.begin(queue_full="drop_newest", queue_qos_0=False, maximum=2)
     law.disconnect_with_another_interval(interval=5, number=0)
     law.refused(committed=False, retain=False, topic_name="a")
@@ -367,7 +367,7 @@ def test_message_for_an_offline_session_while_the_store_fails():
 
 
 def test_replaced_subscription_keeps_its_order() -> None:
-    law = RestartLaw()
+    law = RestartLaw(States())
     law.begin(queue_full="drop_newest", queue_qos_0=False, maximum=2)
     options = {"as_published": False, "handling": 0, "no_local": False, "number": 0, "qos": 1}
     law.subscribe(topic_filter="+/b", identifier=(1,), **options)
@@ -539,7 +539,7 @@ def test_newer_duplicate_session_wins(world: World) -> None:
 
 
 def test_live_and_retained_deliveries_of_a_message_are_restored_as_one() -> None:
-    law = RestartLaw()
+    law = RestartLaw(States())
     law.begin(queue_full="drop_newest", queue_qos_0=False, maximum=2)
     fields: dict[str, Any] = {"count": 1, "empty": False, "expires": None, "publisher": "ann", "qos": 1}
     # The budget shares only a message of some size between its holders.
