@@ -10,6 +10,7 @@ from contextlib import closing
 import pytest
 
 from broker import Broker
+from broker.config import load
 from broker.errors import BrokerError
 from broker.store.base import Row, Table
 from broker.store.schema import FORMAT
@@ -115,6 +116,23 @@ def test_bans_are_imported(cluster, store):
     asyncio.run(ban())
     assert "bans: 1" in run(cluster, "import", store)
     cluster.node().connect("plug", reason=0x8A)
+
+
+def test_removed_users_and_replayed_cursors_are_imported_without_loss(cluster, store, tmp_path):
+    passwords = tmp_path / "passwords"
+    passwords.touch()
+    config = load(None, {}, [f"auth.password_file={passwords}", f"auth.jwt.secret={'s' * 32}"])
+
+    async def prepare():
+        async with Broker(config, listen=(), store=store) as broker:
+            await broker.add_user("bob", "secret")
+            await broker.delete_user("bob")
+            await broker.queues.publish("p", "q", "job")
+            async with broker.queues.subscribe("w", "q", seek="oldest"):
+                pass
+
+    asyncio.run(prepare())
+    assert "bans: 1" in run(cluster, "import", store)
 
 
 def test_trimmed_stream_keeps_its_offsets(cluster, store):

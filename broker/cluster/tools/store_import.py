@@ -36,7 +36,16 @@ from broker.store.notes import DELETED_STREAMS_PREFIX
 CONCURRENT_WRITES = 16
 USABLE_SHARE = 7 / 8  # of the room in NATS; the nodes keep the rest in reserve
 # Their notes are part of other records, or mean nothing on another broker.
-UNNEEDED_NOTES = ("$will", "$clock", "$cursors", "$devices", "$queue-clients", "$cable-redis")
+UNNEEDED_NOTES = (
+    "$will",
+    "$clock",
+    "$cursors",
+    "$devices",
+    "$queue-clients",
+    "$cable-redis",
+    "$removal",
+    "$bridge-up",
+)
 
 
 async def import_store(
