@@ -48,7 +48,10 @@ QUICK_PACKAGES := '.[auth,consul,nats,redis,s3,sql,uvloop]' $(CORE_TOOLS) aiomqt
 install = ! $(BIN)/python -m pip config list | grep -qE 'index|proxy' && \
 	$(BIN)/uv pip install --quiet --python $(1)/bin/python -c $(2) -b $(2) --editable $(3) || \
 	$(call pinned,$(2)) $(1)/bin/python $(PIP) install --no-compile --editable $(3)
-RESOLVE := $(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group build \
+# Only uv can resolve for other versions of Python, so it is given pip's mirror.
+PIP_MIRROR = $${PIP_INDEX_URL:-$$($(BIN)/python -m pip config list | sed -n "s/^[a-z]*\.index-url='\(.*\)'/\1/p" | tail -1)}
+RESOLVE = mirror=$${UV_DEFAULT_INDEX:-$${UV_INDEX_URL:-$(PIP_MIRROR)}}; env $${mirror:+"UV_DEFAULT_INDEX=$$mirror"} \
+	$(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group build \
 	--no-annotate --no-emit-package pybroker
 # Run two commands at once, and fail if either does. Only the second can read from the terminal.
 together = { $(1); } & first=$$!; $(2); status=$$?; wait $$first && exit $$status

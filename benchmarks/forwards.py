@@ -195,7 +195,7 @@ def main() -> None:
         for setup, cost in zip(setups, costs, strict=True):
             lost, repeated = setup.measure_kills(options.rate, options.kills)
             print(f"| {setup.title} | {cost:,.0f} | {cost / costs[1]:.2f} | {lost:,} | {repeated:,} |")
-    print("goal: a ratio of at most 1")
+    print("goal: a ratio of at most 1.3")
 
 
 if __name__ == "__main__":

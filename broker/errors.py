@@ -80,6 +80,14 @@ class Unavailable(BrokerError):
         self.retry_after = None if retry_after is None else max(0.0, float(retry_after))
 
 
+class DestinationRefused(BrokerError):
+    """A forward's destination has refused a message. It is judged like any exception, but is no bug."""
+
+
+class DestinationSuspected(DestinationRefused):
+    """The refusal names nothing in the message, which therefore waits until another message succeeds."""
+
+
 class ConfigError(BrokerError):
     """A setting is invalid. The message names the setting, its source and how to fix it."""
 

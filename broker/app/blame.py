@@ -14,7 +14,7 @@ from typing import NamedTuple
 from broker.app.failures import identify_error, is_from_dependency
 from broker.app.turns import Lane
 from broker.config.schema import Default
-from broker.errors import Reject, Unavailable
+from broker.errors import DestinationSuspected, Reject, Unavailable
 from broker.queues.handlers.reports import WINDOW_PLACES
 
 SEVERAL_LANES = 3
@@ -77,6 +77,8 @@ class Blame:
         is_recurring = self._is_recurring(lane, error)
         have_others_worked = is_recurring or self.record_failure(lane)
         excuse = self.find_excuse(error)
+        if isinstance(error, DestinationSuspected):
+            excuse = Verdict.UNPROVEN
         if excuse is Verdict.OUTAGE or (excuse and not have_others_worked):
             return excuse
         lane.attempts += 1

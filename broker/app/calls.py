@@ -25,7 +25,7 @@ from broker.app.threads import HandlerThreads
 from broker.app.timers import Timers
 from broker.app.turns import Lane
 from broker.embedding.payloads import encode_result
-from broker.errors import Reject, Unavailable
+from broker.errors import DestinationRefused, Reject, Unavailable
 from broker.packet.message import Message
 from broker.queues.handlers.reports import WorkerReport, printable
 from broker.runtime.diagnostics import LogLimiter, quote
@@ -297,7 +297,7 @@ class Calls:
 
     def _report_failed_batch(self, count: int, error: BaseException) -> None:
         """Both halves may succeed, and nothing else would then show the error."""
-        if not isinstance(error, Reject):
+        if not isinstance(error, Reject | DestinationRefused):
             name = self._handler.name
             text = "handler %s failed on a batch of %d messages, which is tried in halves"
             self._warnings.log(logging.WARNING, "batch", "", text, name, count, error=error)
@@ -324,6 +324,10 @@ class Calls:
         if is_held:
             state = FAILING if is_failing else "keeps its messages until an outage ends"
             self.problem = f"handler {name} {state}: {describe_error(error)}"
+        if isinstance(error, DestinationRefused):
+            text = "%s keeps the message on %s: %s" if may_retry else "%s has a dead letter on %s: %s"
+            self._warnings.log(logging.WARNING, text, "", text, name, topic, printable(str(error)))
+            return
         is_unfit = isinstance(error, InvalidValue)
         if not isinstance(error, Reject | Unavailable):
             self._host.on_failure(f"handler {name} for {topic}" if is_unfit else f"handler {name}", error)

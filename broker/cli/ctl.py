@@ -22,6 +22,7 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+import textwrap
 import unicodedata
 from collections.abc import Mapping, Sequence
 from contextlib import closing
@@ -38,6 +39,18 @@ if TYPE_CHECKING:
 
 MAX_COLUMN_WIDTH = 60
 PATHS = {"consumers": "/queue-clients"}  # where the API has another name
+
+FORWARD_COLUMNS = ("name", "state", "saved", "nulls", "backlog", "dead_letters", "destination")
+HELP_COLUMNS = 79
+GROUPS = {
+    "the broker": "status capacity nodes reload",
+    "devices": "devices device clients sessions subscriptions retained disconnect forget",
+    "finding a fault": "explain trace refused",
+    "users and access": "users user import-users rules bans ban unban",
+    "forwards and handlers": "forwards dead move",
+    "bridges": "bridges set-aside differences",
+    "queues and streams": "queues consumers streams trim delete",
+}
 
 # The summary and the columns of each list.
 LISTS = {
@@ -58,18 +71,21 @@ LISTS = {
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    actions = parser.add_subparsers(title="actions", metavar="ACTION", dest="action", required=True)
+    actions = parser.add_subparsers(
+        help="one of the actions below", metavar="ACTION", dest="action", required=True
+    )
 
     def add_action(name: str, summary: str, perform: object) -> argparse.ArgumentParser:
-        action: argparse.ArgumentParser = actions.add_parser(name, help=summary, description=summary)
+        action: argparse.ArgumentParser = actions.add_parser(name, description=summary)
         action.set_defaults(perform=perform)
         return action
 
-    add_action("status", "show the statistics", _status)
+    add_action("status", "show the problems and the statistics", _status)
     add_action("capacity", ctl_capacity.SUMMARY, partial(ctl_capacity.show_capacity, _table))
     ctl_devices.add_actions(add_action, _table)
     ctl_users.add_actions(add_action, _table)
     ctl_bridges.add_actions(add_action, _table)
+    add_action("forwards", "show the state of each forward to a SQL database or a webhook", _forwards)
     ctl_dead.add_actions(add_action, _table)
     add_action("nodes", ctl_nodes.SUMMARY, partial(ctl_nodes.show_nodes, _table))
     for name, (summary, _) in LISTS.items():
@@ -104,6 +120,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--size", metavar="BYTES", type=_count, default=0, help="the size of the payload")
     ctl_trace.add_arguments(add_action("trace", ctl_trace.SUMMARY, None))
     add_action("reload", "apply changed settings, passwords, access rules and certificates", _reload)
+    summaries = {name: action.description for name, action in actions.choices.items()}
+    for title, names in GROUPS.items():
+        lines = (f"{name:15}{summaries.pop(name)}" for name in names.split())
+        wrapped = (textwrap.fill(line, HELP_COLUMNS - 2, subsequent_indent=" " * 15) for line in lines)
+        parser.add_argument_group(title, "\n".join(wrapped))
+    assert not summaries, "each action needs a group"
 
     for each in (parser, *actions.choices.values()):  # accept these before and after the action
         add = each.add_argument_group("common options", argument_default=argparse.SUPPRESS).add_argument
@@ -146,7 +168,20 @@ def _status(broker: RemoteBroker, args: argparse.Namespace) -> Output:
         values = {"node": f"{status['node']} (the values cover only this node)", **values}
     rows = [{"name": name, "value": value} for name, value in values.items()]
     problems = [f"problem: {each['text']}" for each in status.get("problems", ())]
-    return status, _table(rows, ["name", "value"]) + problems
+    return status, problems + _table(rows, ["name", "value"])
+
+
+def _forwards(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    forwards = broker.call("GET", "/forwards")["items"]
+    lines = _table(forwards, FORWARD_COLUMNS) if forwards else ["no forward is configured"]
+    for forward in forwards:
+        lines += (f"problem: {text}" for text in forward["problems"])
+        error = forward["last_error"]
+        if error and not any(error["text"] in text for text in forward["problems"]):
+            lines.append(
+                f"last error of {forward['name']}, {error['seconds_ago']:.0f} s ago: {error['text']}"
+            )
+    return forwards, lines
 
 
 def _list(broker: RemoteBroker, args: argparse.Namespace) -> Output:

@@ -20,12 +20,14 @@ COLUMNS = ("index", "consumer", "reason", "time", "topic", "size", "payload", "e
 
 def add_actions(add_action: AddAction, table: Table) -> None:
     add = add_action("dead", "list, retry or delete dead letters", partial(_dead, table)).add_argument
-    add("queue", metavar="NAME", help="the queue or handler that they came from")
+    add("queue", metavar="NAME", help="the forward, handler or queue that they came from")
     add("--consumer", metavar="NAME", default="", help="only those of this client or $share/GROUP")
     add("--retry", metavar="INDEX|all", type=index_or_all, help="give back to the consumer that failed")
     add("--delete", action="store_true", help="delete all of them")
     add("--limit", metavar="N", type=index_or_all, default=0, help="list only this many")
-    add = add_action("move", "give the backlog of a renamed handler to its successor", _move).add_argument
+    add = add_action(
+        "move", "give the backlog of a renamed forward or handler to its successor", _move
+    ).add_argument
     add("queue", metavar="OLD", help="the former handler or its queue, which is deleted")
     add("to", metavar="NEW", help="the present handler or its queue")
 

@@ -4,12 +4,13 @@ import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from broker.config.schema import (
     HIDDEN,
     BadSetting,
     Between,
+    Document,
     FilePath,
     Like,
     Pairs,
@@ -23,6 +24,18 @@ SQLITE = "sqlite:///"
 DESTINATIONS = "a postgresql://, sqlite:///, https:// or http:// URL"
 HEADER_NAME = r"[\w!#$%&'*+.^`|~-]+"
 OWN_HEADERS = ("content-length", "idempotency-key", "transfer-encoding")
+COLUMN_TYPES = ("number", "integer", "text", "boolean", "time", "date", "json", "bytes")
+HANDLER_PREFIX = "forward."  # followed by the forward's name
+OWN_CODE = 'use `routers` (see "Your own code" in docs/operations/forwards.md)'
+
+
+class Unstated(str):
+    """A default that the operator should choose consciously."""
+
+    __slots__ = ()
+
+
+UNSTATED_OVERFLOW: Any = Unstated("reject")
 
 
 def sqlite_path(url: str) -> str:
@@ -36,7 +49,7 @@ def resolve_destination(url: str, folder: str) -> str:
     if url == SECRET or re.fullmatch(r"(?i)(https?|postgres|postgresql(\+psycopg)?)://[^\0-\x20]+", url):
         return url
     if not url.startswith("sqlite:"):
-        raise ValueError(f"{DESTINATIONS} without spaces")
+        raise ValueError(f"{DESTINATIONS} without spaces; for MySQL or another destination, {OWN_CODE}")
     path = sqlite_path(url)
     if "\0" in path or not re.fullmatch(r"(?!:memory:)[^?]+", os.path.basename(path)):
         raise ValueError("sqlite:///relative/file.db or sqlite:////absolute/file.db, without options")
@@ -55,6 +68,8 @@ class Forward(Section):
     """Identifies the forward and its stored backlog."""
     topic: str
     """A Topic Filter, in which `{name}` matches one level and `{name:path}` all that remain."""
+    exclude: tuple[str, ...] = ()
+    """Topic Filters for the topics to leave out."""
     to: Annotated[str, Resolver(resolve_destination)] = field(repr=False)
     """A `postgresql://` or `sqlite:///` URL (with the `sql` extra), or an `https://` or `http://` URL (with
     the `webhook` extra)."""
@@ -63,10 +78,21 @@ class Forward(Section):
     columns: Mapping[str, str] = field(default_factory=Pairs)
     """The source of each column, such as `{level}` or `$.field`. Empty stores the time, topic, sender and
     payload."""
+    types: Mapping[str, str] = field(default_factory=Pairs)
+    """The types of some columns: `number`, `integer`, `text`, `boolean`, `time`, `date`, `json` or
+    `bytes`."""
+    time_zone: str = ""
+    """The zone of times without an offset, such as `Europe/Berlin`. Empty takes them for UTC, and reports
+    that as a problem."""
+    body: Mapping[str, Any] = field(default_factory=Document, repr=False)
+    """The webhook's JSON body, such as `{ text = "{machine} reports {$.code}" }`. Empty sends the whole
+    message."""
+    accept_302: bool = False
+    """Whether the webhook has stored a message that it answers with 302, as Google Apps Script has."""
     headers: Mapping[str, str] = field(default_factory=Pairs, repr=False)
     """HTTP headers for the webhook."""
     secret_file: FilePath = ""
-    """File whose text replaces `{secret}` in `to` and `headers`."""
+    """File whose text replaces `{secret}` in `to`, `headers` and `body`."""
     secret_variable: str = ""
     """Environment variable to use instead of that file."""
     ca: FilePath = ""
@@ -75,7 +101,7 @@ class Forward(Section):
     """Requests to the webhook that run at once. Each topic stays in order."""
     timeout: Timeout = 30
     """Longest wait for a connection, a lock or an answer."""
-    overflow: Literal["reject", "drop_oldest"] = "reject"
+    overflow: Literal["reject", "drop_oldest"] = UNSTATED_OVERFLOW
     """Whether a full backlog refuses publishers, or drops its oldest messages."""
 
     @property
@@ -89,30 +115,35 @@ class Forward(Section):
     def validate(self) -> None:
         if self.secret_file and self.secret_variable:
             raise BadSetting("forwards.secret_variable", self.secret_variable, "empty beside secret_file")
-        uses_secret = any(SECRET in text for text in (self.to, *self.headers.values()))
+        uses_secret = any(SECRET in text for text in (self.to, str(self.body), *self.headers.values()))
         if uses_secret and not (self.secret_file or self.secret_variable):
             raise BadSetting("forwards.secret_file", "", f"set, or else secret_variable, to use {SECRET}")
         for key in ("secret_file", "secret_variable"):
             if getattr(self, key) and not uses_secret:
-                raise BadSetting(f"forwards.{key}", HIDDEN, f"empty unless `to` or a header has {SECRET}")
+                raise BadSetting(
+                    f"forwards.{key}", HIDDEN, f"empty unless `to`, a header or `body` has {SECRET}"
+                )
         for name in self.headers:
             if not re.fullmatch(HEADER_NAME, name, re.ASCII) or name.lower() in OWN_HEADERS:
                 allowed = f"valid header names, other than {', '.join(OWN_HEADERS)}"
                 raise BadSetting("forwards.headers", HIDDEN, allowed)
+        for column, name in self.types.items():
+            if name not in COLUMN_TYPES:
+                raise BadSetting("forwards.types", Pairs({column: name}), f"one of {', '.join(COLUMN_TYPES)}")
         if self.to != SECRET:
             self.validate_for(self.to)
 
     def validate_for(self, url: str) -> None:
         """Raise BadSetting for a setting that does not suit this kind of destination."""
         if is_webhook(url):
-            unused, kind = ("table", "columns"), "a webhook"
+            unused, kind = ("table", "columns", "types", "time_zone"), "a webhook"
         else:
-            unused, kind = ("headers", "ca"), "a database"
+            unused, kind = ("headers", "ca", "body", "accept_302"), "a database"
             if not re.fullmatch(r"([^.\0]+\.)?[^.\0]+", self.table):
                 raise BadSetting("forwards.table", self.table, 'a name such as "states" or "plant.states"')
         for key in unused:
             if value := getattr(self, key):
-                shown = HIDDEN if key == "headers" else value
+                shown = HIDDEN if key in ("headers", "body") else value
                 raise BadSetting(f"forwards.{key}", shown, f"empty for {kind}")
 
 

@@ -10,6 +10,7 @@ from dataclasses import MISSING
 from typing import Any, NamedTuple, TypeVar
 
 from broker.config.file import parse_toml, read_toml
+from broker.config.forward import OWN_CODE
 from broker.config.paths import resolve_path
 from broker.config.root import Config, every_setting, sections
 from broker.config.schema import BadSetting, Section, Setting, key_prefix, settings_below, settings_of
@@ -248,6 +249,8 @@ def _unknown_key(key: str, keys: Collection[str], source: str) -> ConfigError:
     key = repr(key[:200])[1:-1]
     nearest = _nearest(key, keys if "." in key else [*keys, *sections()])
     advice = " In a file, it goes above the first [section]." if "." in key and "." not in nearest else ""
+    if key.startswith("forwards"):
+        advice = f" For upserts or conditions on values, {OWN_CODE}."
     return ConfigError(f"{source}: unknown setting {key}; did you mean {nearest}?{advice}")
 
 

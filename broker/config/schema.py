@@ -63,6 +63,13 @@ class Pairs(dict[str, str]):
         return hash(frozenset(self.items()))
 
 
+class Document(dict[str, Any]):
+    """Like `Pairs`, but its values may also be numbers, booleans, lists and tables."""
+
+    def __hash__(self) -> int:  # type: ignore[override]
+        return hash(frozenset(self))
+
+
 class Between(NamedTuple):
     """Requires a number from *low* to *high*, inclusive."""
 
@@ -185,8 +192,8 @@ class Setting(NamedTuple):
             return self.default
         if type(value) is list and self.type is tuple:
             value = tuple(value)
-        if isinstance(value, Mapping) and self.type is Pairs:
-            value = Pairs(value)
+        if isinstance(value, Mapping) and self.type in (Pairs, Document):
+            value = self.type(value)
         if isinstance(value, tuple) and self.resolver:
             value = tuple(self._resolve(item, folder) for item in value)
         else:
@@ -226,6 +233,8 @@ class Setting(NamedTuple):
             return f"a broker.config.{self.type.__name__} section"
         if self.type is Pairs:
             return 'a table of strings, such as { name = "value" }'
+        if self.type is Document:
+            return 'a table, such as { name = "value" }'
         noun = "a path" if self.resolver is PATH and self.type is str else NOUNS[self.type]
         if self.rule is None:
             return noun
@@ -380,13 +389,15 @@ def _define(prefix: str, field: Field[Any], hint: Any) -> Setting:
     item = get_args(hint)[0] if is_list else hint
     if hint == Mapping[str, str]:
         item = Pairs
+    elif hint == Mapping[str, Any]:
+        item = Document
     choices = get_args(item) if get_origin(item) is Literal else ()
     if choices:
         item = str
         words = ("any of " if is_list else "one of ") + ", ".join(map(to_toml, choices))
         rule = Like("|".join(map(re.escape, choices)), words)
     is_section = isinstance(item, type) and issubclass(item, Section)
-    if not is_section and item not in ((str,) if is_list else (bool, int, float, str, Pairs)):
+    if not is_section and item not in ((str,) if is_list else (bool, int, float, str, Pairs, Document)):
         raise TypeError(f"{prefix}{field.name}: unsupported setting type {hint}")
     if is_list and item is str and rule is None:
         rule = Like("(?s:.*)", "strings")
@@ -415,11 +426,21 @@ def to_toml(value: Any) -> str:
         return "{" + ", ".join(pairs) + "}"
     if isinstance(value, tuple):
         return "[" + ", ".join(map(to_toml, value)) + "]"
+    if isinstance(value, Document):
+        return _nested_to_toml(value)
     if isinstance(value, Pairs):
         return "{" + ", ".join(f"{to_toml(key)} = {to_toml(each)}" for key, each in value.items()) + "}"
     if isinstance(value, Default):
         value = AUTO
     return json.dumps(value, ensure_ascii=False, default=str, skipkeys=True)
+
+
+def _nested_to_toml(value: Any) -> str:
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{to_toml(key)} = {_nested_to_toml(value[key])}" for key in value) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(_nested_to_toml, value)) + "]"
+    return to_toml(value)
 
 
 def shown(value: Any) -> str:

@@ -18,6 +18,8 @@ log = logging.getLogger("broker.dropped")
 EXPECTED_REASONS: Final = frozenset({"offline", "expired", "not_authorized", "not_routed", "bridge_offline"})
 # Drops that `DropReporter.refused` reports together with their error.
 REFUSAL_REASONS: Final = frozenset({"refused", "will_refused"})
+FORWARD_CLIENT: Final = "$forward/"
+FORWARD_FULL: Final = "the forward's backlog is full (queues.maximum_bytes, forwards.overflow)"
 LOCAL_QUEUE_FULL: Final = "the program is not reading fast enough (the maximum argument of Broker.subscribe)"
 
 
@@ -75,6 +77,8 @@ class DropReporter:
         explanation = self._explanations.get(reason, reason)
         if reason == "queue_full" and client_id.startswith("$local/"):
             explanation = LOCAL_QUEUE_FULL
+        elif reason == "queue_full" and client_id.startswith(FORWARD_CLIENT):
+            explanation = FORWARD_FULL
         what = f"a message on {'an unknown topic' if message is None else quote(message.topic_name)}"
         if reason == "log_trimmed":
             what = "an unknown number of messages"

@@ -60,6 +60,10 @@ class Service:
         """Return what is wrong now. An open dashboard asks about once a second."""
         return ()
 
+    async def review(self) -> tuple[list[str], list[str]]:
+        """Try out the settings after a reload. Return warnings and notes for its answer."""
+        return [], []
+
     def leftovers(self) -> Iterable[str]:
         """Describe stored data that the present settings no longer use."""
         return ()

@@ -15,17 +15,18 @@ from functools import partial
 from typing import Any, ClassVar, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
-from broker.config.forward import Forward, sqlite_path
-from broker.errors import ConfigError, Reject, Unavailable
+from broker.config.forward import OWN_CODE, Forward, sqlite_path
+from broker.errors import ConfigError, DestinationRefused, DestinationSuspected, Reject, Unavailable
 from broker.forwards.destination import hide, split_url
 from broker.forwards.documents import format_document
 from broker.forwards.sqlite_file import shared_file
 from broker.forwards.values import Kind, to_text
+from broker.forwards.watchdog import Watchdog
 from broker.runtime.extras import needs_extra
 
 try:
     import sqlalchemy as sa
-    from sqlalchemy.dialects import postgresql, sqlite
+    from sqlalchemy.dialects import postgresql
 except ImportError as error:
     raise ConfigError(needs_extra("a database", "sql")) from error
 
@@ -43,6 +44,13 @@ MAX_POSTGRESQL_NAME_BYTES = 63
 MAX_SQLITE_INTEGER = 2**63 - 1
 # Data exception, constraint, a view's check option, size limit, and RAISE or ASSERT in a trigger.
 MESSAGE_STATES = ("22", "23", "44", "54", "P0")
+SEQUENCE_EXHAUSTED = "2200H"
+UNIQUE_VIOLATION = "23505"
+QUERY_CANCELED = "57014"
+CANCEL_SECONDS = 1.0  # for the server to report its own timeout, before the client gives up
+# A comment in PostgreSQL, and the name of the primary key in SQLite. Stored tables depend on this text.
+MARK = "pybroker forwards may add columns"
+ONLY_INSERTS = f"; a forward only inserts, so to keep each device's latest value, {OWN_CODE}"
 SQLITE_NUMBER = re.compile("NUM|DEC|REAL|FLOA|DOUB")  # SQLAlchemy also takes STRING or ANY for a number
 
 # What the user lacks for an insert. Row-level security without a policy would refuse every row.
@@ -71,10 +79,15 @@ ORDER BY 1
 """
 
 
+class TimedOut(Unavailable, TimeoutError):
+    """An outage after which the handler tries smaller batches."""
+
+
 class Column(NamedTuple):
     kind: Kind
     is_required: bool = False  # an insert must give it a value
     is_generated: bool = False  # an insert must not
+    is_nullable: bool = True
 
 
 class Shape(NamedTuple):
@@ -83,6 +96,7 @@ class Shape(NamedTuple):
     name: str
     columns: dict[str, Column]
     unique_keys: list[list[str]]  # first the primary key, which may be empty
+    is_marked: bool  # a forward has created it
 
 
 class Untyped(sa.types.UserDefinedType[Any]):
@@ -92,6 +106,14 @@ class Untyped(sa.types.UserDefinedType[Any]):
 
     def get_col_spec(self, **options: Any) -> str:
         return ""
+
+
+def quote_name(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def _list_names(names: Sequence[str]) -> str:
+    return ", ".join(map(quote_name, names))
 
 
 def match_name(wanted: str, names: Sequence[str]) -> str | None:
@@ -105,6 +127,8 @@ class Database(ABC):
 
     TYPES: ClassVar[dict[Kind, sa.types.TypeEngine[Any]]] = {
         Kind.TEXT: sa.Text(),
+        Kind.INTEGER: sa.BigInteger(),
+        Kind.DATE: sa.Date(),
         Kind.NUMBER: sa.Numeric(),  # exact for whole numbers of any size, and for fractions
         Kind.BOOLEAN: sa.Boolean(),
         Kind.TIME: sa.DateTime(timezone=True),
@@ -112,6 +136,7 @@ class Database(ABC):
         Kind.BYTES: sa.LargeBinary(),
         Kind.OTHER: sa.Text().with_variant(Untyped(), "sqlite"),
     }
+    CREATE: ClassVar[str]
     TEXT_FIELD: ClassVar[Kind] = Kind.TEXT  # the new column for a field whose first values are text
 
     def __init__(self, forward: Forward, engine: sa.Engine, secrets: Sequence[str]) -> None:
@@ -122,16 +147,14 @@ class Database(ABC):
 
     @contextmanager
     def transaction(self) -> Iterator[sa.Connection]:
-        """Raise Reject if the database refuses a row, and Unavailable for its other errors."""
+        """Raise DestinationRefused if the database refuses a row, and Unavailable for its other errors."""
         try:
             with self._engine.begin() as connection:
                 yield connection
         except (sa.exc.SQLAlchemyError, OSError, UnicodeError) as error:
             cause = getattr(error, "orig", None) or error  # the wrapper would add the whole statement
             text = hide(str(cause).partition("\n")[0], *self._secrets)
-            if self._is_about_row(cause):
-                raise Reject(f"the database refused the row: {text}") from None
-            raise Unavailable(f"{self}: {text}") from None
+            raise self._translate(cause, text) from None
 
     def read_shape(self, connection: sa.Connection) -> Shape | None:
         """Return None if there is no such table."""
@@ -148,21 +171,37 @@ class Database(ABC):
             kind = _find_kind(each["type"])
             is_generated = "computed" in each or bool(each.get("identity", {}).get("always"))
             has_default = each["default"] is not None or "identity" in each or is_generated
-            columns[each["name"]] = Column(kind, not (each["nullable"] or has_default), is_generated)
+            columns[each["name"]] = Column(
+                kind, not (each["nullable"] or has_default), is_generated, each["nullable"]
+            )
         unique_keys = [
             [column or "" for column in index["column_names"]]
             for index in inspector.get_indexes(name, schema, include_auto_indexes=True)
             if index["unique"] and not any(key.endswith("_where") for key in index.get("dialect_options", ()))
         ]
-        return Shape(name, columns, [primary_key, *unique_keys])
+        return Shape(name, columns, [primary_key, *unique_keys], self._is_marked(inspector, name))
 
-    def create(self, connection: sa.Connection, kinds: Mapping[str, Kind], key: str) -> str:
-        """Return the names and types of the columns, for the log."""
-        columns = (sa.Column(name, self.TYPES[kind], primary_key=name == key) for name, kind in kinds.items())
-        table = sa.Table(self._table_name, sa.MetaData(), *columns, schema=self._schema)
-        connection.execute(sa.schema.CreateTable(table, if_not_exists=True))
-        types = {each.name: each.type.compile(connection.dialect) for each in table.columns}
-        return ", ".join(f"{name} {declared or '(any type)'}" for name, declared in types.items())
+    def create(self, connection: sa.Connection, kinds: Mapping[str, Kind], key: Sequence[str]) -> str:
+        """Create and mark the table. Return the names and types of the columns, for the log."""
+        columns = ", ".join(self._define(name, kind) for name, kind in kinds.items())
+        names = {"table": self._qualify(self._table_name), "key": _list_names(key), "mark": MARK}
+        self.execute(connection, self.CREATE.format(columns=columns, **names))
+        return ", ".join(f"{name} {self._spell(kind) or '(any type)'}" for name, kind in kinds.items())
+
+    def execute(self, connection: sa.Connection, statement: str) -> None:
+        connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+
+    def format_addition(self, shape: Shape, name: str, kind: Kind) -> str:
+        return f"ALTER TABLE {self._qualify(shape.name)} ADD COLUMN {self._define(name, kind)}"
+
+    def advise_conversion(self, shape: Shape, name: str, kind: Kind) -> str:
+        return f"replace it with a {self._spell(kind)} column"
+
+    def _spell(self, kind: Kind) -> str:
+        return self.TYPES[kind].compile(self._engine.dialect)
+
+    def _define(self, name: str, kind: Kind) -> str:
+        return f"{quote_name(name)} {self._spell(kind)}".rstrip()
 
     def find_missing_privileges(self, shape: Shape, columns: Sequence[str], key: Sequence[str]) -> list[str]:
         """Return what the user lacks to insert these columns. This has a transaction of its own."""
@@ -181,14 +220,23 @@ class Database(ABC):
     def close(self) -> None:
         self._engine.dispose()
 
-    def _table(self, shape: Shape, names: Sequence[str]) -> sa.TableClause:
-        return sa.table(shape.name, *map(sa.column, names), schema=self._schema)
+    def _qualify(self, table_name: str) -> str:
+        return ".".join(quote_name(each) for each in (self._schema, table_name) if each)
+
+    def _format_insert(self, shape: Shape, names: Sequence[str], rows: str, key: Sequence[str]) -> str:
+        conflict = f" ON CONFLICT ({_list_names(key)}) DO NOTHING" if key else ""
+        return f"INSERT INTO {self._qualify(shape.name)} ({_list_names(names)}) {rows}{conflict}"
 
     @abstractmethod
-    def _is_about_row(self, error: BaseException) -> bool: ...
+    def _is_marked(self, inspector: sa.Inspector, table_name: str) -> bool: ...
+
+    @abstractmethod
+    def _translate(self, error: BaseException, text: str) -> Exception: ...
 
 
 def _find_kind(column_type: sa.types.TypeEngine[Any]) -> Kind:
+    if isinstance(column_type, postgresql.DOMAIN):
+        return _find_kind(column_type.data_type)
     if isinstance(column_type, sa.JSON):
         return Kind.JSON
     if isinstance(column_type, sa.Uuid):
@@ -202,6 +250,7 @@ def _find_kind(column_type: sa.types.TypeEngine[Any]) -> Kind:
 
 
 class Sqlite(Database):
+    CREATE = 'CREATE TABLE IF NOT EXISTS {table} ({columns}, CONSTRAINT "{mark}" PRIMARY KEY ({key}))'
     TEXT_FIELD = Kind.OTHER  # TEXT would turn the numbers that follow "unavailable" into text
 
     def __init__(self, forward: Forward, url: str) -> None:
@@ -238,29 +287,64 @@ class Sqlite(Database):
     def insert(
         self, connection: sa.Connection, shape: Shape, key: Sequence[str], rows: list[dict[str, Any]]
     ) -> None:
-        statement = sqlite.insert(self._table(shape, list(rows[0])))
-        for row in rows:
-            for name, value in row.items():
-                if value is not None and shape.columns[name].kind is Kind.JSON:
-                    row[name] = format_document(value)
-                elif isinstance(value, dict | list):
-                    row[name] = to_text(value)
-                elif isinstance(value, Decimal):
-                    row[name] = float(value)  # SQLite has no exact fractions
-                elif type(value) is int and abs(value) > MAX_SQLITE_INTEGER:
-                    raise Reject(f"the number for the column {name} is too large for SQLite")
+        names = list(rows[0])
+        columns = [_adapt_to_sqlite(name, shape.columns[name], [row[name] for row in rows]) for name in names]
+        statement = self._format_insert(shape, names, f"VALUES ({', '.join('?' * len(names))})", key)
         self._file.note_insert()
-        connection.execute(statement.on_conflict_do_nothing(key) if key else statement, rows)
+        connection.exec_driver_sql(statement, list(zip(*columns, strict=True)))
 
-    def _is_about_row(self, error: BaseException) -> bool:
-        is_from_expression = str(error) in ("malformed JSON", "integer overflow")  # in a check or a trigger
-        return is_from_expression or isinstance(error, sqlite3.IntegrityError | sqlite3.DataError)
+    def _is_marked(self, inspector: sa.Inspector, table_name: str) -> bool:
+        assert isinstance(inspector.bind, sa.Connection)
+        query = sa.text("SELECT instr(sql, :mark) FROM sqlite_master WHERE name = :name")
+        return bool(inspector.bind.scalar(query, {"mark": MARK, "name": table_name}))
+
+    def _translate(self, error: BaseException, text: str) -> Exception:
+        is_from_expression = text in ("malformed JSON", "integer overflow")  # in a check or a trigger
+        if is_from_expression or isinstance(error, sqlite3.IntegrityError | sqlite3.DataError):
+            advice = ONLY_INSERTS if text.startswith("UNIQUE") else ""
+            return DestinationRefused(f"the database refused the row: {text}{advice}")
+        return Unavailable(f"{self}: {text}")
+
+
+def _adapt_to_sqlite(name: str, column: Column, values: list[Any]) -> list[Any]:
+    if column.kind is Kind.JSON:
+        return [None if value is None else format_document(value) for value in values]
+    if column.kind in (Kind.NUMBER, Kind.INTEGER, Kind.OTHER):
+        for index, value in enumerate(values):
+            if type(value) in (dict, list):
+                values[index] = to_text(value)
+            elif type(value) is Decimal:
+                values[index] = float(value)  # SQLite has no exact fractions
+            elif type(value) is int and abs(value) > MAX_SQLITE_INTEGER:
+                raise Reject(f"the number for the column {name} is too large for SQLite")
+    return values
+
+
+def _read_url(url: str) -> tuple[str, dict[str, Any]]:
+    """Return the hosts with the database, and the options for libpq. Raise ConfigError."""
+    start, hosts, rest = re.findall(r"^([^/]*//(?:[^/?#]*@)?)([^/?#]*)(.*)", url)[0]
+    servers = [split_url(start + host + rest) for host in hosts.split(",")]
+    first = servers[0]
+    parts = {
+        "host": ",".join(each.hostname or "" for each in servers),
+        "port": ",".join(str(each.port or "") for each in servers),
+        "user": first.username,
+        "password": first.password,
+        "dbname": first.path[1:],
+    }
+    options = {name: unquote(text) for name, text in parts.items() if text}
+    options.update(parse_qsl(first.query.replace("+", "%2B")))
+    if "," in options.get("host", ""):  # or libpq would settle for a standby
+        options.setdefault("target_session_attrs", "read-write")
+    return (hosts or options.get("host", "")) + first.path, options
 
 
 class PostgreSql(Database):
+    CREATE = "CREATE TABLE {table} ({columns}, PRIMARY KEY ({key})); COMMENT ON TABLE {table} IS '{mark}'"
+
     def __init__(self, forward: Forward, url: str, secret: str) -> None:
         try:
-            import psycopg  # noqa: F401
+            import psycopg
         except ImportError as error:
             raise ConfigError(needs_extra("PostgreSQL", "sql")) from error
         for name in (*forward.table.split("."), *forward.columns):
@@ -268,23 +352,31 @@ class PostgreSql(Database):
                 raise ConfigError(
                     f"PostgreSQL would cut the name {name} to {MAX_POSTGRESQL_NAME_BYTES} bytes"
                 )
-        parts = split_url(url)
-        self._name = "postgresql://" + hide(parts.netloc.rpartition("@")[2] + parts.path, secret)
+        place, given = _read_url(url)
+        self._name = "postgresql://" + hide(place, secret)
         self._timeout_ms = math.ceil(1000 * forward.timeout)
-        self._row_type = ""
-        login = {"host": parts.hostname, "user": parts.username, "password": parts.password}
+        self._types: dict[str, str] = {}  # as the server spells them, by column
+        self._watchdog = Watchdog(forward.timeout + CANCEL_SECONDS)
+        self._connection: psycopg.Connection[Any] | None = None  # the only one in the engine's pool
         options: dict[str, Any] = {
             "application_name": "pybroker",
             "client_encoding": "utf8",
             "connect_timeout": math.ceil(forward.timeout),
             "keepalives_idle": math.ceil(forward.timeout),
             "tcp_user_timeout": self._timeout_ms,
-            "port": parts.port,
-            **{name: unquote(text) for name, text in (login | {"dbname": parts.path[1:]}).items() if text},
-            **dict(parse_qsl(parts.query.replace("+", "%2B"))),
+            **given,
             "prepare_threshold": None,  # a pooler may hand each transaction to another session
         }
-        engine = sa.create_engine("postgresql+psycopg://", connect_args=options, pool_pre_ping=True)
+
+        def connect() -> psycopg.Connection[Any]:
+            self._watchdog.stop()
+            self._connection = psycopg.connect(**options)
+            self._watchdog.start(self._connection.fileno())
+            return self._connection
+
+        engine = sa.create_engine(
+            "postgresql+psycopg://", creator=connect, use_native_hstore=False, pool_pre_ping=True
+        )
         super().__init__(forward, engine, (secret, options.get("password", "")))
 
     def __str__(self) -> str:
@@ -292,22 +384,40 @@ class PostgreSql(Database):
 
     @contextmanager
     def transaction(self) -> Iterator[sa.Connection]:
-        with super().transaction() as connection:
-            connection.exec_driver_sql(f"SET LOCAL statement_timeout = {self._timeout_ms}")
-            yield connection
+        try:
+            if self._connection is not None and not self._connection.closed:
+                self._watchdog.start(self._connection.fileno())
+            with super().transaction() as connection:
+                connection.exec_driver_sql(f"SET LOCAL statement_timeout = {self._timeout_ms}")
+                yield connection
+        except (Unavailable, DestinationSuspected):
+            self.close()  # the session may be read-only, or belong to a former primary
+            raise
+        finally:
+            self._watchdog.stop()
+
+    def advise_conversion(self, shape: Shape, name: str, kind: Kind) -> str:
+        column = quote_name(name)
+        step = "::int" if shape.columns[name].kind is Kind.BOOLEAN else ""
+        change = f"TYPE {self._spell(kind)} USING {column}{step}::{self._spell(kind)}"
+        return f"run `ALTER TABLE {self._qualify(shape.name)} ALTER {column} {change}`"
+
+    def _is_marked(self, inspector: sa.Inspector, table_name: str) -> bool:
+        return MARK in (inspector.get_table_comment(table_name, self._schema)["text"] or "")
 
     def read_shape(self, connection: sa.Connection) -> Shape | None:
+        if connection.scalar(sa.text("SHOW transaction_read_only")) == "on":
+            raise Unavailable(f"{self} is read-only, as a standby or a database in maintenance is")
         shape = super().read_shape(connection)
         if shape is None:
             self._check_schema(connection)
         else:
-            # The name of a table, such as `line`, can also be that of a built-in type.
             query = sa.text(
-                "SELECT reltype::regtype::text FROM pg_class "
-                "WHERE oid = concat_ws('.', quote_ident(:schema), quote_ident(:name))::regclass"
+                "SELECT attname, format_type(atttypid, atttypmod) FROM pg_attribute "
+                "WHERE attrelid = CAST(:name AS regclass)"
             )
-            names = {"schema": self._schema, "name": shape.name}
-            self._row_type = connection.execute(query, names).scalar_one()
+            rows = connection.execute(query, {"name": self._qualify(shape.name)})
+            self._types = {row[0]: row[1] for row in rows}
         return shape
 
     def _check_schema(self, connection: sa.Connection) -> None:
@@ -334,18 +444,22 @@ class PostgreSql(Database):
     def insert(
         self, connection: sa.Connection, shape: Shape, key: Sequence[str], rows: list[dict[str, Any]]
     ) -> None:
-        """Send the batch as one document, which the server reads with the table's present types."""
+        """Send the batch as one document."""
         names = list(rows[0])
-        document = format_document(rows)
-        records = sa.func.json_populate_recordset(
-            sa.literal_column(f"NULL::{self._row_type}"), sa.cast(sa.literal(document, sa.Text), sa.JSON)
-        )
-        statement = postgresql.insert(self._table(shape, names))
-        statement = statement.from_select(names, sa.select(records.table_valued(*names)))
-        connection.execute(statement.on_conflict_do_nothing(index_elements=key) if key else statement)
+        types = ", ".join(f"{quote_name(name)} {self._types[name]}" for name in names)
+        records = f"SELECT * FROM json_to_recordset(CAST(\0 AS json)) AS batch ({types})"  # no name has a NUL
+        statement = self._format_insert(shape, names, records, key).replace("%", "%%").replace("\0", "%s")
+        connection.exec_driver_sql(statement, (format_document(rows),))
 
-    def _is_about_row(self, error: BaseException) -> bool:
-        """A policy's refusal has the state of a missing privilege, and its text may be translated."""
-        source = getattr(getattr(error, "diag", None), "source_function", None)
+    def _translate(self, error: BaseException, text: str) -> Exception:
         state = getattr(error, "sqlstate", None) or ""
-        return state.startswith(MESSAGE_STATES) or source == "ExecWithCheckOptions"
+        if self._watchdog.has_fired or state == QUERY_CANCELED:
+            return TimedOut(f"{self} has not finished within the timeout of {self._timeout_ms / 1000:g} s")
+        # A policy's refusal has the state of a missing privilege, and its text may be translated.
+        source = getattr(getattr(error, "diag", None), "source_function", None)
+        if not (state.startswith(MESSAGE_STATES) or source == "ExecWithCheckOptions"):
+            return Unavailable(f"{self}: {text}")
+        if source == "ExecFindPartition" or state == SEQUENCE_EXHAUSTED:
+            return DestinationSuspected(f"{self}: {text}")
+        advice = ONLY_INSERTS if state == UNIQUE_VIOLATION else ""
+        return DestinationRefused(f"the database refused the row: {text}{advice}")

@@ -5,15 +5,21 @@ from __future__ import annotations
 import os
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 from urllib.parse import SplitResult, quote, urlsplit
 
 from broker.app.application import Router
 from broker.config.file import read_text
-from broker.config.forward import SECRET, Forward, resolve_destination
+from broker.config.forward import HANDLER_PREFIX, SECRET, Forward, resolve_destination
 from broker.config.schema import HIDDEN
-from broker.errors import ConfigError
+from broker.errors import ConfigError, Reject, TopicFilterInvalid
+from broker.runtime.timing import monotonic
+from broker.topic.name import check_topic_filter
+
+UNFILLED = re.compile(r"\{(?!secret\})([^\W\d]\w*(:path)?|\$[^{}]*)\}")
+MAX_ERROR_CHARACTERS = 1000
 
 
 class Destination(ABC):
@@ -23,7 +29,13 @@ class Destination(ABC):
 
     Attributes:
         router: Has the forward's handler.
-        is_used: True once that handler has had a message, and so reports an outage by itself.
+        saved: The messages that the destination has taken.
+        nulls: The values such as `nan` that have become NULL.
+        latest_error: The text of the latest failed call, and its time.
+        failure: The same text, leaving out the messages that were rejected at once.
+        is_failing: True from such a failure until the next success.
+        fault: What the latest inspection has found, unless a call has succeeded since.
+        doubts: Why stored values may be wrong, by column.
         is_closed: Set by `close`. Until it is cleared, no connection outlasts its call.
     """
 
@@ -31,12 +43,40 @@ class Destination(ABC):
         self.forward = forward
         self.secret = secret
         self.router = Router()
-        self.is_used = False
+        self.saved = 0
+        self.nulls = 0
+        self.latest_error: tuple[str, float] | None = None
+        self.failure = ""
+        self.is_failing = False
+        self.fault = ""
+        self.doubts: dict[str, str] = {}
         self.is_closed = False
+        for topic_filter in forward.exclude:
+            try:
+                check_topic_filter(topic_filter)
+            except TopicFilterInvalid as error:
+                raise ConfigError(f"invalid Topic Filter {topic_filter!r} in `exclude`: {error}") from None
+            if found := UNFILLED.search(topic_filter):
+                raise ConfigError(f"`exclude` takes Topic Filters, so write + or # instead of {found[0]}")
+
+    @contextmanager
+    def record_call(self, message_count: int) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            text = "".join(each if each.isprintable() else " " for each in str(error)[:MAX_ERROR_CHARACTERS])
+            self.latest_error = (text, monotonic())
+            if not isinstance(error, Reject):
+                self.failure = text
+                self.is_failing = True
+            raise
+        self.saved += message_count
+        self.is_failing = False
+        self.fault = ""
 
     def add_handler(self, function: Callable[..., object], **options: Any) -> None:
         forward = self.forward
-        name = f"forward.{forward.name}"
+        name = HANDLER_PREFIX + forward.name
         self.router.on(forward.topic, name=name, overflow=forward.overflow, **options)(function)
 
     def inspect(self) -> list[str]:

@@ -27,7 +27,7 @@ DECODER = json.JSONDecoder(parse_float=parse_fraction)
 
 def parse_document(payload: bytes) -> Any:
     """Raise ValueError or RecursionError if *payload* is not JSON."""
-    text = payload.rstrip(b"\0").decode("utf-8-sig")  # or a C string
+    text = payload.rstrip(b"\0").decode().removeprefix("\ufeff")  # or a C string
     try:
         return DECODER.decode(text)
     except ValueError:
@@ -36,6 +36,15 @@ def parse_document(payload: bytes) -> Any:
 
 def _replace_not_finite(match: re.Match[str]) -> str:
     return match[0] if match[0].startswith('"') else "NaN"
+
+
+def without_failed_readings(value: Any) -> Any:
+    """Return *value* with None for each NaN and infinity in it. Raise RecursionError."""
+    if isinstance(value, dict):
+        return {key: without_failed_readings(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [without_failed_readings(each) for each in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def format_document(value: Any, separators: tuple[str, str] = (", ", ": ")) -> str:

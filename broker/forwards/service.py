@@ -6,31 +6,43 @@ import asyncio
 import logging
 import os
 import threading
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterator
 
 from broker.app.application import Router
 from broker.config import Config, Forward
 from broker.config.forward import is_webhook, sqlite_path
+from broker.core.forward_backlog import ForwardBacklog
 from broker.core.service import Problem, Service, SettingsChange
 from broker.core.slices import Step
 from broker.core.state import Core
 from broker.errors import ConfigError, Unavailable
 from broker.forwards.destination import Destination, complete_url, read_secret
+from broker.forwards.status import WARNING_SHARE, Status, describe_doubts, describe_overflow
+from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.forwards")
 
 INSPECT_SECONDS = 30.0
+REVIEW_SECONDS = 5.0  # a reload waits this long for the inspections
+POLL_SECONDS = 0.01
+GROWTH_SAMPLES = 600  # one for each sweep
 
 
 class ForwardService(Service):
     """Includes the router of each destination in *host* while that runs. Raises ConfigError."""
 
-    def __init__(self, core: Core, host: Router, is_started: bool) -> None:
+    def __init__(
+        self, core: Core, host: Router, read_backlog: Callable[[str, float], ForwardBacklog], is_started: bool
+    ) -> None:
+        self._core = core
+        self._read_backlog = read_backlog
         self._clock = core.clock
         self._host = host
         self._is_started = is_started
         self._included: list[Destination] = []
-        self._failures: dict[Destination, str] = {}  # of the latest inspections
+        self._notes: dict[Destination, list[str]] = {}  # of the latest inspections
+        self._samples: dict[Destination, deque[tuple[float, float]]] = {}  # times, and the backlog's share
         self._inspections: dict[Destination, threading.Thread] = {}
         self._inspected_at = 0.0
         self.destinations: dict[str, Destination] = {}
@@ -53,6 +65,9 @@ class ForwardService(Service):
     async def load(self) -> None:
         self._is_started = True
         self._include(list(self.destinations.values()))
+        for forward in self._core.config.forwards:
+            for text in describe_overflow(forward):
+                log.warning("forward %s: %s", forward.name, text)
 
     async def stop(self) -> None:
         self._is_started = False
@@ -63,6 +78,9 @@ class ForwardService(Service):
         removed: list[Destination] = []
 
         def apply() -> None:
+            for name in destinations.keys() & self.destinations.keys():
+                destinations[name].saved = self.destinations[name].saved
+                destinations[name].nulls = self.destinations[name].nulls
             self.destinations = destinations
             if self._is_started:
                 removed.extend(self._include(list(destinations.values())))
@@ -78,7 +96,8 @@ class ForwardService(Service):
             self._included.remove(destination)
             self._host.exclude(destination.router)
             self._inspections.pop(destination, None)
-            self._failures.pop(destination, None)
+            self._notes.pop(destination, None)
+            self._samples.pop(destination, None)
         for destination in added:
             destination.is_closed = False
             self._host.include(destination.router)
@@ -91,34 +110,69 @@ class ForwardService(Service):
     def _begin_inspection(self, destination: Destination) -> None:
         """Use a thread that cannot keep the program from exiting, unlike those of an executor."""
         self._inspected_at = self._clock()
+        if destination in self._inspections and self._inspections[destination].is_alive():
+            return
         thread = threading.Thread(target=self._inspect, args=(destination,), name="forward", daemon=True)
         self._inspections[destination] = thread
         thread.start()
 
     def _inspect(self, destination: Destination) -> None:
         try:
-            destination.inspect()
+            self._notes[destination] = destination.inspect()
         except Unavailable as error:
-            text = f"the forward {destination.forward.name} would have to keep its messages: {error}"
-            if self._failures.get(destination) != text:
-                log.warning("%s", text)
-            self._failures[destination] = text
+            if destination.fault != str(error):
+                log.warning(
+                    "the forward %s would have to keep its messages: %s", destination.forward.name, error
+                )
+            destination.fault = str(error)
         else:
-            self._failures.pop(destination, None)
+            destination.fault = ""
 
-    def _failing(self) -> dict[Destination, str]:
-        failures = self._failures.copy()  # threads change it
-        return {each: failures[each] for each in self._included if each in failures and not each.is_used}
+    async def review(self) -> tuple[list[str], list[str]]:
+        """Return the warnings and the notes that `check` would print."""
+        for destination in self._included:
+            self._begin_inspection(destination)
+        deadline = monotonic() + REVIEW_SECONDS
+        while any(each.is_alive() for each in self._inspections.values()) and monotonic() < deadline:
+            await sleep(POLL_SECONDS)
+        warnings = []
+        notes = []
+        for forward in self._core.config.forwards:
+            destination = self.destinations[forward.name]
+            texts = describe_overflow(forward)
+            if destination in self._inspections and self._inspections[destination].is_alive():
+                warnings.append(f"the forward {forward.name} has no answer yet from {destination}")
+            elif destination.fault:
+                warnings.append(f"the forward {forward.name} keeps its messages: {destination.fault}")
+            else:
+                texts += self._notes.get(destination, ())
+            warnings += describe_doubts(destination)
+            notes += [f"forward {forward.name}: {text}" for text in texts]
+        return warnings, notes
+
+    # ---- reporting
 
     def sweep(self, now: float) -> tuple[Step, ...]:
-        if now - self._inspected_at >= INSPECT_SECONDS:
-            for destination in self._failing():
-                if not self._inspections[destination].is_alive():
-                    self._begin_inspection(destination)
+        is_due = now - self._inspected_at >= INSPECT_SECONDS
+        for status in self.statuses():
+            destination = status.destination
+            if is_due and (destination.fault or destination.doubts):
+                self._begin_inspection(destination)
+            samples = self._samples.setdefault(destination, deque(maxlen=GROWTH_SAMPLES))
+            if not status.backlog.waiting or not (status.outage or status.backlog.share > WARNING_SHARE):
+                samples.clear()
+            samples.append((now, status.backlog.share))
         return ()
 
+    def statuses(self) -> Iterator[Status]:
+        now = self._clock()
+        for destination in self._included:
+            backlog = self._read_backlog(destination.forward.name, now)
+            since, share = next(iter(self._samples.get(destination, ())), (now, 0.0))
+            yield Status(destination, backlog, (backlog.share - share) / (now - since) if now > since else 0)
+
     def problems(self) -> Iterator[Problem]:
-        yield from (Problem(text, "queues") for text in self._failing().values())
+        yield from (Problem(text, "forwards") for status in self.statuses() for text in status.problems())
 
 
 def _create_destination(forward: Forward, secret: str, store_path: str) -> Destination:

@@ -1,16 +1,16 @@
-"""Find the value of each column in a message. This module knows no database."""
+"""Find the value of each source in a message. This module knows no database."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from enum import Enum
 from functools import partial
 from hashlib import blake2b
 from operator import attrgetter
 from typing import Any
 
-from broker.config.forward import Forward
+from broker.config.forward import OWN_CODE, Forward
 from broker.errors import ConfigError, Reject
 from broker.forwards.documents import parse_document
 from broker.packet.message import Message
@@ -29,10 +29,14 @@ ATTRIBUTES = {
     "sender": "client_id",
     "user_name": "user_name",
     PAYLOAD: "payload",
+    "retain": "retain",
+    "qos": "qos",
 }
 STEP = re.compile(r"""\.([^\s.\[\]*]+)|\[(\d{1,9})\]|\["([^"]*)"\]|\['([^']*)'\]""")
-SOURCES = f'"{{level}}", "$.field", or one of {", ".join((KEY, *ATTRIBUTES))}'
+CONSTANT = re.compile("'.*'", re.DOTALL)
+SOURCES = f""""{{level}}", "$.field", "'a constant'", or one of {", ".join((KEY, *ATTRIBUTES))}"""
 
+Values = dict[str, Any]  # those of one message, by source
 Path = tuple[str | int, ...]
 
 
@@ -45,31 +49,30 @@ def is_field(source: str) -> bool:
 
 
 class Sources:
-    """Reads the sources that a forward's columns name. The constructor raises ConfigError.
-
-    Attributes:
-        columns: The source of each column that the table must have.
-    """
+    """Reads the sources that a forward's columns or its body name."""
 
     def __init__(self, forward: Forward) -> None:
-        given = {column: source.strip() for column, source in forward.columns.items()}
-        self.columns: Mapping[str, str] = given or {name: name for name in DEFAULT_COLUMNS}
+        self._topic = forward.topic
         self._readers: dict[str, Callable[[Message], Any]] = {
             KEY: partial(_make_key, forward.name),
             TIME: attrgetter(ATTRIBUTES[TIME]),
         }
         self._paths: dict[str, Path] = {}
-        if len({column.lower() for column in given}) < len(given) or not all(map(str.strip, given)):
-            raise ConfigError("each of the columns needs a name of its own")
-        for column, source in self.columns.items():
-            if is_field(source) and not STEP.sub("", source[1:]):
-                self._paths[source] = _parse_path(source)
-            elif source in ATTRIBUTES:
-                self._readers[source] = attrgetter(ATTRIBUTES[source])
-            elif re.fullmatch(r"\{[^{}]+\}", source):
-                self._readers[source] = partial(_read_levels, _find_levels(forward.topic, source))
-            elif source != KEY:
-                raise ConfigError(f"the column {quote(column)} must be {SOURCES}, got {quote(source)}")
+
+    def add(self, source: str, place: str) -> None:
+        """Raise ConfigError, which names the *place* in the settings."""
+        if is_field(source) and not STEP.sub("", source[1:]):
+            self._paths[source] = _parse_path(source)
+        elif source in ATTRIBUTES:
+            self._readers[source] = attrgetter(ATTRIBUTES[source])
+        elif CONSTANT.fullmatch(source):
+            self._readers[source] = lambda message: source[1:-1]
+        elif re.fullmatch(r"\{[^{}]+\}", source):
+            self._readers[source] = partial(_read_levels, _find_levels(self._topic, source))
+        elif source != KEY:
+            raise ConfigError(
+                f"{place} must be {SOURCES}, got {quote(source)}; for conditions or calculations, {OWN_CODE}"
+            )
 
     def read(self, message: Message) -> dict[str, Any]:
         """Return the values by source. Raise Reject if the row would keep nothing of the payload."""
@@ -82,10 +85,13 @@ class Sources:
             if PAYLOAD not in values:
                 raise Reject("the payload is not JSON") from None
             document = Absent.FIELD
-        fields = {source: _follow(path, document) for source, path in self._paths.items()}
-        if PAYLOAD not in values and all(value is Absent.FIELD for value in fields.values()):
-            raise Reject(f"the payload has no {' or '.join(fields)}")
-        return values | fields
+        has_content = PAYLOAD in values
+        for source, path in self._paths.items():
+            value = values[source] = _follow(path, document)
+            has_content = has_content or value is not Absent.FIELD
+        if not has_content:
+            raise Reject(f"the payload has no {' or '.join(self._paths)} (`exclude` leaves out topics)")
+        return values
 
 
 def _make_key(forward_name: str, message: Message) -> str:

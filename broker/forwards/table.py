@@ -5,16 +5,28 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from datetime import UTC, tzinfo
 from math import inf
 from typing import Any, NamedTuple
+from zoneinfo import ZoneInfo
 
 from broker.config.forward import Forward, sqlite_path
-from broker.embedding.scalars import SCALAR_ERRORS
-from broker.errors import Reject, Unavailable
-from broker.forwards.databases import Database, PostgreSql, Shape, Sqlite, match_name
-from broker.forwards.destination import Destination
-from broker.forwards.sources import BINARY_PAYLOAD, KEY, PAYLOAD, TIME, Absent, Sources, is_field
-from broker.forwards.values import CONVERTERS, Kind, choose_kind, is_text
+from broker.errors import ConfigError, DestinationRefused, Reject, Unavailable
+from broker.forwards.cells import CellWriter
+from broker.forwards.databases import Database, PostgreSql, Shape, Sqlite, TimedOut, match_name
+from broker.forwards.destination import UNFILLED, Destination
+from broker.forwards.sources import (
+    BINARY_PAYLOAD,
+    DEFAULT_COLUMNS,
+    KEY,
+    PAYLOAD,
+    TIME,
+    Absent,
+    Sources,
+    Values,
+    is_field,
+)
+from broker.forwards.values import Kind, choose_kind, is_failed_reading, is_text
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
 from broker.runtime.timing import monotonic
@@ -26,15 +38,19 @@ SHAPE_SECONDS = 60.0  # the table is looked at again after this long, even if no
 REFUSAL_SECONDS = 1.0  # and this often while rows are refused, in case it has been altered
 # The kinds of column that get these sources without a setting:
 UNNAMED_SOURCES = {KEY: (Kind.TEXT, Kind.OTHER), TIME: (Kind.TIME, Kind.DATE, Kind.TEXT, Kind.OTHER)}
-
-Values = dict[str, Any]  # those of one message, by source
+SOURCE_KINDS = {
+    TIME: Kind.TIME,
+    "retain": Kind.BOOLEAN,
+    "qos": Kind.INTEGER,
+}  # all but fields are otherwise text
 
 
 class Plan(NamedTuple):
     """How the sources fit the table as it is."""
 
     shape: Shape
-    sources: dict[str, str]  # by the table's spelling of each column
+    writers: list[CellWriter]
+    pending: dict[str, str]  # the sources of the columns that the forward has yet to add
     key: list[str]  # the columns that exclude a repeat, if any do
     binary_column: str | None
 
@@ -43,6 +59,20 @@ class Table(Destination):
     def __init__(self, forward: Forward, secret: str, url: str) -> None:
         super().__init__(forward, secret)
         self._sources = Sources(forward)
+        given = {column: source.strip() for column, source in forward.columns.items()}
+        if len({column.lower() for column in given}) < len(given) or not all(map(str.strip, given)):
+            raise ConfigError("each of the columns needs a name of its own")
+        self._columns = given or {name: name for name in DEFAULT_COLUMNS}
+        for column, source in self._columns.items():
+            self._sources.add(source, f"the column {quote(column)}")
+        for column in forward.types:
+            if column not in self._columns:
+                raise ConfigError(
+                    f"`types` names {quote(column)}, but the columns are {', '.join(self._columns)}"
+                )
+        self._stated = {column.lower(): Kind[name.upper()] for column, name in forward.types.items()}
+        self._zone = _find_zone(forward.time_zone)
+        self._known_kinds: dict[str, Kind] = {}  # of the table, as it was last seen
         self._database: Database = (
             Sqlite(forward, url) if sqlite_path(url) else PostgreSql(forward, url, secret)
         )
@@ -77,8 +107,11 @@ class Table(Destination):
                 if shape is None:
                     self._design([])
                     return ["the first message will create the table"]
-                return [] if self._make_plan(shape).key else [self._describe_repeats()]
-            except Reject as error:
+                self._plan = None
+                plan = self._make_plan(shape, [])
+                notes = [f"the column {name} will be added with its first value" for name in plan.pending]
+                return notes if plan.key else [*notes, self._describe_repeats()]
+            except DestinationRefused as error:
                 raise Unavailable(str(error)) from None
             finally:
                 self._database.close()
@@ -86,57 +119,72 @@ class Table(Destination):
     # ---- inserting
 
     def _save(self, forwarded_messages: list[Message]) -> None:
-        self.is_used = True
-        batch = [self._sources.read(message) for message in forwarded_messages]
         try:
-            with self._lock:
-                self._insert_or_look_again(batch)
+            with self.record_call(len(forwarded_messages)), self._lock:
+                self._insert_or_look_again([self._sources.read(message) for message in forwarded_messages])
         finally:
             self._release()
 
     def _insert_or_look_again(self, batch: list[Values]) -> None:
         now = monotonic()
-        if self._plan is not None and now - self._planned_at < SHAPE_SECONDS:
+        while True:  # all inserts share one line, because a traceback identifies a recurring error
+            plan = self._plan
+            is_fresh = False
+            if (
+                plan is None
+                or now - self._planned_at >= SHAPE_SECONDS
+                or self._choose_kinds(plan.pending, batch)
+            ):
+                self._plan = None
+                plan = self._plan = self._make_plan(self._find_or_create(batch), batch)
+                self._planned_at = now
+                is_fresh = True
+                if not plan.key:
+                    self._warn_once(self._describe_repeats())
             try:
-                self._insert(self._plan, batch)
+                self._insert(plan, batch)
                 return
-            except Unavailable:
-                pass
-            except Reject:
-                if now - self._refused_at < REFUSAL_SECONDS:
+            except Unavailable as error:
+                if is_fresh or isinstance(error, TimedOut):
+                    raise
+            except (Reject, DestinationRefused):
+                if is_fresh or now - self._refused_at < REFUSAL_SECONDS:
                     raise
                 self._refused_at = now
-        self._plan = None
-        self._plan = self._make_plan(self._find_or_create(batch))
-        self._planned_at = now
-        if not self._plan.key:
-            self._warn_once(self._describe_repeats())
-        self._insert(self._plan, batch)
+            self._plan = None
 
     def _insert(self, plan: Plan, batch: list[Values]) -> None:
+        for writer in plan.writers:
+            writer.nulls = 0
         rows = [self._make_row(plan, values) for values in batch]
         with self._database.transaction() as connection:
             self._database.insert(connection, plan.shape, plan.key, rows)
+        self.nulls += sum(writer.nulls for writer in plan.writers)
+        for name, source in plan.pending.items():
+            self.nulls += sum(is_failed_reading(values[source]) for values in batch)
+            self._warn_once(f"no payload has had a value for {source} yet, so there is no column {name}")
 
     def _make_row(self, plan: Plan, values: Values) -> dict[str, Any]:
         row: dict[str, Any] = {}
         if plan.binary_column is not None:
             row[plan.binary_column] = None
-        for name, source in plan.sources.items():
+        for writer in plan.writers:
+            name = writer.name
+            source = writer.source
             value = values[source]
-            kind = plan.shape.columns[name].kind
             if value is Absent.FIELD:
                 self._warn_once(f"a payload has no {source}, so its {name} is NULL; this is said only once")
                 value = None
             elif source == PAYLOAD and plan.binary_column is not None and not is_text(value):
                 row[plan.binary_column] = value
                 value = None
-            try:
-                row[name] = None if value is None else CONVERTERS[kind](value)
-            except (*SCALAR_ERRORS, RecursionError):
-                shown = "an object or a list" if isinstance(value, dict | list) else f"{value!r:.60}"
-                raise Reject(f"{source} must be {kind.value} for the column {name}, got {shown}") from None
+            row[name] = None if value is None else writer.convert(value, values)
         return row
+
+    def _record_doubt(self, column: str, text: str) -> None:
+        if column not in self.doubts:
+            self.doubts[column] = text
+            self._warn_once(text)
 
     def _warn_once(self, text: str) -> None:
         if text not in self._warned:
@@ -150,50 +198,82 @@ class Table(Destination):
         try:
             with database.transaction() as connection:
                 if shape := database.read_shape(connection):
-                    return shape
+                    additions = self._choose_kinds(self._find_pending(shape), batch)
+                    for name, kind in additions.items():
+                        statement = database.format_addition(shape, name, kind)
+                        log.info("forward %s runs %s", self.forward.name, statement)
+                        database.execute(connection, statement)
+                    return (database.read_shape(connection) or shape) if additions else shape
                 kinds, key = self._design(batch)
                 types = database.create(connection, kinds, key)
                 shape = database.read_shape(connection)
-        except Reject as error:  # another node may be creating it too, which is no fault of a message
+        except (
+            DestinationRefused
+        ) as error:  # another node may be creating it too, which is no fault of a message
             raise Unavailable(f"cannot create {self}: {error}") from None
         if shape is None:
             raise Unavailable(f"{self} is neither a table nor a view")
         log.info("forward %s has created %s, with the columns %s", self.forward.name, self, types)
         return shape
 
-    def _design(self, batch: list[Values]) -> tuple[dict[str, Kind], str]:
+    def _design(self, batch: list[Values]) -> tuple[dict[str, Kind], list[str]]:
         """Return the columns of a new table, and its primary key."""
-        columns = dict(self._sources.columns)
+        if found := UNFILLED.search(self.forward.table + sqlite_path(self.forward.to)):
+            raise Unavailable(f"{found[0]} would not be filled in {self}; put the value in `columns`")
+        columns = dict(self._columns)
         for source in (TIME, KEY):
             if source not in columns.values():
                 if match_name(source, list(columns)) is None:
                     columns = {source: source} | columns
                 elif source == KEY:
                     raise Unavailable(f'{self} needs a key: add a column with the source "{KEY}"')
-        kinds = {}
-        for name, source in columns.items():
-            kinds[name] = Kind.TIME if source == TIME else Kind.TEXT
-            if is_field(source):
-                seen = (values[source] for values in batch)
-                kinds[name] = choose_kind([each for each in seen if each not in (None, Absent.FIELD)])
-                if kinds[name] is Kind.TEXT:
-                    kinds[name] = self._database.TEXT_FIELD
+        kinds = self._choose_kinds(columns, batch)
         if PAYLOAD in columns.values():
             kinds.setdefault(BINARY_PAYLOAD, Kind.BYTES)
-        return kinds, next(name for name, source in columns.items() if source == KEY)
+        # With the time first, inserts touch only the end of the index, and the table can be partitioned.
+        names = {source: name for name, source in columns.items()}
+        return kinds, [names[source] for source in (TIME, KEY) if source in names]
 
-    def _make_plan(self, shape: Shape) -> Plan:
+    def _choose_kinds(self, columns: dict[str, str], batch: list[Values]) -> dict[str, Kind]:
+        """Leave out the columns for which neither the settings nor a value show a type."""
+        kinds = {}
+        for name, source in columns.items():
+            if stated := self._stated.get(name.lower()):
+                kinds[name] = stated
+            elif not is_field(source):
+                kinds[name] = SOURCE_KINDS.get(source, Kind.TEXT)
+            elif seen := [values[source] for values in batch if _is_present(values[source])]:
+                kind = choose_kind(seen, has_zone=self._zone is not None)
+                kinds[name] = self._database.TEXT_FIELD if kind is Kind.TEXT else kind
+        return kinds
+
+    def _find_pending(self, shape: Shape) -> dict[str, str]:
+        return self._find_missing(list(shape.columns)) if shape.is_marked else {}
+
+    def _find_missing(self, names: list[str]) -> dict[str, str]:
+        return {name: source for name, source in self._columns.items() if not match_name(name, names)}
+
+    def _describe_missing(self, shape: Shape, missing: dict[str, str], batch: list[Values]) -> str:
+        kinds = self._choose_kinds(missing, batch)
+        additions = (
+            self._database.format_addition(shape, name, kinds.get(name, Kind.NUMBER)) for name in missing
+        )
+        caveat = "" if len(kinds) == len(missing) else " (with another type if the values are not numbers)"
+        return (
+            f"{self} has no column {' or '.join(map(quote, missing))} to write to; "
+            f"change `columns`, or run `{'; '.join(additions)}`{caveat}"
+        )
+
+    def _make_plan(self, shape: Shape, batch: list[Values]) -> Plan:
         """Raise Unavailable if no message could fit the table."""
         columns = {name: column for name, column in shape.columns.items() if not column.is_generated}
         names = list(columns)
-        sources = {}
-        for wanted, source in self._sources.columns.items():
-            if (name := match_name(wanted, names)) is None:
-                raise Unavailable(
-                    f"{self} has no column {quote(wanted)} to write to, only {', '.join(names)}; "
-                    "add it, or change `columns`"
-                )
-            sources[name] = source
+        pending = self._find_pending(shape)
+        if (absent := self._find_missing(names)) != pending:
+            raise Unavailable(self._describe_missing(shape, absent, batch))
+        sources = {
+            found: source for wanted, source in self._columns.items() if (found := match_name(wanted, names))
+        }
         for source, kinds in UNNAMED_SOURCES.items():
             name = match_name(source, names)
             if name and source not in sources.values() and columns[name].kind in kinds:
@@ -215,10 +295,47 @@ class Table(Destination):
         filled = [*sources, binary_column] if binary_column else list(sources)
         if missing := self._database.find_missing_privileges(shape, filled, key):
             raise Unavailable(f"permission denied for {self}; the user needs {', '.join(missing)}")
-        return Plan(shape, sources, key, binary_column)
+        self._forget_altered(shape)
+        writers = [
+            CellWriter(
+                self._database,
+                shape,
+                name,
+                source,
+                self._stated.get(name.lower()),
+                self._zone,
+                self._record_doubt,
+            )
+            for name, source in sources.items()
+        ]
+        return Plan(shape, writers, pending, key, binary_column)
+
+    def _forget_altered(self, shape: Shape) -> None:
+        """Drop the doubts about the columns whose type has changed."""
+        kinds = {name: column.kind for name, column in shape.columns.items()}
+        self.doubts = {
+            name: text for name, text in self.doubts.items() if kinds.get(name) is self._known_kinds.get(name)
+        }
+        self._known_kinds = kinds
 
     def _describe_repeats(self) -> str:
         return (
             f"{self} cannot exclude repeats, so a crash or a lost connection can insert a message twice; "
-            f"to prevent that, add a text column {KEY} with a unique index"
+            f"to prevent that, add a text column {KEY} with a unique index (in a partitioned table or a "
+            f'hypertable, the index also needs the time column, so give that the source "{TIME}")'
         )
+
+
+def _is_present(value: Any) -> bool:
+    return value is not None and value is not Absent.FIELD and not is_failed_reading(value)
+
+
+def _find_zone(name: str) -> tzinfo | None:
+    if name.upper() == "UTC":  # which needs no database of zones
+        return UTC
+    try:
+        return ZoneInfo(name) if name else None
+    except (LookupError, ValueError, OSError):
+        raise ConfigError(
+            f'time_zone must be a name such as "Europe/Berlin" from the system\'s tzdata, got {quote(name)}'
+        ) from None

@@ -8,16 +8,17 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from decimal import Decimal
 from enum import Enum
 from typing import Any
 
 from broker.embedding.scalars import SCALARS
-from broker.forwards.documents import format_document, parse_document, parse_fraction
+from broker.forwards.documents import format_document, parse_document
 
 HEXADECIMAL_ID = re.compile(r"\d+[eE]\d+")  # as text, `0316E2` hardly means 31,600
 QUOTED_NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?")
+ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d")
 UNIX_YEARS = range(1980, 2100)  # any other number is rather an uptime, or digits such as 20240101120000
 
 
@@ -64,13 +65,17 @@ def _scalar(kind: type, value: Any) -> Any:
 
 
 def _to_integer(value: Any) -> int:
+    if isinstance(value, int):
+        return int(value)  # also true and false
     number: int = _scalar(int, value.timestamp() // 1 if isinstance(value, datetime) else value)
     return number
 
 
 def _to_number(value: Any) -> int | float | Decimal:
-    if type(value) in (int, Decimal):
-        return value  # type: ignore[no-any-return]
+    if isinstance(value, int):
+        return int(value)
+    if type(value) is Decimal or (type(value) is float and math.isfinite(value)):
+        return value
     number: float = value.timestamp() if isinstance(value, datetime) else _scalar(float, value)
     if not math.isfinite(number):
         raise ValueError
@@ -79,7 +84,7 @@ def _to_number(value: Any) -> int | float | Decimal:
     text = to_text(value).strip()
     if HEXADECIMAL_ID.fullmatch(text):
         raise ValueError
-    return int(text) if text.removeprefix("-").isdigit() else parse_fraction(text)
+    return int(text) if text.removeprefix("-").isdigit() else Decimal(text)
 
 
 def _is_number(value: Any) -> bool:
@@ -96,6 +101,25 @@ def _to_time(value: Any) -> str:
     if moment.year not in UNIX_YEARS and moment.tzinfo and _is_number(value):
         raise ValueError
     return (moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)).isoformat(" ")
+
+
+def read_local_time(value: Any) -> datetime | None:
+    """Return the time in *value* if it has no offset. Raise one of SCALAR_ERRORS."""
+    moment: datetime = value if isinstance(value, datetime) else _scalar(datetime, value)
+    return None if moment.tzinfo else moment
+
+
+def place_in_zone(local: datetime, zone: tzinfo, received_at: datetime) -> datetime:
+    """An hour occurs twice when the clocks go back. Choose the one that is closer to the arrival."""
+    moments = (local.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1))
+    return min(moments, key=lambda moment: abs(moment - received_at))
+
+
+def is_failed_reading(value: Any) -> bool:
+    """Return True for NaN and infinity, also in quotes."""
+    if isinstance(value, str | bytes):  # digits such as the ID 1e999 are no failed reading
+        return _is_number(value) and value.strip()[-1:].isalpha()
+    return isinstance(value, float) and not math.isfinite(value)
 
 
 def _to_json(value: Any) -> Any:
@@ -124,13 +148,14 @@ CONVERTERS: dict[Kind, Callable[[Any], Any]] = {
 }
 
 
-def choose_kind(values: list[Any]) -> Kind:
-    """Return the kind of a new column for these JSON values, none of which is null."""
+def choose_kind(values: list[Any], has_zone: bool) -> Kind:
+    """Return the kind of a new column for these JSON values, of which there is at least one.
+
+    True and false are numbers, because 45.2 may follow. Quoted digits are text, because "1.10" is not 1.1.
+    """
     types = set(map(type, values))
-    texts = [each for each in values if isinstance(each, str)]
-    if all(map(QUOTED_NUMBER.fullmatch, texts)) and any("." in each for each in texts):  # or else maybe IDs
-        types = types - {str} | {float}
-    if not types:
-        return Kind.OTHER
-    choices = (({int, float, Decimal}, Kind.NUMBER), ({bool}, Kind.BOOLEAN), ({dict, list}, Kind.JSON))
-    return next((kind for allowed, kind in choices if types <= allowed), Kind.TEXT)
+    if types & {int, float, Decimal, bool}:
+        return Kind.NUMBER
+    if types & {dict, list}:
+        return Kind.JSON
+    return Kind.TIME if has_zone and all(map(ISO_TIME.match, values)) else Kind.TEXT

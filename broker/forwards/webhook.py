@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import ssl
 from base64 import b64encode
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from http.client import responses
-from urllib.parse import unquote_to_bytes
+from urllib.parse import SplitResult, unquote_to_bytes
+from urllib.request import getproxies_environment, proxy_bypass
 
 from broker.config import VERSION
 from broker.config.forward import SECRET, Forward
-from broker.errors import ConfigError, Reject, Unavailable
-from broker.forwards.destination import Destination, hide, split_url
+from broker.errors import ConfigError, DestinationSuspected, Reject, Unavailable
+from broker.forwards.body import Body
+from broker.forwards.destination import UNFILLED, Destination, hide, split_url
 from broker.outgoing.tls import tls_context
 from broker.packet.message import Message
 from broker.runtime.extras import needs_extra
@@ -32,6 +36,8 @@ KEEP_ALIVE_SECONDS = 1.5  # shorter than the idle timeout of common servers
 # The body of an answer is read only so that its connection can be used again.
 MAX_BODY_BYTES = 64 * 1024
 BODY_SECONDS = 1.0
+MAX_HEADER_BYTES = 256 * 1024
+REJECTION_STATUSES = (400, 422)  # by which a receiver says that it will never accept the message
 # All requests have the same URL and headers, so these statuses say nothing against a message.
 OUTAGE_STATUSES = (401, 403, 404, 405, 407, 408, 410, 421, 425, 429)
 PAUSE_STATUSES = (401, 407, 429)  # trying other topics would only make it worse
@@ -44,6 +50,14 @@ class Webhook(Destination):
         if not parts.hostname:
             raise ConfigError("`to` names no host")
         host = parts.netloc.rpartition("@")[2]
+        for text in (re.sub("//[^/]*@", "", forward.to), *forward.headers.values()):
+            if found := UNFILLED.search(text):
+                raise ConfigError(
+                    f"the placeholder {found[0]} would not be filled, because a message never chooses the "
+                    "URL or a header; put the value in `body`"
+                )
+        self._encode = Body(forward, secret).encode if forward.body else encode_message
+        self._proxy = _find_proxy(parts._replace(netloc=host))
         self._origin = f"{parts.scheme}://{hide(host, secret)}"
         self._url = parts._replace(netloc=host).geturl()
         self._headers = {"Content-Type": "application/json", "User-Agent": f"pybroker/{VERSION}"}
@@ -58,53 +72,81 @@ class Webhook(Destination):
             raise ConfigError("`ca` needs an https:// URL")
         self._tls = tls_context(forward.ca) if parts.scheme == "https" else None
         self._session: aiohttp.ClientSession | None = None
-        self._request_count = 0
+        self._requests: Counter[aiohttp.ClientSession] = Counter()  # those that are running
         self.add_handler(self._send, concurrency=forward.concurrency)
 
     def __str__(self) -> str:
-        return f"the webhook at {self._origin}"
+        proxy = f" (through the proxy {self._proxy.rpartition('@')[2]})" if self._proxy else ""
+        return f"the webhook at {self._origin}{proxy}"
 
     async def close(self) -> None:
         self.is_closed = True
-        if self._session is not None and not self._request_count:
-            session = self._session
+        if self._session is not None:
+            await self._close_if_unused(self._session)
+
+    async def _close_if_unused(self, session: aiohttp.ClientSession) -> None:
+        if self.is_closed and session is self._session:
             self._session = None
+        if session is not self._session and not self._requests[session]:
+            del self._requests[session]
             await session.close()
 
     async def _send(self, forwarded_message: Message) -> None:
-        self._request_count += 1
+        with self.record_call(1):
+            await self._deliver(forwarded_message)
+
+    async def _deliver(self, message: Message) -> None:
+        session = self._session = self._session or self._open_session()
+        self._requests[session] += 1
         try:
-            status, headers = await self._post(forwarded_message)
+            await self._request(session, message)
+        except (Unavailable, DestinationSuspected):
+            if self._session is session:  # its connections may lead to a server that has been replaced
+                self._session = None
+            raise
+        finally:
+            self._requests[session] -= 1
+            await self._close_if_unused(session)
+
+    async def _request(self, session: aiohttp.ClientSession, message: Message) -> None:
+        try:
+            status, headers = await self._post(session, message)
         except TimeoutError:
             text = f"{self} has not answered within {self.forward.timeout:g} s"
             raise Unavailable(text, stops_all=False) from None
         except aiohttp.ClientConnectorError as error:
             text = f"cannot reach {self}: {hide(_describe(error.__cause__ or error), self.secret)}"
             raise Unavailable(text) from None
+        except aiohttp.ClientHttpProxyError as error:
+            raise Unavailable(f"cannot reach {self}: the proxy answered {error.status}") from None
         except (aiohttp.ClientError, OSError, ValueError) as error:  # its text can contain the URL
             text = f"{self} gave no valid answer ({type(error).__name__})"
             raise Unavailable(text, stops_all=False) from None
-        finally:
-            self._request_count -= 1
-            if self.is_closed:
-                await self.close()
-        if not 200 <= status < 300:
+        if not self._is_done(status):
             raise self._failure(status, headers)
 
-    async def _post(self, message: Message) -> tuple[int, Mapping[str, str]]:
-        if self._session is None:
-            self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(
-                    limit=0, keepalive_timeout=KEEP_ALIVE_SECONDS, ssl=self._tls or True
-                ),
-                headers=self._headers,
-                cookie_jar=aiohttp.DummyCookieJar(),
-                timeout=aiohttp.ClientTimeout(total=self.forward.timeout),
-                auto_decompress=False,
-            )
-        headers = {"Idempotency-Key": message.id}
-        body = aiohttp.BytesPayload(encode_message(message))
-        async with self._session.post(self._url, data=body, headers=headers, allow_redirects=False) as answer:
+    def _is_done(self, status: int) -> bool:
+        """A 303 points to the result of a request that has been processed [RFC 9110 15.4.4]."""
+        return 200 <= status < 300 or status == 303 or (status == 302 and self.forward.accept_302)
+
+    def _open_session(self) -> aiohttp.ClientSession:
+        return aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(
+                limit=0, keepalive_timeout=KEEP_ALIVE_SECONDS, ssl=self._tls or True
+            ),
+            max_line_size=MAX_HEADER_BYTES,
+            max_field_size=MAX_HEADER_BYTES,
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(total=self.forward.timeout),
+            auto_decompress=False,
+        )
+
+    async def _post(self, session: aiohttp.ClientSession, message: Message) -> tuple[int, Mapping[str, str]]:
+        headers = self._headers | {"Idempotency-Key": message.id}  # a proxy would see the session's headers
+        body = aiohttp.BytesPayload(self._encode(message))
+        async with session.post(
+            self._url, data=body, headers=headers, allow_redirects=False, proxy=self._proxy
+        ) as answer:
             with suppress(aiohttp.ClientError, OSError, asyncio.IncompleteReadError):
                 async with asyncio.timeout(BODY_SECONDS):
                     await answer.content.readexactly(MAX_BODY_BYTES)
@@ -113,13 +155,32 @@ class Webhook(Destination):
     def _failure(self, status: int, headers: Mapping[str, str]) -> Exception:
         """The answer's own words are left out, because servers repeat URLs and tokens in them."""
         text = f"{self} answered {status} {responses.get(status, '')}".rstrip()
-        if 400 <= status < 500 and status not in OUTAGE_STATUSES:
-            return Reject(text)
-        if 300 <= status < 400:
-            text += "; redirects are not followed, so set `to` to the final URL"
         if seconds := parse_retry_after(headers):
             return Unavailable(f"{text}, and gets a pause of {seconds:.0f} s", retry_after=seconds)
+        if status in REJECTION_STATUSES:
+            return Reject(text if self.forward.body else f"{text} (if it needs other JSON, set `body`)")
+        if status == 302:
+            return Reject(
+                f"{text}; if it has stored the message, set accept_302 = true, and otherwise correct `to`"
+            )
+        if 400 <= status < 500 and status not in OUTAGE_STATUSES:
+            return DestinationSuspected(text)
+        if 300 <= status < 400:
+            text += "; redirects are not followed, so set `to` to the final URL"
         return Unavailable(text, stops_all=status in PAUSE_STATUSES)
+
+
+def _find_proxy(url: SplitResult) -> str | None:
+    """Read the usual variables. aiohttp's `trust_env` would also send the passwords in ~/.netrc."""
+    proxies = getproxies_environment()
+    proxy = proxies.get(url.scheme) or proxies.get("all")
+    if not proxy or proxy_bypass(url.netloc):
+        return None
+    if "://" not in proxy:
+        return f"http://{proxy}"
+    if not proxy.lower().startswith(("http://", "https://")):
+        raise ConfigError(f"set {url.scheme}_proxy to an http:// URL, or add the webhook's host to no_proxy")
+    return proxy
 
 
 def encode_message(message: Message) -> bytes:

@@ -39,6 +39,10 @@ async def add_effects(result: ReloadResult, core: Core, before: LoadedFiles) -> 
         )
     for text in result.notes:
         log.info("%s", text)
+    for service in core.services:
+        warnings, notes = await service.review()
+        result.warnings.extend(warnings)
+        result.notes.extend(notes)
     if "bridges" in result.applied or "forwards" in result.applied:
         result.warnings.extend(text for service in core.services for text in service.leftovers())
 

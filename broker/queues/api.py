@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 from itertools import count
 
+from broker.config.forward import HANDLER_PREFIX
 from broker.embedding.arguments import check_text
 from broker.errors import Conflict, NotFound, PacketTooLarge, TopicNameInvalid
 from broker.packet.packets import Properties
@@ -222,6 +223,8 @@ class Queues(LogAdministration):
         handlers = self._service.handler_queues.by_name()
         if name in handlers:
             return handlers[name]
+        if HANDLER_PREFIX + name in handlers:
+            return handlers[HANDLER_PREFIX + name]
         if any(name in queues for queues in handlers.values()):  # its handler has only just been added
             return [name]
         self._log_name(name)

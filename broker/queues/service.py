@@ -143,7 +143,7 @@ class QueueService(Service):
         for reported_at, text in self._context.problems.values():
             if self.core.clock() - reported_at < RECENT_SECONDS:
                 yield Problem(text, "queues")
-        yield from self.handler_queues.problems()
+        yield from self.handler_queues.problems([each.name for each in self.core.config.forwards])
 
     async def load(self) -> None:
         self.loop = asyncio.get_running_loop()

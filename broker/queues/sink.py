@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from broker.config.queues import parse_rule
+from broker.core.drop_reporter import FORWARD_CLIENT
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt
 from broker.core.replies import may_request_answer
 from broker.core.sink import TopicSink
@@ -19,7 +20,7 @@ from broker.errors import Conflict, MqttError, NotAuthorized, StoreUnavailable
 from broker.hook.base import ClientInfo, Hold, Origin
 from broker.packet.message import Message
 from broker.packet.properties import EncodedProperties
-from broker.queues.handlers.names import HANDLER_PREFIXES
+from broker.queues.handlers.names import HANDLER_PREFIXES, forward_name
 from broker.queues.messages import delayed, stamped
 from broker.queues.names import (
     DELAYS,
@@ -83,6 +84,7 @@ class LogSink(TopicSink):
         self._has_queues = has_queues
         self._configured_rules = [parse_rule(rule) for rule in core.config.queues.rules] if has_queues else []
         self._rules = self._configured_rules
+        self._excluded: dict[str, tuple[str, ...]] = {}  # the Topic Filters that forwards leave out, by log
         self._stream_filters = core.config.streams.topics
         self._has_filters = bool(self._rules or self._stream_filters)
         self._streams: set[str] = set()
@@ -98,6 +100,9 @@ class LogSink(TopicSink):
     def set_handler_rules(self, rules: Sequence[tuple[str, str]]) -> None:
         """Feed the queues of handlers, which are given as in `queues.rules`."""
         self._rules = [*self._configured_rules, *rules] if self._has_queues else []
+        excluded = {each.name: each.exclude for each in self._core.config.forwards if each.exclude}
+        forwards = {QUEUE + queue: forward_name(QUEUE + queue) for _, queue in rules if excluded}
+        self._excluded = {log: excluded[name] for log, name in forwards.items() if name in excluded}
         self._has_filters = bool(self._rules or self._stream_filters)
         self._destinations.clear()
         self._update_interest()
@@ -127,9 +132,14 @@ class LogSink(TopicSink):
         else:
             queues = (QUEUE + queue for topic_filter, queue in self._rules if match(topic_filter, topic_name))
             names = tuple(dict.fromkeys(queues))
+            if self._excluded:
+                names = tuple(name for name in names if not self._is_excluded(name, topic_name))
             if topic_name in self._streams or self._is_configured_stream(topic_name):
                 names = (topic_name, *names)
         return self._destinations.store(topic_name, names)
+
+    def _is_excluded(self, log_name: str, topic_name: str) -> bool:
+        return any(match(topic_filter, topic_name) for topic_filter in self._excluded.get(log_name, ()))
 
     def handles(self, topic_name: str) -> bool:
         if topic_name[0] == "$" and topic_name.startswith(QUEUE):
@@ -244,7 +254,7 @@ class LogSink(TopicSink):
             if not _is_best_effort(message):
                 raise
             reason = "store_failed" if isinstance(error, StoreUnavailable) else "queue_full"
-            self._core.dropped(source.client_id, message, reason)
+            self._core.dropped(_find_refusing_forward(names, error) or source.client_id, message, reason)
             if len(names) > 1 and names[0] == message.topic_name:  # a queue has refused, not the stream
                 with suppress(MqttError):
                     self._logs.append(names[:1], message)
@@ -289,6 +299,12 @@ class LogSink(TopicSink):
         epoch = log.epoch.encode()
         indexes = [b"%d" % index for index in range(first, first + len(messages))]
         return batch, [POSITION_BLOCK % (len(index), index, len(epoch), epoch) for index in indexes]
+
+
+def _find_refusing_forward(log_names: Sequence[str], error: MqttError) -> str:
+    """Return the name under which to report a drop, if *error* is about a forward's queue."""
+    named = (name for name in log_names if name.removeprefix(QUEUE) in str(error))
+    return next((FORWARD_CLIENT + name for name in map(forward_name, named) if name), "")
 
 
 def _is_best_effort(message: Message) -> bool:

@@ -1,3 +1,5 @@
+import os
+
 import pytest
 
 from tests.forwards.support import MockWebhook, SqliteFile
@@ -32,3 +34,9 @@ def database(request):
 def webhook():
     with MockWebhook() as server:
         yield server
+
+
+@pytest.fixture(autouse=True)
+def without_proxies(monkeypatch):
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)

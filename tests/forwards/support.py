@@ -40,6 +40,10 @@ class Plant(MqttBroker):
         self.clock.advance(seconds, keep_connected=True)
         self.wait_for_handlers()
 
+    def use_up_retries(self, messages=1):
+        for _ in range(8 * messages):
+            self.wait()
+
     def reload(self, *forwards):
         table = {**self.settings, "listen": list(self.broker.config.listen), "forwards": list(forwards)}
         result = asyncio.run(self.broker.reload(from_table(Config, table, "settings")))

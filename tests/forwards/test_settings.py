@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -44,6 +45,16 @@ HOOK = "http://127.0.0.1:1/hush"
         (forward(FILE, columns={"a": "$", "A": "$"}), "a name of its own"),
         (forward(FILE, headers={"Key": "hush"}), "empty for a database"),
         (forward("postgresql://127.0.0.1:1/db", table="x" * 64), "63 bytes"),
+        (forward("mysql://127.0.0.1/db"), "use `routers`"),
+        (forward(FILE, upsert="machine"), "use `routers`"),
+        (forward(FILE, types={"payload": "float"}), "one of number"),
+        (forward(FILE, types={"power": "number"}), "but the columns are"),
+        (forward(FILE, time_zone="Berlin"), "Europe/Berlin"),
+        (forward(FILE, exclude=["a/#/b"]), "in `exclude`"),
+        (forward(HOOK + "/{machine}"), "would not be filled"),
+        (forward(HOOK, headers={"Title": "{$.code}"}), "would not be filled"),
+        (forward(HOOK, body={"text": "in {room}"}), "has no level {room}"),
+        (forward(HOOK, body={"text": "in {machine"}), "write it twice"),
         (forward(HOOK, table="states"), "empty for a webhook"),
         (forward(HOOK, headers={"Bearer hush": ""}), "valid header names"),
         (forward(HOOK, headers={"Key": "hush\nHost: x"}), "one line"),
@@ -78,7 +89,10 @@ def test_conflicting_settings(settings, error):
 
 
 def test_settings_can_be_written_and_read_again():
-    tables = [forward(FILE, columns={"a b": '$["c"]'}), forward(HOOK, name="b", headers={"Key": "hush"})]
+    tables = [
+        forward(FILE, columns={"a b": '$["c"]'}),
+        forward(HOOK, name="b", body={"a": [{"b": 1}, "c"]}, headers={"Key": "hush"}),
+    ]
     config = from_table(Config, {"forwards": tables}, "broker.toml")
     assert {from_text(format_settings(config), "copy.toml")} == {config}
     assert "hush" not in repr(config)
@@ -212,6 +226,7 @@ def test_daemon_checks_runs_and_backs_up_forwards_and_a_router(tmp_path):
     shown = run("check", home / "broker.toml")
     assert f"sends 'alarms/#' to the table alarms in {home}/data/history.db" in shown
     assert "is valid, but the forward locked would keep its messages" in shown
+    assert 'overflow = "drop_oldest"' in shown
     assert not list((home / "data").iterdir())
 
     with daemon("-c", str(home / "broker.toml"), PYBROKER_STORE_PATH=str(home / "broker.db")) as server:
@@ -235,7 +250,21 @@ def test_daemon_checks_runs_and_backs_up_forwards_and_a_router(tmp_path):
             lambda: "Connection refused" in run("ctl", "-c", restored / "broker.toml", "status"),
             "the problem",
         )
+        shown += run("ctl", "-c", restored / "broker.toml", "forwards")
+        assert re.search(r"history +working +1 +0 +0 +0 +table alarms.*\nlocked +failing +0 +0 +1 ", shown)
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         for path in ("status", "installation", "queues"):
             shown += opener.open(f"http://127.0.0.1:{port}/api/v1/{path}").read().decode()
     assert "hush" not in shown
+
+
+def test_router_of_the_manual_keeps_the_latest_values(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    manual = (ROOT / "docs/operations/forwards.md").read_text()
+    (tmp_path / "latest.py").write_text(re.search(r"# latest.py\n(.*?)```", manual, re.DOTALL)[1])
+    with Plant(routers=["latest.py:router"]) as plant:
+        for machine, celsius in [("press", "1"), ("lathe", "5"), ("press", "2"), ("press", "-127")]:
+            plant.publish(f"plant/{machine}/celsius", celsius, qos=1)
+        plant.wait_for_handlers()
+    rows = SqliteFile(tmp_path / "latest.db").query("SELECT machine, celsius FROM latest")
+    assert dict(rows) == {"press": 2, "lathe": 5}

@@ -33,7 +33,7 @@ def test_default_columns_keep_every_payload(database):
 
 def test_new_table_has_types_that_take_later_values(database):
     columns = {name: f"$.{name}" for name in ("number", "flag", "word", "nested", "late")}
-    with Plant(forward(database.url, columns=columns)) as plant:
+    with Plant(forward(database.url, columns=columns, types={"flag": "boolean"})) as plant:
         plant.send({"number": 21, "flag": True, "word": "007", "nested": {"a": [1]}})
         plant.send({"number": 21.5, "flag": "off", "word": 7, "nested": "text", "late": "x"})
         plant.send({"number": 2**62 + 1})
@@ -47,7 +47,7 @@ def test_new_table_has_types_that_take_later_values(database):
 
 
 def test_quoted_readings_get_a_column_of_numbers(database):
-    with Plant(forward(database.url, columns=COLUMNS)) as plant:
+    with Plant(forward(database.url, columns=COLUMNS, types={"celsius": "number"})) as plant:
         plant.send("99.5", "100.5", "101")
     assert database.query("SELECT min(celsius), max(celsius) FROM states") == [(99.5, 101)]
 
@@ -95,6 +95,7 @@ def test_bad_value_costs_only_its_message(database):
     )
     with Plant(forward(database.url, columns=COLUMNS | {"n": "$.count", "note": "$.note"})) as plant:
         plant.send(*(each for pair in enumerate(BAD_PAYLOADS) for each in pair))
+        plant.use_up_retries(3)
         errors = plant.errors()
     assert temperatures(database) == list(range(len(BAD_PAYLOADS)))
     for error, expected in zip(errors, BAD_PAYLOADS.values(), strict=True):
@@ -193,6 +194,7 @@ def test_other_unique_key_makes_a_dead_letter_that_can_be_retried(database):
     database.query("CREATE TABLE states (message_id text UNIQUE, machine text UNIQUE, celsius real)")
     with Plant(forward(database.url, columns=COLUMNS)) as plant:
         plant.send(1, 2)
+        plant.use_up_retries()
         assert ["unique" in each.lower() for each in plant.errors()] == [True]
         database.query("DELETE FROM states")
         asyncio.run(plant.broker.queues.retry_dead_letters(QUEUE))
@@ -247,6 +249,7 @@ def test_postgresql_names_and_types(postgresql, table):
     columns = {each: f"$.{each}" for each in good} | {"raw": "payload"}
     with Plant(forward(postgresql.url, table=table, columns=columns)) as plant:
         plant.send(*(good | {key: value} for key, value in bad.items()), good)
+        plant.use_up_retries(len(bad))
         assert len(plant.errors()) == len(bad)
     query = f"SELECT mode::text, host(ip), tags, code, small, day::text, raw FROM {name}"
     assert postgresql.query(query) == [(*good.values(), json.dumps(good).encode())]
@@ -313,6 +316,7 @@ def test_broken_foreign_key_makes_a_dead_letter(database, timing):
     database.query(f"CREATE TABLE states (machine text, celsius real REFERENCES allowed {timing})")
     with Plant(forward(database.url, columns=COLUMNS)) as plant:
         plant.send(1, 2, 3)
+        plant.use_up_retries()
         assert ["foreign key" in each.lower() for each in plant.errors()] == [True]
     assert temperatures(database) == [1, 3]
 
@@ -410,6 +414,7 @@ def test_postgresql_policy_or_assertion_costs_only_its_message(postgresql, clerk
     )
     with Plant(forward(clerk_url, columns=COLUMNS)) as plant:
         plant.send(1, 2, 3, 4)
+        plant.use_up_retries(2)
         for statement in ("DROP POLICY cool ON states", "REVOKE ALL ON states FROM clerk"):
             plant.wait()
             postgresql.query(statement)

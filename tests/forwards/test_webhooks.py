@@ -12,21 +12,23 @@ from tests.support.ports import free_port
 
 def test_request(webhook, monkeypatch):
     monkeypatch.setenv("HOOK_TOKEN", "a/b c")
-    headers = {"authorization": "Bearer {secret}", "X-Machine": "{machine}"}
+    headers = {"authorization": "Bearer {secret}", "X-Machine": '{"a": 1}'}
     url = f"{webhook.url}/in/{{secret}}"
     with Plant(forward(url, headers=headers, secret_variable="HOOK_TOKEN")) as plant:
         plant.send(b'{"on": true}', b"21.5", b"warm\0", b"NaN", b"", b"\xff")
     assert webhook.payloads == [{"on": True}, 21.5, "warm\0", "NaN", "", None]
     path, headers, body = webhook.requests[-1]
     assert path == "/in/a/b%20c"
-    assert (headers["Authorization"], headers["X-Machine"]) == ("Bearer a/b c", "{machine}")
+    assert (headers["Authorization"], headers["X-Machine"]) == ("Bearer a/b c", '{"a": 1}')
     assert (headers["Content-Type"], headers["Idempotency-Key"]) == ("application/json", body["id"])
     assert (body["topic"], body["payload_base64"]) == ("plant/press/state", "/w==")
 
 
-@pytest.mark.parametrize("status", [301, 307, 401, 403, 404, 408, 429, 500, 503, 400, 409, 413, 422])
+@pytest.mark.parametrize(
+    "status", [301, 302, 307, 402, 401, 403, 404, 408, 429, 500, 503, 400, 409, 413, 422]
+)
 def test_status_is_an_outage_or_a_dead_letter(webhook, status, caplog):
-    is_refusal = status in (400, 409, 413, 422)
+    is_refusal = status in (302, 400, 422)
     webhook.answer = lambda request: (status, {"Location": f"{webhook.url}/elsewhere"})
     with Plant(forward(webhook.url.replace("//", "//me:hush1@") + "/hush2?key=hush3")) as plant:
         plant.send(b"1")
@@ -158,3 +160,50 @@ def test_outage_makes_no_dead_letter_however_full_the_queues_are(webhook):
         for _ in range(4):
             plant.wait()
         assert plant.errors() == []
+
+
+@pytest.mark.parametrize(
+    ("answer", "settings"), [(303, {}), (302, {"accept_302": True}), ((200, {"Cookie": "x" * 9000}), {})]
+)
+def test_completed_request_is_not_repeated(webhook, answer, settings):
+    webhook.answer = lambda request: answer
+    with Plant(forward(webhook.url, **settings)) as plant:
+        plant.send(b"1", b"2")
+        plant.wait()
+        assert webhook.payloads == [1, 2] and not plant.problems()
+
+
+def test_refusal_is_a_dead_letter_only_once_another_message_succeeds(webhook):
+    webhook.answer = lambda request: 200 if request.body["payload"] == 2 else 413
+    with Plant(forward(webhook.url)) as plant:
+        plant.send(b"1")
+        plant.use_up_retries(2)
+        assert plant.errors() == []
+        plant.send(b"2")
+        plant.use_up_retries()
+        assert len(plant.errors("history")) == 1 and webhook.payloads[-1] == 2
+
+
+def test_body_keeps_values_as_data(webhook, monkeypatch):
+    monkeypatch.setenv("HOOK_TOKEN", "hush")
+    body = {
+        "text": "{machine}: {$.note} {{{$.code}}} on {topic}",
+        "more": [{"Code": "$.code"}, "$.absent", "qos", "retain", "'topic'", "$5", 1.5, True, "{secret}"],
+    }
+    with Plant(forward(webhook.url, body=body, secret_variable="HOOK_TOKEN")) as plant:
+        plant.send({"note": '", "x": "{secret}', "code": 7})
+    assert webhook.requests[0].body == {
+        "text": 'press: ", "x": "{secret} {7} on plant/press/state',
+        "more": [{"Code": 7}, None, 1, False, "topic", "$5", 1.5, True, "hush"],
+    }
+
+
+@pytest.mark.parametrize("is_exempt", [False, True])
+def test_proxy_variables(webhook, monkeypatch, is_exempt):
+    with MockWebhook() as proxy:
+        monkeypatch.setenv("http_proxy", proxy.url.replace("//", "//me:hush@"))
+        monkeypatch.setenv("no_proxy", "127.0.0.1" if is_exempt else "")
+        with Plant(forward(webhook.url)) as plant:
+            plant.send(b"1")
+    assert (webhook.payloads, proxy.payloads) == (([1], []) if is_exempt else ([], [1]))
+    assert all("Proxy-Authorization" in each.headers for each in proxy.requests)

@@ -45,6 +45,16 @@ class PostgreSql:
         self.stop()
         self.start()
 
+    def follow(self, primary):
+        """Restart as a standby of *primary*."""
+        self.stop()
+        shutil.rmtree(Path(self._folder, "data"))
+        self._run("pg_basebackup", "-d", primary.url, "-R", "--no-sync", "--checkpoint=fast")
+        self.start()
+
+    def promote(self):
+        self._run("pg_ctl", "promote")
+
     def stop(self):
         if Path(self._folder, "data/postmaster.pid").exists():
             self._run("pg_ctl", "stop", "-m", "fast")

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from math import inf
 
 from broker.config.http import placeholder_warnings
-from broker.core.drop_reporter import EXPECTED_REASONS, REFUSAL_REASONS
+from broker.core.drop_reporter import EXPECTED_REASONS, FORWARD_CLIENT, FORWARD_FULL, REFUSAL_REASONS
 from broker.core.service import Problem
 from broker.core.state import Core
 from broker.errors import MqttError
@@ -50,6 +50,8 @@ class ProblemFinder:
                 cause = self._drop_causes.get(reason, reason)
                 if reason in REFUSAL_REASONS:
                     cause = self._last_refusal or cause
+                elif reason == "queue_full" and client_id.startswith(FORWARD_CLIENT):
+                    cause = FORWARD_FULL
                 text = f"most recently for {quote(client_id)}: {cause} [{reason}]"
                 yield Problem(f"messages were dropped in the last minute, {text}")
         yield from self._denied_devices()

@@ -99,16 +99,25 @@ class QueueRoutes(LogRoutes):
         """Delete the oldest messages of a queue, acknowledged or not. The default is all of them."""
         return await self._trim(name, before, keep)
 
-    @route("GET", f"{API}/handlers", page_of(HANDLER), *PAGING, scope="shared")
-    async def list_handlers(self, limit: int, cursor: str) -> Json:
+    @route(
+        "GET",
+        f"{API}/handlers",
+        page_of(HANDLER),
+        Field("forwards", "Whether to include those of forwards.", True),
+        *PAGING,
+        scope="shared",
+    )
+    async def list_handlers(self, forwards: bool, limit: int, cursor: str) -> Json:
         """List the queues of handlers. The calls are those of this node's workers, since its start."""
         await self._refresh()
+        hidden = [] if forwards else [each.name for each in self._service.core.config.forwards]
+        skipped = self._service.handler_queues.forward_logs(hidden)
 
         def names() -> Iterator[str]:
             return iter(tuple(self._logs.under(QUEUE)))
 
         def select(log_name: str) -> Iterator[str]:
-            if handler_filter(log_name) and log_name in self._logs:
+            if handler_filter(log_name) and log_name in self._logs and log_name not in skipped:
                 yield log_name
 
         return await self._pager.page("handlers", names, select, self._describe_handler, limit, cursor)

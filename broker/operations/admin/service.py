@@ -27,6 +27,7 @@ from broker.operations.admin.dead_letters import DeadLetterRoutes
 from broker.operations.admin.devices import DeviceRoutes
 from broker.operations.admin.drops import DropHistory
 from broker.operations.admin.explain import Explainer
+from broker.operations.admin.forwards import ForwardRoutes
 from broker.operations.admin.guard import authorize
 from broker.operations.admin.messages import MessageRoutes
 from broker.operations.admin.nodes import Forwarder
@@ -132,6 +133,7 @@ class AdminService(Service):
                 DeadLetterRoutes(queues),
                 StreamRoutes(queues, self._pager),
                 BridgeRoutes(core),
+                ForwardRoutes(core),
                 Explainer(core, queues, self._drops),
                 TreeRoutes(core, self._broker),
                 self._traces,

@@ -11,6 +11,7 @@ import re
 from itertools import zip_longest
 from typing import Final
 
+from broker.config.forward import HANDLER_PREFIX
 from broker.errors import TopicFilterInvalid
 from broker.topic.name import check_topic_filter
 
@@ -54,6 +55,12 @@ def handler_filter(log_name: str) -> str | None:
 def handler_name(log_name: str) -> str:
     """Return the name of the handler that has this log, after that of any service."""
     return _unescape(log_name.split("/")[2])
+
+
+def forward_name(log_name: str) -> str:
+    """Return the name of the forward that has this log, or "" for any other log."""
+    name = handler_name(log_name) if log_name.startswith(HANDLER_PREFIXES) else ""
+    return name.removeprefix(HANDLER_PREFIX) if name.startswith(HANDLER_PREFIX) else ""
 
 
 def sibling_log_name(log_name: str, topic_filter: str) -> str | None:

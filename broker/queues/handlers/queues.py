@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
+from broker.core.forward_backlog import ForwardBacklog
 from broker.core.service import Problem
 from broker.errors import Conflict, MqttError, NotFound, StoreUnavailable
 from broker.queues.handlers.consumer import HandlerConsumer
@@ -15,6 +16,7 @@ from broker.queues.handlers.names import (
     EMBEDDED,
     HANDLER_GROUP,
     filters_overlap,
+    forward_name,
     handler_filter,
     handler_name,
     sibling_log_name,
@@ -109,14 +111,40 @@ class HandlerQueues:
             return log.newest + 1 - log.oldest
         return cursor.count_unread(log.newest + 1)
 
-    def problems(self) -> Iterator[Problem]:
-        yield from (Problem(text, "queues") for text in self._problems.values())
-        members = (member for name in self._existing for member in self._membership.members_of(name))
+    def forward_logs(self, names: Container[str]) -> set[str]:
+        return {log_name for log_name in self._embedded if forward_name(log_name) in names}
+
+    def describe_forward(self, name: str, now: float) -> ForwardBacklog:
+        log_name = min(self.forward_logs([name]), default="")
+        if (log := self._logs.get(log_name)) is None:
+            return ForwardBacklog()
+        waiting = self.count_waiting(log_name)
+        size = log.size * waiting // max(1, log.newest + 1 - log.oldest)
+        uses = ((waiting, log.retention.maximum_messages), (size, log.retention.maximum_bytes))
+        settled, since = self._progress.get(log_name, (-1, now))
+        return ForwardBacklog(
+            queue=log_name.removeprefix(QUEUE),
+            waiting=waiting,
+            share=max(used / limit if limit else 0 for used, limit in uses),
+            maximum_age=log.retention.maximum_age,
+            is_held_up=any(
+                each.report and each.report.problem for each in self._membership.members_of(log_name)
+            ),
+            is_stuck=settled == log.newest - waiting and now - since >= STUCK_SECONDS,
+            held_room=self._describe_held_room(log_name),
+            dead_letters=self.dead_letters.count(log_name),
+            dead_details=tuple(self.dead_letters.details(log_name)),
+        )
+
+    def problems(self, forwards: Container[str]) -> Iterator[Problem]:
+        """Leave out the *forwards*, which report their own."""
+        skipped = self.forward_logs(forwards)
+        names = [name for name in self._existing if name not in skipped]
+        yield from (Problem(text, "queues") for name, text in self._problems.items() if name not in skipped)
+        members = (member for name in names for member in self._membership.members_of(name))
         texts = {member.report.problem for member in members if member.report and member.report.problem}
         yield from (Problem(text, "queues") for text in sorted(texts))
-        yield from (
-            Problem(text, "queues") for text in map(self.dead_letters.describe, self._existing) if text
-        )
+        yield from (Problem(text, "queues") for text in map(self.dead_letters.describe, names) if text)
 
     # ---- moving backlogs
 
@@ -255,6 +283,11 @@ class HandlerQueues:
 
     def _find_problem(self, log: Log, waiting: int, is_abandoned: bool, now: float) -> str:
         queue = log.name.removeprefix(QUEUE)
+        if is_abandoned and (name := forward_name(log.name)):
+            return (
+                f"{waiting} messages or dead letters are left from the former forward {name}; restore it, "
+                f"or run `pybroker ctl move '{queue}' NEW` or `pybroker ctl delete queue '{queue}'`"
+            )
         if is_abandoned:
             return (
                 f"{waiting} messages wait in the queue {queue} or among its dead letters, but this program "

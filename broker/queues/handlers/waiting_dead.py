@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
+from broker.core.forward_backlog import describe_duration
 from broker.errors import MqttError
 from broker.queues.handlers.names import handler_name
 from broker.queues.handlers.reports import printable
@@ -16,8 +17,6 @@ from broker.queues.names import QUEUE, dead_log_name
 from broker.queues.storage import Log, Logs
 
 logger = logging.getLogger("broker.queues")
-
-UNIT_SECONDS = {"days": 86400, "hours": 3600, "minutes": 60}
 
 
 class Ends(NamedTuple):
@@ -68,19 +67,26 @@ class WaitingDeadLetters:
                     if is_new and (text := self.describe(log_name)):
                         logger.warning("%s", text)
 
-    def describe(self, log_name: str) -> str:
-        """Return the problem, or "" if the handler has no dead letters."""
-        if (dead := self._find(log_name)) is None:
-            return ""
-        name = printable(handler_name(log_name))
-        count = dead.newest + 1 - dead.oldest
-        letters = "1 dead letter" if count == 1 else f"{count} dead letters"
-        parts = [f"handler {name} has {letters} from the queue {log_name.removeprefix(QUEUE)}"]
-        if ends := self._ends.get(log_name):
-            parts.append(f"the latest error is {ends.latest_error}")
+    def count(self, log_name: str) -> int:
+        dead = self._find(log_name)
+        return 0 if dead is None else dead.newest + 1 - dead.oldest
+
+    def details(self, log_name: str) -> Iterator[str]:
+        if (dead := self._find(log_name)) is not None and (ends := self._ends.get(log_name)):
+            yield f"the latest error is {ends.latest_error}"
             if age := dead.retention.maximum_age:
                 left = ends.oldest_at + age - self._logs.time.now()
-                parts.append(f"the oldest is deleted in {_describe_duration(left)}")
+                yield f"the oldest is deleted in {describe_duration(left)}"
+
+    def describe(self, log_name: str) -> str:
+        """Return the problem, or "" if the handler has no dead letters."""
+        if self._find(log_name) is None:
+            return ""
+        name = printable(handler_name(log_name))
+        count = self.count(log_name)
+        letters = "1 dead letter" if count == 1 else f"{count} dead letters"
+        parts = [f"handler {name} has {letters} from the queue {log_name.removeprefix(QUEUE)}"]
+        parts += self.details(log_name)
         parts.append(
             f"use `pybroker ctl dead {shlex.quote(name)}` with `--retry all` or `--delete`, "
             f"or broker.queues.retry_dead_letters({name!r})"
@@ -90,10 +96,3 @@ class WaitingDeadLetters:
 
 def _position(log: Log) -> tuple[str, int, int]:
     return log.epoch, log.oldest, log.newest
-
-
-def _describe_duration(seconds: float) -> str:
-    for unit, length in UNIT_SECONDS.items():
-        if seconds >= 2 * length:
-            return f"{seconds / length:.1f} {unit}"
-    return f"{max(0, seconds):.0f} s"

@@ -41,9 +41,9 @@ async function retry(selection) {
   await letters.restart();
 }
 
-export async function openDeadLetters(queue) {
+export async function openDeadLetters(queue, name = queue) {
   path = `dead-letters/${encodeURIComponent(queue)}`;
-  byId("dead-name").textContent = `Dead letters of ${queue}`;
+  byId("dead-name").textContent = `Dead letters of ${name}`;
   result.value = "";
   await letters.restart();
   dialog.showModal();

@@ -6,13 +6,14 @@ import * as capacity from "./capacity.js";
 import * as clients from "./clients.js";
 import { byId, html, onSubmit, render } from "./dom.js";
 import * as explain from "./explain.js";
+import * as forwards from "./forwards.js";
 import * as nodes from "./nodes.js";
 import * as overview from "./overview.js";
 import * as queues from "./queues.js";
 import * as topics from "./topics.js";
 import * as users from "./users.js";
 
-const PAGES = { overview, clients, users, topics, queues, bridges, capacity, explain };
+const PAGES = { overview, clients, users, topics, queues, forwards, bridges, capacity, explain };
 const REFRESH_MS = 1000;
 const MAX_REFRESH_MS = 4000;
 
@@ -48,6 +49,7 @@ async function refresh() {
     const status = await get("status");
     nodes.show(status);
     bridges.show(status);
+    forwards.show(status);
     await PAGES[currentPage()].refresh?.(status);
     if (status.problem) showState("Not ready", "problem", `Not ready: ${status.problem}.`);
     else if (!status.problems.length) showState("Ready", "ok", "");

@@ -67,6 +67,7 @@ byId("queue-list").closest(".card").before(handlerCard);
 const meanTime = ({ calls, microseconds }) => (calls ? `${(microseconds / calls / 1000).toFixed(1)} ms` : null);
 const handlers = new PagedTable(handlerList, () => ({
   path: "handlers",
+  query: { forwards: "false" },
   emptyText: "There are no handlers.",
   columns: [
     ["Queue", name],

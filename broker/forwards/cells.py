@@ -1,0 +1,125 @@
+"""Convert the values of one column, and notice those that a query would misread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import tzinfo
+from decimal import Decimal
+from typing import Any
+
+from broker.embedding.scalars import SCALAR_ERRORS
+from broker.errors import Reject
+from broker.forwards.databases import Database, Shape
+from broker.forwards.documents import without_failed_readings
+from broker.forwards.sources import TIME, Values, is_field
+from broker.forwards.values import (
+    CONVERTERS,
+    QUOTED_NUMBER,
+    Kind,
+    is_failed_reading,
+    place_in_zone,
+    read_local_time,
+)
+
+NUMBERS = (Kind.NUMBER, Kind.INTEGER)
+TEXTS = (Kind.TEXT, Kind.OTHER)
+# The other kinds of column that keep the values and the order of a stated type:
+SUBSTITUTES = {
+    Kind.INTEGER: NUMBERS,
+    Kind.BOOLEAN: NUMBERS,
+    Kind.TIME: TEXTS,
+    Kind.DATE: TEXTS,
+    Kind.JSON: TEXTS,
+}
+
+
+class CellWriter:
+    """*on_doubt* gets the column's name, and a text for the problem list.
+
+    Attributes:
+        nulls: Counts the failed readings. The caller resets it.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        shape: Shape,
+        name: str,
+        source: str,
+        stated: Kind | None,
+        zone: tzinfo | None,
+        on_doubt: Callable[[str, str], None],
+    ) -> None:
+        self.name = name
+        self.source = source
+        self.nulls = 0
+        self._column = shape.columns[name]
+        self._is_marked = shape.is_marked
+        self._zone = zone
+        self._on_doubt = on_doubt
+        self._advice = database.advise_conversion(shape, name, stated or Kind.NUMBER)
+        actual = self._column.kind
+        self._kind = actual
+        if stated and actual in (stated, Kind.OTHER, *SUBSTITUTES.get(stated, ())):
+            self._kind = stated
+        elif stated:
+            self._doubt(f"takes {actual.value}, but `types` says {stated.name.lower()}; {self._advice}")
+        self._convert = CONVERTERS[self._kind]
+        self._adapt = None if self._kind is actual else CONVERTERS[actual]
+        self._may_be_local = self._kind is Kind.TIME and source != TIME
+        self._is_watched = stated is None and is_field(source)
+
+    def convert(self, value: Any, values: Values) -> Any:
+        """Raise Reject."""
+        try:
+            try:
+                result = self._convert(self._add_zone(value, values) if self._may_be_local else value)
+            except SCALAR_ERRORS:
+                if is_failed_reading(value) and self._column.is_nullable:
+                    self.nulls += 1
+                    return None
+                if not isinstance(value, dict | list):
+                    raise
+                result = self._convert(without_failed_readings(value))
+                self.nulls += 1
+            if self._is_watched:
+                self._compare(value)
+            return result if self._adapt is None else self._adapt(result)
+        except (*SCALAR_ERRORS, RecursionError):
+            shown = "an object or a list" if isinstance(value, dict | list) else f"{value!r:.60}"
+            raise Reject(
+                f"{self.source} must be {self._kind.value} for the column {self.name}, got {shown}"
+            ) from None
+
+    def _add_zone(self, value: Any, values: Values) -> Any:
+        if (local := read_local_time(value)) is None:
+            return value
+        if self._zone is not None:
+            return place_in_zone(local, self._zone, values[TIME])
+        self._doubt(
+            f"gets times without an offset, such as {local.isoformat()}, and takes them for UTC; "
+            'state the zone of the devices, as in time_zone = "Europe/Berlin" or "UTC"'
+        )
+        return value
+
+    def _compare(self, value: Any) -> None:
+        """Look for a value that fits the column, but suggests another type."""
+        kind = self._kind
+        if kind in NUMBERS:
+            if type(value) is str:
+                self._ask_for_type(f"stores the text {value!r:.40} as a number", "number", "make it TEXT")
+        elif kind is Kind.TEXT or (self._is_marked and kind is Kind.OTHER):
+            is_quoted = self._is_marked and type(value) is str and QUOTED_NUMBER.fullmatch(value)
+            if is_quoted or type(value) in (int, float, Decimal):
+                fact = f"is for text, so max and ORDER BY can be wrong for numbers such as {value!s:.40}"
+                self._ask_for_type(fact, "text", self._advice)
+
+    def _ask_for_type(self, fact: str, type_name: str, remedy: str) -> None:
+        self._is_watched = False
+        self._doubt(
+            f'{fact}; if that is intended, set types = {{ {self.name} = "{type_name}" }}, '
+            f"and otherwise {remedy}"
+        )
+
+    def _doubt(self, text: str) -> None:
+        self._on_doubt(self.name, f"the column {self.name} {text}")

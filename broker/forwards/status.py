@@ -1,0 +1,87 @@
+"""Describe a forward's state and problems in an operator's words."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from broker.config.forward import Forward, Unstated
+from broker.core.forward_backlog import ForwardBacklog, describe_duration
+from broker.forwards.destination import Destination
+
+WARNING_SHARE = 0.5
+WHEN_FULL = {
+    "reject": "QoS 1 and 2 publishers on its topics are refused",
+    "drop_oldest": "its oldest messages are deleted",
+}
+
+
+class Status(NamedTuple):
+    destination: Destination
+    backlog: ForwardBacklog
+    growth: float  # the share of the backlog's limit that is used up each second
+
+    @property
+    def outage(self) -> str:
+        """Why messages cannot be saved now, or ""."""
+        destination = self.destination
+        backlog = self.backlog
+        if backlog.waiting and destination.failure and (destination.is_failing or backlog.is_held_up):
+            return destination.failure
+        if backlog.waiting and backlog.is_stuck and not destination.fault:
+            return f"{destination} has taken no message for over a minute"
+        return destination.fault
+
+    @property
+    def state(self) -> str:
+        if self.outage:
+            return "failing"
+        if any(self.problems()):
+            return "warning"
+        return "working" if self.destination.saved else "idle"
+
+    def problems(self) -> Iterator[str]:
+        name = self.destination.forward.name
+        backlog = self.backlog
+        if outage := self.outage:
+            yield "; ".join([f"the forward {name} is failing: {outage}", *self._describe_backlog()])
+        elif backlog.share > WARNING_SHARE or backlog.held_room:
+            yield "; ".join([f"the forward {name} is behind", *self._describe_backlog()])
+        if count := backlog.dead_letters:
+            fact = f"the forward {name} has {count} dead letter{'' if count == 1 else 's'}"
+            advice = f"use `pybroker ctl dead {name}` with `--retry all` or `--delete`"
+            yield "; ".join([fact, *backlog.dead_details, advice])
+        yield from describe_doubts(self.destination)
+
+    def _describe_backlog(self) -> Iterator[str]:
+        backlog = self.backlog
+        if not backlog.waiting:
+            return
+        age = f", for at most {describe_duration(backlog.maximum_age)}" if backlog.maximum_age else ""
+        yield ("1 message waits" if backlog.waiting == 1 else f"{backlog.waiting} messages wait") + age
+        effect = WHEN_FULL[self.destination.forward.overflow]
+        level = "more than half full" if backlog.share > WARNING_SHARE else f"{backlog.share:.0%} full"
+        if backlog.share + backlog.share / backlog.waiting > 1:  # another such message would not fit
+            yield f"the backlog is full, so {effect}"
+        elif self.growth > 0:
+            left = describe_duration((1 - backlog.share) / self.growth)
+            yield f"the backlog is {level}, and at this rate will be full in {left}; then {effect}"
+        else:
+            yield f"the backlog is {level}, and is not growing; when it is full, {effect}"
+        if backlog.held_room:
+            yield backlog.held_room
+
+
+def describe_doubts(destination: Destination) -> list[str]:
+    doubts = destination.doubts.copy()  # threads change it
+    return [f"in the forward {destination.forward.name}, {text}" for text in doubts.values()]
+
+
+def describe_overflow(forward: Forward) -> list[str]:
+    """Name the choice that the operator has not made."""
+    if not isinstance(forward.overflow, Unstated):
+        return []
+    return [
+        f"if an outage fills the backlog, {WHEN_FULL['reject']}, so subscribers miss those messages too; "
+        'confirm that with overflow = "reject", or put live traffic first with overflow = "drop_oldest"'
+    ]

@@ -1,0 +1,37 @@
+// The state of each forward.
+
+import { get } from "./api.js";
+import { openDeadLetters } from "./dead-letters.js";
+import { badge, byId, empty, facts, html, render } from "./dom.js";
+import { count, duration } from "./format.js";
+
+const LEVELS = { idle: "muted", working: "ok", warning: "warning", failing: "problem" };
+const WHEN_FULL = { reject: "refuses publishers", drop_oldest: "drops the oldest messages" };
+
+function card(forward) {
+  const { name, state, last_error: error, dead_letters: dead } = forward;
+  return html("div", { class: "card" },
+    html("div", { class: "row heading" }, html("h2", { class: "mono" }, name), badge(state, LEVELS[state])),
+    ...forward.problems.map(text => html("p", { class: LEVELS[state] }, `${text[0].toUpperCase()}${text.slice(1)}.`)),
+    html("dl", {}, facts({
+      Topic: forward.topic,
+      Destination: forward.destination,
+      Saved: `${count(forward.saved)} since the start`,
+      "Failed readings": forward.nulls ? `${count(forward.nulls)} stored as NULL` : null,
+      Backlog: count(forward.backlog),
+      "When full": WHEN_FULL[forward.overflow],
+      "Last error": error && `${error.text} (${duration(error.seconds_ago)} ago)`,
+    })),
+    html("button", { class: dead ? "danger" : "", onclick: () => openDeadLetters(forward.queue, name) },
+      `${count(dead)} dead ${dead === 1 ? "letter" : "letters"}`));
+}
+
+// Only a broker with forwards has this page in its menu.
+export function show({ forwards }) {
+  document.querySelector('nav [href="#forwards"]').hidden = !forwards.length;
+}
+
+export async function refresh() {
+  const { items } = await get("forwards");
+  render(byId("forward-list"), items.length ? items.map(card) : [empty("No forward is configured.")]);
+}
