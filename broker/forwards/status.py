@@ -63,6 +63,8 @@ class Status(NamedTuple):
         level = "more than half full" if backlog.share > WARNING_SHARE else f"{backlog.share:.0%} full"
         if backlog.share + backlog.share / backlog.waiting > 1:  # another such message would not fit
             yield f"the backlog is full, so {effect}"
+        elif 0 < self.growth * backlog.maximum_age < 1 - backlog.share:
+            yield f"the backlog is {level}, and at this rate messages expire before it is full"
         elif self.growth > 0:
             left = describe_duration((1 - backlog.share) / self.growth)
             yield f"the backlog is {level}, and at this rate will be full in {left}; then {effect}"

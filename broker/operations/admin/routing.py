@@ -57,6 +57,8 @@ class Field:
         return schema | ({"minLength": 1} if self.default is None else {"default": self.default})
 
     def from_text(self, text: str) -> str | int:
+        if isinstance(self.default, bool) and text in ("true", "false"):
+            return text == "true"
         is_number = type(self.default) is int and re.fullmatch(r"[0-9]{1,20}", text)
         return int(text) if is_number else text
 

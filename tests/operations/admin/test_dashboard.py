@@ -5,6 +5,7 @@ import re
 import pytest
 
 from broker.packet.packets import Publish
+from tests.forwards.support import MockWebhook, Plant, forward
 from tests.operations.admin.chromium import MARKUP
 from tests.operations.admin.chromium import browser as browser
 from tests.operations.admin.support import TOKEN
@@ -207,3 +208,29 @@ def test_sign_in_and_lost_connection(start, browser):
     site.run(site.broker.stop())
     expect(page.get_by_role("alert")).to_have_text("Cannot reach the broker.")
     page.close()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("width", [1280, 375])
+def test_forwards_page(browser, tmp_path, width):
+    from playwright.sync_api import expect
+
+    history = forward(f"sqlite:///{tmp_path}/history.db", table=MARKUP)
+    with (
+        MockWebhook() as webhook,
+        Plant(history, forward(webhook.url, name="chat"), http={"listen": "127.0.0.1:0"}) as plant,
+    ):
+        webhook.answer = lambda request: request.body["payload"]
+        plant.broker.on("other", name="mine")(lambda: None)
+        plant.send(b"400", b"404")
+        page = browser.new_page(viewport={"width": width, "height": 800})
+        page.goto(f"{plant.broker.http_address}/#queues")
+        expect(page.locator("#handler-list .mono")).to_have_text(["@app/mine/other"])
+        page.get_by_role("link", name="Forwards").click()
+        expect(page.locator("#forward-list .badge")).to_have_text(["working", "failing"])
+        expect(page.locator("#forward-list .card")).to_contain_text([MARKUP, "404 Not Found"])
+        page.screenshot(path=tmp_path / "forwards.png", full_page=True)
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        page.get_by_role("button", name="1 dead letter").click()
+        expect(page.locator("#dead-list tbody tr")).to_be_visible()
+        page.close()
