@@ -229,7 +229,7 @@ def test_forwards_page(browser, tmp_path, width):
         page.get_by_role("link", name="Forwards").click()
         expect(page.locator("#forward-list .badge")).to_have_text(["working", "failing"])
         expect(page.locator("#forward-list .card")).to_contain_text([MARKUP, "404 Not Found"])
-        page.screenshot(path=tmp_path / "forwards.png", full_page=True)
+        (tmp_path / "forwards.png").write_bytes(page.screenshot(full_page=True))
         assert page.evaluate("document.documentElement.scrollWidth") <= width
         page.get_by_role("button", name="1 dead letter").click()
         expect(page.locator("#dead-list tbody tr")).to_be_visible()
