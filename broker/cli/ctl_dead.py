@@ -42,6 +42,10 @@ def _move(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     return result, lines
 
 
+def _count_letters(count: int) -> str:
+    return "1 dead letter" if count == 1 else f"{count} dead letters"
+
+
 def _dead(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
     path = f"/dead-letters/{quote(args.queue, safe='', errors='surrogateescape')}"
     if args.delete:
@@ -50,10 +54,10 @@ def _dead(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Outpu
                 "--delete deletes all dead letters, and takes no --retry, --consumer or --limit"
             )
         result = broker.call("DELETE", path)
-        return result, [f"deleted {result['deleted']} dead letters of {args.queue}"]
+        return result, [f"deleted {_count_letters(result['deleted'])} of {args.queue}"]
     if args.retry is not None:
         result = broker.call("POST", path, {"index": args.retry, "consumer": args.consumer})
-        return result, [f"moved {result['retried']} dead letters back to the queue {args.queue}"]
+        return result, [f"moved {_count_letters(result['retried'])} back to {args.queue}"]
     selected = (each for each in broker.items(path) if args.consumer in ("", each["consumer"]))
     letters = list(islice(selected, args.limit or None))
     return letters, table(letters, COLUMNS if any(each.get("error") for each in letters) else COLUMNS[:-1])

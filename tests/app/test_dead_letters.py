@@ -67,5 +67,7 @@ async def test_operator_deletes_dead_letters_by_the_name_of_the_handler(tmp_path
     async with await make_dead_letters(tmp_path / "db", []) as broker:
         assert "no queue or handler 'safe'" in (await ctl("safe")).stderr
         assert "takes no --retry" in (await ctl("save", "--delete", "--limit", "1")).stderr
-        assert (await ctl("save", "--delete")).stdout == "deleted 3 dead letters of save\n"
+        retried = await ctl("@app/save/b/**", "--retry", "all")
+        assert retried.stdout == "moved 1 dead letter back to @app/save/b/**\n"
+        assert (await ctl("save", "--delete")).stdout == "deleted 2 dead letters of save\n"
         assert problems(broker) == ""
