@@ -12,6 +12,7 @@ from math import inf
 from typing import NamedTuple
 
 from broker.app.failures import identify_error, is_from_dependency
+from broker.app.shared_errors import SharedErrors
 from broker.app.turns import Lane
 from broker.config.schema import Default
 from broker.errors import Reject, Unavailable
@@ -41,6 +42,7 @@ class Blame:
         self._attempts = attempts
         self._has_stated_attempts = not isinstance(attempts, Default)
         self._clock = clock
+        self.shared = SharedErrors()
         self.successes = 0
         self._worked_at = -inf
         self._failing: set[str] = set()  # some of the lanes that have failed since the latest success
@@ -58,6 +60,7 @@ class Blame:
     def record_success(self, lanes: list[Lane]) -> None:
         if self._broken:
             self._broken.difference_update(lane.name for lane in lanes)
+        self.shared.record_success(lanes)
         self.successes += 1
         self._worked_at = self._clock()
         self._failing.clear()
@@ -74,6 +77,9 @@ class Blame:
         """Judge a failed call that had only the lane's first message."""
         if isinstance(error, Reject):
             return Verdict.GIVE_UP
+        self.shared.record_failure(lane, error)
+        if self.shared.is_outage(lane) and not self._has_stated_attempts:
+            return Verdict.OUTAGE if self.record_failure(lane) else Verdict.UNPROVEN
         is_recurring = self._is_recurring(lane, error)
         have_others_worked = is_recurring or self.record_failure(lane)
         excuse = self.find_excuse(error)

@@ -124,7 +124,7 @@ class Calls:
         schedule.regroup(lanes, len(entries), is_outage=excuse is not None)
         if len(entries) == 1:
             self._fail(lanes[0], schedule.blame.judge(lanes[0], error), error)
-            if lanes[0].is_unproven and schedule.outage.probes >= LOOK_AHEAD_PROBES:
+            if lanes[0].is_stalled and schedule.outage.probes >= LOOK_AHEAD_PROBES:
                 await self._look_ahead(lanes[0], error, started_at + LOOK_AHEAD_SECONDS)
             return
         may_be_too_large = excuse is Verdict.OUTAGE or isinstance(error, TimeoutError)
@@ -158,6 +158,9 @@ class Calls:
                 continue
             result, error = await self._try_call(entries)
             if error is None and result is not SKIPPED:
+                self._schedule.blame.shared.blame_data(lane)
+                if not self._schedule.outage.is_suspended:
+                    self._schedule.outage.end()
                 for each in errors:
                     if each is None:
                         self._skip(lane)

@@ -140,6 +140,7 @@ class Schedule:
         self.size -= 1
         if lane.has_failed or lane.attempts:
             lane.forget_failures()
+            self.blame.shared.forget(lane)
             self.unfit.lanes.pop(lane, None)
 
     def record_success(self, lanes: list[Lane]) -> None:

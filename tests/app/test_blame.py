@@ -100,6 +100,52 @@ def test_bad_messages_on_two_topics_are_dead_letters(app, mqtt, bad, seconds):
     assert dead_letters(mqtt) == [bad, bad]
 
 
+@pytest.mark.parametrize(
+    ("devices", "working", "batch"), [("ab", "", 1), ("ab", "", 9), ("ab", "x", 1), ("abcde", "xy", 9)]
+)
+def test_unrecognized_error_on_most_topics_is_an_outage(app, mqtt, devices, working, batch):
+    stored = defaultdict(list)
+    down = set(devices)
+
+    @app.on("d/{device}", batch=batch)
+    async def save(device: list[str], numbers: list[int]):
+        if down.intersection(device):
+            raise RuntimeError("the API answers 500")
+        for name, number in zip(device, numbers, strict=True):
+            stored[name].append(number)
+
+    for number in range(12):
+        publish(mqtt, [(device, number) for device in devices + working])
+        mqtt.clock.advance(20)
+    assert "keeps its messages" in problems(mqtt.broker)
+    down.clear()
+    mqtt.clock.advance(31)
+    assert dead_letters(mqtt) == []
+    assert stored == {device: list(range(12)) for device in devices + working}
+
+
+@pytest.mark.parametrize(
+    ("steps", "dead"),
+    [  # Each step takes 20 seconds. A capital letter is a bad message of that device.
+        pytest.param("A - - - - B - - - -", 2, id="one after the other"),
+        pytest.param("AB xy xy xy xy xy xy", 2, id="as many topics work"),
+        pytest.param("ABab - - - - - -", 2, id="later messages work"),
+        pytest.param("ABCDEFabcdefx x x x x x x x", 6, id="later messages and a heartbeat work"),
+        pytest.param("Aa - - - - BC ABC ABC", 1, id="outage with the error of an earlier bad message"),
+    ],
+)
+def test_unrecognized_error_makes_dead_letters_only_of_bad_messages(app, mqtt, steps, dead):
+    @app.on("d/+")
+    async def save(is_bad: bool):
+        if is_bad:
+            raise RuntimeError
+
+    for step in steps.split():
+        publish(mqtt, [(each.lower(), each.isupper()) for each in step.strip("-")])
+        mqtt.clock.advance(20)
+    assert dead_letters(mqtt) == [True] * dead
+
+
 @pytest.mark.parametrize("bad", [{}, "text"])
 def test_bad_messages_on_many_topics_are_dead_letters_while_another_works(app, mqtt, bad):
     deploy(app, defaultdict(list))
