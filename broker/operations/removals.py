@@ -15,7 +15,7 @@ from collections.abc import Collection
 from functools import partial
 
 from broker.auth.removal_comments import Decision, read_decisions, write_decisions
-from broker.core.ban_service import BanService
+from broker.core.ban_service import REMOVAL_KIND, REMOVAL_PREFIX, BanService
 from broker.core.bans import ban_key
 from broker.errors import BrokerError
 from broker.mqtt.state import MqttState
@@ -26,8 +26,6 @@ from broker.runtime.text_files import edit_lines, read_lines
 
 log = logging.getLogger("broker.access")
 
-KIND = "removal"
-NOTE_PREFIX = "$removal/"
 CHECK_SECONDS = 5
 WRITES_AT_ONCE = 200
 UNDATED_REMOVAL = Decision(0, is_removed=True)  # releases up to 0.5.0 stored only the ban
@@ -130,9 +128,9 @@ class Removals:
 
     def _records(self) -> dict[str, bytes]:
         if self._core.cluster is not None:
-            return self._core.cluster.shared_values(KIND)
-        notes = self._core.notes.items_with_prefix(NOTE_PREFIX)
-        return {key.removeprefix(NOTE_PREFIX): value for key, value in notes}
+            return self._core.cluster.shared_values(REMOVAL_KIND)
+        notes = self._core.notes.items_with_prefix(REMOVAL_PREFIX)
+        return {key.removeprefix(REMOVAL_PREFIX): value for key, value in notes}
 
     async def _read(self) -> Decisions:
         """Return the latest decisions in the files and the store."""
@@ -206,9 +204,9 @@ class Removals:
         """Write the decision before the ban, so that no other node takes a lifted ban for a lost one."""
         record = json.dumps(decision).encode()
         if self._core.cluster is None:
-            self._core.notes.put(NOTE_PREFIX + user_name, record)
+            self._core.notes.put(REMOVAL_PREFIX + user_name, record)
         else:
-            await self._core.cluster.share(KIND, user_name, record)
+            await self._core.cluster.share(REMOVAL_KIND, user_name, record)
         if decision.is_removed:
             await self._bans.save(*self._bans.removal_ban(user_name))
         elif self._bans.is_removed(user_name):

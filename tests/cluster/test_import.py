@@ -117,6 +117,18 @@ def test_bans_are_imported(cluster, store):
     cluster.node().connect("plug", reason=0x8A)
 
 
+def test_removals_are_imported_and_the_identity_for_bridges_is_no_loss(cluster, store):
+    broker = single_broker(cluster, store)
+    broker.connect("edge", user_name="bob", properties={"user_property": [("pybroker-store", "?")]})
+    broker.run(broker.broker.delete_user("bob"))
+    broker.stop()
+    assert "bans: 1" in run(cluster, "import", store)
+    node = cluster.node()
+    node.connect("edge", user_name="bob", reason=0x8A)
+    node.run(node.broker.unban(user_name="bob"))
+    node.connect("edge", user_name="bob")
+
+
 def test_trimmed_stream_keeps_its_offsets(cluster, store):
     settings = ("streams.topics=t", "streams.maximum_messages=600")
     broker = single_broker(cluster, store, *settings)

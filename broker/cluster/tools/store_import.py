@@ -28,6 +28,7 @@ from broker.cluster.tools.progress import Progress, format_size
 from broker.cluster.tools.store_reader import StoreReader, open_store
 from broker.config import Config
 from broker.core.ban_service import NOTE_PREFIX as BAN_NOTES
+from broker.core.ban_service import REMOVAL_KIND, REMOVAL_PREFIX
 from broker.queues.storage.deleted_streams import decode_entry
 from broker.runtime.diagnostics import quote
 from broker.store.base import Row, Table
@@ -36,7 +37,7 @@ from broker.store.notes import DELETED_STREAMS_PREFIX
 CONCURRENT_WRITES = 16
 USABLE_SHARE = 7 / 8  # of the room in NATS; the nodes keep the rest in reserve
 # Their notes are part of other records, or mean nothing on another broker.
-UNNEEDED_NOTES = ("$will", "$clock", "$cursors", "$devices", "$queue-clients", "$cable-redis")
+UNNEEDED_NOTES = ("$will", "$clock", "$cursors", "$devices", "$queue-clients", "$cable-redis", "$store")
 
 
 async def import_store(
@@ -186,7 +187,7 @@ def _in_unix_time(note: bytes, field: str, lead_ms: int) -> bytes:
 
 
 async def _copy_notes(store: StoreReader, target: Target) -> None:
-    """Copy the cable sessions, bans and deleted streams. A node keeps other notes only in its memory."""
+    """Copy the cable sessions, bans, removals and deleted streams. A node stores no other notes."""
     others: Counter[str] = Counter()
 
     async def copy(row_id: int, row: Row) -> None:
@@ -204,6 +205,8 @@ async def _copy_notes(store: StoreReader, target: Target) -> None:
             value = _in_unix_time(row.blobs[0], "expires_at", store.lead_ms)
             await target.put(target.streams.shared, bans.KIND, name, value)
             target.counts["bans"] += 1
+        elif f"{owner}/" == REMOVAL_PREFIX:
+            await target.put(target.streams.shared, REMOVAL_KIND, name, row.blobs[0])
         elif f"{owner}/" == DELETED_STREAMS_PREFIX:
             value = b"%d" % max(0, decode_entry(row.blobs[0]) + store.lead_ms)
             await target.put(target.streams.shared, deleted_streams.KIND, name, value)
