@@ -157,6 +157,8 @@ class BridgeBacklog(TopicSink):
         """Append a topic's retained value. Return False if none can go out. Raise MqttError without room."""
         core = self._context.core
         message = core.retained.get(topic_name, core.clock())
+        if message is None and self.differences.was_cleared(topic_name):
+            message = Message(topic_name)
         if message is None or not self.differences.can_send(topic_name):
             return False
         properties = dict(message.properties)
@@ -219,7 +221,7 @@ class BridgeBacklog(TopicSink):
                 self._context.drop(message, "bridge_offline")
                 return message, UNMATCHED
             if self._record_change(message):
-                self.differences.record_sent([message.topic_name])
+                self.differences.record_change(message)
                 return message, MATCHED
         can_retry = self._can_retry(source, outgoing)
         is_release = message.qos == 2 and source.origin == "client" and source.session is not None
@@ -243,7 +245,7 @@ class BridgeBacklog(TopicSink):
             return message, UNMATCHED
         if message.retain:
             self._forget_change(message.topic_name)
-            self.differences.record_sent([message.topic_name])
+            self.differences.record_change(message)
         if batch:
             return message, Receipt(True, batch)
         self.on_append()

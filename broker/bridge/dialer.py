@@ -9,6 +9,7 @@ from typing import Final
 from broker.bridge.context import BridgeContext, log
 from broker.bridge.progress import MAX_PUBLISH_ID
 from broker.config.bridge import Bridge, parse_remote_address
+from broker.core.store_identity import IDENTITY_REQUEST
 from broker.errors import ConfigError, ReasonCode
 from broker.outgoing.mqtt import ConnectRefused, OutgoingConnection, connect, tls_context
 from broker.packet.packets import Connect, Will
@@ -85,6 +86,7 @@ class Dialer:
             properties={
                 "session_expiry_interval": 0 if settings.clean_start else NEVER_EXPIRES_INTERVAL,
                 "receive_maximum": RECEIVE_MAXIMUM,
+                "user_property": [IDENTITY_REQUEST],
             },
             bridge=settings.bridge_bit and not context.is_v5,
         )

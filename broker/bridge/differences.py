@@ -3,6 +3,7 @@
 A bridge forwards changes, so it cannot repair an end that has gone back in time. A backup therefore marks the
 bridges in its store. After a restore, each of their retained topics is in doubt until a value crosses the
 bridge, and the remote value wins. Without that mark, a difference is only listed: either end may be newer.
+A restore of the remote broker puts the same topics in doubt, and also those that this bridge has cleared.
 """
 
 from __future__ import annotations
@@ -12,11 +13,13 @@ from collections.abc import Iterable
 from typing import Final
 
 from broker.bridge.context import BridgeContext
+from broker.bridge.deletions import Deletions
 from broker.packet.message import Message, as_message
 from broker.runtime.diagnostics import quote
 from broker.runtime.timing import sleep
 
 RESTORED: Final = b"restored"
+REMOTE_RESTORED: Final = b"remote_restored"
 DIFFERENT: Final = b"different"
 MAX_NAMED_TOPICS: Final = 3
 
@@ -27,6 +30,7 @@ class Differences:
         self._notes = context.core.notes
         self._prefix = f"{context.note_key}/differs/"
         self._outdated_key = f"{context.note_key}/outdated"
+        self._deletions = Deletions(context)
         self._causes: dict[str, bytes] = {}  # by local topic
         self._under_way: set[str] | None = None  # during a fetch, the topics whose local values it may lack
 
@@ -43,14 +47,26 @@ class Differences:
                 self._add(topic_name, RESTORED)
             self.mark_outdated()
             self._notes.put(context.note_key, json.dumps(state).encode())
+        self._deletions.load()  # only now, because the remote values win over a restored store's deletions
         for topic_name in list(self._causes):
-            if not (self._is_bridged(topic_name) and context.core.retained.has_topic(topic_name)):
+            if not (self._is_bridged(topic_name) and self._is_known(topic_name)):
                 self.settle(topic_name)
 
+    async def doubt_remote_values(self) -> None:
+        for topic_name in await self.find_bridged_topics():
+            if topic_name not in self._causes:
+                self._add(topic_name, REMOTE_RESTORED)
+
+    def was_cleared(self, topic_name: str) -> bool:
+        return topic_name in self._deletions.topic_names
+
+    def _is_known(self, topic_name: str) -> bool:
+        return self._context.core.retained.has_topic(topic_name) or self.was_cleared(topic_name)
+
     async def find_bridged_topics(self) -> list[str]:
-        """Return the local retained topics that cross this bridge."""
+        """Return the local retained topics that cross this bridge, and those that it has cleared."""
         context = self._context
-        found: dict[str, None] = {}
+        found = dict.fromkeys(filter(self.can_send, self._deletions.topic_names))
         for topic in context.settings.topics:
             for chunk in await context.core.router.find_retained(topic.local_prefix + topic.split_share()[1]):
                 found |= dict.fromkeys(
@@ -108,7 +124,16 @@ class Differences:
             if self._under_way is not None:
                 self._under_way.add(topic_name)
 
+    def record_change(self, message: Message) -> None:
+        """Record a local retained message that the remote broker will get."""
+        self.record_sent([message.topic_name])
+        if message.payload:
+            self._deletions.discard(message.topic_name)
+        else:
+            self._deletions.add(message.topic_name)
+
     def record_received(self, topic_name: str, *, replaces_by_fetch: bool) -> None:
+        self._deletions.discard(topic_name)
         if replaces_by_fetch and self.is_outdated and topic_name in (self._under_way or ()):
             self._add(topic_name, DIFFERENT)  # the two values may have passed each other
         else:
@@ -121,7 +146,7 @@ class Differences:
             return False
         local = core.retained.get(topic_name, core.clock())
         if local is None:
-            return True
+            return self._causes.get(topic_name) != REMOTE_RESTORED
         if local.payload == remote.payload:
             self.settle(topic_name)
         elif is_fetched and self.awaits_remote_value(topic_name):
@@ -134,16 +159,15 @@ class Differences:
     # ---- reporting
 
     def causes(self) -> dict[str, str]:
-        """Return `restored` or `different` by topic, without the values that have expired."""
-        has_topic = self._context.core.retained.has_topic
-        return {name: cause.decode() for name, cause in self._causes.items() if has_topic(name)}
+        """Return the cause for each topic, without the values that have expired."""
+        return {name: cause.decode() for name, cause in self._causes.items() if self._is_known(name)}
 
     def describe_problem(self) -> str:
         if not (causes := self.causes()):
             return ""
         names = ", ".join(map(quote, list(causes)[:MAX_NAMED_TOPICS]))
         more = f" and {len(causes) - MAX_NAMED_TOPICS} more" if len(causes) > MAX_NAMED_TOPICS else ""
-        since = " since a restore" if RESTORED.decode() in causes.values() else ""
+        since = "" if set(causes.values()) == {DIFFERENT.decode()} else " since a restore"
         return (
             f"may have other retained values than the remote broker{since}, for {names}{more}; "
             f"see `pybroker ctl differences {self._context.settings.name}`"

@@ -20,6 +20,7 @@ from broker.bridge.set_aside import SetAside
 from broker.config.bridge import Bridge
 from broker.core.bridge_states import publish_bridge_state
 from broker.core.state import Core
+from broker.core.store_identity import IDENTITY_PROPERTY
 from broker.errors import BrokerError, ReasonCode
 from broker.outgoing.mqtt import ConnectRefused, OutgoingConnection, ServerLimits, describe_reason
 from broker.outgoing.mqtt.connection import FIRST_FAILURE_CODE
@@ -56,7 +57,7 @@ class Link:
         self.changed_at = core.clock()  # when the link last came up or went down
         self.connections = 0
         self._is_loaded = False
-        self._needs_retained = False  # the remote broker has lost its session
+        self._needs_retained = False  # the remote broker has lost its session, or was restored
         self._may_blame_packet = False
 
     def gauges(self) -> dict[str, int]:
@@ -200,6 +201,7 @@ class Link:
                 self.outbox.forget_session()
                 receiver.forget_session()
                 self._needs_retained = True
+            await self._check_remote_store(connection)
             if not self._settings.queue_offline:
                 self.outbox.discard()
             self._set_connected(True)
@@ -234,6 +236,21 @@ class Link:
             if not self._settings.queue_offline:
                 self.outbox.discard()
             await connection.close(send_will=bool(context.state_topic))
+
+    async def _check_remote_store(self, connection: OutgoingConnection) -> None:
+        """Notice that a remote pybroker has another store than at the last connection to its address."""
+        pairs = connection.connack.properties.get("user_property", ())
+        identity = dict(pairs).get(IDENTITY_PROPERTY, "").encode()
+        key = f"{self.context.note_key}/store/{self.address}"
+        known = self._core.notes.get(key)
+        if not identity or identity == known:
+            return
+        if known is not None:
+            self.context.warn("restored", f"the store of {self.address} was restored or replaced")
+            await self.differences.doubt_remote_values()
+            if not self.differences.is_outdated:  # otherwise this end may be the older one
+                self._needs_retained = True
+        self._core.notes.put(key, identity)
 
     def _set_connected(self, is_connected: bool) -> None:
         context = self.context

@@ -18,6 +18,8 @@ MAX_CACHED_TOPICS = 10_000  # Topic Names whose level is remembered
 # A failed batch is retried with the one that collected meanwhile. After that, nothing in it can be refused.
 REFUSING_ATTEMPTS = 2
 
+IDENTITY_NOTE = "$store/identity"  # see core/store_identity.py
+
 
 class RetainedStore(Protocol):
     """The last retained message of each Topic Name [MQTT5 3.3.1.3]."""

@@ -1,6 +1,7 @@
 """After a restore, the two ends of a bridge agree, or the topics that may differ are listed."""
 
 import json
+import shutil
 
 import pytest
 
@@ -133,13 +134,55 @@ def test_operator_settles_what_a_fetch_cannot_show(site, start, ctl, tmp_path, c
     assert "in/a" not in values_of(edge) and problems(edge) == []
 
 
-def test_restore_of_the_remote_broker_is_noticed(site, start, ctl, tmp_path):
+@pytest.mark.parametrize("settings", [{}, {"loop_detection": False}, {"clean_start": True}], ids=str)
+def test_restore_of_the_remote_broker_is_repaired_or_listed(site, start, ctl, tmp_path, caplog, settings):
+    listen = (f"127.0.0.1:{free_port()}",)
+
+    def start_both(store):
+        hub = site.serve(Config(listen=listen, store=Store(path=tmp_path / store)))
+        return hub, start(hub.port(), "edge", **settings)
+
+    hub, edge = start_both("db")
+    hub.publish("r/in/same", "old", qos=1, retain=True)
+    retain(edge, dict.fromkeys(["both/a", "out/a", "both/gone", "out/gone"], "old"))
+    stop(edge)
+    stop(hub)
+    back_up(tmp_path)
+    hub, edge = start_both("db")
+    assert "restored or replaced" not in caplog.text
+    retain(edge, {"both/a": "new", "out/a": "new", "out/added": "new", "both/gone": "", "out/gone": ""})
+    expected = values_of(hub)
+
+    def restore_as(store):
+        nonlocal hub, edge
+        hub.publish("r/in/added", "new", qos=1, retain=True)
+        wait_until(lambda: "in/added" in values_of(edge))
+        stop(edge)
+        stop(hub)
+        shutil.copy(tmp_path / "copy", tmp_path / store)
+        hub, edge = start_both(store)
+        wait_until(lambda: values_of(hub).items() >= expected.items())
+        wait_until(lambda: listed(edge) == ["both/gone", "in/added", "out/gone"], lambda: listed(edge))
+        assert "since a restore" in problems(edge)[0]
+        ctl(edge, "differences", "up", "--send")
+        ctl(edge, "differences", "up", "--delete")
+        wait_until(lambda: values_of(hub) == expected)
+        assert {f"r/{name}": value for name, value in values_of(edge).items()} == expected
+        assert problems(edge) == []
+
+    restore_as("first")
+    restore_as("second")
+
+
+def test_send_all_repairs_a_remote_disk_snapshot(site, start, ctl, tmp_path):
     listen = (f"127.0.0.1:{free_port()}",)
     hub = site.serve(Config(listen=listen, store=Store(path=tmp_path / "db")))
     edge = start(hub.port(), "edge", maximum_retry_delay=0.1)
-    retain(edge, {"both/a": "old", "out/a": "old"})
-    back_up(tmp_path)
-    retain(edge, {"both/a": "new", "out/a": "new"})
+    retain(edge, {"both/a": "old", "out/a": "old", "out/gone": "old"})
+    stop(hub)
+    shutil.copy(tmp_path / "db", tmp_path / "copy")
+    hub = site.serve(Config(listen=listen, store=Store(path=tmp_path / "db")))
+    retain(edge, {"both/a": "new", "out/a": "new", "out/gone": ""})
     stop(hub)
     hub = site.serve(Config(listen=listen, store=Store(path=tmp_path / "copy")))
     wait_until(lambda: listed(edge) == ["both/a"])

@@ -11,6 +11,7 @@ from broker.config import Limits
 from broker.core.access import check_assigned_client_id
 from broker.core.revocation import check_resumed_session, update_rights
 from broker.core.source import Sender
+from broker.core.store_identity import IDENTITY_REQUEST, identify_store
 from broker.core.stored_rules import save_login_rules
 from broker.core.will_permissions import save_will_permission
 from broker.errors import (
@@ -462,4 +463,6 @@ def _server_properties(core: MqttState, client: Client, packet: Connect, session
     has_auth_hooks = core.hooks.authenticates or "authentication_method" in packet.properties
     if has_auth_hooks and client.info.user_properties:
         unchecked["user_property"] = list(client.info.user_properties)
+    if IDENTITY_REQUEST in packet.properties.get("user_property", ()) and (answer := identify_store(core)):
+        unchecked["user_property"] = [*unchecked.get("user_property", ()), *answer]
     return properties | encodable_properties(unchecked, Place.CONNACK) if unchecked else properties

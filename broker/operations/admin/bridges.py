@@ -39,7 +39,7 @@ BRIDGE = record(
 )
 SET_ASIDE = record(index=INTEGER, seconds_ago=NUMBER, reason=STRING, **MESSAGE["properties"])
 INDEX = Field("index", "The index of one message. 0 means all of them.", 0)
-DIFFERENCE = record(topic=STRING, cause={**STRING, "enum": ("restored", "different")})
+DIFFERENCE = record(topic=STRING, cause={**STRING, "enum": ("restored", "remote_restored", "different")})
 REMEDY = Field(
     "remedy",
     "`send` the local values, `delete` or `keep` them. `send_all` also sends those that are not listed.",

@@ -8,7 +8,7 @@ import re
 import sqlite3
 from contextlib import closing, suppress
 
-from broker.store.base import Table
+from broker.store.base import IDENTITY_NOTE, Table
 from broker.store.database import check_format, damaged_error, run_check, tables_in, translate_errors
 from broker.store.repair.new_file import create_database
 from broker.store.repair.snapshot import open_read_only
@@ -51,9 +51,10 @@ def mark_as_copy(path: str) -> None:
 
 
 def _mark_bridges(copy: sqlite3.Connection) -> None:
-    """Tell each bridge that the remote broker may be ahead of this store."""
+    """Tell the bridges from and to this broker that their other end may be ahead of this store."""
     if Table.NOTE not in tables_in(copy):
         return
+    copy.execute("DELETE FROM note WHERE key = ?", (IDENTITY_NOTE,))
     query = "SELECT id, value FROM note WHERE key GLOB 'bridge/*' AND key NOT GLOB 'bridge/*/*'"
     for row_id, value in copy.execute(query).fetchall():
         with suppress(ValueError, TypeError):  # a hook may use this owner too
