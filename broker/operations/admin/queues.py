@@ -20,7 +20,7 @@ from broker.queues.api import Queues
 from broker.queues.descriptions import describe_client
 from broker.queues.handlers.names import handler_filter
 from broker.queues.handlers.reports import HandlerCounts
-from broker.queues.names import QUEUE, dead_log_name
+from broker.queues.names import DELAYS, QUEUE, dead_log_name
 from broker.queues.service import QueueService
 from broker.queues.storage import Cursor, Logs, QueueClient
 from broker.runtime.timing import sleep
@@ -63,7 +63,7 @@ async def lags_by_queue(logs: Logs) -> dict[str, list[int]]:
     lags: dict[str, list[int]] = {}
     for count, client in enumerate(logs.clients, 1):
         for log_name, cursor in client.cursors.items():
-            if not cursor.log.deleted:
+            if not (cursor.log.deleted or log_name.startswith(DELAYS)):
                 lags.setdefault(log_name.removeprefix(QUEUE), []).append(cursor_lag(cursor))
         if count % KEYS_PER_STEP == 0:
             await sleep(0)

@@ -10,6 +10,7 @@ from broker.operations.admin.metrics import METRICS
 from tests.operations.admin.prometheus import unpacked_prometheus as unpacked_prometheus
 from tests.operations.admin.support import TOKEN
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 
 
 class OddValues(HookBase):
@@ -43,6 +44,14 @@ def test_metrics_agree_with_sys_topics(site):
     assert samples['bridge_messages_sent_total{bridge="cloud"}'] == "3"
     assert samples[r'sys_value{topic="a \"b\"\\\nü"}'] == "1.5"
     assert site.get("status")["values"]["infinite"] == "inf"
+
+
+def test_delayed_job_is_waiting_and_not_lag(site):
+    site.run(site.broker.queues.publish("shop", "jobs", b"later", delay=900))
+    site.run(site.broker.queues.publish("shop", "jobs", b"soon", delay=0.01))
+    wait_until(lambda: 'queue_lag_messages{queue="jobs"} 2' in site.get("/metrics"))
+    wait_until(lambda: 'queue_waiting_messages{queue="jobs"} 1' in site.get("/metrics"))
+    assert "@delay" not in site.get("/metrics")
 
 
 def test_promtool_finds_no_problem(site):
