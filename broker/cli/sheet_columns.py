@@ -132,8 +132,13 @@ def check_harmless(title: str, role: str, cell: str) -> None:
         )
 
 
-def describe_doubt(title: str, cells: Collection[str], has_passwords: bool) -> str:
-    """Return why an unknown column with these filled cells cannot be ignored, or "" if it can."""
+def describe_doubt(
+    title: str, cells: Collection[str], has_passwords: bool, first_levels: Collection[str]
+) -> str:
+    """Return why an unknown column with these filled cells cannot be ignored, or "" if it can.
+
+    *first_levels* are those of the topics in the import's rules.
+    """
     words = _words(title)
     if LIKE_DENY.search(words):
         doubt, roles = "would deny nothing", ["deny"]
@@ -148,13 +153,18 @@ def describe_doubt(title: str, cells: Collection[str], has_passwords: bool) -> s
         doubt, roles = "may have the passwords", [PASSWORD]
     elif _are_answers({fold(each) for each in cells}):
         doubt, roles = "says yes or no, and may disable users", [ENABLED, DISABLED]
-    elif LIKE_GRANT.search(words) or any(map(WILDCARD.search, cells)):
+    elif LIKE_GRANT.search(words) or any(_is_topic(each, first_levels) for each in cells):
         doubt, roles = "may have rules", list(ACCESS_WORDS)
     else:
         return ""
     others = f" (or {', '.join(roles[1:])})" if roles[1:] else ""
     heading = _as_argument(title)
     return f"{doubt}; use --column {heading}={roles[0]}{others}, or --ignore-column {heading}"
+
+
+def _is_topic(cell: str, first_levels: Collection[str]) -> bool:
+    first_level, slash, _ = cell.partition("/")
+    return bool(WILDCARD.search(cell) or (slash and first_level in first_levels))
 
 
 def _are_answers(cells: set[str]) -> bool:

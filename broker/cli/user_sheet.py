@@ -7,6 +7,7 @@ import csv
 import io
 import os
 import re
+import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
@@ -31,6 +32,7 @@ PASSWORD_HASH = re.compile(
     r"(\$([1567y]|2[aby]|argon2\w*|pbkdf2[-\w]*|scrypt)\$|pbkdf2(_\w+)?\$|\{S?SHA\d*\}).{20,}", re.IGNORECASE
 )
 FORMULA = re.compile(r"=(\$?[A-Z]{1,3}\$?\d+|[A-Z.]+\(.*\))")
+MASK = re.compile(r"([\W_])\1*")  # such as ******** or a dash
 TOTAL = re.compile(r"(grand |sub)?totals?|sum", re.IGNORECASE)
 ROUNDED_NUMBER = re.compile(r"\d([.,]\d+)?E\+\d+")
 # Spreadsheets translate their errors, but keep the form: #N/A, #¡VALOR!, #DIV/0!, #NOM ?, ### and Err:502.
@@ -106,12 +108,14 @@ class UserSheet:
             raise error
 
     def _check_unknown_columns(self) -> None:
+        filters = (rule.partition(" ")[2] for row in self.rows.values() for rule in row.rules)
+        first_levels = {each.partition("/")[0] for each in filters}
         doubts = [
             f"the column {quote(self._titles[index])} of {self.path} {doubt}"
             for index, cells in self._unknown_cells.items()
             if (
                 doubt := columns.describe_doubt(
-                    self._titles[index], cells - {""}, columns.PASSWORD in self._roles
+                    self._titles[index], cells - {""}, columns.PASSWORD in self._roles, first_levels
                 )
             )
         ]
@@ -225,6 +229,8 @@ def _read_password(cell: str) -> str:
             "the password is a spreadsheet's error, a placeholder or a rounded number; "
             "correct it, or empty the cell"
         )
+    if MASK.fullmatch(cell):
+        raise ConfigError("the password is masked; write the real one, or empty the cell")
     if FORMULA.fullmatch(cell):
         raise ConfigError("the password is a formula; save the values instead")
     if PASSWORD_HASH.fullmatch(cell):
@@ -248,10 +254,21 @@ def _read_rules(heading: str, cell: str) -> list[str]:
                 "write a topic filter such as plant/#, or empty the cell"
             )
         check_syntax(f"{heading} {each}")
+        _check_punctuation(each)
         first_level, slash, rest = each.partition("/")
         if slash and f" {first_level}/" in rest:  # a single topic may have spaces too
             raise ConfigError(f"{quote(each)} looks like several topics; separate them with commas")
     return [normalize_rule(f"{heading} {each}") for each in filters if each]
+
+
+def _check_punctuation(topic_filter: str) -> None:
+    """Refuse the separators and wildcards of other scripts, with which a `deny` would match nothing."""
+    for each in re.findall(r"[^\w\x00-\x7f]", topic_filter):
+        is_separator = unicodedata.name(each, "").endswith(("COMMA", "SEMICOLON"))
+        if is_separator or unicodedata.normalize("NFKC", each) in ("/", "+", "#", "%", "*", "$"):
+            raise ConfigError(
+                f"{quote(each)} in {quote(topic_filter)} is taken literally; type it as an ASCII character"
+            )
 
 
 def _insert_name(rule: str, name: str) -> str:

@@ -41,7 +41,8 @@ CELLS = {  # the harmless ones, and the refused ones
     "Gesperrt": (["nein"], ["x"]),
     "Désactivé": ([""], ["oui"]),
     "Revoked on": ([""], ["1/2/2026"]),
-    "password": (["#Secret!", "#A7K9Q2", "0815"], ERRORS),
+    "password": (["#Secret!", "#A7K9Q2", "0815"], [*ERRORS, "********", "••••", "—", "?"]),
+    "Deny": (["工場/温度", "a/°C"], ["a/x\uff0ca/y", "a/x、a/y", "a/x، b/y", "a/\uff03", "a\uff0fb"]),
     "deny": (["#", "a/%u/+", "a/b%2Fc", "$SYS/#", "$queue/@app/save/a/*"], [*ERRORS, *FOREIGN, "yes", "x"]),
 }
 
@@ -85,6 +86,13 @@ def test_doubtful_column_needs_a_statement(ctl):
     write_sheet("Käytössä", ["TOSI", "EPÄTOSI"])
     assert "line 3" in ctl(*IMPORT, "--column=Käytössä=enabled", status=2)
     assert "has no column 'Tabu'" in ctl(*IMPORT, "--column=Tabu=deny", status=2)
+
+
+def test_unknown_column_with_granted_topics_needs_a_statement(ctl):
+    write_sheet("Запрещено", ["plant/locks"])
+    assert "may have rules" in ctl(*IMPORT, "--write=plant/#", status=2)
+    write_sheet("Zone", ["Europe/Berlin"])
+    assert "added 1 user" in ctl(*IMPORT, "--write=plant/#")
 
 
 def test_headings_of_other_products(site, ctl):
