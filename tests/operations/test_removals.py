@@ -11,8 +11,11 @@ from pathlib import Path
 import jwt
 import pytest
 
-from broker import Permissions
+from broker import Broker, Permissions
 from broker.cli.main import main
+from broker.config import load
+from broker.operations.installation.archive import create_backup
+from broker.operations.installation.discovery import Installation
 from tests.auth.support import PASSWORDS, connected, entry, login, make_broker, problems
 from tests.operations.test_access_model import SECRET, Device
 from tests.support.peer import run_async
@@ -54,6 +57,68 @@ async def test_restored_store_brings_back_neither_the_user_nor_its_session(setti
         assert await broker.list_sessions() == []
         assert [each.value for each in await broker.list_bans()] == [name]
     assert "whose bans the store lacked" in caplog.text
+
+
+def back_up_installation(settings):
+    Path("old").mkdir()
+    Path("old/broker.toml").write_text(settings + 'store.path = ":memory:"\nlisten = "127.0.0.1:0"\n')
+    Path("old/passwords").write_text(entry("ann") + entry("bob") + entry("cy"))
+    shutil.copy("rules", "old")
+    installation = Installation(load("old/broker.toml"), os.path.abspath("old/broker.toml"), os.getcwd())
+    create_backup(installation, Path("b.tgz"))
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+@pytest.mark.parametrize("settings", [ALL, PASSWORDS, RULES + TOKENS], ids=["all", "passwords", "acl"])
+@run_async
+async def test_full_restore_keeps_later_removals(settings, is_moved, capsys):
+    back_up_installation(settings)
+    async with Broker("old/broker.toml") as broker:
+        await broker.delete_user("bob")
+        if PASSWORDS in settings:
+            await broker.delete_user("cy")
+            await broker.add_user("cy", "new", iterations=1)
+    if is_moved:
+        os.rename("old", "moved")
+    arguments = ["old", "--replaces", "moved"] if is_moved else ["new"]
+    assert main(["restore", "b.tgz", *arguments]) == 0
+    assert "'bob' stay removed" in capsys.readouterr().out
+    async with Broker(f"{arguments[0]}/broker.toml") as broker:
+        if TOKENS in settings:
+            assert await login(broker, "x", token("bob")) == BANNED
+        if PASSWORDS in settings:
+            assert await login(broker, "bob", "bob-secret") == (BANNED if TOKENS in settings else 0x87)
+            assert await login(broker, "ann", "ann-secret") == "ann"
+            assert await login(broker, "cy", "new") == "cy"
+
+
+@run_async
+async def test_full_restore_revives_no_password_of_a_readmitted_user():
+    back_up_installation(ALL)
+    async with Broker("old/broker.toml") as broker:
+        for name in ("ann", "bob", "cy"):
+            await broker.delete_user(name)
+        await broker.add_user("bob", "new", iterations=1)
+    assert main(["restore", "b.tgz", "new"]) == 0
+    async with Broker("new/broker.toml") as broker:
+        assert [await login(broker, "bob", each) for each in ("bob-secret", "new")] == [0x87, "bob"]
+
+
+@pytest.mark.parametrize("state", ["emptied", "damaged", "lost", "older", "overruled"])
+def test_full_restore_removes_no_user_without_evidence(state, capsys):
+    back_up_installation(PASSWORDS)
+    path = Path("old/passwords")
+    saved = path.read_text()
+    path.write_text({"emptied": "", "damaged": saved[:-30]}.get(state, saved.splitlines()[0]))
+    if state == "lost":
+        shutil.rmtree("old")
+        assert main(["restore", "b.tgz", "old", "--replaces", "typo"]) == 1
+    elif state == "older":
+        os.utime(path, (1, 1))
+    folder = "old" if state == "lost" else "new"
+    assert main(["restore", "b.tgz", folder, *(["--all-users"] if state == "overruled" else [])]) == 0
+    assert Path(folder, "passwords").read_text() == saved
+    assert ("log in again" in capsys.readouterr().out) == (state in ("emptied", "damaged", "lost"))
 
 
 @run_async

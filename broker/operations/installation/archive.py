@@ -38,6 +38,7 @@ from broker.store import repair
 ORIGINAL_SETTINGS = "original.toml"
 # The broker writes these, or reads them only once, so they are not copied as they are.
 OUTPUTS = ("store.path", "log.file", "message_log.path", "http.socket")
+ORIGIN_HEADER = "comment"  # has the path that a file was read from; tar warns about a nonstandard header
 COMPRESSION_LEVEL = 1  # a store is large, and the broker may be sharing a small processor
 
 S = TypeVar("S", bound=Section)
@@ -137,7 +138,7 @@ def create_backup(installation: Installation, target: Path) -> Summary:
             ):
                 notes += _add_settings(archive, relocated, settings_file)
                 for name, path in _list_inputs(layout, config).items():
-                    _add_bytes(archive, name, _read(path), path.stat().st_mode & 0o644)
+                    _add_bytes(archive, name, _read(path), path.stat().st_mode & 0o644, origin=str(path))
                 if store_file(config):
                     repair.backup(config.store.path, f"{scratch}/store")
                     archive.add(f"{scratch}/store", relocated.store.path)
@@ -220,9 +221,11 @@ def _read(path: Path) -> bytes:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
 
 
-def _add_bytes(archive: tarfile.TarFile, name: str, data: bytes, mode: int) -> None:
+def _add_bytes(archive: tarfile.TarFile, name: str, data: bytes, mode: int, origin: str = "") -> None:
     member = tarfile.TarInfo(name)
     member.size = len(data)
     member.mode = mode
+    if origin:
+        member.pax_headers = {ORIGIN_HEADER: origin}
     member.mtime = int(datetime.now(UTC).timestamp())
     archive.addfile(member, io.BytesIO(data))

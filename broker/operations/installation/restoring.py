@@ -20,11 +20,14 @@ from broker.errors import BrokerError, ConfigError
 from broker.operations.installation.archive import Summary, describe_code
 from broker.operations.installation.files import SECRET_MODE, SETTINGS, NewFiles, store_files
 from broker.operations.installation.hook_modules import find_hook_modules
+from broker.operations.installation.later_removals import repeat_removals
 from broker.operations.installation.locations import import_folders, store_file
 from broker.store.repair.copying import mark_as_copy
 
 
-def restore_backup(source: Path, folder: Path) -> Summary:
+def restore_backup(
+    source: Path, folder: Path, replaced: Path | None = None, *, all_users: bool = False
+) -> Summary:
     """Unpack a backup, unless it or its broker would use a file that is there already. Raise BrokerError."""
     with _open(source) as archive, NewFiles(folder) as files:
         members = archive.getmembers()
@@ -37,7 +40,8 @@ def restore_backup(source: Path, folder: Path) -> Summary:
         except ConfigError as error:
             raise BrokerError(f"this version cannot run {source}, but tar can unpack it: {error}") from None
         outputs = _outputs(config)
-        files.check_free([*names, *outputs], "restore into an empty folder")
+        advice = "restore into an empty folder, with --replaces OLD_FOLDER to keep removed users out"
+        files.check_free([*names, *outputs], advice)
         for member in members:
             with files.open(member.name, member.mode & 0o644 | SECRET_MODE) as file:
                 shutil.copyfileobj(archive.extractfile(member) or io.BytesIO(), file)
@@ -45,7 +49,9 @@ def restore_backup(source: Path, folder: Path) -> Summary:
             files.make_folder(folder / (name if name == config.message_log.path else os.path.dirname(name)))
         if config.bridges and (store := store_file(config)) in names:
             mark_as_copy(f"{folder}/{store}")
-        return Summary(names, [*_give_to_user(files, folder, config.user), *_describe_gaps(config, folder)])
+        warnings = [] if all_users else repeat_removals(config, members, folder, replaced)
+        warnings += _give_to_user(files, folder, config.user)
+        return Summary(names, [*warnings, *_describe_gaps(config, folder)])
 
 
 def _open(source: Path) -> tarfile.TarFile:
