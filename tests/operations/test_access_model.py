@@ -357,7 +357,7 @@ class Installation(RuleBasedStateMachine):
         self.teardown()
         archive, self.model = self.backups.pop(0)
         self.folder = self.new_path()
-        assert run_command("restore", archive, self.folder)
+        assert run_command("restore", archive, self.folder, "--all-users")
         self.store_copies = []  # they belong to the other installation
         self.start()
 
