@@ -26,6 +26,7 @@ class Workers:
         self._threads = threads
         self._slots = Slots(threads)
         self._pool: ThreadPoolExecutor | None = None
+        self._keeps_threads = True
 
     async def run(self, function: Callable[[], T]) -> T:
         """Return the result of *function*. Once it has started, it finishes even if this is cancelled."""
@@ -35,6 +36,8 @@ class Workers:
             if self._pool is None:
                 self._pool = ThreadPoolExecutor(self._threads, self._name)
             running = asyncio.get_running_loop().run_in_executor(self._pool, function)
+            if not self._keeps_threads:
+                self._end_pool()
         except BaseException:
             slots.release()
             raise
@@ -48,8 +51,12 @@ class Workers:
         return await asyncio.shield(running)
 
     def stop(self) -> None:
-        """Let the threads end once they are idle."""
+        """Let the threads end once they are idle, including those of checks that are still waiting."""
+        self._keeps_threads = False
         self._slots = Slots(self._threads)  # the next start may use another event loop
+        self._end_pool()
+
+    def _end_pool(self) -> None:
         if self._pool is not None:
             self._pool.shutdown(wait=False)
             self._pool = None
