@@ -244,7 +244,8 @@ class UserChanges:
     async def _require_user(self, user_name: str, methods: list[str]) -> None:
         for each in self.scope.covered:
             await each.read_again(UNCHANGED)
-        if self.scope.find_user(user_name):
+        is_only_banned = self._bans.of_user(user_name) and not self._bans.is_removed(user_name)
+        if self.scope.find_user(user_name) or (methods and is_only_banned):
             return
         if not methods:
             paths = sorted({each.password_path for each in self.scope.covered if each.password_path})
@@ -253,7 +254,8 @@ class UserChanges:
             raise NotFound(f"{self.accounts.require_password_file()} has no user {quote(user_name)}")
         raise NotFound(
             f"there is no user {quote(user_name)} with a password, rules or a session; to keep that name "
-            f"from logging in with {' or '.join(methods)}, use `pybroker ctl ban --user`"
+            f"from logging in with {' or '.join(methods)}, use `pybroker ctl ban --user`, and then delete "
+            "the user, so that the ban outlasts the store"
         )
 
     def _is_store_closed(self) -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path
 import jwt
 import pytest
 
-from broker import Broker, Permissions
+from broker import Broker, NotFound, Permissions
 from broker.cli.main import main
 from broker.config import load
 from broker.operations.installation.archive import create_backup
@@ -57,6 +57,17 @@ async def test_restored_store_brings_back_neither_the_user_nor_its_session(setti
         assert await broker.list_sessions() == []
         assert [each.value for each in await broker.list_bans()] == [name]
     assert "whose bans the store lacked" in caplog.text
+
+
+@run_async
+async def test_user_that_only_a_token_names_can_be_removed_for_good():
+    async with make_broker(ALL, store="db") as broker:
+        with pytest.raises(NotFound, match="ban --user`, and then delete"):
+            await broker.delete_user("plug")
+        await broker.ban(user_name="plug")
+        await broker.delete_user("plug")
+    async with make_broker(ALL, store="empty") as broker:
+        assert await login(broker, "x", token("plug")) == BANNED
 
 
 def back_up_installation(settings):
