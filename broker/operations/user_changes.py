@@ -244,7 +244,8 @@ class UserChanges:
     async def _require_user(self, user_name: str, methods: list[str]) -> None:
         for each in self.scope.covered:
             await each.read_again(UNCHANGED)
-        is_only_banned = self._bans.of_user(user_name) and not self._bans.is_removed(user_name)
+        ban = self._bans.of_user(user_name)
+        is_only_banned = ban is not None and not ban.reason.endswith(REMOVAL_REASON)
         if self.scope.find_user(user_name) or (methods and is_only_banned):
             return
         if not methods:
