@@ -14,6 +14,7 @@ import time
 import pytest
 
 THREAD_END_SECONDS = 30
+LAZY_FIXTURES = {"browser", "shared_session"}  # they serve several tests, and start threads on demand
 
 _shared_threads = set()  # started by fixtures that serve several tests
 
@@ -60,7 +61,7 @@ def pytest_fixture_setup(fixturedef):
 def no_leftover_threads(request):
     before = set(threading.enumerate())
     yield
-    if "shared_session" in request.fixturenames:  # the Spark session starts its threads on demand
+    if not LAZY_FIXTURES.isdisjoint(request.fixturenames):
         return
     # A thread that Python did not start is listed for good, and cannot be joined.
     started = [
