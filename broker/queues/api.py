@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import builtins
+import logging
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import timedelta
@@ -231,6 +232,18 @@ class Queues(LogAdministration):
         known = f"; the handlers are {', '.join(map(repr, handlers)):.500}" if handlers else ""
         raise NotFound(f"there is no queue or handler {name!r}{known}")
 
+    async def _select_queues(self, queue: str, handler: str) -> builtins.list[str]:
+        """Only an unknown *handler* is an error, because a queue does not exist before its first use."""
+        if queue and handler:
+            raise TypeError("pass either a queue or a handler")
+        try:
+            return await self._find_queues(handler or queue)
+        except NotFound as error:
+            if handler:
+                raise
+            self._service.warnings.log(logging.WARNING, "unknown", queue, "no dead letters: %s", error)
+            return []
+
     async def _find_queue(self, name: str) -> str:
         """Like `_find_queues`, for a call that needs a single queue. Also raise Conflict."""
         queue, *others = await self._find_queues(name)
@@ -240,16 +253,17 @@ class Queues(LogAdministration):
 
     @in_broker_loop
     async def dead_letters(
-        self, queue: str, *, start: int = 1, limit: int = 100
+        self, queue: str = "", *, handler: str = "", start: int = 1, limit: int = 100
     ) -> builtins.list[DeadLetter]:
         """Return up to *limit* dead letters of a queue, oldest first, beginning at the offset *start*.
 
-        Here and in the next three methods, a handler's name stands for its queues, and an unknown name raises
-        NotFound. The queues of a handler with several filters are listed one after another.
+        Here and in the next two methods, *handler* names a handler or forward instead. An unknown *handler*
+        raises NotFound, whereas a *queue* that does not exist yet has no dead letters. The queues of a
+        handler with several filters are listed one after another.
         """
         self._check()
         letters: builtins.list[DeadLetter] = []
-        for number, name in enumerate(await self._find_queues(queue)):
+        for number, name in enumerate(await self._select_queues(queue, handler)):
             base = number * OFFSETS_PER_QUEUE
             if start < base + OFFSETS_PER_QUEUE:
                 found = await read_dead_letters(self._logs, name, max(1, start - base), limit - len(letters))
@@ -258,7 +272,7 @@ class Queues(LogAdministration):
 
     @in_broker_loop
     async def retry_dead_letters(
-        self, queue: str, *, index: int | None = None, consumer: str | None = None
+        self, queue: str = "", *, handler: str = "", index: int | None = None, consumer: str | None = None
     ) -> int:
         """Give dead letters back, each to the consumer for which it failed. Return their number.
 
@@ -266,15 +280,17 @@ class Queues(LogAdministration):
         or Conflict if a consumer has been deleted. The dead letters that cannot be given back are kept.
         """
         self._check(writing=True)
-        names = await self._find_queues(queue) if index is None else [await self._find_queue(queue)]
+        names = await self._select_queues(queue, handler)
+        if names and index is not None:
+            names = [await self._find_queue(handler or queue)]
         return sum([await retry_dead_letters(self._logs, name, index, consumer) for name in names])
 
     @in_broker_loop
-    async def delete_dead_letters(self, queue: str) -> int:
+    async def delete_dead_letters(self, queue: str = "", *, handler: str = "") -> int:
         """Delete all dead letters of a queue. Return their number."""
         self._check()
         deleted = 0
-        for name in await self._find_queues(queue):
+        for name in await self._select_queues(queue, handler):
             if (log := self._logs.get(dead_log_name(name))) is not None:
                 oldest = log.oldest
                 await log.trim(log.newest + 1, is_moved=True)  # so it is not reported as a loss

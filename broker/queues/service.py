@@ -61,7 +61,7 @@ class QueueService(Service):
         self.has_queues = QUEUE in self._prefixes
         self.has_streams = settings.enabled
 
-        warnings = LogLimiter(logger, core.clock)
+        warnings = self.warnings = LogLimiter(logger, core.clock)
         context = self._context = ConsumerContext(core, self.logs, warnings, attempts=self.make_attempts())
         self.logs.clients.on_unread_deleted = self._report_unread
         self.waiting_jobs = WaitingJobs(self.logs)

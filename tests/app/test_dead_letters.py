@@ -49,10 +49,12 @@ async def test_dead_letters_are_a_problem_across_restarts_until_they_are_retried
         for letter in letters:
             assert await broker.queues.dead_letters("save", start=letter.offset, limit=1) == [letter]
         with pytest.raises(NotFound, match="the handlers are 'save'"):
-            await broker.queues.retry_dead_letters("safe")
+            await broker.queues.retry_dead_letters(handler="safe")
+        assert await broker.queues.retry_dead_letters("unused-queue") == 0
+        assert await broker.queues.dead_letters("unused-queue") == []
         with pytest.raises(Conflict, match="several queues"):
             await broker.queues.retry_dead_letters("save", index=1)
-        assert await broker.queues.retry_dead_letters("save") == 3
+        assert await broker.queues.retry_dead_letters(handler="save") == 3
         await until(lambda: len(seen) == 6)
         assert problems(broker) == ""
 

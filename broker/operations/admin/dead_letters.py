@@ -40,6 +40,8 @@ def _describe(letter: DeadLetter) -> Json:
 
 
 class DeadLetterRoutes:
+    """The routes pass every name as a *handler*, which also finds queues, so that an unknown one gets 404."""
+
     def __init__(self, service: QueueService) -> None:
         self._queues = Queues(service)
 
@@ -48,7 +50,7 @@ class DeadLetterRoutes:
         """List the dead letters of a queue or handler, oldest first. `index` is the job's in its queue."""
         if cursor and not DIGITS.fullmatch(cursor):
             raise HttpError(400, "cursor must be the `next` value of the previous page")
-        letters = await self._queues.dead_letters(name, start=int(cursor or 1), limit=limit + 1)
+        letters = await self._queues.dead_letters(handler=name, start=int(cursor or 1), limit=limit + 1)
         following = str(letters[limit].offset) if len(letters) > limit else None
         return {"items": [_describe(letter) for letter in letters[:limit]], "next": following}
 
@@ -62,7 +64,9 @@ class DeadLetterRoutes:
     )
     async def retry_dead_letters(self, name: str, index: int, consumer: str) -> Json:
         """Give dead letters back to the queue, each for the consumer for which it failed."""
-        count = await self._queues.retry_dead_letters(name, index=index or None, consumer=consumer or None)
+        count = await self._queues.retry_dead_letters(
+            handler=name, index=index or None, consumer=consumer or None
+        )
         if index and not count:
             raise HttpError(404, f"there is no such dead letter with the index {index}")
         return {"retried": count}
@@ -70,4 +74,4 @@ class DeadLetterRoutes:
     @route("DELETE", API + "/dead-letters/{name}", record(deleted=INTEGER), scope="shared")
     async def delete_dead_letters(self, name: str) -> Json:
         """Delete all dead letters of a queue or handler."""
-        return {"deleted": await self._queues.delete_dead_letters(name)}
+        return {"deleted": await self._queues.delete_dead_letters(handler=name)}

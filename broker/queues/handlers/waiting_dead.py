@@ -89,7 +89,7 @@ class WaitingDeadLetters:
         parts += self.details(log_name)
         parts.append(
             f"use `pybroker ctl dead {shlex.quote(name)}` with `--retry all` or `--delete`, "
-            f"or broker.queues.retry_dead_letters({name!r})"
+            f"or broker.queues.retry_dead_letters(handler={name!r})"
         )
         return "; ".join(parts)
 
