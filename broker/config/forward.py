@@ -87,8 +87,9 @@ class Forward(Section):
     body: Mapping[str, Any] = field(default_factory=Document, repr=False)
     """The webhook's JSON body, such as `{ text = "{machine} reports {$.code}" }`. Empty sends the whole
     message."""
-    accept_302: bool = False
-    """Whether the webhook has stored a message that it answers with 302, as Google Apps Script has."""
+    on_302: Literal["auto", "done", "retry"] = "auto"
+    """What a webhook's 302 means: `done` as from Google Apps Script, or `retry` as from a login page. `auto`
+    retries only if the webhook has accepted a message since the start."""
     headers: Mapping[str, str] = field(default_factory=Pairs, repr=False)
     """HTTP headers for the webhook."""
     secret_file: FilePath = ""
@@ -138,7 +139,9 @@ class Forward(Section):
         if is_webhook(url):
             unused, kind = ("table", "columns", "types", "time_zone"), "a webhook"
         else:
-            unused, kind = ("headers", "ca", "body", "accept_302"), "a database"
+            unused, kind = ("headers", "ca", "body"), "a database"
+            if self.on_302 != "auto":
+                raise BadSetting("forwards.on_302", self.on_302, "left out for a database")
             if not re.fullmatch(r"([^.\0]+\.)?[^.\0]+", self.table):
                 raise BadSetting("forwards.table", self.table, 'a name such as "states" or "plant.states"')
         for key in unused:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import re
 import ssl
@@ -13,6 +14,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from http.client import responses
+from ipaddress import ip_address
 from urllib.parse import SplitResult, unquote_to_bytes
 from urllib.request import getproxies_environment, proxy_bypass
 
@@ -24,6 +26,7 @@ from broker.forwards.destination import UNFILLED, Destination, hide, split_url
 from broker.outgoing.tls import tls_context
 from broker.packet.message import Message
 from broker.runtime.extras import needs_extra
+from broker.runtime.timing import monotonic
 from broker.web.json_text import dump, is_json
 
 try:
@@ -31,6 +34,9 @@ try:
 except ImportError as error:
     raise ConfigError(needs_extra("a webhook", "webhook")) from error
 
+log = logging.getLogger("broker.forwards")
+
+MAX_302_SECONDS = 24 * 3600.0  # ends the repeats if a receiver has begun to store and then redirect
 MAX_RETRY_AFTER_SECONDS = 3600.0
 KEEP_ALIVE_SECONDS = 1.5  # shorter than the idle timeout of common servers
 # The body of an answer is read only so that its connection can be used again.
@@ -58,6 +64,16 @@ class Webhook(Destination):
                 )
         self._encode = Body(forward, secret).encode if forward.body else encode_message
         self._proxy = _find_proxy(parts._replace(netloc=host))
+        self._notes: list[str] = []
+        if self._proxy and not self._proxy.lower().startswith(("http://", "https://")):
+            self._proxy = None
+            self._notes.append(
+                "connects directly, because the proxy in the environment is not an HTTP proxy; "
+                f"set {parts.scheme}_proxy to an http:// URL, or add the webhook's host to no_proxy"
+            )
+            log.warning("forward %s: %s", forward.name, self._notes[0])
+        self._has_succeeded = False
+        self._redirected_at: float | None = None  # the first 302 since the latest success
         self._origin = f"{parts.scheme}://{hide(host, secret)}"
         self._url = parts._replace(netloc=host).geturl()
         self._headers = {"Content-Type": "application/json", "User-Agent": f"pybroker/{VERSION}"}
@@ -78,6 +94,9 @@ class Webhook(Destination):
     def __str__(self) -> str:
         proxy = f" (through the proxy {self._proxy.rpartition('@')[2]})" if self._proxy else ""
         return f"the webhook at {self._origin}{proxy}"
+
+    def inspect(self) -> list[str]:
+        return self._notes
 
     async def close(self) -> None:
         self.is_closed = True
@@ -124,10 +143,12 @@ class Webhook(Destination):
             raise Unavailable(text, stops_all=False) from None
         if not self._is_done(status):
             raise self._failure(status, headers)
+        self._has_succeeded = True
+        self._redirected_at = None
 
     def _is_done(self, status: int) -> bool:
         """A 303 points to the result of a request that has been processed [RFC 9110 15.4.4]."""
-        return 200 <= status < 300 or status == 303 or (status == 302 and self.forward.accept_302)
+        return 200 <= status < 300 or status == 303 or (status == 302 and self.forward.on_302 == "done")
 
     def _open_session(self) -> aiohttp.ClientSession:
         return aiohttp.ClientSession(
@@ -160,27 +181,43 @@ class Webhook(Destination):
         if status in REJECTION_STATUSES:
             return Reject(text if self.forward.body else f"{text} (if it needs other JSON, set `body`)")
         if status == 302:
-            return Reject(
-                f"{text}; if it has stored the message, set accept_302 = true, and otherwise correct `to`"
-            )
+            return self._judge_302(text)
         if 400 <= status < 500 and status not in OUTAGE_STATUSES:
             return DestinationSuspected(text)
         if 300 <= status < 400:
             text += "; redirects are not followed, so set `to` to the final URL"
         return Unavailable(text, stops_all=status in PAUSE_STATUSES)
 
+    def _judge_302(self, text: str) -> Exception:
+        """A login page answers 302, but so do some receivers that have stored the message.
+
+        Unless the settings say which it is, repeat only for a receiver that has confirmed in another way.
+        """
+        if self.forward.on_302 == "retry":
+            return DestinationSuspected(text)
+        text += '; set on_302 = "done" if it has stored the message, or "retry" if that is a login page'
+        if self._redirected_at is None:
+            self._redirected_at = monotonic()
+        may_wait = self._has_succeeded and monotonic() - self._redirected_at < MAX_302_SECONDS
+        return DestinationSuspected(text) if may_wait else Reject(text)
+
 
 def _find_proxy(url: SplitResult) -> str | None:
     """Read the usual variables. aiohttp's `trust_env` would also send the passwords in ~/.netrc."""
     proxies = getproxies_environment()
     proxy = proxies.get(url.scheme) or proxies.get("all")
-    if not proxy or proxy_bypass(url.netloc):
+    if not proxy or _is_this_machine(url.hostname or "") or proxy_bypass(url.netloc):
         return None
-    if "://" not in proxy:
-        return f"http://{proxy}"
-    if not proxy.lower().startswith(("http://", "https://")):
-        raise ConfigError(f"set {url.scheme}_proxy to an http:// URL, or add the webhook's host to no_proxy")
-    return proxy
+    return proxy if "://" in proxy else f"http://{proxy}"
+
+
+def _is_this_machine(host: str) -> bool:
+    """A proxy would take such a host for itself."""
+    try:
+        address = ip_address(host.removeprefix("::ffff:"))
+    except ValueError:
+        return host.rstrip(".").rpartition(".")[2] == "localhost"
+    return address.is_loopback or address.is_unspecified
 
 
 def encode_message(message: Message) -> bytes:

@@ -6,6 +6,7 @@ import threading
 import pytest
 import trustme
 
+from broker.forwards.service import ForwardService
 from tests.forwards.support import MockWebhook, Plant, forward
 from tests.support.ports import free_port
 
@@ -163,7 +164,7 @@ def test_outage_makes_no_dead_letter_however_full_the_queues_are(webhook):
 
 
 @pytest.mark.parametrize(
-    ("answer", "settings"), [(303, {}), (302, {"accept_302": True}), ((200, {"Cookie": "x" * 9000}), {})]
+    ("answer", "settings"), [(303, {}), (302, {"on_302": "done"}), ((200, {"Cookie": "x" * 9000}), {})]
 )
 def test_completed_request_is_not_repeated(webhook, answer, settings):
     webhook.answer = lambda request: answer
@@ -198,12 +199,52 @@ def test_body_keeps_values_as_data(webhook, monkeypatch):
     }
 
 
-@pytest.mark.parametrize("is_exempt", [False, True])
-def test_proxy_variables(webhook, monkeypatch, is_exempt):
+def test_proxy_gets_all_but_local_requests(webhook, monkeypatch):
     with MockWebhook() as proxy:
         monkeypatch.setenv("http_proxy", proxy.url.replace("//", "//me:hush@"))
-        monkeypatch.setenv("no_proxy", "127.0.0.1" if is_exempt else "")
-        with Plant(forward(webhook.url)) as plant:
+        with Plant(forward(webhook.url), forward("http://hooks.invalid/in", name="far")) as plant:
             plant.send(b"1")
-    assert (webhook.payloads, proxy.payloads) == (([1], []) if is_exempt else ([], [1]))
-    assert all("Proxy-Authorization" in each.headers for each in proxy.requests)
+    [request] = proxy.requests
+    assert request.path == "http://hooks.invalid/in" and "Proxy-Authorization" in request.headers
+    assert webhook.payloads == [1]
+
+
+@pytest.mark.parametrize(
+    ("scheme", "host"),
+    [("socks5", "hooks.invalid"), ("http", "exempt.invalid"), ("http", "localhost"), ("http", "[::1]")],
+)
+def test_proxy_is_left_out(webhook, monkeypatch, caplog, scheme, host):
+    monkeypatch.setenv("all_proxy", webhook.url.replace("http://", f"{scheme}://me:hush@"))
+    monkeypatch.setenv("no_proxy", "exempt.invalid")
+    with Plant(forward(f"http://{host}")) as plant:
+        destination = plant.broker._service(ForwardService).destinations["history"]
+        assert str(destination) == f"the webhook at http://{host}"
+    assert ("connects directly" in caplog.text) == (scheme == "socks5") and "hush" not in caplog.text
+
+
+@pytest.mark.parametrize(("hours", "dead_letters"), [(3, 0), (25, 2)])
+def test_302_of_a_receiver_that_has_worked_is_an_outage_for_a_day(webhook, monkeypatch, hours, dead_letters):
+    monkeypatch.setattr("broker.forwards.webhook.monotonic", lambda: 0)
+    with Plant(forward(webhook.url)) as plant:
+        plant.send(b"1")
+        webhook.answer = lambda request: 302
+        plant.send(b"2", b"3")
+        plant.use_up_retries(2)
+        monkeypatch.setattr("broker.forwards.webhook.monotonic", lambda: hours * 3600)
+        plant.wait()
+        plant.expect_problem("answered 302")
+        webhook.requests.clear()
+        webhook.answer = lambda request: 200
+        plant.use_up_retries()
+        assert len(plant.errors()) == dead_letters
+    assert webhook.payloads == ([] if dead_letters else [2, 3])
+
+
+def test_302_can_be_stated_to_be_an_outage(webhook):
+    webhook.answer = lambda request: 302
+    with Plant(forward(webhook.url, on_302="retry")) as plant:
+        plant.send(b"1")
+        plant.use_up_retries(2)
+        webhook.answer = lambda request: 200
+        plant.wait()
+        assert plant.errors() == [] and not plant.problems()
