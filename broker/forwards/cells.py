@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import tzinfo
-from decimal import Decimal
 from typing import Any
 
 from broker.embedding.scalars import SCALAR_ERRORS
@@ -14,11 +13,14 @@ from broker.forwards.documents import without_failed_readings
 from broker.forwards.sources import TIME, Values, is_field
 from broker.forwards.values import (
     CONVERTERS,
+    NUMBER_TYPES,
     QUOTED_NUMBER,
     Kind,
     is_failed_reading,
     place_in_zone,
     read_local_time,
+    read_number,
+    to_text,
 )
 
 NUMBERS = (Kind.NUMBER, Kind.INTEGER)
@@ -38,6 +40,7 @@ class CellWriter:
 
     Attributes:
         nulls: Counts the failed readings. The caller resets it.
+        text_column: Takes the text that arrives for a column of numbers, if the table has such a column.
     """
 
     def __init__(
@@ -49,6 +52,7 @@ class CellWriter:
         stated: Kind | None,
         zone: tzinfo | None,
         on_doubt: Callable[[str, str], None],
+        text_name: str | None,
     ) -> None:
         self.name = name
         self.source = source
@@ -59,6 +63,12 @@ class CellWriter:
         self._on_doubt = on_doubt
         self._advice = database.advise_conversion(shape, name, stated or Kind.NUMBER)
         actual = self._column.kind
+        has_text_column = shape.is_marked and actual is Kind.NUMBER and text_name in shape.columns
+        self.text_column = text_name if has_text_column and is_field(source) else None
+        if self._column.is_open and stated is None:
+            self._advice = 'state "number"'
+        elif self._column.is_open and stated is Kind.NUMBER:
+            self._advice = "its next value converts it, or else the log says why not"
         self._kind = actual
         if stated and actual in (stated, Kind.OTHER, *SUBSTITUTES.get(stated, ())):
             self._kind = stated
@@ -68,6 +78,22 @@ class CellWriter:
         self._adapt = None if self._kind is actual else CONVERTERS[actual]
         self._may_be_local = self._kind is Kind.TIME and source != TIME
         self._is_watched = stated is None and is_field(source)
+        if self._is_watched and self.text_column:
+            fact = f"has had numbers and text, and keeps the text in {self.text_column}"
+            self._ask_for_type(fact, "number", 'give the field a new column of the type "text"')
+
+    def split(self, value: Any) -> tuple[Any, str | None]:
+        """Return the values for this column and for `text_column`. A quoted number goes to both."""
+        if type(value) not in (str, dict, list) or is_failed_reading(value):
+            return value, None
+        try:
+            text = to_text(value)
+        except (ValueError, RecursionError):
+            return value, None  # `convert` rejects it
+        try:
+            return self._convert(text), text
+        except SCALAR_ERRORS:
+            return read_number(text), text
 
     def convert(self, value: Any, values: Values) -> Any:
         """Raise Reject."""
@@ -84,6 +110,8 @@ class CellWriter:
                 self.nulls += 1
             if self._is_watched:
                 self._compare(value)
+            if type(result) is bool and self._kind is Kind.OTHER and self._column.is_open:
+                return to_text(result)  # as a 1, it would make a column of text pass for one of numbers
             return result if self._adapt is None else self._adapt(result)
         except (*SCALAR_ERRORS, RecursionError):
             shown = "an object or a list" if isinstance(value, dict | list) else f"{value!r:.60}"
@@ -108,9 +136,10 @@ class CellWriter:
         if kind in NUMBERS:
             if type(value) is str:
                 self._ask_for_type(f"stores the text {value!r:.40} as a number", "number", "make it TEXT")
-        elif kind is Kind.TEXT or (self._is_marked and kind is Kind.OTHER):
-            is_quoted = self._is_marked and type(value) is str and QUOTED_NUMBER.fullmatch(value)
-            if is_quoted or type(value) in (int, float, Decimal):
+        elif kind is Kind.TEXT or (kind is Kind.OTHER and self._column.is_untyped):
+            is_guess = self._is_marked or self._column.is_untyped
+            is_quoted = is_guess and type(value) is str and QUOTED_NUMBER.fullmatch(value)
+            if is_quoted or (type(value) in NUMBER_TYPES and (kind is Kind.TEXT or self._is_marked)):
                 fact = f"is for text, so max and ORDER BY can be wrong for numbers such as {value!s:.40}"
                 self._ask_for_type(fact, "text", self._advice)
 

@@ -20,7 +20,7 @@ from broker.errors import ConfigError, DestinationRefused, DestinationSuspected,
 from broker.forwards.destination import hide, split_url
 from broker.forwards.documents import format_document
 from broker.forwards.sqlite_file import shared_file
-from broker.forwards.values import Kind, to_text
+from broker.forwards.values import ISO_TIME, STORED_NUMBER, Kind, read_number, to_text
 from broker.forwards.watchdog import Watchdog
 from broker.runtime.extras import needs_extra
 
@@ -50,6 +50,7 @@ QUERY_CANCELED = "57014"
 CANCEL_SECONDS = 1.0  # for the server to report its own timeout, before the client gives up
 # A comment in PostgreSQL, and the name of the primary key in SQLite. Stored tables depend on this text.
 MARK = "pybroker forwards may add columns"
+OPEN_MARK = "pybroker forwards may change this type"  # the comment of an open column in PostgreSQL
 ONLY_INSERTS = f"; a forward only inserts, so to keep each device's latest value, {OWN_CODE}"
 SQLITE_NUMBER = re.compile("NUM|DEC|REAL|FLOA|DOUB")  # SQLAlchemy also takes STRING or ANY for a number
 
@@ -88,6 +89,8 @@ class Column(NamedTuple):
     is_required: bool = False  # an insert must give it a value
     is_generated: bool = False  # an insert must not
     is_nullable: bool = True
+    is_untyped: bool = False  # only in SQLite
+    is_open: bool = False  # its values may yet choose its type
 
 
 class Shape(NamedTuple):
@@ -137,7 +140,7 @@ class Database(ABC):
         Kind.OTHER: sa.Text().with_variant(Untyped(), "sqlite"),
     }
     CREATE: ClassVar[str]
-    TEXT_FIELD: ClassVar[Kind] = Kind.TEXT  # the new column for a field whose first values are text
+    DECLARES_LATE_TYPES: ClassVar[bool]  # or else only its values show the type of an open column
 
     def __init__(self, forward: Forward, engine: sa.Engine, secrets: Sequence[str]) -> None:
         schema, _, self._table_name = (each.strip('"') for each in forward.table.rpartition("."))
@@ -172,7 +175,11 @@ class Database(ABC):
             is_generated = "computed" in each or bool(each.get("identity", {}).get("always"))
             has_default = each["default"] is not None or "identity" in each or is_generated
             columns[each["name"]] = Column(
-                kind, not (each["nullable"] or has_default), is_generated, each["nullable"]
+                kind,
+                not (each["nullable"] or has_default),
+                is_generated,
+                each["nullable"],
+                is_open=kind is Kind.TEXT and each.get("comment") == OPEN_MARK,
             )
         unique_keys = [
             [column or "" for column in index["column_names"]]
@@ -186,10 +193,41 @@ class Database(ABC):
         columns = ", ".join(self._define(name, kind) for name, kind in kinds.items())
         names = {"table": self._qualify(self._table_name), "key": _list_names(key), "mark": MARK}
         self.execute(connection, self.CREATE.format(columns=columns, **names))
+        for name, kind in kinds.items():
+            if kind is Kind.OTHER:
+                self._mark_open(connection, self._table_name, name)
         return ", ".join(f"{name} {self._spell(kind) or '(any type)'}" for name, kind in kinds.items())
 
-    def execute(self, connection: sa.Connection, statement: str) -> None:
-        connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+    def add_column(self, connection: sa.Connection, shape: Shape, name: str, kind: Kind) -> None:
+        """As in `create`, the kind OTHER makes an open column."""
+        self.execute(connection, self.format_addition(shape, name, kind))
+        if kind is Kind.OTHER:
+            self._mark_open(connection, shape.name, name)
+
+    def would_overwrite(self, connection: sa.Connection, shape: Shape, name: str, text_name: str) -> bool:
+        """Return True if `move_text` would replace other values in *text_name*."""
+        column = quote_name(name)
+        condition = f"{column} >= '' AND {column} <> {quote_name(text_name)}"  # SQLite's numbers sort first
+        query = f"SELECT 1 FROM {self._qualify(shape.name)} WHERE {condition} LIMIT 1"
+        return bool(self.execute(connection, query).scalar())
+
+    @abstractmethod
+    def _mark_open(self, connection: sa.Connection, table_name: str, name: str) -> None: ...
+
+    @abstractmethod
+    def read_stored_kind(self, connection: sa.Connection, shape: Shape, name: str) -> Kind | None:
+        """Return the kind of the values in an open column, or None if it is empty."""
+
+    @abstractmethod
+    def declare_type(self, connection: sa.Connection, shape: Shape, name: str, kind: Kind) -> None:
+        """Give an open column the type that all its values have."""
+
+    @abstractmethod
+    def move_text(self, connection: sa.Connection, shape: Shape, name: str, text_name: str) -> None:
+        """Copy an open column's text to *text_name*, and leave only the numbers that it spells."""
+
+    def execute(self, connection: sa.Connection, statement: str) -> sa.CursorResult[Any]:
+        return connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
 
     def format_addition(self, shape: Shape, name: str, kind: Kind) -> str:
         return f"ALTER TABLE {self._qualify(shape.name)} ADD COLUMN {self._define(name, kind)}"
@@ -251,7 +289,7 @@ def _find_kind(column_type: sa.types.TypeEngine[Any]) -> Kind:
 
 class Sqlite(Database):
     CREATE = 'CREATE TABLE IF NOT EXISTS {table} ({columns}, CONSTRAINT "{mark}" PRIMARY KEY ({key}))'
-    TEXT_FIELD = Kind.OTHER  # TEXT would turn the numbers that follow "unavailable" into text
+    DECLARES_LATE_TYPES = False
 
     def __init__(self, forward: Forward, url: str) -> None:
         self._path = os.path.abspath(sqlite_path(url))
@@ -280,9 +318,37 @@ class Sqlite(Database):
             for name, declared in connection.execute(query, {"name": shape.name}):
                 if declared == "INTEGER" and shape.unique_keys[0] == [name]:  # it numbers the rows
                     shape.columns[name] = Column(Kind.INTEGER)
+                elif not declared:
+                    shape.columns[name] = shape.columns[name]._replace(
+                        is_untyped=True, is_open=shape.is_marked
+                    )
                 elif shape.columns[name].kind is Kind.NUMBER and not SQLITE_NUMBER.search(declared):
                     shape.columns[name] = shape.columns[name]._replace(kind=Kind.OTHER)
         return shape
+
+    def _mark_open(self, connection: sa.Connection, table_name: str, name: str) -> None:
+        """The missing type is the mark."""
+
+    def declare_type(self, connection: sa.Connection, shape: Shape, name: str, kind: Kind) -> None:
+        """A column without a type already keeps each value as it is."""
+
+    def read_stored_kind(self, connection: sa.Connection, shape: Shape, name: str) -> Kind | None:
+        column = quote_name(name)
+        query = f"SELECT {column} FROM {self._qualify(shape.name)} WHERE {column} IS NOT NULL"
+        value = self.execute(connection, f"{query} ORDER BY _rowid_ DESC LIMIT 1").scalar()
+        if isinstance(value, str):
+            return Kind.TIME if ISO_TIME.match(value) and value.endswith("+00:00") else Kind.TEXT
+        return None if value is None else Kind.NUMBER
+
+    def move_text(self, connection: sa.Connection, shape: Shape, name: str, text_name: str) -> None:
+        column = quote_name(name)
+        connection.connection.create_function("read_number", 1, _read_sqlite_number)
+        self._file.note_insert()
+        self.execute(
+            connection,
+            f"UPDATE {self._qualify(shape.name)} SET {quote_name(text_name)} = {column}, "
+            f"{column} = read_number({column}) WHERE typeof({column}) = 'text'",
+        )
 
     def insert(
         self, connection: sa.Connection, shape: Shape, key: Sequence[str], rows: list[dict[str, Any]]
@@ -304,6 +370,11 @@ class Sqlite(Database):
             advice = ONLY_INSERTS if text.startswith("UNIQUE") else ""
             return DestinationRefused(f"the database refused the row: {text}{advice}")
         return Unavailable(f"{self}: {text}")
+
+
+def _read_sqlite_number(text: str) -> float | None:
+    number = read_number(text)
+    return float(number) if isinstance(number, Decimal) else number
 
 
 def _adapt_to_sqlite(name: str, column: Column, values: list[Any]) -> list[Any]:
@@ -341,6 +412,7 @@ def _read_url(url: str) -> tuple[str, dict[str, Any]]:
 
 class PostgreSql(Database):
     CREATE = "CREATE TABLE {table} ({columns}, PRIMARY KEY ({key})); COMMENT ON TABLE {table} IS '{mark}'"
+    DECLARES_LATE_TYPES = True
 
     def __init__(self, forward: Forward, url: str, secret: str) -> None:
         try:
@@ -401,6 +473,32 @@ class PostgreSql(Database):
         step = "::int" if shape.columns[name].kind is Kind.BOOLEAN else ""
         change = f"TYPE {self._spell(kind)} USING {column}{step}::{self._spell(kind)}"
         return f"run `ALTER TABLE {self._qualify(shape.name)} ALTER {column} {change}`"
+
+    def _mark_open(self, connection: sa.Connection, table_name: str, name: str) -> None:
+        column = f"{self._qualify(table_name)}.{quote_name(name)}"
+        self.execute(connection, f"COMMENT ON COLUMN {column} IS '{OPEN_MARK}'")
+
+    def declare_type(self, connection: sa.Connection, shape: Shape, name: str, kind: Kind) -> None:
+        table = self._qualify(shape.name)
+        column = quote_name(name)
+        spelled = self._spell(kind)
+        self.execute(
+            connection, f"ALTER TABLE {table} ALTER {column} TYPE {spelled} USING {column}::{spelled}"
+        )
+        self.execute(connection, f"COMMENT ON COLUMN {table}.{column} IS NULL")
+
+    def read_stored_kind(self, connection: sa.Connection, shape: Shape, name: str) -> Kind | None:
+        query = f"SELECT 1 FROM {self._qualify(shape.name)} WHERE {quote_name(name)} IS NOT NULL LIMIT 1"
+        return Kind.TEXT if self.execute(connection, query).scalar() else None
+
+    def move_text(self, connection: sa.Connection, shape: Shape, name: str, text_name: str) -> None:
+        column = quote_name(name)
+        self.execute(
+            connection,
+            f"UPDATE {self._qualify(shape.name)} SET {quote_name(text_name)} = {column}, {column} = CASE "
+            f"WHEN {column} IN ('true', 'false') THEN {column}::boolean::int::text "
+            f"WHEN {column} ~ '^({STORED_NUMBER.pattern})$' THEN {column} END WHERE {column} IS NOT NULL",
+        )
 
     def _is_marked(self, inspector: sa.Inspector, table_name: str) -> bool:
         return MARK in (inspector.get_table_comment(table_name, self._schema)["text"] or "")

@@ -15,6 +15,7 @@ from broker.errors import ConfigError, DestinationRefused, Reject, Unavailable
 from broker.forwards.cells import CellWriter
 from broker.forwards.databases import Database, PostgreSql, Shape, Sqlite, TimedOut, match_name
 from broker.forwards.destination import UNFILLED, Destination
+from broker.forwards.open_columns import OpenColumns, find_present
 from broker.forwards.sources import (
     BINARY_PAYLOAD,
     DEFAULT_COLUMNS,
@@ -76,6 +77,7 @@ class Table(Destination):
         self._database: Database = (
             Sqlite(forward, url) if sqlite_path(url) else PostgreSql(forward, url, secret)
         )
+        self._open = OpenColumns(self._database, self._columns, self._stated, has_zone=self._zone is not None)
         self._plan: Plan | None = None
         self._planned_at = 0.0
         self._refused_at = -inf
@@ -108,7 +110,7 @@ class Table(Destination):
                     self._design([])
                     return ["the first message will create the table"]
                 self._plan = None
-                plan = self._make_plan(shape, [])
+                plan = self._make_plan(self._open.settle(shape, []), [])
                 notes = [f"the column {name} will be added with its first value" for name in plan.pending]
                 return notes if plan.key else [*notes, self._describe_repeats()]
             except DestinationRefused as error:
@@ -130,14 +132,18 @@ class Table(Destination):
         while True:  # all inserts share one line, because a traceback identifies a recurring error
             plan = self._plan
             is_fresh = False
+            if plan is None or now - self._planned_at >= SHAPE_SECONDS:
+                plan = None
+                self._planned_at = now
+                self._open.forget()
             if (
                 plan is None
-                or now - self._planned_at >= SHAPE_SECONDS
                 or self._choose_kinds(plan.pending, batch)
+                or self._open.needs_change(plan.shape, batch)
             ):
                 self._plan = None
-                plan = self._plan = self._make_plan(self._find_or_create(batch), batch)
-                self._planned_at = now
+                shape = self._open.settle(self._find_or_create(batch), batch)
+                plan = self._plan = self._make_plan(shape, batch)
                 is_fresh = True
                 if not plan.key:
                     self._warn_once(self._describe_repeats())
@@ -178,6 +184,8 @@ class Table(Destination):
             elif source == PAYLOAD and plan.binary_column is not None and not is_text(value):
                 row[plan.binary_column] = value
                 value = None
+            if writer.text_column is not None:
+                value, row[writer.text_column] = writer.split(value)
             row[name] = None if value is None else writer.convert(value, values)
         return row
 
@@ -202,8 +210,9 @@ class Table(Destination):
                     for name, kind in additions.items():
                         statement = database.format_addition(shape, name, kind)
                         log.info("forward %s runs %s", self.forward.name, statement)
-                        database.execute(connection, statement)
+                        database.add_column(connection, shape, name, kind)
                     return (database.read_shape(connection) or shape) if additions else shape
+                self._open.forget()
                 kinds, key = self._design(batch)
                 types = database.create(connection, kinds, key)
                 shape = database.read_shape(connection)
@@ -227,7 +236,7 @@ class Table(Destination):
                     columns = {source: source} | columns
                 elif source == KEY:
                     raise Unavailable(f'{self} needs a key: add a column with the source "{KEY}"')
-        kinds = self._choose_kinds(columns, batch)
+        kinds = dict.fromkeys(columns, Kind.OTHER) | self._choose_kinds(columns, batch)
         if PAYLOAD in columns.values():
             kinds.setdefault(BINARY_PAYLOAD, Kind.BYTES)
         # With the time first, inserts touch only the end of the index, and the table can be partitioned.
@@ -242,9 +251,9 @@ class Table(Destination):
                 kinds[name] = stated
             elif not is_field(source):
                 kinds[name] = SOURCE_KINDS.get(source, Kind.TEXT)
-            elif seen := [values[source] for values in batch if _is_present(values[source])]:
+            elif seen := find_present(source, batch):
                 kind = choose_kind(seen, has_zone=self._zone is not None)
-                kinds[name] = self._database.TEXT_FIELD if kind is Kind.TEXT else kind
+                kinds[name] = Kind.OTHER if kind is Kind.TEXT else kind
         return kinds
 
     def _find_pending(self, shape: Shape) -> dict[str, str]:
@@ -305,6 +314,7 @@ class Table(Destination):
                 self._stated.get(name.lower()),
                 self._zone,
                 self._record_doubt,
+                self._open.name_text_column(name),
             )
             for name, source in sources.items()
         ]
@@ -313,6 +323,9 @@ class Table(Destination):
     def _forget_altered(self, shape: Shape) -> None:
         """Drop the doubts about the columns whose type has changed."""
         kinds = {name: column.kind for name, column in shape.columns.items()}
+        for name, column in shape.columns.items():
+            if column.is_open and self._known_kinds.get(name) in (Kind.NUMBER, Kind.TIME):
+                kinds[name] = self._known_kinds[name]  # SQLite shows it only with the column's next value
         self.doubts = {
             name: text for name, text in self.doubts.items() if kinds.get(name) is self._known_kinds.get(name)
         }
@@ -324,10 +337,6 @@ class Table(Destination):
             f"to prevent that, add a text column {KEY} with a unique index (in a partitioned table or a "
             f'hypertable, the index also needs the time column, so give that the source "{TIME}")'
         )
-
-
-def _is_present(value: Any) -> bool:
-    return value is not None and value is not Absent.FIELD and not is_failed_reading(value)
 
 
 def _find_zone(name: str) -> tzinfo | None:

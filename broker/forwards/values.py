@@ -18,7 +18,10 @@ from broker.forwards.documents import format_document, parse_document
 
 HEXADECIMAL_ID = re.compile(r"\d+[eE]\d+")  # as text, `0316E2` hardly means 31,600
 QUOTED_NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?")
+# PostgreSQL reads this pattern too. With 18 digits, a whole number fits SQLite.
+STORED_NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,17})([.][0-9]+)?([eE][-+][0-9]{1,2})?|true|false")
 ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d")
+NUMBER_TYPES = (int, float, Decimal)
 UNIX_YEARS = range(1980, 2100)  # any other number is rather an uptime, or digits such as 20240101120000
 
 
@@ -87,6 +90,11 @@ def _to_number(value: Any) -> int | float | Decimal:
     return int(text) if text.removeprefix("-").isdigit() else Decimal(text)
 
 
+def read_number(text: str) -> int | float | Decimal | None:
+    """Return the number that a value in a column of text stands for, if any."""
+    return _to_number(parse_document(text.encode())) if STORED_NUMBER.fullmatch(text) else None
+
+
 def _is_number(value: Any) -> bool:
     try:
         float(value)
@@ -148,14 +156,21 @@ CONVERTERS: dict[Kind, Callable[[Any], Any]] = {
 }
 
 
+def _is_quoted_fraction(text: str) -> bool:
+    """Digits alone may be an ID, and "1.10" is not 1.1."""
+    return bool(QUOTED_NUMBER.fullmatch(text)) and repr(float(text)) == text
+
+
 def choose_kind(values: list[Any], has_zone: bool) -> Kind:
     """Return the kind of a new column for these JSON values, of which there is at least one.
 
-    True and false are numbers, because 45.2 may follow. Quoted digits are text, because "1.10" is not 1.1.
+    True and false are numbers, because 45.2 may follow.
     """
     types = set(map(type, values))
-    if types & {int, float, Decimal, bool}:
+    if types & {*NUMBER_TYPES, bool}:
         return Kind.NUMBER
     if types & {dict, list}:
         return Kind.JSON
+    if all(map(QUOTED_NUMBER.fullmatch, values)) and any(map(_is_quoted_fraction, values)):
+        return Kind.NUMBER
     return Kind.TIME if has_zone and all(map(ISO_TIME.match, values)) else Kind.TEXT

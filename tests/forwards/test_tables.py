@@ -33,7 +33,7 @@ def test_default_columns_keep_every_payload(database):
 
 def test_new_table_has_types_that_take_later_values(database):
     columns = {name: f"$.{name}" for name in ("number", "flag", "word", "nested", "late")}
-    with Plant(forward(database.url, columns=columns, types={"flag": "boolean"})) as plant:
+    with Plant(forward(database.url, columns=columns, types={"flag": "boolean", "word": "text"})) as plant:
         plant.send({"number": 21, "flag": True, "word": "007", "nested": {"a": [1]}})
         plant.send({"number": 21.5, "flag": "off", "word": 7, "nested": "text", "late": "x"})
         plant.send({"number": 2**62 + 1})
@@ -41,7 +41,7 @@ def test_new_table_has_types_that_take_later_values(database):
     rows = database.query("SELECT number, flag, word, CAST(nested AS text), late FROM states ORDER BY number")
     assert rows == [
         (21, True, "007", '{"a": [1]}', None),
-        (21.5, False, 7 if database.is_sqlite else "7", '"text"', "x"),
+        (21.5, False, "7", '"text"', "x"),
         (2**62 + 1, None, None, None, None),
     ]
 
@@ -299,14 +299,15 @@ def test_expired_messages_are_stored_after_an_outage(sqlite):
     assert temperatures(sqlite) == [1, 2]
 
 
-def test_log_shows_the_types_and_sqlite_keeps_numbers_after_text(database, caplog):
+def test_log_shows_the_types_and_numbers_stay_numbers_after_text(database, caplog):
     caplog.set_level("INFO")
     with Plant(forward(database.url, columns={"v": "$.v", "n": "$.n"})) as plant:
         plant.send({"v": "unavailable", "n": 1})
         plant.send({"v": 9}, {"v": 10.5})
-    declared, later = ("(any type)", {9, 10.5}) if database.is_sqlite else ("TEXT", {"9", "10.5"})
+    declared = "(any type)" if database.is_sqlite else "TEXT"
     assert f"v {declared}, n NUMERIC" in caplog.text
-    assert {value for (value,) in database.query("SELECT v FROM states")} == {"unavailable", *later}
+    rows = database.query("SELECT v, v_text FROM states")
+    assert set(rows) == {(None, "unavailable"), (9, None), (10.5, None)}
 
 
 @pytest.mark.parametrize("timing", ["", "DEFERRABLE INITIALLY DEFERRED"])

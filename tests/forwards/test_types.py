@@ -46,7 +46,10 @@ def test_first_value_changes_no_digits(database, values, stored):
     ] == stored
 
 
-@pytest.mark.parametrize(("first", "then", "intended"), [("unavailable", 95, "text"), (1, "1.10", "number")])
+@pytest.mark.parametrize(
+    ("first", "then", "intended"),
+    [("unavailable", 95, "number"), ("95", "100", "text"), (1, "1.10", "number")],
+)
 def test_contradiction_is_named_until_a_type_is_stated(database, first, then, intended):
     with Plant(forward(database.url, columns=COLUMNS)) as plant:
         plant.send(first)
@@ -56,6 +59,77 @@ def test_contradiction_is_named_until_a_type_is_stated(database, first, then, in
         plant.reload(forward(database.url, columns=COLUMNS, types={"celsius": intended}))
         plant.send(then)
         assert not plant.problems()
+
+
+@pytest.mark.parametrize("values", list(permutations(["unavailable", "95", 1800.5])))
+@pytest.mark.parametrize("restarts", [False, True])
+def test_text_among_numbers_is_kept_beside_them_in_any_order(database, values, restarts):
+    values = [*values, "unknown"]
+    for run in [[each] for each in values] if restarts else [values]:
+        with Plant(forward(database.url, columns=COLUMNS)) as plant:
+            for value in run:
+                plant.send(value)
+    assert database.query("SELECT max(celsius), avg(celsius), count(*) FROM states") == [(1800.5, 947.75, 4)]
+    rows = database.query("SELECT celsius, celsius_text FROM states")
+    assert set(rows) == {(None, "unavailable"), (None, "unknown"), (95, "95"), (1800.5, None)}
+
+
+@pytest.mark.parametrize(("first", "types"), [("9.5", {}), ("unavailable", {"celsius": "number"})])
+def test_quoted_readings_sort_as_numbers(database, first, types):
+    with Plant(forward(database.url, columns=COLUMNS)) as plant:
+        plant.send(first)
+        plant.send("100.50")
+        plant.reload(forward(database.url, columns=COLUMNS, types=types))
+        plant.send("20")
+        assert bool(plant.problems()) != bool(types)
+    assert database.query("SELECT max(celsius), count(celsius_text) FROM states") == [(100.5, 3)]
+
+
+def test_text_never_replaces_other_values(database):
+    with Plant(forward(database.url, columns={"v": "$.v", "v_text": "$.note"})) as plant:
+        plant.send({"v": "off", "note": "mine"})
+        plant.reload(forward(database.url, columns={"v": "$.v"}))
+        plant.send({"v": 1})
+        assert "is for text" in plant.problems()
+    assert set(database.query("SELECT CAST(v AS text), v_text FROM states")) == {("off", "mine"), ("1", None)}
+
+
+def test_quoted_number_in_an_unmarked_column_without_a_type_is_named(sqlite):
+    sqlite.query("CREATE TABLE states (machine TEXT, celsius)")
+    with Plant(forward(sqlite.url, columns=COLUMNS)) as plant:
+        plant.send(1800)
+        assert not plant.problems()
+        plant.send("95")
+        assert "max and ORDER BY can be wrong" in plant.problems()
+
+
+def test_new_table_has_every_column_before_its_first_value(database):
+    columns = {name: f"$.{name}" for name in ("n", "word", "at", "first")}
+    plugs = forward(database.url, columns=columns, time_zone="Europe/Berlin")
+    with Plant(plugs) as plant:
+        plant.send({"first": 1})
+    assert database.query("SELECT n, word, at FROM states") == [(None, None, None)]
+    for number, word in [(95, "ON"), (1800, True), (230, "OFF")]:
+        with Plant(plugs) as plant:
+            plant.send({"n": number, "word": word, "at": "2030-01-01T13:00:00"})
+            assert not plant.problems()
+    rows = [row[2:] for row in database.query("SELECT * FROM states WHERE n > 0 ORDER BY n")]
+    assert [row[:2] for row in rows] == [(95, "ON"), (230, "OFF"), (1800, "true")]
+    assert {datetime.fromisoformat(str(row[2])) for row in rows} == {datetime(2030, 1, 1, 12, tzinfo=UTC)}
+
+
+@pytest.mark.full
+def test_column_that_a_view_holds_stays_text_and_is_named(postgresql, caplog):
+    with Plant(forward(postgresql.url, columns=COLUMNS)) as plant:
+        plant.send("unavailable")
+        postgresql.query("CREATE VIEW shown AS SELECT celsius FROM states")
+        plant.send(95)
+        assert "is for text" in plant.problems() and "used by a view" in caplog.text
+    assert set(postgresql.query("SELECT * FROM shown")) == {("unavailable",), ("95",)}
+    postgresql.query("DROP VIEW shown")
+    with Plant(forward(postgresql.url, columns=COLUMNS)) as plant:
+        plant.send(1800)
+    assert postgresql.query("SELECT avg(celsius) FROM states") == [(947.5,)]
 
 
 @pytest.mark.full
