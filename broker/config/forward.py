@@ -136,6 +136,7 @@ class Forward(Section):
 
     def validate_for(self, url: str) -> None:
         """Raise BadSetting for a setting that does not suit this kind of destination."""
+        unused: tuple[str, ...]
         if is_webhook(url):
             unused, kind = ("table", "columns", "types", "time_zone"), "a webhook"
         else:
