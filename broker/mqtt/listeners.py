@@ -21,7 +21,6 @@ from broker.hook.login import CertificateLogin
 from broker.mqtt.listener_tls import load_tls, warn_about_unused_tls
 from broker.mqtt.server import MqttServer
 from broker.runtime.unix_time import unix_time
-from broker.store.order import Action
 from broker.transport.address import parse_address
 from broker.transport.base import Listener, TransportOptions
 from broker.transport.crl import RevocationList
@@ -152,7 +151,6 @@ class Listeners(Service):
             engine=core.config.transport.engine,
             loop_iteration=core.loop_iteration,
             ssl_context=partial(self._context_of, endpoint),
-            allows_long_reads=partial(core.budget.allows, Action.LONG_READ),
             paced_accept=settings.auth.enabled,
             handshake_timeout=settings.tls.handshake_timeout,
             on_refusal=lambda address, error: core.stats.refuse(core.clock(), address, "", error),

@@ -35,13 +35,11 @@ class Action(IntEnum):
     NEW_SESSION = 6
     LARGE_PACKET = 7
     ROUTE_CLUSTER_LOG = 8
-    LONG_READ = 9
 
 
 # The level at which each action stops, and what happens instead.
 ORDER: Final = {
     Action.OUTRUN_SUBSCRIBERS: (Level.PRESSED, "Publishers wait for subscribers that are behind."),
-    Action.LONG_READ: (Level.PRESSED, "Fast publishers are read 64 KiB at a time, instead of 512 KiB."),
     Action.NEW_PERSISTENT_SESSION: (Level.LOW, "New persistent sessions get 0x97."),
     Action.KEEP_QOS_0: (Level.LOW, "QoS 0 that would wait is dropped."),
     Action.SLOW_TRANSFER: (Level.LOW, "Unfinished packets and unread QoS 0 get 2 s."),

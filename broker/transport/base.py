@@ -270,8 +270,6 @@ class TransportOptions:
     ssl_context: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None
     # Called with the peer's address when a handshake fails.
     on_refusal: Callable[[str, OSError], None] = lambda address, error: None
-    # The memory budget does not count unhandled input, so reads must be short while memory is.
-    allows_long_reads: Callable[[], bool] = lambda: True
     backlog: int = 1024
     paced_accept: bool = False  # see Acceptor
     handshake_timeout: float = 30.0  # seconds for TLS, and again for the HTTP upgrade

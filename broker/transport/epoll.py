@@ -36,12 +36,10 @@ class EpollEngine:
     def __init__(
         self, loop: asyncio.AbstractEventLoop, make_peer: Callable[[str], Peer],
         linger: float, iteration: LoopIteration, long_reads: bool,
-        allows_long_reads: Callable[[], bool] = lambda: True,
     ) -> None:  # fmt: skip
         """*make_peer* builds the Peer of an address. *linger* is in seconds."""
         self.loop = loop
         self.linger = linger
-        self.allows_long_reads = allows_long_reads  # asked before each one, since a grant may be old
         self._max_long_readers = MAX_LONG_READERS if long_reads else 0
         self._long_readers: list[EpollConnection] = []
         self.peers = PeerCache(make_peer)
@@ -264,9 +262,8 @@ class EpollConnection:
         if unread >= READ_BYTES:  # pausing this late saves two system calls if `read` is prompt
             self._set_state(self._state & ~READ)
             return 0
-        is_long = self._state & LONG_READS != 0 and self._engine.allows_long_reads()
         try:
-            data = read(self.descriptor, LONG_READ_BYTES if is_long else READ_BYTES - unread)
+            data = read(self.descriptor, LONG_READ_BYTES if self._state & LONG_READS else READ_BYTES - unread)
         except BlockingIOError:
             return 0
         except OSError as error:

@@ -155,7 +155,6 @@ class SocketListener:
                     self._options.linger,
                     self._options.loop_iteration,
                     long_reads=self._prepare is None,
-                    allows_long_reads=self._options.allows_long_reads,
                 )
             paced = self._options.paced_accept
             is_behind = None if self._thread is None else self._thread.is_behind
