@@ -13,6 +13,7 @@ from broker.config import sections
 from broker.packet.packets import Connect, Disconnect, Publish
 from tests.support.broker_scenes import hangs, others
 from tests.support.peer import Peer, run_async
+from tests.support.waiting import until
 from tests.support.wire import turns
 
 ANY_PORT = "tcp://127.0.0.1:0"
@@ -156,8 +157,8 @@ async def test_hook_can_stop_the_broker(event):
     hook = type("Stopper", (HookBase,), {event: stop_broker})()
     broker = Broker(Config(capacity=Capacity(grace_time=0.01)), listen="memory:", hooks=hook)
     serving = asyncio.create_task(broker.serve())
-    await turns()
     if event != "init":
+        await until(lambda: broker.addresses)
         peer = Peer(broker)
         for packet in (Connect("c"), Publish("a", b"x"), Disconnect()):
             peer.send(packet)

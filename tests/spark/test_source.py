@@ -72,9 +72,9 @@ def test_what_a_worker_has_imported_is_no_garbage(spark: SparkSession) -> None:
         settle_in()
         return gc.get_freeze_count()
 
-    before = gc.get_freeze_count()
+    unfrozen: list[int] = []
     settle_in()
-    assert gc.get_freeze_count() == before, "here is no task"
+    assert any(each is unfrozen for each in gc.get_objects()), "here is no task"
     (count,) = spark.sparkContext.parallelize([0], 1).map(frozen).collect()
     assert count > 10_000
 
