@@ -215,11 +215,11 @@ class Queues(LogAdministration):
 
     # ---- dead letters
 
-    async def _find_queues(self, name: str) -> builtins.list[str]:
+    async def _find_queues(self, name: str, *, only_handlers: bool = False) -> builtins.list[str]:
         """Return the queue of this name, or else those of the handler. Raise NotFound."""
         check_text("a queue name", name)
         await self._logs.refresh()
-        if QUEUE + name in self._logs or dead_log_name(name) in self._logs:
+        if not only_handlers and (QUEUE + name in self._logs or dead_log_name(name) in self._logs):
             return [name]
         handlers = self._service.handler_queues.by_name()
         if name in handlers:
@@ -230,23 +230,24 @@ class Queues(LogAdministration):
             return [name]
         self._log_name(name)
         known = f"; the handlers are {', '.join(map(repr, handlers)):.500}" if handlers else ""
-        raise NotFound(f"there is no queue or handler {name!r}{known}")
+        kind = "handler" if only_handlers else "queue or handler"
+        raise NotFound(f"there is no {kind} {name!r}{known}")
 
     async def _select_queues(self, queue: str, handler: str) -> builtins.list[str]:
         """Only an unknown *handler* is an error, because a queue does not exist before its first use."""
         if queue and handler:
             raise TypeError("pass either a queue or a handler")
         try:
-            return await self._find_queues(handler or queue)
+            return await self._find_queues(handler or queue, only_handlers=bool(handler))
         except NotFound as error:
             if handler:
                 raise
             self._service.warnings.log(logging.WARNING, "unknown", queue, "no dead letters: %s", error)
             return []
 
-    async def _find_queue(self, name: str) -> str:
+    async def _find_queue(self, name: str, *, only_handlers: bool = False) -> str:
         """Like `_find_queues`, for a call that needs a single queue. Also raise Conflict."""
-        queue, *others = await self._find_queues(name)
+        queue, *others = await self._find_queues(name, only_handlers=only_handlers)
         if others:
             raise Conflict(f"handler {name!r} has several queues; name {' or '.join([queue, *others])}")
         return queue
@@ -282,7 +283,7 @@ class Queues(LogAdministration):
         self._check(writing=True)
         names = await self._select_queues(queue, handler)
         if names and index is not None:
-            names = [await self._find_queue(handler or queue)]
+            names = [await self._find_queue(handler or queue, only_handlers=bool(handler))]
         return sum([await retry_dead_letters(self._logs, name, index, consumer) for name in names])
 
     @in_broker_loop

@@ -73,3 +73,14 @@ async def test_operator_deletes_dead_letters_by_the_name_of_the_handler(tmp_path
         assert retried.stdout == "moved 1 dead letter back to @app/save/b/**\n"
         assert (await ctl("save", "--delete")).stdout == "deleted 2 dead letters of save\n"
         assert problems(broker) == ""
+
+
+@run_async
+async def test_handler_argument_spares_a_queue_of_the_same_name(tmp_path):
+    async with await make_dead_letters(tmp_path / "db", []) as broker:
+        queues = broker.queues
+        await queues.publish("p", "save", "job")
+        async with queues.subscribe("worker", "save") as session:
+            await (await anext(session)).reject(requeue=False)
+        assert await queues.delete_dead_letters(handler="save") == 3
+        assert [each.message.text for each in await queues.dead_letters("save")] == ["job"]

@@ -40,17 +40,20 @@ def _describe(letter: DeadLetter) -> Json:
 
 
 class DeadLetterRoutes:
-    """The routes pass every name as a *handler*, which also finds queues, so that an unknown one gets 404."""
-
     def __init__(self, service: QueueService) -> None:
         self._queues = Queues(service)
+
+    async def _check_exists(self, name: str) -> None:
+        self._queues._check()
+        await self._queues._find_queues(name)
 
     @route("GET", API + "/dead-letters/{name}", page_of(DEAD_LETTER), *PAGING, scope="shared")
     async def list_dead_letters(self, name: str, limit: int, cursor: str) -> Json:
         """List the dead letters of a queue or handler, oldest first. `index` is the job's in its queue."""
+        await self._check_exists(name)
         if cursor and not DIGITS.fullmatch(cursor):
             raise HttpError(400, "cursor must be the `next` value of the previous page")
-        letters = await self._queues.dead_letters(handler=name, start=int(cursor or 1), limit=limit + 1)
+        letters = await self._queues.dead_letters(name, start=int(cursor or 1), limit=limit + 1)
         following = str(letters[limit].offset) if len(letters) > limit else None
         return {"items": [_describe(letter) for letter in letters[:limit]], "next": following}
 
@@ -64,9 +67,8 @@ class DeadLetterRoutes:
     )
     async def retry_dead_letters(self, name: str, index: int, consumer: str) -> Json:
         """Give dead letters back to the queue, each for the consumer for which it failed."""
-        count = await self._queues.retry_dead_letters(
-            handler=name, index=index or None, consumer=consumer or None
-        )
+        await self._check_exists(name)
+        count = await self._queues.retry_dead_letters(name, index=index or None, consumer=consumer or None)
         if index and not count:
             raise HttpError(404, f"there is no such dead letter with the index {index}")
         return {"retried": count}
@@ -74,4 +76,5 @@ class DeadLetterRoutes:
     @route("DELETE", API + "/dead-letters/{name}", record(deleted=INTEGER), scope="shared")
     async def delete_dead_letters(self, name: str) -> Json:
         """Delete all dead letters of a queue or handler."""
-        return {"deleted": await self._queues.delete_dead_letters(handler=name)}
+        await self._check_exists(name)
+        return {"deleted": await self._queues.delete_dead_letters(name)}
