@@ -36,7 +36,6 @@ log = logging.getLogger("broker.handlers")
 MAX_HANGING_CALLS = 100
 MAX_HANGING_THREADS_PER_LANE = 3
 FAILING = "fails on several topics and succeeds on none, so it keeps its messages until it works again"
-LOOK_AHEAD_PROBES = 5  # half a minute
 LOOK_AHEAD_MESSAGES = 10
 LOOK_AHEAD_SECONDS = 1.0  # an outage could end between slower calls, and good messages would get the blame
 
@@ -124,7 +123,7 @@ class Calls:
         schedule.regroup(lanes, len(entries), is_outage=excuse is not None)
         if len(entries) == 1:
             self._fail(lanes[0], schedule.blame.judge(lanes[0], error), error)
-            if lanes[0].is_stalled and schedule.outage.probes >= LOOK_AHEAD_PROBES:
+            if schedule.outage.should_look_ahead(lanes[0]):
                 await self._look_ahead(lanes[0], error, started_at + LOOK_AHEAD_SECONDS)
             return
         may_be_too_large = excuse is Verdict.OUTAGE or isinstance(error, TimeoutError)

@@ -15,6 +15,7 @@ from broker.app.turns import Lane, Turns
 
 RECENT_SECONDS = 60.0  # lanes that begin to fail this close together probably have the same cause
 OVERDUE_SECONDS = 30.0  # the least time between two extra probes of one lane
+LOOK_AHEAD_PROBES = 5  # half a minute
 PROBE = "probe"
 EXTRA_PROBE = "extra probe"
 
@@ -22,17 +23,25 @@ EXTRA_PROBE = "extra probe"
 class Outage:
     """*delay* returns the seconds before the probe with a given number.
 
+    *is_shared* says whether a lane's error is that of most lanes, so that a dependency may be down.
+
     Attributes:
         is_suspended: True after `Unavailable`, while only probes start.
     """
 
     def __init__(
-        self, ready: Turns, timers: Timers, delay: Callable[[int], float], on_ready: Callable[[], None]
+        self,
+        ready: Turns,
+        timers: Timers,
+        delay: Callable[[int], float],
+        on_ready: Callable[[], None],
+        is_shared: Callable[[Lane], bool],
     ) -> None:
         self._ready = ready
         self._timers = timers
         self._delay = delay
         self._on_ready = on_ready
+        self._is_shared = is_shared
         self._stalled: dict[Lane, None] = {}
         self._unproven: dict[Lane, None] = {}  # a part of those
         self._probing: set[Lane] = set()  # until their calls have ended
@@ -44,6 +53,16 @@ class Outage:
     @property
     def is_confirmed(self) -> bool:
         return bool(self._stalled or self._probing) and (self.probes > 0 or self.is_suspended)
+
+    def should_look_ahead(self, lane: Lane) -> bool:
+        """Return True if the messages behind a failed probe should be tried too.
+
+        If a dependency seems to be down, spare it these calls, except at the 5th, 10th, 20th probe and so on.
+        """
+        rounds, rest = divmod(self.probes, LOOK_AHEAD_PROBES)
+        if self._is_shared(lane):
+            return lane.is_stalled and not rest and rounds.bit_count() == 1
+        return lane.is_stalled and rounds > 0
 
     def release(self, lane: Lane) -> None:
         """Note that the lane's call has ended, and keep the lane if it is stalled."""
@@ -64,7 +83,7 @@ class Outage:
             return
         if lane.is_stalled:
             self.end()
-        if self._unproven:
+        if self._unproven and not self._is_shared(next(iter(self._unproven))):
             self._free(list(self._unproven))
         if self._stalled and EXTRA_PROBE not in self._timers:
             self._timers.start(EXTRA_PROBE, self._delay(1), self._probe_overdue)

@@ -45,7 +45,9 @@ class Schedule:
         self._lanes: dict[str, Lane] = {}
         self._ready = Turns()
         self.blame = Blame(options.attempts, timers.clock)
-        self.outage = Outage(self._ready, timers, RETRY_DELAYS.full_delay, on_ready)
+        self.outage = Outage(
+            self._ready, timers, RETRY_DELAYS.full_delay, on_ready, self.blame.shared.is_outage
+        )
         self.unfit = UnfitLanes(self.blame, timers, handler.has_one_lane)
         self.batch = BatchSize(options.batch or 1)
 

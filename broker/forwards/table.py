@@ -216,9 +216,8 @@ class Table(Destination):
                 kinds, key = self._design(batch)
                 types = database.create(connection, kinds, key)
                 shape = database.read_shape(connection)
-        except (
-            DestinationRefused
-        ) as error:  # another node may be creating it too, which is no fault of a message
+        except DestinationRefused as error:
+            # Another node may be creating it too, which is no fault of a message.
             raise Unavailable(f"cannot create {self}: {error}") from None
         if shape is None:
             raise Unavailable(f"{self} is neither a table nor a view")

@@ -54,7 +54,7 @@ def test_an_hour_without_the_database_ends_by_itself(app, mqtt, error, devices):
         if device == "ignored":
             return
         if is_down:
-            probes.extend([device] * (number == 0))
+            probes.append(device)
             raise error("the database is down")
         stored[device].append(number)
 
@@ -66,9 +66,7 @@ def test_an_hour_without_the_database_ends_by_itself(app, mqtt, error, devices):
     mqtt.clock.advance(31)
     assert errors(mqtt) == {}
     assert list(stored.values()) == [[0, 1, 2, 3]] * devices
-    # Without a known error of a dependency, each of the four successes earns every device two more calls,
-    # and the probes begin again at short intervals.
-    assert 100 < len(probes) < devices + 140 + (4 * (2 * devices + 5) if error is RuntimeError else 0)
+    assert 100 < len(probes) < devices + 140
 
 
 @pytest.mark.parametrize(
