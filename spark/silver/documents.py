@@ -143,7 +143,7 @@ class DocumentReader(JsonReader):
         marks = self._marks(record, document, layout.time if time is None else None)
         if layout.value == shapes.KEPWARE.value and not self.rule.quality and lookup(record, ("q",)) is False:
             marks += BAD
-        points.begin_group(time, self._tags(key, record, document, layout) + marks)
+        points.begin_group(time, self._tags(key, record, document, layout) + marks, record)
         name = None if layout.name is None else lookup(record, layout.name)
         if layout.name is not None and name is None:
             raise ValueError(f"a record without {'.'.join(layout.name)}")

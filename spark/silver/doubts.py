@@ -119,7 +119,7 @@ class Trial:
         self.records: list[Record] = []
         self.sensors: dict[str, list[Record]] = {}
         ends = [group[0] for group in points.groups[1:]] + [len(points.fields)]
-        for (start, message, event_time, tags), end in zip(points.groups, ends, strict=False):
+        for (start, message, event_time, tags, _), end in zip(points.groups, ends, strict=False):
             own_tags = {name: value for name, value in tags if name not in MARK_TAGS}
             record = Record(message, own_tags, event_time, {}, {}, BAD[0] in tags)
             for index in range(start, end):

@@ -136,7 +136,7 @@ class JsonReader(PayloadReader):
             return self._add_array(points, value, received_at)
         path = self.time_path
         time = None if path is None else self._time(lookup(document, path), received_at)
-        points.begin_group(time, self._marks(document, document, path if time is None else None))
+        points.begin_group(time, self._marks(document, document, path if time is None else None), document)
         points.add_document(value)
         return time
 
@@ -185,7 +185,8 @@ class JsonReader(PayloadReader):
                 whole = lookup(items, setting.path)  # a path such as [0].time
                 times = [self._time(whole if each is None else each, received_at) for each in stated]
             for index, (item, time) in enumerate(zip(items, times, strict=True)):
-                points.begin_group(time, self._marks(item, items, self.time_path if time is None else None))
+                marks = self._marks(item, items, self.time_path if time is None else None)
+                points.begin_group(time, marks, item)
                 points.add_document(item, "" if is_series else f"[{index}]")
         return max((time for time in times if time is not None), default=None)
 

@@ -17,7 +17,11 @@ from spark.silver.times import parse_time
 QUALITY_TAG = "_quality"  # good, bad or fault
 CLOCK_TAG = "_clock"  # the clock that the rule trusts
 UNREAD_TIME_TAG = "_unread_time"  # path=text of a time that could not be read
-MARK_TAGS = (QUALITY_TAG, CLOCK_TAG, UNREAD_TIME_TAG)
+METER_TAG = "_meter"  # one of METER_KINDS, as the rule declares it
+REPEATS_TAG = "_repeats"  # "keep" if equal readings with one time are separate events
+RECORD_TAG = "_record"  # a checksum of the record that gave the point its time
+MARK_TAGS = (QUALITY_TAG, CLOCK_TAG, UNREAD_TIME_TAG, METER_TAG, REPEATS_TAG, RECORD_TAG)
+METER_KINDS = ("total", "counter", "gauge")
 CLOCKS = ("device", "arrival")
 GOOD: Tags = ((QUALITY_TAG, "good"),)
 BAD: Tags = ((QUALITY_TAG, "bad"),)
@@ -28,6 +32,7 @@ STATUS_FIELDS = [key + part for key in ("StatusCode", "Status") for part in ("",
 FIRST_UNCERTAIN_CODE = 0x4000_0000  # the top two bits of an OPC UA StatusCode are its severity
 
 Faults = tuple[tuple[str | None, float | str], ...]  # a field, or None for all fields, and a value
+Meters = tuple[tuple[str | None, str], ...]  # a field, or None for all fields, and its kind
 
 
 class Quality(NamedTuple):
@@ -49,7 +54,7 @@ def _normalized(quality: object) -> str:
 
 
 def mark_settings(table: Mapping[str, Any], has_fields: bool) -> dict[str, Any]:
-    """Read the keys `quality`, `faults` and `clock` of a rule. Raise ValueError."""
+    """Read the keys `quality`, `faults`, `meters`, `repeats` and `clock` of a rule. Raise ValueError."""
     found: dict[str, Any] = {}
     if "clock" in table:
         if table["clock"] not in CLOCKS:
@@ -68,6 +73,17 @@ def mark_settings(table: Mapping[str, Any], has_fields: bool) -> dict[str, Any]:
         if not all(map(_is_value_list, by_field.values())):
             raise ValueError('faults is a list of values, or a table such as { "probe.t" = [-127, 85] }')
         found["faults"] = tuple((field, value) for field, values in by_field.items() for value in values)
+    if "meters" in table:
+        kinds = table["meters"] if isinstance(table["meters"], dict) else {None: table["meters"]}
+        if not all(kind in METER_KINDS for kind in kinds.values()):
+            raise ValueError(
+                'meters is "total", "counter" or "gauge", or a table such as { "ENERGY.Total" = "total" }'
+            )
+        found["meters"] = tuple(kinds.items())
+    if "repeats" in table:
+        if table["repeats"] not in ("keep", "drop"):
+            raise ValueError(f'repeats must be "keep" or "drop", not {table["repeats"]!r}')
+        found["keeps_repeats"] = table["repeats"] == "keep"
     return found
 
 
@@ -85,6 +101,17 @@ def mark_faults(points: Points, faults: Faults) -> None:
             if field in (None, points.fields[index]) and value in (points.numbers[index], points.texts[index])
         }
     )
+
+
+def mark_meters(points: Points, meters: Meters) -> None:
+    """Mark the declared fields of the current message. The name `Total` also covers `Total[0]`."""
+    kinds = dict(meters)
+    changes: dict[int, tuple[None, Tags]] = {}
+    for index, field in enumerate(points.fields[points.message_start :], points.message_start):
+        name = field.rpartition("[")[0] if field.endswith("]") and field not in kinds else field
+        if kind := kinds.get(name) or kinds.get(None):
+            changes[index] = (None, ((METER_TAG, kind),))
+    points.regroup(changes)
 
 
 def mark_data_values(points: Points, reads_status: bool, reads_time: bool) -> None:

@@ -20,7 +20,7 @@ from spark.silver.documents import AutoReader, DocumentReader, binary_parser
 from spark.silver.encodings import GZIP_MAGIC, gunzip
 from spark.silver.formats import SCALAR_TYPES, JsonReader, PayloadReader, Reading, ScalarReader
 from spark.silver.layout import Layout
-from spark.silver.marks import mark_data_values, mark_faults
+from spark.silver.marks import mark_data_values, mark_faults, mark_meters
 from spark.silver.points import Points, Tags
 from spark.silver.rules import DOCUMENT_FORMATS, Router, Rule
 from spark.silver.sparkplug import EdgeNode
@@ -37,7 +37,7 @@ MAX_EXPANDED_BYTES = 16 << 20
 TIMESTAMP = pa.timestamp("us", "UTC")
 TAGS = pa.map_(pa.string(), pa.string())
 POINT = pa.struct({"field": pa.string(), "number": pa.float64(), "text": pa.string()})
-GROUP = pa.struct({"event_time": TIMESTAMP, "tags": TAGS, "points": pa.list_(POINT)})
+GROUP = pa.struct({"event_time": TIMESTAMP, "tags": TAGS, "points": pa.list_(POINT), "record": pa.int64()})
 RESULTS = {
     "rule": pa.string(),
     "reason": pa.string(),
@@ -252,7 +252,7 @@ class Batch:
         offsets = [0] * (self.count + 1)
         tag_sets: dict[tuple[int, Tags], int] = {}
         tag_set_ids = []
-        for _, position, _, added in points.groups:
+        for _, position, _, added, _ in points.groups:
             offsets[position + 1] += 1
             tag_set_ids.append(tag_sets.setdefault((self.topic_ids[position], added), len(tag_sets)))
         tags = [
@@ -267,6 +267,7 @@ class Batch:
             pa.array([group[2] for group in points.groups], TIMESTAMP),
             pa.array(tags, TAGS).take(pa.array(tag_set_ids, pa.int32())),
             pa.ListArray.from_arrays(pa.array([*starts, len(every_point)], pa.int32()), every_point),
+            pa.array([group[4] for group in points.groups], pa.int64()),
         ]
         ends = pc.cumulative_sum(pa.array(offsets, pa.int32()))
         return pa.ListArray.from_arrays(ends, pa.StructArray.from_arrays(parts, fields=list(GROUP)))
@@ -283,6 +284,8 @@ def refine_points(points: Points, rule: Rule, payload: bytes) -> None:
         mark_data_values(points, reads_status=not rule.quality, reads_time=guesses_times)
     if rule.faults:
         mark_faults(points, rule.faults)
+    if rule.meters:
+        mark_meters(points, rule.meters)
 
 
 def is_removal(rule: Rule, payload: bytes | None, retain: pa.Scalar, is_truncated: bool) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import marshal
 import math
 import re
+import zlib
 from collections.abc import Collection, Mapping
 from decimal import Decimal
 from itertools import groupby
@@ -37,7 +39,8 @@ class Points:
         self.fields: list[str] = []
         self.numbers: list[float | None] = []
         self.texts: list[str | None] = []
-        self.groups: list[tuple[int, int, int | None, Tags]] = []  # first point, message, time, added tags
+        # The first point, the message, the time, the added tags, and the checksum of the record.
+        self.groups: list[tuple[int, int, int | None, Tags, int | None]] = []
         self.message = 0
         self.message_start = 0
         self.splits_arrays = True  # otherwise an array is one point, as JSON text
@@ -46,8 +49,10 @@ class Points:
         self.message = message
         self.message_start = len(self.fields)
 
-    def begin_group(self, event_time: int | None, tags: Tags = ()) -> None:
-        self.groups.append((len(self.fields), self.message, event_time, tags))
+    def begin_group(self, event_time: int | None, tags: Tags = (), record: Any = None) -> None:
+        """*record* is the part of the payload that has this time. Records that differ are no repeats."""
+        checksum = None if event_time is None or record is None else checksum_of(record)
+        self.groups.append((len(self.fields), self.message, event_time, tags, checksum))
 
     def discard_message(self) -> None:
         self._truncate(self.message_start)
@@ -58,7 +63,7 @@ class Points:
         """Return the indexes of the points in each group of the current message."""
         found = []
         end = len(self.fields)
-        for start, message, _, _ in reversed(self.groups):
+        for start, message, *_ in reversed(self.groups):
             if message != self.message:
                 break
             found.append(range(start, end))
@@ -72,9 +77,12 @@ class Points:
         ranges = self.message_groups()
         groups = self.groups[-len(ranges) :]
         del self.groups[-len(ranges) :]
-        for indexes, (_, message, time, tags) in zip(ranges, groups, strict=True):
+        for indexes, (_, message, time, tags, checksum) in zip(ranges, groups, strict=True):
             for (own_time, added), run in groupby(indexes, lambda index: changes.get(index, (None, ()))):
-                self.groups.append((next(run), message, time if own_time is None else own_time, tags + added))
+                if own_time is None:
+                    self.groups.append((next(run), message, time, tags + added, checksum))
+                else:  # a value with a time of its own does not belong to the record
+                    self.groups.append((next(run), message, own_time, tags + added, None))
 
     def read_quantities(self, names: Collection[str]) -> None:
         """Give numbers to the texts of these fields in the current message, where they are quantities."""
@@ -144,6 +152,13 @@ class Points:
             self.numbers.append(number)
             self.texts.append(text)
         return is_nested
+
+
+def checksum_of(record: Any) -> int:
+    try:
+        return zlib.crc32(marshal.dumps(record, 2))  # later versions depend on the identity of objects
+    except ValueError:  # such as a Decimal
+        return zlib.crc32(ascii(record).encode())
 
 
 def number_and_text(value: Any) -> tuple[float | None, str | None]:
