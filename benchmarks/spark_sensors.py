@@ -1,9 +1,11 @@
-"""Compare the way from a log to the sensor tables with a plain Spark job, in one warm session. Linux only.
+"""Compare the cost of the sensor tables with that of pybroker 0.5.0. Linux only; needs the git history.
 
-    python -m benchmarks.spark_sensors [--messages 200000] [--rounds 1]
+    python -m benchmarks.spark_sensors [--messages 100000] [--hours 10]
 
-Each message has a device time and five readings, on one of 1,000 topics. Both sides first run on a quarter as
-many, to warm the JVM, and must give the same totals. CPU time is that of Python, the JVM and its workers.
+Each message has a device time and five random readings, on one of 1,000 topics. Each version gets a session
+of its own, warms it on a quarter as many messages, and must give the same totals. Then it takes one hour of
+messages in bulk, and 100 more. This tree also adds 100 to ten times that history, spread over --hours.
+CPU time is that of Python, the JVM and its workers. Rows are the input and output records of Spark's tasks.
 The exit code is 1 if a figure exceeds its goal.
 """
 
@@ -14,113 +16,149 @@ import json
 import math
 import os
 import random
+import subprocess
 import sys
 import tempfile
-import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from pyspark.sql import SparkSession
-from pyspark.sql import functions as F
 
 from benchmarks.spark import cpu
-from benchmarks.spark_pipeline import HOUR, PUBLISHER, check, this_hour
+from benchmarks.spark_pipeline import HOUR, PUBLISHER, check
 from broker.message_log.line import MessageRecord
 from spark.pipeline import Pipeline
-from spark.session import build
+from spark.session import ROOT, build
 from spark.tools.logfiles import Segments
 
+RELEASE = "863af706"  # 0.5.0
 FIELDS = ("temperature", "humidity", "pressure", "battery", "energy")
-CPU_GOAL = 4
-JOBS_GOAL = 15
+START = int(datetime(2026, 11, 27, tzinfo=UTC).timestamp()) * 10**6
+NEW_MESSAGES = 100
+UPDATES = 3  # the first is compared with 0.5.0, and the faster of the others between the histories
+BULK_GOAL = 0.75
+ROWS_GOAL = 0.1
+HISTORY_GOAL = 2
 
 
 class Cost(NamedTuple):
     seconds: float
-    jobs: int
-
-
-def messages(count: int) -> Iterator[MessageRecord]:
-    rng = random.Random(1)
-    start = this_hour() - HOUR
-    for n in range(count):
-        at = start + n * HOUR // count
-        payload = json.dumps({"ts": at // 1000} | {name: rng.randrange(4000) / 100 for name in FIELDS})
-        yield MessageRecord(at, f"site/{n % 20}/d{n % 1000}", 0, PUBLISHER, payload.encode(), None, None)
-
-
-def plain_job(session: SparkSession, folder: Path) -> None:
-    """Give the totals of gold/values, without checksums, raw tables, repeats or qualities."""
-    lines = session.readStream.schema("t string, p binary").option("recursiveFileLookup", True)
-    rows = lines.json(str(folder / "log/v1/closed/kind=messages"))
-    rows = rows.selectExpr("t AS topic", "from_json(string(p), 'map<string,double>') AS fields")
-    rows = rows.selectExpr("topic", "timestamp_millis(bigint(fields.ts)) AS time", "explode(fields)")
-    measures = (F.expr(f"{name}(value) AS {name}") for name in ("count", "sum", "min", "max"))
-    totals = rows.where("key != 'ts'").groupBy("topic", "key", F.window("time", "10 minutes")).agg(*measures)
-    writer = totals.writeStream.outputMode("complete").option("checkpointLocation", str(folder / "state"))
-    writer = writer.foreachBatch(lambda batch, _: batch.write.parquet(str(folder / "plain"), "overwrite"))
-    writer.trigger(availableNow=True).start().awaitTermination()
+    read: int
+    written: int
 
 
 def cost_of(session: SparkSession, work: Callable[[], object]) -> Cost:
-    group = uuid.uuid4().hex
-    session.sparkContext.setJobGroup(group, "benchmark")
+    context = session.sparkContext._jsc.sc()
+    first_stage = context.dagScheduler().nextStageId()
     began = cpu()
     work()
-    return Cost(cpu() - began, len(session.sparkContext.statusTracker().getJobIdsForGroup(group)))
-
-
-def update(pipeline: Pipeline, log: Path, title: str) -> Cost:
-    steps = {
-        "ingest": lambda: pipeline.ingest(log),
-        "decode": pipeline.decode,
-        "sensors": pipeline.update_sensors,
-    }
-    costs = {name: cost_of(pipeline.session, step) for name, step in steps.items()}
-    print(
-        f"{title}:",
-        ", ".join(f"{name} {each.seconds:.1f} s in {each.jobs} jobs" for name, each in costs.items()),
+    seconds = cpu() - began
+    context.listenerBus().waitUntilEmpty()
+    numbers = range(first_stage, context.dagScheduler().nextStageId())
+    stages = [context.statusStore().lastStageAttempt(number) for number in numbers]
+    return Cost(
+        seconds, sum(each.inputRecords() for each in stages), sum(each.outputRecords() for each in stages)
     )
-    return Cost(sum(each.seconds for each in costs.values()), sum(each.jobs for each in costs.values()))
 
 
-def measure(session: SparkSession, count: int) -> tuple[float, float, int]:
-    """Return the CPU seconds of the pipeline and of the plain job, and the jobs for one more message."""
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        log = Segments(folder / "log", "messages", "n", 1, 100_000, False)
-        *records, last = messages(count + 1)
-        for record in records:
-            log.add(record)
-        log.close()
-        pipeline = Pipeline(session, folder / "out")
-        ours = update(pipeline, folder / "log", f"{count:,} messages")
-        plain = cost_of(session, lambda: plain_job(session, folder))
-        tables = (pipeline.table("gold/intervals"), session.read.parquet(str(folder / "plain")))
-        totals = [table.selectExpr("count(*)", "sum(count)", "sum(sum)").first() for table in tables]
-        assert all(map(math.isclose, *totals)), totals
-        log.add(last)
-        log.close()
-        return ours.seconds, plain.seconds, update(pipeline, folder / "log", "  one more").jobs
+class Site:
+    """A log whose first *count* messages fill *hours*, except for room for the updates, and its tables."""
+
+    def __init__(self, session: SparkSession, folder: Path, count: int, hours: int = 1) -> None:
+        self.pipeline = Pipeline(session, folder / "out")
+        self._folder = folder
+        self._log = Segments(folder / "log", "messages", "n", 1, 100_000, False)
+        self._gap = hours * HOUR // (count + UPDATES * NEW_MESSAGES)
+        self._random = random.Random(1)
+
+    def add(self, count: int) -> tuple[Cost, float]:
+        """Return the cost of the sensor tables, and the CPU seconds of the whole way from the log."""
+        for n in range(self._log.next, self._log.next + count):
+            at = START + n * self._gap
+            fields = {"ts": at // 1000} | {name: self._random.randrange(4000) / 100 for name in FIELDS}
+            topic = f"site/{n % 20}/d{n % 1000}"
+            self._log.add(MessageRecord(at, topic, 0, PUBLISHER, json.dumps(fields).encode(), None, None))
+        self._log.close()
+        began = cpu()
+        self.pipeline.ingest(self._folder / "log")
+        self.pipeline.decode()
+        decoding = cpu() - began
+        cost = cost_of(self.pipeline.session, self.pipeline.update_sensors)
+        print(f"{count:,} messages: {decoding:.1f} s to ingest and decode, then {cost}", flush=True)
+        return cost, decoding + cost.seconds
+
+    def totals(self) -> list[float]:
+        sums = ("count(*)", "sum(count)", "sum(sum)", "sum(increase)")
+        return list(self.pipeline.table("gold/intervals").selectExpr(*sums).first())
+
+
+def measure(session: SparkSession, folder: Path, count: int, hours: int) -> dict[str, Any]:
+    """Without *hours*, leave out the comparison of histories."""
+    warming = Site(session, folder / "warming", count // 4)
+    warming.add(count // 4)
+    warming.add(NEW_MESSAGES)
+    site = Site(session, folder / "hour", count)
+    bulk, whole_way = site.add(count)
+    update, _ = site.add(NEW_MESSAGES)
+    figures = {"bulk": bulk.seconds, "whole_way": whole_way, "totals": site.totals()} | update._asdict()
+    if hours:
+        larger = Site(session, folder / "history", 10 * count, hours)
+        larger.add(10 * count)
+        # In turns, because the JVM is warmer by now.
+        turns = [[each.add(NEW_MESSAGES)[0].seconds for each in (larger, site)] for _ in range(UPDATES - 1)]
+        figures["histories"] = [min(seconds) for seconds in zip(*turns, strict=True)]
+    return figures
+
+
+def measure_tree(tree: Path, count: int, hours: int) -> dict[str, Any]:
+    """Run this file with the packages of *tree*."""
+    with tempfile.TemporaryDirectory() as folder:
+        flags = [f"--messages={count}", f"--hours={hours}", f"--work-in={folder}"]
+        environment = os.environ | {"PYTHONPATH": str(tree), "SPARK_LOCAL_IP": "127.0.0.1"}
+        subprocess.run([sys.executable, "-P", __file__, *flags], cwd=tree, env=environment, check=True)
+        return json.loads(Path(folder, "figures.json").read_text())
+
+
+def compare(count: int, hours: int) -> bool:
+    with tempfile.TemporaryDirectory() as folder:
+        subprocess.run(
+            ["tar", "-x", "-C", folder],
+            input=subprocess.check_output(["git", "archive", RELEASE], cwd=ROOT),
+            check=True,
+        )
+        old = measure_tree(Path(folder), count, 0)
+    new = measure_tree(ROOT, count, hours)
+    assert all(map(math.isclose, new["totals"], old["totals"])), (new["totals"], old["totals"])
+    results = [
+        check("bulk, sensor tables / 0.5.0", new["bulk"], old["bulk"], "s", BULK_GOAL),
+        check("bulk, with ingest and decode / 0.5.0", new["whole_way"], old["whole_way"], "s"),
+        check("100 more, rows read / 0.5.0", new["read"] / 1000, old["read"] / 1000, "k", ROWS_GOAL),
+        check("100 more, rows written / 0.5.0", new["written"] / 1000, old["written"] / 1000, "k", ROWS_GOAL),
+        check("100 more, CPU time / 0.5.0", new["seconds"], old["seconds"], "s"),
+    ]
+    if hours:
+        results.append(check("100 more, ten times the history / once", *new["histories"], "s", HISTORY_GOAL))
+    return all(results)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--messages", type=int, default=200_000)
-    parser.add_argument("--rounds", type=int, default=1, help="the least figures count")
+    parser.add_argument("--messages", type=int, default=100_000)
+    parser.add_argument("--hours", type=int, default=10, help="of the tenfold history; 0 leaves it out")
+    parser.add_argument("--work-in", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    os.environ["SPARK_LOCAL_IP"] = "127.0.0.1"
-    session = build("benchmark")
+    if options.work_in is None:
+        return 0 if compare(options.messages, options.hours) else 1
+    print(f"measuring {ROOT}", flush=True)
+    session = build("benchmark", conf={"spark.ui.retainedStages": "10000"})
     try:
-        measure(session, options.messages // 4)
-        rounds = [measure(session, options.messages) for _ in range(options.rounds)]
+        figures = measure(session, options.work_in, options.messages, options.hours)
     finally:
         session.stop()
-    ours, plain, jobs = map(min, zip(*rounds, strict=True))
-    is_met = check(f"{options.messages:,} messages: sensor tables / plain", ours, plain, "s", CPU_GOAL)
-    print(f"one more message: {jobs} jobs  (goal {JOBS_GOAL}){'' if jobs <= JOBS_GOAL else '  missed'}")
-    return 0 if is_met and jobs <= JOBS_GOAL else 1
+    (options.work_in / "figures.json").write_text(json.dumps(figures))
+    return 0
 
 
 if __name__ == "__main__":

@@ -9,7 +9,14 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from spark.gold import intervals, values
-from spark.gold.readings import SERIES, classify, drop_repeats, follow_device_clock, mark_repeats
+from spark.gold.readings import (
+    SERIES,
+    classify,
+    drop_repeats,
+    follow_device_clock,
+    mark_repeats,
+    with_interval,
+)
 from spark.log.frame import read_steps, to_bronze
 from spark.log.options import Options
 from spark.log.planner import Planner
@@ -105,7 +112,8 @@ def summarize(
     """Return `count`, `sum`, `min`, `max` and `mean` of the used readings, by series, field and interval.
 
     *points* may also be the result of `readings`. `event_time` is the start of the interval, and `first` and
-    `last` are the times of its values. A batch also has `first_value`, `last_value` and `increase`.
+    `last` are the times of its values. A batch also has `first_value`, `last_value`, `increase`,
+    `assumed_resets`, `ignored_readings` and `mean_by_time`.
 
     In a stream, *watermark* says how long to wait for late values. Pass a stream through `readings` to count
     repeats once; that adds state, so Spark needs a new checkpoint for it.
@@ -116,7 +124,12 @@ def summarize(
     if {"time_source", "used"} <= set(points.columns):
         if clock or watermark:
             raise ValueError("these points are already readings: pass clock and watermark to readings()")
-        rows = points
+        # Readings that the caller has stored or selected may lack these columns.
+        later = {"meter": "string", "tags": "map<string,string>", "topic": "string"}
+        absent = (
+            f"cast(NULL AS {kind}) AS {name}" for name, kind in later.items() if name not in points.columns
+        )
+        rows = points.selectExpr("*", *absent)
     elif points.isStreaming:
         rows = _classified(points, clock, None).where(values.IS_MEASUREMENT)
         rows = rows if watermark is None else rows.withWatermark("time", watermark)
@@ -124,9 +137,11 @@ def summarize(
         rows = readings(points, clock=clock)
     if rows.isStreaming:
         return values.intervals(rows, SERIES, interval).selectExpr("*", "sum / count AS mean")
-    result = intervals.with_increase(intervals.by_interval(rows.where(values.IS_MEASUREMENT), interval))
+    rows = with_interval(rows.where("used AND number IS NOT NULL"), interval)
+    result = intervals.with_increase(intervals.by_interval(rows))
     statistics = ("count", "sum", "min", "max", "first", "last", "event_time", "mean")
-    return result.select(*SERIES, *statistics, "first_value", "last_value", "increase")
+    of_meters = ("first_value", "last_value", "increase", "assumed_resets", "ignored_readings")
+    return result.select(*SERIES, *statistics, *of_meters, "mean_by_time")
 
 
 def _classified(points: DataFrame, clock: str | None, watermark: str | None) -> DataFrame:

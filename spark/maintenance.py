@@ -37,7 +37,7 @@ def _tables_of_ingest(lake: Lake) -> list[Table]:
 def compact(lake: Lake, since: str | None, until: str, dry_run: bool, as_json: bool) -> None:
     """Merge the files of each hour in the period. Without *since*, also delete replaced files."""
     of_ingest = _tables_of_ingest(lake)
-    for table in (*of_ingest, *Silver(lake).all_tables()):
+    for table in (*of_ingest, *Silver(lake).all_tables(), lake.table(GOLD_TABLES["readings"])):
         locks = [DERIVED, BRONZE] if table in of_ingest else [DERIVED]
         for hour, partition in sorted(table.partitions(since, until).items()):
             if partition.files <= partition.wanted_files:

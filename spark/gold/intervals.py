@@ -6,9 +6,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.gold import meters
-from spark.gold.readings import MAY_BE_LATEST, SERIES, SERIES_HASH, arrival_order, with_sql
+from spark.gold.readings import INTERVAL_KEY, MAY_BE_LATEST, SERIES, arrival_order, with_sql
 from spark.gold.traffic import DEAD_AFTER, MIN_SILENCE_SECONDS
-from spark.gold.values import INTERVAL, STATISTICS
+from spark.gold.values import IS_MEASUREMENT
 
 OF_SERIES = f"PARTITION BY {', '.join(SERIES)}"
 PREVIOUS_VALUE = f"lag(last_value) IGNORE NULLS OVER ({OF_SERIES} ORDER BY last)"
@@ -16,9 +16,16 @@ LONE_READING_SECONDS = 86_400  # until a sensor with one reading counts as silen
 PAUSES_PER_DAY = 12  # the newest are kept
 RECENT_DAYS = 14  # on which a series has readings; their pauses give its usual gap
 USUAL_SHARE = 0.75  # of the pauses are no longer than the usual gap
-TIMED = "struct(number, unix_seconds(time) AS second)"  # an item of `numbers`
+NEWEST = ("number", "text", "topic", "tags")  # the columns that come from the last reading
+LINKS = "struct(previous_value, hash_before, hash_after)"  # all that depends on other intervals or days
 # What an update needs of an interval that it computes again.
-STORED = "struct(numbers, hash_before, hash_after, increase, carried)"
+STORED_STEPS = meters.struct_of(
+    **{name: name for name in meters.NO_STEPS} | {"ignored_readings": "ignored_readings - zeros"}
+)
+STORED = f"struct(numbers, meter, carried, {LINKS} AS links, {STORED_STEPS} AS steps)"
+# `area` is the integral from the first number to the end of the interval. `lead_seconds` precede that number.
+MEAN_BY_TIME = """coalesce(
+    (area + previous_value * lead_seconds) / (area_seconds + lead_seconds), area / area_seconds)"""
 
 
 def _pause(partition: str) -> str:
@@ -26,26 +33,44 @@ def _pause(partition: str) -> str:
     return f"double(first) - lag(double(last)) OVER ({partition} ORDER BY last)"
 
 
-def by_interval(readings: DataFrame, interval: str = INTERVAL) -> DataFrame:
-    """Summarize each interval by itself. `with_increase` then links it to the one before."""
-    rows = readings.where(MAY_BE_LATEST).withColumn("event_time", F.window("time", interval)["start"])
-    rows = with_sql(rows, _hash=f"xxhash64({SERIES_HASH}, event_time)", _sent="number")
-    rows = with_sql(rows, number="if(used, number, NULL)")
-    keys = ("_hash", *SERIES, "event_time")
-    in_order = f"OVER (PARTITION BY {', '.join(keys)} ORDER BY time, {arrival_order(rows)}, _sent, text)"
-    rows = with_sql(rows, _rank=f"row_number() {in_order}")
+def by_interval(readings: DataFrame) -> DataFrame:
+    """Summarize each interval of `with_interval` by itself. `with_increase` then links the intervals."""
+    rows = with_sql(readings.where(MAY_BE_LATEST), _number=f"if({IS_MEASUREMENT}, number, NULL)")
+    order = f"unix_micros(time) AS micros, {arrival_order(rows)}, number, text"
+    reading = f"struct({order}, _number, topic, meter, map_entries(tags) AS tags)"
     measures = (
-        *STATISTICS,
-        "avg(number) AS mean",
-        "min_by(number, if(number IS NULL, NULL, _rank)) AS first_value",
-        "max_by(number, if(number IS NULL, NULL, _rank)) AS last_value",
-        f"sort_array(collect_list(if(number IS NULL, NULL, struct(_rank, {TIMED} AS t)))).t AS numbers",
+        *(f"{name}(_number) AS {name}" for name in ("count", "sum", "min", "max", "mean")),
+        "min(time) AS first",
+        "max(time) AS last",
         "count_if(used) AS readings",
-        "max_by(_sent, _rank) AS number",
-        "max_by(text, _rank) AS text",
+        "count_if(used AND number = 0 AND _number IS NULL) AS zeros",
+        f"sort_array(collect_list({reading})) AS _all",
     )
-    rows = rows.groupBy(*keys).agg(*map(F.expr, measures)).drop("_hash")
-    return with_sql(rows, numbers=f"if({meters.is_calm('numbers')}, {meters.ends('numbers')}, numbers)")
+    rows = with_sql(
+        rows.groupBy(*INTERVAL_KEY).agg(*map(F.expr, measures)),
+        _newest="element_at(_all, -1)",
+        _timed="transform(filter(_all, r -> r._number IS NOT NULL), r -> struct(r.number, r.micros))",
+    )
+    held = "(coalesce(get(_timed, k + 1).micros, unix_micros(_end)) - r.micros) / 1e6"
+    areas = f"transform(_timed, (r, k) -> r.number * ({held}))"
+    rows = with_sql(
+        rows,
+        **{name: f"_newest.{name}" for name in ("number", "text", "topic", "meter")},
+        tags="map_from_entries(_newest.tags)",
+        event_time="_start",
+        first_value="get(_timed, 0).number",
+        last_value="try_element_at(_timed, -1).number",
+        area=f"aggregate({areas}, 0D, (total, each) -> total + each)",
+        area_seconds="(unix_micros(_end) - get(_timed, 0).micros) / 1e6",
+        lead_seconds="(get(_timed, 0).micros - unix_micros(_start)) / 1e6",
+    )
+    needed = f"if({meters.is_calm('_timed')}, {meters.ends('_timed')}, _timed)"
+    timed = "struct(r.number, unix_seconds(timestamp_micros(r.micros)) AS second)"
+    return _without_helpers(with_sql(rows, numbers=f"transform({needed}, r -> {timed})"))
+
+
+def _without_helpers(rows: DataFrame) -> DataFrame:
+    return rows.drop(*(name for name in rows.columns if name.startswith("_")))
 
 
 def _with_neighbours(rows: DataFrame) -> DataFrame:
@@ -67,8 +92,8 @@ def _with_neighbours(rows: DataFrame) -> DataFrame:
 
 
 def with_increase(intervals: DataFrame, other_days: DataFrame | None = None) -> DataFrame:
-    """Add `previous_value` and `increase`. *other_days* has `by_day` of the days that *intervals* lacks."""
-    return with_sql(_with_context(intervals, other_days), increase=_increase())
+    """Add `increase` and `mean_by_time`. *other_days* has `by_day` of the days that *intervals* lacks."""
+    return _with_results(with_sql(_with_context(intervals, other_days), _steps=_steps()))
 
 
 def _with_context(intervals: DataFrame, other_days: DataFrame | None) -> DataFrame:
@@ -78,33 +103,57 @@ def _with_context(intervals: DataFrame, other_days: DataFrame | None) -> DataFra
     return with_sql(rows.where("event_time IS NOT NULL"), _all="concat(_before, numbers, _after)")
 
 
-def _increase() -> str:
+def _steps() -> str:
     return f"""CASE
-        WHEN size(numbers) = 0 THEN NULL
-        WHEN {meters.is_calm("_all")} THEN last_value - coalesce(previous_value, first_value)
-        ELSE {meters.increase("_all", "size(_before)", "size(_before) + size(numbers) - 1")} END"""
+        WHEN {meters.IS_GAUGE} OR count + zeros = 0 THEN {meters.struct_of(increase="double(NULL)")}
+        WHEN count = 0 THEN {meters.struct_of()}
+        ELSE {meters.steps("_all", "size(_before)", "size(_before) + size(numbers) - 1")} END"""
+
+
+def _with_results(rows: DataFrame, **others: str) -> DataFrame:
+    columns = {name: f"_steps.{name}" for name in meters.NO_STEPS}
+    columns |= {"ignored_readings": "_steps.ignored_readings + zeros", "mean_by_time": MEAN_BY_TIME}
+    return _without_helpers(with_sql(rows, **columns | others))
 
 
 def updated(
-    new: DataFrame, stored: DataFrame, is_outdated: str, other_days: DataFrame | None, keeps_increases: bool
+    new: DataFrame,
+    stored: DataFrame,
+    is_outdated: str | None,
+    other_days: DataFrame | None,
+    keeps_increases: bool,
 ) -> DataFrame:
     """Return the rows of gold/intervals: *new* from `by_interval`, and those of *stored* that still hold.
+
+    *is_outdated* selects the stored rows to drop. Without it, return only the rows that have changed.
 
     *keeps_increases* says that old days have just been deleted. The part of an increase that came from
     their readings is then `carried`, for as long as the numbers before the interval stay the same.
     """
-    old = stored.selectExpr(*new.columns, f"{STORED} AS _old", f"{is_outdated} AS _is_outdated")
-    same_interval = f"OVER ({OF_SERIES} ORDER BY event_time RANGE BETWEEN CURRENT ROW AND CURRENT ROW)"
-    rows = with_sql(new.unionByName(old, True), _old=f"first(_old) IGNORE NULLS {same_interval}")
-    rows = _with_context(rows.where("_is_outdated IS NOT TRUE"), other_days)
-    is_same = "_old.numbers = numbers AND _old.hash_before = hash_before AND _old.hash_after <=> hash_after"
-    rows = with_sql(rows, _own=f"if({is_same} AND _old.carried IS NULL, _old.increase, {_increase()})")
-    carried = "if(_old.hash_before = hash_before, _old.carried, NULL)"
+    old = stored.selectExpr(*new.columns, f"{STORED} AS _old")
+    in_order = f"OVER ({OF_SERIES} ORDER BY event_time, _is_new)"
+    rows = with_sql(
+        with_sql(new.unionByName(old, True), _is_new="_old IS NULL"),
+        _old=f"if(lag(event_time) {in_order} = event_time, lag(_old) {in_order}, _old)",
+        _is_replaced=f"lead(event_time) {in_order} <=> event_time",
+    )
+    rows = _with_context(rows.where(f"_is_new OR NOT {is_outdated or '_is_replaced'}"), other_days)
+    is_linked = f"_old.links <=> {LINKS}"
+    if is_outdated is None:
+        rows = rows.where(f"_is_new OR NOT {is_linked}")
+    is_same = f"count > 0 AND _old.numbers = numbers AND _old.meter <=> meter AND {is_linked}"
+    is_plain = "_old.carried IS NULL AND _old.steps.assumed_resets IS NOT NULL"  # 0.5.0 did not count them
+    rows = with_sql(rows, _steps=f"if({is_same} AND {is_plain}, _old.steps, {_steps()})")
+    carried = "if(_old.links.hash_before = hash_before, _old.carried, NULL)"
     if keeps_increases:
         is_first = f"size(_before) < {meters.CONTEXT} AND _old.numbers = numbers"
-        carried = f"if({is_first}, nullif(_old.increase - _own, 0), {carried})"
-    rows = with_sql(with_sql(rows, carried=carried), increase="_own + coalesce(carried, 0)")
-    return rows.drop(*(name for name in rows.columns if name.startswith("_")))
+        carried = f"if({is_first}, nullif(_old.steps.increase - _steps.increase, 0), {carried})"
+    return _with_results(
+        rows,
+        carried=carried,
+        increase=f"_steps.increase + coalesce({carried}, 0)",
+        date="date_from_unix_date(int(floor(unix_seconds(event_time) / 86400)))",
+    )
 
 
 def by_day(intervals: DataFrame) -> DataFrame:
@@ -118,11 +167,17 @@ def by_day(intervals: DataFrame) -> DataFrame:
         f"flatten(sort_array(collect_list(struct(last, {meters.ends('numbers')} AS ends))).ends) AS numbers",
         "min_by(hash_before, if(count > 0, last, NULL)) AS hash_before",
         "max_by(hash_after, if(count > 0, last, NULL)) AS hash_after",
-        "max_by(number, last) AS number",
-        "max_by(text, last) AS text",
+        *(f"max_by({name}, last) AS {name}" for name in NEWEST),
+        "max_by(meter, struct(last_value IS NOT NULL, last)) AS meter",
+        *meters.EVIDENCE,
         f"slice(sort_array(collect_list(struct(last, pause)), false).pause, 1, {PAUSES_PER_DAY}) AS pauses",
     )
-    rows = with_sql(intervals, pause=_pause(f"{OF_SERIES}, date"))
+    rows = with_sql(
+        intervals,
+        pause=_pause(f"{OF_SERIES}, date"),
+        assumed=f"struct(assumed_step AS step, event_time AS time, {meters.IS_TOTAL} AS is_fall)",
+        usual_step="steady_increase",
+    )
     days = rows.groupBy(*SERIES, F.col("date").alias("day")).agg(*map(F.expr, measures))
     return with_sql(
         days, date="trunc(day, 'month')", pauses="array_compact(pauses)", numbers=meters.ends("numbers")
@@ -131,9 +186,8 @@ def by_day(intervals: DataFrame) -> DataFrame:
 
 def unlinked_days(days: DataFrame) -> DataFrame:
     """Return the days whose increases were computed beside other numbers than the present ones."""
-    links = "struct(previous_value, hash_before, hash_after)"
-    rows = with_sql(with_sql(days, _old=links), previous_value=PREVIOUS_VALUE)
-    rows = _with_neighbours(rows).where(f"NOT _old <=> {links}")
+    rows = with_sql(with_sql(days, _old=LINKS), previous_value=PREVIOUS_VALUE)
+    rows = _with_neighbours(rows).where(f"NOT _old <=> {LINKS}")
     return rows.selectExpr("string(day)").distinct()
 
 
@@ -147,8 +201,9 @@ def latest(days: DataFrame) -> DataFrame:
     recent = f"if(age <= {RECENT_DAYS}, concat({within_day}, array(pause)), NULL)"
     measures = (
         "max(last) AS time",
-        "max_by(number, last) AS number",
-        "max_by(text, last) AS text",
+        *(f"max_by({name}, last) AS {name}" for name in NEWEST),
+        "max_by(meter, struct(last_value IS NOT NULL, last)) AS meter",
+        *meters.EVIDENCE,
         "sum(readings) AS readings",
         "double(max(last)) - double(min(first)) AS span",
         f"sort_array(array_compact(flatten(collect_list({recent})))) AS pauses",
@@ -160,4 +215,10 @@ def latest(days: DataFrame) -> DataFrame:
     sensors = with_sql(rows.groupBy(*SERIES).agg(*map(F.expr, measures)), usual_gap=usual_gap)
     limit = f"greatest(coalesce({DEAD_AFTER} * usual_gap, {LONE_READING_SECONDS}), {MIN_SILENCE_SECONDS})"
     silent_after = f"timestamp_seconds(unix_seconds(time) + ceil({limit}))"
-    return with_sql(sensors, silent_after=silent_after).drop("span", "pauses")
+    sensors = with_sql(
+        sensors,
+        silent_after=silent_after,
+        doubtful_step=f"if({meters.IS_DOUBTFUL}, assumed.step, NULL)",
+        doubtful_at=f"if({meters.IS_DOUBTFUL}, assumed.time, NULL)",
+    )
+    return sensors.drop("span", "pauses", "assumed", "steady_increase", "small_falls")

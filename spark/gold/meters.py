@@ -1,9 +1,20 @@
 """SQL for the increase of a meter, over arrays of `struct<number, second>` in the order of their time.
 
-A *glitch* is a run of a few numbers far from the one before, after which the meter goes on from where it was.
-A daily counter can look the same, so the run must also be brief, or huge compared with the steps around it.
-Glitches are left out. Of the remaining steps, a far fall is a reset to zero. Each number is judged by a fixed
-count of its neighbours, so the cost is linear, and a late reading changes only the increases near it.
+The column `meter` has the kind that a rule has declared:
+
+| `meter` | Ignored                 | A far fall      | A small fall    |
+| ------- | ----------------------- | --------------- | --------------- |
+| total   | zeros and lone outliers | adds nothing    | adds nothing    |
+| counter | nothing                 | a reset to zero | a negative step |
+| null    | glitches                | a reset to zero | a negative step |
+
+A gauge has no increase. A *glitch* is a run of a few numbers far from the one before, after which the meter
+goes on from where it was. A daily counter can look the same, so the run must also be brief, or huge compared
+with the steps around it. Each number is judged by a fixed count of its neighbours, so the cost is linear, and
+a late reading changes only the increases near it.
+
+A step is *assumed* if it is right only for a meter that has really started again: a reset, or a rise from
+near zero. The assumed step of a total is a far fall, which counts as consumption if the total jumps back.
 """
 
 from __future__ import annotations
@@ -14,6 +25,32 @@ BRIEF_SECONDS = 1200  # from the first number of a run to the one after it
 HUGE_STEPS = 100
 REACH = MAX_GLITCH_NUMBERS + 1  # the neighbours on each side that judge a number
 CONTEXT = 2 * REACH  # an increase may start before a glitch, at a number that must be judged too
+IS_TOTAL = "meter <=> 'total'"
+IS_GAUGE = "meter <=> 'gauge'"
+# The fields that `steps` returns, and their values if there is no step.
+NO_STEPS = {
+    "increase": "0D",
+    "assumed_resets": "0L",
+    "ignored_readings": "0L",
+    "assumed_step": "double(NULL)",  # the largest
+    "steady_increase": "0D",  # without the assumed steps
+    "small_falls": "0D",  # their sum
+}
+# Aggregates that give the evidence of a day from its intervals, and of a series from its days.
+EVIDENCE = (
+    *(
+        f"sum({name}) AS {name}"
+        for name in ("assumed_resets", "ignored_readings", "steady_increase", "small_falls")
+    ),
+    "max(assumed) AS assumed",
+    "max(usual_step) AS usual_step",
+)
+# A series that falls about as much as it rises is no meter, so its increase needs no warning.
+IS_DOUBTFUL = f"""CASE
+    WHEN {IS_GAUGE} THEN false
+    WHEN assumed.is_fall THEN usual_step >= {1 - RESET_FRACTION} * assumed.step
+    ELSE usual_step < {RESET_FRACTION} * assumed.step
+        AND small_falls < {RESET_FRACTION} * steady_increase END"""
 
 
 def head(numbers: str) -> str:
@@ -30,35 +67,100 @@ def ends(numbers: str) -> str:
 
 
 def is_calm(numbers: str) -> str:
-    """Return SQL for a quick test that no number is far below an earlier one."""
+    """Return SQL for a quick test that no number is ignored, and that each step is a plain difference."""
     numbers = f"({numbers}).number"
     least, most = f"array_min({numbers})", f"array_max({numbers})"
     is_level = f"{most} - {least} <= {RESET_FRACTION} * least(abs({least}), abs({most}))"
-    return f"({numbers} = sort_array({numbers}) OR {is_level})"
+    is_rising = f"{least} >= {RESET_FRACTION} * {most} AND {numbers} = sort_array({numbers})"
+    return f"({IS_GAUGE} OR {is_level} AND NOT {IS_TOTAL} OR {is_rising})"
 
 
-def increase(numbers: str, first: str, last: str) -> str:
-    """Return SQL for the sum of the steps into the indexes *first* to *last* of the column *numbers*."""
+def steps(numbers: str, first: str, last: str) -> str:
+    """Return SQL for a struct that sums up the steps into the indexes *first* to *last* of *numbers*."""
     # The search is the costly part, so go further back only if the number before *first* is a glitch.
     near = f"sequence({first} - {REACH}, {last} - 1)"
     far = f"sequence(least({first} - {REACH} - 1, 0), {first} - {REACH} - 1)"
-    is_needed = f"starts[0] = {first} - {REACH} OR array_contains(found, {first} - 1)"
+    is_needed = f"meter IS NULL AND (starts[0] = {first} - {REACH} OR array_contains(found, {first} - 1))"
     search = f"(found, starts) -> if({is_needed}, concat(found, {_glitches(numbers)}), found)"
     glitches = f"aggregate(array({near}, {far}), CAST(array() AS array<int>), {search})"
-    step = _step("done.number", "v[k]")
-    add = f"named_struct('number', v[k], 'total', done.total + if(k < {first}, 0, {step}))"
-    start = "named_struct('number', double(NULL), 'total', 0D)"
-    total = f"aggregate(array_except(sequence(0, {last}), {glitches}), {start}, (done, k) -> {add}).total"
-    return f"transform(array({numbers}.number), v -> {total})[0]"
+    kept = f"array_except(sequence(0, {last}), {glitches})"
+    cases = f"""CASE
+        WHEN {is_calm(numbers)} THEN {_calm_steps(first, last)}
+        WHEN {IS_TOTAL} THEN {_total_steps(first, last)}
+        ELSE {_let("kept", kept, _counter_steps(first, last))} END"""
+    return _let("v", f"{numbers}.number", cases)
+
+
+def struct_of(**fields: str) -> str:
+    """Return SQL for a result of `steps`."""
+    return f"struct({', '.join(f'{sql} AS {name}' for name, sql in (NO_STEPS | fields).items())})"
+
+
+def _let(name: str, value: str, body: str) -> str:
+    return f"transform(array({value}), {name} -> {body})[0]"
+
+
+def _sum(items: str, term: str) -> str:
+    return f"aggregate({items}, 0D, (total, each) -> total + {term})"
 
 
 def _falls_far(earlier: str, later: str) -> str:
     return f"{earlier} - {later} > {RESET_FRACTION} * abs({earlier})"
 
 
-def _step(earlier: str, later: str) -> str:
-    is_reset = f"{_falls_far(earlier, later)} AND {later} >= 0"  # a net meter can go on below zero
-    return f"if({is_reset}, {later}, {later} - coalesce({earlier}, {later}))"
+def _calm_steps(first: str, last: str) -> str:
+    increase = f"v[{last}] - v[greatest({first} - 1, 0)]"
+    falls = _sum(f"sequence({first}, {last})", "greatest(get(v, each - 1) - v[each], 0D)")
+    return struct_of(increase=increase, steady_increase=increase, small_falls=falls)
+
+
+def _total_steps(first: str, last: str) -> str:
+    """The numbers have zeros only where they were decoded before the total was declared."""
+    before, after = "get(v, k - 1)", "get(v, k + 1)"
+    is_outlier = f"{before} != 0 AND {before} <= {after} AND (own < {before} OR own > {after})"
+    levels = f"transform(v, (own, k) -> CASE WHEN {is_outlier} THEN {before} WHEN own != 0 THEN own END)"
+    old, new = "get(levels, each - 1)", "levels[each]"
+    indexes = f"sequence({first}, {last})"
+    increase = _sum(indexes, f"greatest({new} - {old}, 0D)")
+    far_fall = f"if({_falls_far(old, new)}, {old} - {new}, NULL)"
+    result = struct_of(
+        increase=increase,
+        steady_increase=increase,
+        ignored_readings=f"bigint(size(filter({indexes}, each -> {new} != v[each])))",
+        assumed_step=f"array_max(transform({indexes}, each -> {far_fall}))",
+    )
+    return _let("levels", levels, result)
+
+
+def _counter_steps(first: str, last: str) -> str:
+    """`kept` has the indexes of `v` that are no glitches."""
+    old, new = "done.number", "v[k]"
+    is_reset = f"{_falls_far(old, new)} AND {new} >= 0"  # a net meter can go on below zero
+
+    def done(**changes: str) -> str:
+        fields = {name: f"done.{name}" for name in NO_STEPS} | {
+            "ignored_readings": "done.ignored_readings - 1"
+        }
+        return struct_of(**fields | changes, number=new)
+
+    def assumed(step: str, **changes: str) -> str:
+        largest = f"greatest(done.assumed_step, {step})"
+        return done(increase=f"done.increase + {step}", assumed_step=largest, **changes)
+
+    step = f"({new} - coalesce({old}, {new}))"
+    steady = done(
+        increase=f"done.increase + {step}",
+        steady_increase=f"done.steady_increase + {step}",
+        small_falls=f"done.small_falls - least({step}, 0D)",
+    )
+    add = f"""CASE
+        WHEN {is_reset} THEN {assumed(new, assumed_resets="done.assumed_resets + if(meter IS NULL, 1L, 0L)")}
+        WHEN abs({old}) < {RESET_FRACTION} * {new} THEN {assumed(step)}
+        ELSE {steady} END"""
+    previous = f"v[array_max(filter(kept, k -> k < {first}))]"
+    start = struct_of(ignored_readings=f"{last} + 1L - {first}", number=previous)
+    result = struct_of(**{name: f"done.{name}" for name in NO_STEPS})
+    return f"aggregate(filter(kept, k -> k >= {first}), {start}, (done, k) -> {add}, done -> {result})"
 
 
 def _glitches(numbers: str) -> str:

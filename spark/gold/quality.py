@@ -12,8 +12,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.gold.readings import IS_REPLACED, LAG_SECONDS, MAX_AGE_SECONDS, MAY_BE_LATEST, with_sql
-from spark.gold.values import HOUR, INTERVAL_NUMBER
+from spark.gold.values import HOUR, INTERVAL_NUMBER, IS_MEASUREMENT
 from spark.silver.doubts import Doubt
+from spark.silver.rules import DEFAULT
 from spark.silver.suggestions import Settings, toml_lines
 from spark.silver.times import EPOCH, configured_zone, guess_pattern
 
@@ -34,11 +35,12 @@ LAST_UNSET_YEAR = 2000  # a clock that was never set starts in 1970, 1980 or 200
 MAX_TOPICS = 5000
 IS_DOUBTFUL = "implausible + unreadable > 0 OR shift IS NOT NULL OR unjudged IS NOT NULL"
 IS_NOTABLE = f"repeated + bad > 0 OR {IS_DOUBTFUL}"
+BUILT_IN_RULES = tuple(rule["name"] for rule in tomllib.loads(DEFAULT.read_text())["rule"])
 # A quality that no rule explains, as field=value. The field is empty for the tag `quality`. Other numbers
 # than these are left alone, because they may measure a signal or a flow.
-UNJUDGED = """CASE
+UNJUDGED = f"""CASE
     WHEN startswith(quality, 'code ') THEN '=' || substring(quality, 6, 40)
-    WHEN rule != 'auto' OR NOT used OR lower(field) NOT IN ('q', 'quality', 'status') THEN NULL
+    WHEN lower(field) NOT IN ('q', 'quality', 'status') OR NOT used OR rule NOT IN {BUILT_IN_RULES} THEN NULL
     WHEN number IS NULL THEN field || '=' || left(text, 40)
     WHEN number IN (0, 1, 192) AND lower(field) != 'status' THEN field || '=' || int(number) END"""
 BAD_WORD = "(?i)=(bad|uncertain)"
@@ -57,35 +59,55 @@ KEEPS_TIMES = (
 Finding = tuple[str, str, str, Settings]
 
 
-def by_topic(readings: DataFrame) -> DataFrame:
-    """Return the rows of gold/quality. The first aggregation has only numbers, which Spark need not sort."""
+def by_topic(readings: DataFrame, stored: DataFrame | None = None) -> DataFrame:
+    """Return the rows of gold/quality for *readings*, and for the readings that the rows *stored* count."""
     keys = (*HOUR, "rule", "topic")
     kinds = ("used", "repeated", "quality", "time_source", "clock", "unread_time")
     computed = (f"{UNJUDGED} AS unjudged", f"if({MAY_BE_LATEST}, {INTERVAL_NUMBER}, NULL) AS interval_number")
+    # The first aggregation has only numbers, which Spark need not sort.
     parts = readings.groupBy(*keys, *kinds, *map(F.expr, computed)).agg(
         F.expr("count(*) AS points"),
-        F.expr("count(number) AS numbers"),
+        F.expr(f"count_if({IS_MEASUREMENT}) AS numbers"),
         F.expr(f"min({LAG_SECONDS}) AS least_lag"),
         F.expr(f"max({LAG_SECONDS}) AS most_lag"),
         F.expr("unix_seconds(max(received_at)) AS arrival"),
         F.expr("unix_seconds(max(event_time)) AS stated"),
     )
-    least = "min(least_lag) FILTER (WHERE used AND clock IS NULL)"
-    most = "max(most_lag) FILTER (WHERE used AND clock IS NULL)"
-    shift = f"bigint(round({least} / {ZONE_STEP_SECONDS})) * {ZONE_STEP_SECONDS}"
-    is_steady = f"greatest({shift} - {least}, {most} - {shift}) <= {ZONE_TOLERANCE_SECONDS}"
-    measures = (
-        *(f"sum(if({condition}, points, 0)) AS {name}" for name, condition in COUNTS.items()),
-        "sum(if(used, numbers, 0)) AS numbers",
-        f"if({is_steady} AND abs({shift}) BETWEEN 3600 AND {MAX_ZONE_SECONDS}, {shift}, NULL) AS shift",
-        f"max(struct({IS_REPLACED} AS replaced, arrival, stated, unread_time))"
-        " FILTER (WHERE used AND time_source != 'arrival') AS sample",
-        f"min(unjudged) FILTER (WHERE {RAISES_DOUBT}) AS doubted",
-        f"collect_set({CANDIDATE}) FILTER (WHERE unjudged IS NOT NULL) AS candidates",
-        "collect_set(interval_number) AS intervals",
+    sample = f"struct({IS_REPLACED} AS replaced, arrival, stated, unread_time)"
+    parts = parts.selectExpr(
+        *(*keys, "unjudged", "points", "numbers"),
+        *(f"if({condition}, points, 0) AS {name}" for name, condition in COUNTS.items()),
+        *(f"if(used AND clock IS NULL, {name}, NULL) AS {name}" for name in ("least_lag", "most_lag")),
+        f"if(used AND time_source != 'arrival', {sample}, NULL) AS sample",
+        "array_compact(array(interval_number)) AS intervals",
     )
-    topics = parts.groupBy(*keys).agg(*map(F.expr, measures))
-    return with_sql(topics, unjudged=LIKELY_GOOD).drop("doubted", "candidates")
+    if stored is not None:
+        parts = parts.unionByName(stored.drop("unjudged"), allowMissingColumns=True)
+        parts = parts.unionByName(stored.selectExpr(*keys, "inline(candidates)"), allowMissingColumns=True)
+    merges = (
+        *(f"sum({name}) AS {name}" for name in (*COUNTS, "numbers")),
+        "min(least_lag) AS least_lag",
+        "max(most_lag) AS most_lag",
+        "max(sample) AS sample",
+        "sort_array(array_distinct(flatten(collect_list(intervals)))) AS intervals",
+    )
+    parts = (
+        parts.repartition(*keys)
+        .groupBy(*keys, "unjudged")
+        .agg(*map(F.expr, (*merges, "sum(points) AS points")))
+    )
+    measures = (
+        f"min(unjudged) FILTER (WHERE {RAISES_DOUBT}) AS doubted",
+        f"sort_array(collect_list({CANDIDATE}) FILTER (WHERE unjudged IS NOT NULL)) AS candidates",
+    )
+    shift = f"bigint(round(least_lag / {ZONE_STEP_SECONDS})) * {ZONE_STEP_SECONDS}"
+    is_steady = f"greatest({shift} - least_lag, most_lag - {shift}) <= {ZONE_TOLERANCE_SECONDS}"
+    return with_sql(
+        parts.groupBy(*keys).agg(*map(F.expr, (*merges, *measures))),
+        shift=f"if({is_steady} AND abs({shift}) BETWEEN 3600 AND {MAX_ZONE_SECONDS}, {shift}, NULL)",
+        unjudged=LIKELY_GOOD,
+        candidates="transform(candidates, each -> struct(each.unjudged, each.points))",
+    ).drop("doubted")
 
 
 def notable_topics(quality: DataFrame) -> list[dict[str, Any]]:
@@ -141,7 +163,7 @@ def _findings(row: Mapping[str, Any], settings: Settings) -> Iterator[Finding]:
             if stated.year > LAST_UNSET_YEAR and stated < arrival:
                 changes = {"clock": "device"}
         yield _time_finding(row, message, example, changes)
-    if row["unjudged"]:
+    if row["unjudged"] and "quality" not in settings:
         field, _, value = row["unjudged"].partition("=")
         message = "No rule says which qualities are good, so all readings are used. Check the list in good."
         if path := field or _path_of_quality_tag(settings):

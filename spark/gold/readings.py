@@ -6,22 +6,35 @@ an earlier reading. No expression depends on the session's time zone.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.silver.layout import SERIES_TAG
-from spark.silver.marks import CLOCK_TAG, QUALITY_TAG, UNREAD_TIME_TAG
+from spark.silver.marks import (
+    CLOCK_TAG,
+    MARK_TAGS,
+    METER_TAG,
+    QUALITY_TAG,
+    RECORD_TAG,
+    REPEATS_TAG,
+    UNREAD_TIME_TAG,
+)
 
 SERIES = ("rule", "series", "field")
 # Spark compares numbers much faster than names, so sorts by series start with this.
 SERIES_HASH = "xxhash64(rule, series, field)"
 REPEAT_KEY = ("time", *SERIES, "number", "text")
+INTERVAL = "10 minutes"
+INTERVAL_KEY = ("_key", *SERIES, "_start", "_end")  # see `with_interval`
+USERS_TAGS = f"map_filter(tags, (name, value) -> name NOT IN {(SERIES_TAG, *MARK_TAGS)})"
 ARRIVAL = ("date", "hour", "received_at", "node", "epoch", "offset")
 MAX_AHEAD_SECONDS = 300
 MAX_AGE_SECONDS = 366 * 86_400
 TRUSTED_SECONDS = (-2_208_988_800, 4_102_444_800)  # 1900 to 2100, even for a clock that the rule trusts
 LAG_SECONDS = "unix_seconds(received_at) - unix_seconds(event_time)"
-MAY_REPEAT = "used AND time_source = 'device'"
+MAY_REPEAT = "used AND time_source = 'device' AND NOT keeps_repeats"
 IS_REPLACED = "time_source IN ('implausible', 'unreadable')"
 # ON, OFF, ON within one tick of the device's clock ends in a repeat, which is still the latest value. Later
 # repeats are ignored, so that a state that is sent for months does not tie all those hours to one interval.
@@ -64,6 +77,9 @@ def classify(points: DataFrame, clock: str | None = None) -> DataFrame:
         quality=QUALITY,
         clock=f"coalesce({_tag(CLOCK_TAG)}, '{clock}')" if clock else _tag(CLOCK_TAG),
         unread_time=_tag(UNREAD_TIME_TAG),
+        meter=_tag(METER_TAG),
+        record=_tag(RECORD_TAG),
+        keeps_repeats=f"{_tag(REPEATS_TAG)} IS NOT NULL",
     )
     return with_sql(
         with_sql(rows, time_source=TIME_SOURCE),
@@ -98,13 +114,35 @@ def follow_device_clock(rows: DataFrame) -> DataFrame:
     return rows.drop("_clock", "_newest", "_next")
 
 
-def mark_repeats(rows: DataFrame) -> DataFrame:
-    """Of the classified rows with one series, device time and value, use only the first to arrive."""
-    same = f"PARTITION BY {SERIES_HASH}, {', '.join(REPEAT_KEY)}, {MAY_REPEAT} ORDER BY {arrival_order(rows)}"
-    rows = with_sql(rows, repeated=f"{MAY_REPEAT} AND row_number() OVER ({same}) > 1")
-    return with_sql(rows, used="used AND NOT repeated")
+def with_interval(rows: DataFrame, interval: str = INTERVAL) -> DataFrame:
+    """Add the columns of INTERVAL_KEY. `_key` is a number that sorts by interval, and then by series."""
+    rows = rows.withColumn("_window", F.window("time", interval))
+    key = f"shiftleft(unix_seconds(_window.start), 28) + shiftrightunsigned({SERIES_HASH}, 36)"
+    return with_sql(rows, _key=key, _start="_window.start", _end="_window.end").drop("_window")
+
+
+def mark_repeats(rows: DataFrame, key: Sequence[str] = (SERIES_HASH, *SERIES)) -> DataFrame:
+    """Of the classified rows with one series, device time, value and record, use only the first to arrive.
+
+    A point without a record, as up to 0.5.0, stands for any record. The result is sorted by *key*.
+    """
+    value = f"{', '.join(key)}, time, number, text, _may_repeat"
+    same = f"PARTITION BY {value} ORDER BY record, {arrival_order(rows)}"
+    earlier = f"OVER ({same} ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)"
+    is_known = f"count(*) {earlier} > count(record) {earlier} OR (last(record) {earlier} = record) IS TRUE"
+    rows = with_sql(with_sql(rows, _may_repeat=MAY_REPEAT), repeated=f"_may_repeat AND ({is_known})")
+    return with_sql(rows, used="used AND NOT repeated").drop("_may_repeat")
+
+
+def arranged(rows: DataFrame, may_repeat: bool) -> DataFrame:
+    """Mark the repeats, in a shuffle and a sort that also serve all summaries by series and interval."""
+    rows = with_interval(rows.repartition(*SERIES))
+    return mark_repeats(rows, INTERVAL_KEY) if may_repeat else rows.sortWithinPartitions(*INTERVAL_KEY)
 
 
 def drop_repeats(stream: DataFrame) -> DataFrame:
     """The counterpart of `mark_repeats` for a stream, in which Spark can only drop them."""
-    return stream.where(MAY_REPEAT).dropDuplicates([*REPEAT_KEY]).union(stream.where(f"NOT ({MAY_REPEAT})"))
+    # A checkpoint fixes the columns of the key, so the record is passed in `text`.
+    text = "if(record IS NULL, text, concat_ws(' ', record, text))"
+    distinct = with_sql(stream.where(MAY_REPEAT), _text="text", text=text).dropDuplicates([*REPEAT_KEY])
+    return with_sql(distinct, text="_text").drop("_text").union(stream.where(f"NOT ({MAY_REPEAT})"))

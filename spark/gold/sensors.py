@@ -5,13 +5,16 @@ progress links the two: for each hour of arrival, it lists the ten-minute interv
 a late message costs its own hour and day, not the time in between. `sensor_days` has each series' first and
 last values of each day, which give `latest` and the neighbours of an increase without reading intervals.
 
-Work is noted in the progress before it starts, and can be repeated after a kill.
+New points are appended, and only their series and intervals are computed. Hours are computed whole if their
+stored points have changed, or if a new point changes a stored reading. Work is noted in the progress before
+it starts, so the update after a kill also computes its hours whole.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from datetime import timedelta
 from typing import Any, TypedDict
 
@@ -19,30 +22,38 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.bronze import deletions, ingest_table
-from spark.gold import intervals, quality, readings, values
+from spark.gold import additions, intervals, quality, readings, values
+from spark.gold.additions import IS_NEW, IS_REVISED, in_intervals, sharing
+from spark.gold.readings import SERIES
 from spark.gold.tables import DAYS_AT_ONCE, SENSOR_TABLES, write_partitions
 from spark.gold.values import HOUR, INTERVAL_NUMBER, INTERVAL_SECONDS
-from spark.hours import by_days, is_within, key_of, moved
-from spark.progress import Progress, before
+from spark.hours import by_days, condition, days_of, is_within, key_of, moved
+from spark.progress import Progress, before, between
 from spark.session import crash_point, temporary_settings, tuned_for
 from spark.silver.tables import Silver
 from spark.silver.times import EPOCH
 from spark.tables.base import Table, struct_type
+from spark.tables.guest import cached
 from spark.tables.lake import Lake
 
 BY_ARRIVAL = ("readings", "quality", "values")
+LAYOUT = 2  # a new number makes the next update add the missing columns, and compute all hours again
+MAX_APPENDED_POINTS = 1_000_000  # an append broadcasts their keys
+CHECKSUM = "sum(hash(offset, rule, series, field, event_time, number, text))"
 SETTINGS = {
-    # These queries have no joins, so planning them again would only add a job for each shuffle.
+    # These queries only join by broadcast, so planning them again would only add a job for each shuffle.
     "spark.sql.adaptive.enabled": "false",
     # The JVM does not compile a longer method, such as the one that Spark would generate for a meter.
     "spark.sql.codegen.hugeMethodLimit": "8000",
+    # The rows are already sorted by their groups. This operator would sort them again.
+    "spark.sql.execution.useObjectHashAggregateExec": "false",
 }
 
 
 class Hour(TypedDict):
     """The state of one hour of arrival. Intervals are numbered from 1970."""
 
-    digest: str  # of its points
+    digest: str  # of the files of its points, when those were last read whole
     stated: list[int]  # the intervals of its device times, including repeats
     used: list[int]  # the intervals of its used readings and prompt repeats
     counts: dict[str, int]
@@ -70,24 +81,34 @@ class Sensors:
         Within *period*, also look for changes that other programs have made.
         """
         jobs = {"decode": self._silver.progress, "delete": deletions(self._lake, "messages")}
-        changes = [job.changes_since(self._notes.get(name)) for name, job in jobs.items()]
-        stale = {hour for hours, _ in changes for hour in hours}.union(self._notes.get("stale", ()))
-        if not all(is_complete for _, is_complete in changes):
-            period = (None, None)
-        if not self.progress.exists or self._has_lost_rows(period):
+        (decoded, knows_decoded), (deleted, knows_deleted) = (
+            job.changes_since(self._notes.get(name)) for name, job in jobs.items()
+        )
+        marks: dict[str, Any] = {name: job.mark for name, job in jobs.items()}
+        marks["redone"] = [jobs["decode"].notes.get(name) for name in ("redone", "redo")]
+        marks["days_deleted"] = jobs["delete"].notes.get("days_deleted")
+        self._keeps_increases = marks["days_deleted"] != self._notes.get("days_deleted")
+        if self._notes.get("layout") != LAYOUT:
+            self._upgrade()
+        stale = deleted.union(self._notes.get("stale", ()))
+        if marks["redone"] != self._notes.get("redone") or not self.progress.position:
+            stale |= decoded
+        knows_changes = knows_decoded and knows_deleted
+        if not self.progress.exists or self._has_lost_rows(period if knows_changes else (None, None)):
             stale |= self._start_again()
-            period = (None, None)
-        if period is not None:
-            stale |= self._differing_hours(*period)
-        marks = {name: job.mark for name, job in jobs.items()}
-        days_deleted = jobs["delete"].notes.get("days_deleted")
-        self._keeps_increases = days_deleted != self._notes.get("days_deleted")
-        if stale or self._keeps_increases or not self.progress.exists:
+            knows_changes = False
+        if not knows_changes:
+            stale |= decoded | self._new_digests(None, None).keys()
+        elif period is not None:
+            stale |= self._altered_hours(self._new_digests(*period), stale)
+        changed = stale | decoded
+        if changed or self._keeps_increases or not self.progress.exists:
             with temporary_settings(self._lake.session, SETTINGS):
-                stale = self._compute(stale)
-            self._notes |= marks | {"stale": [], "intervals": [], "days_deleted": days_deleted}
-            self.progress.finish({}, stale)
-        return stale
+                if stale or self._keeps_increases or not self._append(decoded):
+                    changed = self._compute(changed)
+            self._notes |= marks | {"stale": [], "intervals": []}
+            self.progress.finish(self._silver.progress.position, changed)
+        return changed
 
     def hours(self, since: str | None, until: str | None) -> list[str]:
         return [hour for hour in self._hours if is_within(hour, since, until)]
@@ -155,10 +176,68 @@ class Sensors:
             table.overwrite(table.partitions(), None)
         return hours
 
-    def _differing_hours(self, since: str | None, until: str | None) -> set[str]:
-        current = {(hour, each.digest) for hour, each in self._silver.points.partitions(since, until).items()}
-        known = {(hour, self._hours[hour]["digest"]) for hour in self.hours(since, until)}
-        return {hour for hour, _ in current ^ known}
+    def _upgrade(self) -> None:
+        """The stored intervals stay until they are replaced, because nothing else has their `carried`."""
+        for name in SENSOR_TABLES:
+            self.table(name).add_defined_columns()
+        self._notes |= {"layout": LAYOUT, "stale": sorted({*self._hours, *self._notes.get("stale", ())})}
+
+    def _new_digests(self, since: str | None, until: str | None) -> dict[str, str]:
+        """Return the hours whose points are in other files than before."""
+        current = {hour: each.digest for hour, each in self._silver.points.partitions(since, until).items()}
+        known = {hour: self._hours[hour]["digest"] for hour in self.hours(since, until)}
+        return {hour: current.get(hour, "") for hour, _ in current.items() ^ known.items()}
+
+    def _altered_hours(self, digests: dict[str, str], stale: set[str]) -> set[str]:
+        """Return the hours of *digests* whose known points have changed. Compaction changes none."""
+        if not (hours := digests.keys() - stale):
+            return set()
+        with self._tuned_for(hours):
+            sums = (
+                self._classified(hours, before(self.progress.position)).groupBy(*HOUR).agg(F.expr(CHECKSUM))
+            )
+            found = {key_of(date, hour): checksum for date, hour, checksum in sums.collect()}
+        altered = {hour for hour in hours if found.get(hour, 0) != self._sum("checksum", [hour])}
+        for hour in (hours - altered) & self._hours.keys():
+            self._hours[hour]["digest"] = digests[hour]
+        self.progress.save()
+        return altered
+
+    def _append(self, hours: set[str]) -> bool:
+        """Add the new points of *hours*. Return False, with no table changed, if that would not be enough."""
+        if not hours or len(days_of(hours)) > DAYS_AT_ONCE:
+            return False
+        new = self._classified(hours, between(self.progress.position, self._silver.progress.position))
+        with self._tuned_for(self._hours):
+            count, numbers = self._count_points(new)
+        if count > MAX_APPENDED_POINTS:
+            return False
+        if not count:
+            return True
+        table = self.table("readings")
+        new = self._as_readings(new)
+        with self._tuned_for(self._hours), ExitStack() as cache:
+            if self._has_mixed_clocks(hours):
+                placed = cache.enter_context(cached(additions.with_clocks(new, table.read(hours))))
+                found = placed.where(f"{IS_NEW} OR {IS_REVISED}").selectExpr(INTERVAL_NUMBER, IS_REVISED)
+                pairs = found.distinct().collect()
+                if any(is_revised for _, is_revised in pairs):
+                    return False
+                numbers = {number for number, _ in pairs}
+                new = placed.where(IS_NEW).drop("_was")
+            rows = cache.enter_context(cached(additions.with_same_intervals(new, self._readings_in(numbers))))
+            if rows.where(IS_REVISED).count():
+                return False
+            self._note_work(hours, numbers)
+            added = rows.where(IS_NEW)
+            topics = quality.by_topic(added, self.table("quality").find(hours))
+            write_partitions(self.table("quality"), hours, topics)
+            self._record_counts(hours)
+            self._merge("values", hours, values.values(rows.where(condition(hours))))
+            self._compute_times(numbers & self._used(hours), rows, series=added)
+            # Last, because a catalog's table would now give *rows* the new readings twice.
+            table.append(added.select(*new.columns).coalesce(1), self.progress.label)
+        return True
 
     def _compute(self, stale: set[str]) -> set[str]:
         """Return *stale*, and the later hours in which a repeat may have lost or gained its original."""
@@ -173,12 +252,15 @@ class Sensors:
         }
         numbers |= self._used(stale)
         self._note_work(stale, numbers)
-        for hours in by_days(stale, DAYS_AT_ONCE):
-            self._compute_arrivals(hours)
-        numbers |= self._used(stale)
-        self._note_work(stale, numbers)
-        if numbers:
-            self._compute_times(numbers)
+        with ExitStack() as cache:
+            hours = set()
+            rows = None
+            for hours in by_days(stale, DAYS_AT_ONCE):
+                cache.close()
+                rows = self._compute_arrivals(hours, cache)
+            numbers |= self._used(stale)
+            self._note_work(stale, numbers)
+            self._compute_times(numbers, rows if self._hours_using(numbers) <= hours else None)
         return stale
 
     def _note_work(self, hours: set[str], numbers: set[int]) -> None:
@@ -186,54 +268,73 @@ class Sensors:
         self.progress.save()
         crash_point("after sensor progress")
 
-    def _classified(self, hours: Collection[str]) -> DataFrame:
-        return readings.classify(
-            self._silver.points.read(hours).where(before(self._silver.progress.position))
-        )
+    def _classified(self, hours: Collection[str], offsets: str | None = None) -> DataFrame:
+        points = self._silver.points.read(hours)
+        return readings.classify(points.where(offsets or before(self._silver.progress.position)))
+
+    def _as_readings(self, classified: DataFrame) -> DataFrame:
+        return readings.with_sql(classified, tags=readings.USERS_TAGS).selectExpr(*self._columns("readings"))
+
+    def _readings_in(self, numbers: set[int]) -> DataFrame:
+        return self.table("readings").read(self._hours_using(numbers)).where(in_intervals("time", numbers))
+
+    def _has_mixed_clocks(self, hours: set[str]) -> bool:
+        return bool(self._stated(hours) and self._sum("replaced", hours))
 
     def _survey(self, hours: set[str]) -> None:
-        """Count the points of *hours*, and find the intervals of their device times."""
         partitions = self._silver.points.partitions(min(hours), moved(max(hours), 1))
         for hour in hours:
             self._hours.pop(hour, None)
-        if hours.isdisjoint(partitions):
-            return
-        stated = F.expr(f"if(time_source = 'device', {INTERVAL_NUMBER}, NULL)")
-        groups = self._classified(hours).groupBy(*HOUR, stated, F.expr(readings.IS_REPLACED)).count()
-        for *place, number, is_replaced, count in groups.collect():
-            key = key_of(*place)
-            new = Hour(digest=partitions[key].digest, stated=[], used=[], counts={"points": 0})
-            entry = self._hours.setdefault(key, new)
-            entry["counts"]["points"] += count
-            if is_replaced:
-                entry["counts"]["replaced"] = count
-            if number is not None:
-                entry["stated"].append(number)
+        if not hours.isdisjoint(partitions):
+            self._count_points(self._classified(hours))
+        for hour in hours & self._hours.keys():
+            self._hours[hour]["digest"] = partitions[hour].digest
 
-    def _compute_arrivals(self, hours: set[str]) -> None:
+    def _count_points(self, classified: DataFrame) -> tuple[int, set[int]]:
+        """Add points to the state of their hours. Return their number, and the intervals of their times."""
+        kinds = map(F.expr, (INTERVAL_NUMBER, "time_source = 'device'", readings.IS_REPLACED))
+        groups = classified.groupBy(*HOUR, *kinds).agg(F.count("*"), F.expr(CHECKSUM)).collect()
+        total = 0
+        numbers = set()
+        stated = defaultdict(set)
+        for date, hour, number, is_stated, is_replaced, count, checksum in groups:
+            key = key_of(date, hour)
+            counts = self._hours.setdefault(key, Hour(digest="", stated=[], used=[], counts={}))["counts"]
+            for name, added in (("points", count), ("replaced", count * is_replaced), ("checksum", checksum)):
+                counts[name] = counts.get(name, 0) + added
+            if is_stated:
+                stated[key].add(number)
+            total += count
+            numbers.add(number)
+        for key, some in stated.items():
+            self._hours[key]["stated"] = sorted(some | self._stated([key]))
+        return total, numbers
+
+    def _compute_arrivals(self, hours: set[str], cache: ExitStack) -> DataFrame | None:
+        """Return the readings of *hours*, which stay in *cache*."""
         if hours.isdisjoint(self._hours):
             for name in BY_ARRIVAL:
                 self.table(name).overwrite(hours, None)
-            return
+            return None
         stated = self._stated(hours)
         last = max(hours)
         earlier = {hour for hour in self._hours_using(stated) - hours if hour < last}
         with self._tuned_for(hours | earlier):
             table = self.table("readings")
-            rows = self._classified(hours)
-            if stated and self._sum("replaced", hours):
+            columns = self._columns("readings")
+            rows = self._as_readings(self._classified(hours))
+            if self._has_mixed_clocks(hours):
                 rows = readings.follow_device_clock(rows)
-            rows = rows.selectExpr(*self._columns("readings"), "true AS is_new")
             if earlier:
-                originals = table.read(earlier).where(f"used AND {_is_in(INTERVAL_NUMBER, stated)}")
-                rows = rows.union(originals.selectExpr(*self._columns("readings"), "false"))
-            if stated:
-                rows = readings.mark_repeats(rows)
-            table.overwrite(hours, rows.where("is_new").drop("is_new"))
-            stored = self.table("readings").read(hours)
-            write_partitions(self.table("values"), hours, values.values(stored))
-            write_partitions(self.table("quality"), hours, quality.by_topic(stored))
+                originals = table.read(earlier).where(f"used AND {in_intervals('time', stated)}")
+                rows = rows.union(originals.selectExpr(*columns))
+            rows = readings.arranged(rows, may_repeat=bool(stated))
+            rows = cache.enter_context(cached(rows.where(condition(hours)) if earlier else rows))
+            table.overwrite(hours, rows.selectExpr(*columns))
+            write_partitions(self.table("values"), hours, values.values(rows))
+            write_partitions(self.table("quality"), hours, quality.by_topic(rows))
             self._record_counts(hours)
+        return rows
 
     def _record_counts(self, hours: set[str]) -> None:
         sums = {name: f"sum({name})" for name in (*quality.COUNTS, "numbers")}
@@ -245,43 +346,60 @@ class Sensors:
             entry["used"] = used
             entry["counts"].update(zip(sums, counts, strict=True))
 
-    def _compute_times(self, numbers: set[int]) -> None:
-        """Compute these intervals, the increases beside them, and the latest values."""
-        changed = _days(numbers)
+    def _compute_times(
+        self, numbers: set[int], rows: DataFrame | None, series: DataFrame | None = None
+    ) -> None:
+        """Compute these intervals, the increases beside them, and the latest values.
+
+        *rows* has their readings, if those are at hand. With *series*, all other series stay as they are.
+        """
+        if not (changed := _days(numbers)):
+            return
         with self._tuned_for(self._hours):
             for days in by_days(changed, DAYS_AT_ONCE):
-                self._compute_days(days, {number for number in numbers if _day(number) in days})
+                self._compute_days(days, {number for number in numbers if _day(number) in days}, rows, series)
             # A later group of days may change the increases of an earlier one.
             if _days(self._used(self._hours)) - changed or len(changed) > DAYS_AT_ONCE:
-                unlinked = intervals.unlinked_days(self.table("sensor_days").read()).collect()
+                unlinked = intervals.unlinked_days(
+                    sharing(self.table("sensor_days").read(), series)
+                ).collect()
                 for days in by_days((day for (day,) in unlinked), DAYS_AT_ONCE):
-                    self._compute_days(days, set())
+                    self._compute_days(days, set(), None, series)
             all_days = self.table("sensor_days").find()
-            self.table("latest").overwrite([""], all_days and intervals.latest(all_days))
+            if all_days and series:
+                self._merge("latest", {""}, intervals.latest(sharing(all_days, series)))
+            else:
+                self.table("latest").overwrite([""], all_days and intervals.latest(all_days))
 
-    def _compute_days(self, days: set[str], numbers: set[int]) -> None:
+    def _compute_days(
+        self, days: set[str], numbers: set[int], rows: DataFrame | None, series: DataFrame | None
+    ) -> None:
         """Write *days* again. The intervals *numbers* come from the readings, and the others are kept."""
-        wanted = (
-            self.table("readings").read(self._hours_using(numbers)).where(_is_in(INTERVAL_NUMBER, numbers))
-        )
-        is_new = _is_in(f"unix_seconds(event_time) DIV {INTERVAL_SECONDS}", numbers)
-        is_other_day = f"NOT {_is_in('string(day)', days)}"
+        rows = rows or readings.arranged(self._readings_in(numbers), may_repeat=False)
+        table = self.table("intervals")
+        is_other_day = f"string(day) NOT IN ({', '.join(map(repr, sorted(days)))})"
         all_days = self.table("sensor_days").find()
-        rows = intervals.updated(
-            intervals.by_interval(wanted),
-            self.table("intervals").read(days & _days(self._used(self._hours))),  # the others keep no row
-            is_new,
-            all_days and all_days.where(is_other_day),
+        updated = intervals.updated(
+            intervals.by_interval(rows.where(in_intervals("time", numbers))),
+            sharing(table.read(days & _days(self._used(self._hours))), series),  # the others keep no row
+            None if series else in_intervals("event_time", numbers),
+            all_days and sharing(all_days.where(is_other_day), series),
             self._keeps_increases,
         )
-        rows = readings.with_sql(
-            rows, date="date_from_unix_date(int(floor(unix_seconds(event_time) / 86400)))"
-        )
-        self.table("intervals").overwrite(days, rows)
-        summaries = intervals.by_day(self.table("intervals").read(days))
+        if series:
+            self._merge("intervals", days, updated)
+            self._merge("sensor_days", _months(days), intervals.by_day(sharing(table.read(days), series)))
+            return
+        table.overwrite(days, updated)
+        summaries = intervals.by_day(table.read(days))
         if (kept := self.table("sensor_days").find(_months(days))) is not None:
             summaries = summaries.unionByName(kept.where(is_other_day), True)
         write_partitions(self.table("sensor_days"), _months(days), summaries)
+
+    def _merge(self, name: str, keys: set[str], rows: DataFrame) -> None:
+        _, _, partitions, order = SENSOR_TABLES[name]
+        with cached(rows):
+            self.table(name).merge(keys, rows, [*SERIES, *partitions, *filter(None, [order])])
 
     def _columns(self, name: str) -> list[str]:
         return struct_type(self._lake.session, SENSOR_TABLES[name].columns).names
@@ -298,7 +416,3 @@ def _days(numbers: Iterable[int]) -> set[str]:
 
 def _months(days: Iterable[str]) -> set[str]:
     return {f"{day[:7]}-01" for day in days}
-
-
-def _is_in(expression: str, wanted: Collection[int] | Collection[str]) -> str:
-    return f"({expression} IN ({', '.join(sorted(map(repr, wanted)))}))" if wanted else "false"

@@ -61,24 +61,35 @@ _SERIES = "rule string, series string, field string"
 _INTERVAL = f"{_SERIES}, event_time timestamp, {_STATISTICS}, first timestamp, last timestamp"
 _VALUE = "number double, text string"
 _NUMBERS = "numbers array<struct<number:double,second:bigint>>, hash_before bigint, hash_after bigint"
+_SOURCE = "topic string, tags map<string,string>, meter string"
+_GUESSES = "assumed_resets bigint, ignored_readings bigint"
+_EVIDENCE = f"{_GUESSES}, steady_increase double, small_falls double"
 _SENSORS_HOURLY = {
     "readings": f"{_SERIES}, time timestamp, time_source string, {_VALUE}, quality string, repeated boolean, "
     "used boolean, topic string, received_at timestamp, event_time timestamp, clock string, "
-    "unread_time string, node string, epoch bigint, offset bigint",
+    "unread_time string, node string, epoch bigint, offset bigint, tags map<string,string>, meter string, "
+    "record string, keeps_repeats boolean",
     "quality": "rule string, topic string, "
     + _typed("bigint", "used repeated bad commands by_arrival implausible unreadable numbers shift")
     + ", sample struct<replaced:boolean,arrival:bigint,stated:bigint,unread_time:string>, unjudged string, "
-    "intervals array<bigint>",
+    "intervals array<bigint>, least_lag bigint, most_lag bigint, "
+    "candidates array<struct<unjudged:string,points:bigint>>",
     "values": f"{_INTERVAL}, topic string",
 }
 _SENSORS_DAILY = {
     "intervals": f"{_INTERVAL}, "
     + _typed("double", "mean first_value last_value increase previous_value carried")
-    + f", readings bigint, {_VALUE}, {_NUMBERS}",
+    + f", readings bigint, {_VALUE}, {_NUMBERS}, {_SOURCE}, {_EVIDENCE}, zeros bigint, "
+    + _typed("double", "assumed_step mean_by_time area area_seconds lead_seconds"),
     "sensor_days": f"{_SERIES}, day date, readings bigint, first timestamp, last timestamp, "
-    f"previous_value double, last_value double, {_VALUE}, pauses array<double>, {_NUMBERS}",
+    f"previous_value double, last_value double, {_VALUE}, pauses array<double>, {_NUMBERS}, "
+    f"{_SOURCE}, {_EVIDENCE}, assumed struct<step:double,time:timestamp,is_fall:boolean>, usual_step double",
 }
-_LATEST = f"{_SERIES}, time timestamp, {_VALUE}, readings bigint, usual_gap double, silent_after timestamp"
+_LATEST = (
+    f"{_SERIES}, time timestamp, {_VALUE}, readings bigint, usual_gap double, silent_after timestamp, "
+    f"{_SOURCE}, {_GUESSES}, doubtful_step double, doubtful_at timestamp, usual_step double"
+)
+_MERGED_BY = {"values": "event_time", "intervals": "event_time", "sensor_days": "day"}
 
 
 def _definitions(hourly: dict[str, str], daily: dict[str, str], **whole: str) -> dict[str, Definition]:
@@ -91,6 +102,7 @@ def _definitions(hourly: dict[str, str], daily: dict[str, str], **whole: str) ->
 
 REPORT_TABLES = _definitions(_HOURLY, _DAILY, audit=_AUDIT)
 SENSOR_TABLES = _definitions(_SENSORS_HOURLY, _SENSORS_DAILY, latest=_LATEST)
+SENSOR_TABLES |= {name: SENSOR_TABLES[name]._replace(order=column) for name, column in _MERGED_BY.items()}
 GOLD_TABLES = REPORT_TABLES | SENSOR_TABLES
 
 

@@ -8,13 +8,14 @@ from functools import reduce
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.gold.readings import SERIES
+from spark.gold.meters import IS_TOTAL
+from spark.gold.readings import INTERVAL as INTERVAL
+from spark.gold.readings import INTERVAL_KEY
 
 HOUR = ("date", "hour")
-INTERVAL = "10 minutes"
 INTERVAL_SECONDS = 600
 INTERVAL_NUMBER = f"floor(unix_seconds(time) / {INTERVAL_SECONDS})"
-IS_MEASUREMENT = "used AND number IS NOT NULL"
+IS_MEASUREMENT = f"used AND number IS NOT NULL AND NOT ({IS_TOTAL} AND number = 0)"
 TOTALS = ("count(number) AS count", "sum(number) AS sum", "min(number) AS min", "max(number) AS max")
 STATISTICS = (*TOTALS, "min(time) AS first", "max(time) AS last")
 OUTCOMES = ("decoded", "quarantined", "unmatched")
@@ -30,9 +31,13 @@ def intervals(readings: DataFrame, keys: Sequence[str], interval: str = INTERVAL
 
 
 def values(readings: DataFrame) -> DataFrame:
-    """Return one row per hour of arrival, series and interval."""
-    groups = intervals(readings, (*HOUR, *SERIES, "topic")).groupBy(*HOUR, *SERIES, "event_time")
-    return groups.agg(*map(F.expr, (*SPAN_MERGES, "min(topic) AS topic")))
+    """Return one row per hour of arrival, series and interval. *readings* are from `with_interval`."""
+    # The first aggregation has only numbers, which Spark need not sort.
+    groups = (
+        readings.where(IS_MEASUREMENT).groupBy(*HOUR, *INTERVAL_KEY, "topic").agg(*map(F.expr, STATISTICS))
+    )
+    rows = groups.groupBy(*HOUR, *INTERVAL_KEY).agg(*map(F.expr, (*SPAN_MERGES, "min(topic) AS topic")))
+    return rows.withColumnRenamed("_start", "event_time").drop("_key", "_end")
 
 
 def series(readings: DataFrame) -> DataFrame:

@@ -34,6 +34,7 @@ class Definition(NamedTuple):
     name: str  # such as bronze/messages
     columns: str  # in DDL, including the partition columns
     partitions: Sequence[str] = PARTITIONS
+    order: str | None = None  # a time column, in which the rows of a `merge` lie close together
 
 
 class Partition(NamedTuple):
@@ -132,6 +133,27 @@ class Table(ABC):
         if (stored := self.find(keys)) is not None:
             rows = rows.join(stored.select(*identity), list(identity), "left_anti")
         self.append(rows, label)
+
+    def merge(self, keys: Collection[str], rows: DataFrame, identity: Sequence[str]) -> None:
+        """Put *rows* into the partitions *keys*, in the place of any stored rows of the same *identity*."""
+        self.overwrite(keys, self._merged(self.find(keys), rows, identity))
+
+    def add_defined_columns(self) -> None:
+        """Give a table of an earlier release the columns that its definition has gained."""
+        stored = self.schema().names
+        defined = struct_type(self.session, self.definition.columns)
+        if missing := [field for field in defined if field.name not in stored]:
+            self._add_columns(missing)
+
+    @abstractmethod
+    def _add_columns(self, columns: list[StructField]) -> None: ...
+
+    def _merged(self, stored: DataFrame | None, rows: DataFrame, identity: Sequence[str]) -> DataFrame:
+        if stored is not None:
+            kept = stored.join(rows.select(*identity).hint("broadcast"), list(identity), "left_anti")
+            rows = kept.unionByName(rows, allowMissingColumns=True)
+        partitions = self.definition.partitions
+        return rows.repartition(*partitions) if partitions else rows.repartition(1)
 
     def _layout_clause(self, schema: StructType) -> str:
         """Return the columns, the format and the partitions, as CREATE TABLE takes them."""

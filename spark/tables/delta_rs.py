@@ -114,7 +114,10 @@ class DeltaRsTable(FileTable):
             self.open().delete(condition(keys))
 
     def add_fields(self, column: StructField) -> None:
-        self.open().alter.add_columns(deltalake().Schema.from_json(StructType([column]).json()).fields)
+        self._add_columns([column])
+
+    def _add_columns(self, columns: list[StructField]) -> None:
+        self.open().alter.add_columns(deltalake().Schema.from_json(StructType(columns).json()).fields)
 
     def replace(self, rows: DataFrame) -> None:
         self.create()

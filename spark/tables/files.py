@@ -139,11 +139,15 @@ def columns_in(session: SparkSession, files: Collection[Any]) -> list[StructFiel
     return list(from_arrow_schema(pa.schema(fields.values()), prefer_timestamp_ntz=True))
 
 
-def write_files(rows: DataFrame, folder: Location, partitions: Sequence[str]) -> list[str]:
-    """Write *rows* into a new *folder*, and return the relative names of the files."""
+def write_files(rows: DataFrame, folder: Location, partitions: Sequence[str], max_rows: int = 0) -> list[str]:
+    """Write *rows* into a new *folder*, and return the relative names of the files.
+
+    *max_rows* limits each file that Spark writes itself.
+    """
     if isinstance(folder, S3Path):
         return _write_with_arrow(rows, folder, partitions)
-    rows.write.options(**WRITE_OPTIONS).partitionBy(*partitions).parquet(hadoop_path(folder))
+    limit = {"maxRecordsPerFile": str(max_rows)} if max_rows else {}
+    rows.write.options(**WRITE_OPTIONS, **limit).partitionBy(*partitions).parquet(hadoop_path(folder))
     return [name for name in list_files(folder) if is_data_file(name)]
 
 

@@ -106,6 +106,10 @@ class NativeTable(Table):
             self.session.sql(f"ALTER TABLE {self.identifier} ADD COLUMNS ({', '.join(added)})")
             refresh_in_host(self.session, self.identifier)
 
+    def _add_columns(self, columns: list[StructField]) -> None:
+        self.session.sql(f"ALTER TABLE {self.identifier} ADD COLUMNS ({', '.join(map(column_ddl, columns))})")
+        refresh_in_host(self.session, self.identifier)
+
     def _properties(self, schema: StructType) -> str:
         """Return the table properties that *schema* needs, in SQL."""
         return self.properties

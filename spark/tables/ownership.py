@@ -13,13 +13,19 @@ from spark.errors import Foreign
 from spark.storage import MARK_FILE, Location, list_files
 from spark.tables.base import MARK_PROPERTY, Table, struct_type
 
+_OF_SERIES = {"topic", "tags", "meter", "assumed_resets", "ignored_readings"}
+_OF_METERS = _OF_SERIES | {"numbers", "hash_before", "hash_after", "steady_increase", "small_falls"}
 # Columns that an unmarked table may lack, by the start of its name. List here each column that a table gains.
 LATER_COLUMNS = {
     "silver/": {"extra"},
     "gold/audit": {"deleted"},
     "gold/blocks/": {"deleted"},
-    "gold/intervals": {"carried", "numbers", "hash_before", "hash_after"},
-    "gold/sensor_days": {"pauses", "numbers", "hash_before", "hash_after"},
+    "gold/readings": {"tags", "meter", "record", "keeps_repeats"},
+    "gold/quality": {"least_lag", "most_lag", "candidates"},
+    "gold/intervals": _OF_METERS
+    | {"carried", "zeros", "assumed_step", "mean_by_time", "area", "area_seconds", "lead_seconds"},
+    "gold/sensor_days": _OF_METERS | {"pauses", "assumed", "usual_step"},
+    "gold/latest": _OF_SERIES | {"doubtful_step", "doubtful_at", "usual_step"},
 }
 # Up to 0.3.0, a killed job could leave the first files of a Delta table without a log.
 UNCOMMITTED_FILE = re.compile(r"data/[0-9a-f]{8}-\d+-[0-9a-f-]{36}/")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 
 from pyarrow import ArrowInvalid
@@ -12,6 +12,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructField, StructType
 
 from spark.hours import days_of, folder_of, key_in, values_of
+from spark.s3 import S3Path
 from spark.storage import (
     Location,
     hadoop_path,
@@ -22,13 +23,15 @@ from spark.storage import (
     mark,
     write_durably,
 )
-from spark.tables.base import Definition, Partition, literal, struct_type
+from spark.tables.base import Definition, Partition, column_ddl, literal, struct_type
 from spark.tables.files import Files, FileTable, columns_in, is_data_file, read_files, write_files
 from spark.tables.guest import refresh_in_host
 from spark.tables.ownership import visible_files
 from spark.tables.staging import Staging
 
 SCHEMA_FILE = "_schema.json"  # exists once the schema has changed
+MERGED_FILE_ROWS = 10_000  # in a table with an order, so that a merge copies few rows
+SMALL_FILE_BYTES = 64 << 10
 SORT_ORDER = ("date", "hour", "topic", "client_id", "node", "epoch", "offset")
 
 
@@ -87,6 +90,35 @@ class ParquetTable(FileTable):
         if rows is not None or old:
             self._write(rows and self._conformed(rows, keeps_others=True), "", old)
 
+    def merge(self, keys: Collection[str], rows: DataFrame, identity: Sequence[str]) -> None:
+        old = self._files_near(self._files(keys), rows)
+        stored = self._read(old, self.schema()) if any(old.values()) else None
+        self._write(self._conformed(self._merged(stored, rows, identity)), "", old, is_partial=True)
+
+    def _files_near(self, files: Files, rows: DataFrame) -> Files:
+        """Return those of *files* that share a time with *rows*, and the small ones, which would pile up."""
+        order = self.definition.order
+        if not order or isinstance(self.path, S3Path) or all(len(sizes) == 1 for sizes in files.values()):
+            return files
+        schema = self.schema()
+        kind = schema[order].dataType.simpleString()
+        # As numbers, because a local time may be ambiguous.
+        seconds = rows.selectExpr(f"bigint(timestamp({order}))").distinct().collect()
+        times = ", ".join(f"{kind}(timestamp_seconds({second}L))" for (second,) in seconds)
+        near = self._read(files, schema).where(f"{order} IN ({times or 'NULL'})")
+        found = {name for (name,) in near.select("_metadata.file_name").distinct().collect()}
+        chosen: Files = {}
+        for key, sizes in files.items():
+            small = max(*sizes.values(), 2 * SMALL_FILE_BYTES) / 2
+            chosen[key] = {name: size for name, size in sizes.items() if name.rpartition("/")[2] in found}
+            smallest = min(sizes, key=sizes.__getitem__)
+            if sizes[smallest] < small:
+                chosen[key][smallest] = sizes[smallest]
+        return chosen
+
+    def _add_columns(self, columns: list[StructField]) -> None:
+        write_durably(self.path / SCHEMA_FILE, StructType([*self.schema(), *columns]).json())
+
     def add_fields(self, column: StructField) -> None:
         schema = StructType([column if field.name == column.name else field for field in self.schema()])
         write_durably(self.path / SCHEMA_FILE, schema.json())
@@ -121,20 +153,31 @@ class ParquetTable(FileTable):
         return files
 
     def _write(
-        self, rows: DataFrame | None, label: str, old: Files, schema: StructType | None = None
+        self,
+        rows: DataFrame | None,
+        label: str,
+        old: Files,
+        schema: StructType | None = None,
+        is_partial: bool = False,
     ) -> None:
+        """Replace the files *old*. With *is_partial*, their partitions have further files."""
         staging = self._staging()
         folder = staging.empty_folder()
-        names = [] if rows is None else write_files(rows, folder, self.definition.partitions)
+        _, _, partitions, order = self.definition
+        names = []
+        if rows is not None:
+            rows = rows.sortWithinPartitions(*partitions, order) if order else rows
+            names = write_files(rows, folder, partitions, MERGED_FILE_ROWS if order else 0)
         batch = f"batch={label or f'c{uuid.uuid4().hex[:12]}'}" if self._has_batches else ""
         moves = {name: self.path / folder_of(key_in(name)) / batch / (folder / name).name for name in names}
         if schema is not None:
             write_durably(folder / SCHEMA_FILE, schema.json())
             moves[SCHEMA_FILE] = self.path / SCHEMA_FILE
         written = {key_in(name) for name in names}
+        emptied = set() if is_partial else old.keys() - written
         removed = set()
         for key, sizes in old.items():
-            if key and key not in written:
+            if key and key in emptied:
                 removed.add(self.path / folder_of(key))
             else:
                 files = (self.path / name for name in sizes)
@@ -143,10 +186,10 @@ class ParquetTable(FileTable):
             self.mark()
         self._prepare(written)
         staging.commit(moves, removed)
-        for day in days_of(old.keys() - written):
+        for day in days_of(emptied):
             if day and not list_names(self.path / folder_of(day)):
                 staging.commit({}, [self.path / folder_of(day)])
-        self._finish(old.keys() - written)
+        self._finish(emptied)
 
     def _prepare(self, written: Iterable[str]) -> None:
         """Called before files enter the partitions *written*."""
@@ -190,6 +233,11 @@ class RegisteredParquetTable(ParquetTable):
     def replace(self, rows: DataFrame) -> None:
         super().replace(rows)
         self.create()
+
+    def _add_columns(self, columns: list[StructField]) -> None:
+        self.session.sql(f"ALTER TABLE {self.identifier} ADD COLUMNS ({', '.join(map(column_ddl, columns))})")
+        self._registered = {}
+        refresh_in_host(self.session, self.identifier)
 
     def _register(self, schema: StructType) -> StructType:
         """Make the catalog agree with *schema*, and keep the columns and comments that users have added."""
