@@ -11,7 +11,7 @@ from typing import Any
 
 from spark.silver import encodings, senml, shapes
 from spark.silver.ddl import Type
-from spark.silver.formats import PADDING, JsonReader, Reading, decode_text, parse_json
+from spark.silver.formats import PADDING, JsonReader, Reading, ScalarReader, decode_text, parse_json
 from spark.silver.isolation import isolated
 from spark.silver.layout import SERIES_TAG, Layout, describe
 from spark.silver.marks import BAD, MARK_TAGS
@@ -238,3 +238,20 @@ class AutoReader(DocumentReader):
         if self.rule.zone is None and isinstance(value, str) and not has_zone(value):
             return None
         return parse_time(value, "iso", self.zone, received_at)
+
+
+class ScalarOrJsonReader(ScalarReader):
+    """For `fallback = "json"`. A JSON object gives points as with `auto`, and stays text in the table."""
+
+    def __init__(self, rule: Rule, kind: Type) -> None:
+        super().__init__(rule, kind)
+        self._auto = AutoReader(rule, kind)
+
+    def read(self, points: Points, topic: str, payload: bytes, received_at: int) -> Reading:
+        if decode_text(payload, self.rule.encoding).lstrip(PADDING).startswith("{"):
+            try:
+                text, time, _ = self._auto.read(points, topic, payload, received_at)
+                return (text, time, None) if self.rule.format == "text" else (None, time, text)
+            except ValueError:
+                points.discard_message()
+        return super().read(points, topic, payload, received_at)

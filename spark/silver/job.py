@@ -6,6 +6,7 @@ import hashlib
 import json
 import sys
 import time
+import uuid
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -35,6 +36,7 @@ from spark.tables.guest import cached
 from spark.tables.lake import DERIVED, CatalogLake, Lake
 
 CATCH_ALL = "auto"  # the built-in rule for topics that no other rule matches
+SPARKPLUG = "sparkplug"  # the built-in rule
 COLUMNS = (*IDENTITY, "received_at", "topic", "client_id", "date", "hour", "payload", "retain", "size")
 COUNTED_REASON = "regexp_replace(reason, '(^| )[0-9]+', '$1n')"  # does not match the 8 in "UTF-8"
 MAX_REASONS = 100  # in the line of a batch
@@ -67,6 +69,7 @@ class Decoder:
     def __init__(self, lake: Lake, rules: Sequence[Rule], as_json: bool) -> None:
         self._lake = lake
         self.rules = rules
+        self._rules = rules  # as they apply to these tables
         self._as_json = as_json
         self._declared = declared_kinds(lake.session, rules)
         self._inferred = {rule.name for rule in rules if rule.is_inferred}
@@ -76,7 +79,7 @@ class Decoder:
     def check_names(self) -> None:
         """Raise Foreign if the name of a rule's table is taken, rather than at the rule's first message."""
         silver = Silver(self._lake)
-        for rule in self.rules:
+        for rule in self._rules:
             silver.rule_table(rule.name)
 
     @contextmanager
@@ -87,8 +90,11 @@ class Decoder:
             self._silver = Silver(self._lake)
             self._progress = progress = self._silver.progress
             self._lake.check_format(self._silver.points)
-            progress.notes["like_0_1"] = self.rules[0].like_0_1
-            progress.notes["settings"] = {rule.name: rule.settings for rule in self.rules}  # for advice
+            self._keep_series_names()
+            progress.notes["filters"] = {rule.name: rule.filters for rule in self._rules}
+            progress.notes["built_in"] = [rule.name for rule in self._rules if rule.is_built_in]
+            progress.notes["like_0_1"] = self._rules[0].like_0_1
+            progress.notes["settings"] = {rule.name: rule.settings for rule in self._rules}  # for advice
             if not progress.exists:
                 if any(table.partitions() for table in self._silver.all_tables()):  # the progress was lost
                     progress.attempted = ingest_progress(self._lake, "messages").position
@@ -101,6 +107,24 @@ class Decoder:
             if hours := progress.notes.get("redo"):
                 self._redo(set(hours), None)
             yield
+
+    def _keep_series_names(self) -> None:
+        """Up to 0.5.0, the built-in rule named Sparkplug series by topic. Tables from then go on that way.
+
+        They change once the user's own rule of that name has `series`.
+        """
+        notes = self._progress.notes
+        if "sparkplug_by_topic" not in notes:
+            was_joined = "series" in notes.get("settings", {}).get(SPARKPLUG, {})
+            notes["sparkplug_by_topic"] = SPARKPLUG in self._silver.rule_tables() and not was_joined
+        rules = list(self.rules)
+        for index, rule in enumerate(rules):
+            if rule.name == SPARKPLUG and rule.series and notes["sparkplug_by_topic"]:
+                notes["sparkplug_by_topic"] = rule.is_built_in
+                if rule.is_built_in:
+                    table = {key: value for key, value in rule.table.items() if key != "series"}
+                    rules[index] = replace(rule, series=(), table=table)
+        self._rules = rules
 
     def batches(self, max_records: int) -> Iterator[None]:
         """Decode the messages that are in bronze now, and yield after each batch."""
@@ -131,7 +155,7 @@ class Decoder:
         """
         with self._opened():
             recorded = self._progress.notes.get("rules")
-            current = fingerprints(self.rules)
+            current = fingerprints(self._rules)
             if recorded == current:
                 return []
             if self._progress.position:
@@ -149,7 +173,7 @@ class Decoder:
     def rules_that_lost_topics(self) -> list[str]:
         """Return the rules that have decoded topics which now belong to another, once after each change."""
         with self._opened():
-            current = fingerprints(self.rules)
+            current = fingerprints(self._rules)
             if self._progress.notes.get("compared_rules") == current:
                 return []
             rows = self._moved(None)
@@ -167,7 +191,7 @@ class Decoder:
         """
 
         def of_rules(hours: Collection[str] | None) -> DataFrame:
-            rows = self._bronze.read(hours).where(rule_of_topic(self.rules).isin(*names))
+            rows = self._bronze.read(hours).where(rule_of_topic(self._rules).isin(*names))
             quarantined = self._silver.quarantine.read(hours).where(F.col("rule").isin(*names))
             tables = self._silver.rule_tables()
             earlier = [tables[name].read(hours) for name in names if name in tables]
@@ -175,7 +199,7 @@ class Decoder:
 
         with self._opened():
             if unknown := set(names) - self._declared.keys() - self._silver.rule_tables().keys():
-                known = ", ".join(rule.name for rule in self.rules)
+                known = ", ".join(rule.name for rule in self._rules)
                 raise Refused(
                     f"cannot decode again: there is no rule named {', '.join(sorted(unknown))}; "
                     f"the rules are {known}"
@@ -215,7 +239,7 @@ class Decoder:
         if not parts:
             return None
         topics = reduce(DataFrame.union, parts).distinct()
-        return topics.withColumn("new_rule", rule_of_topic(self.rules)).where("new_rule != rule")
+        return topics.withColumn("new_rule", rule_of_topic(self._rules)).where("new_rule != rule")
 
     def _run_batch(
         self, start: Positions, end: Positions, hours: set[str], records: int, mark: list[Any] | None
@@ -287,6 +311,7 @@ class Decoder:
             changes.append((table, stored, outcome.rows.get(table.name)))
         # The tables change one by one, so a run that finds this note decodes these hours again, whole.
         self._progress.notes["redo"] = sorted(hours)
+        self._progress.notes["redone"] = uuid.uuid4().hex  # tells gold that stored points have changed
         self._progress.save()
         for table, stored, rows in changes:
             if stored is not None:
@@ -322,9 +347,9 @@ class Decoder:
         messages = messages.where("topic IS NOT NULL").select(*COLUMNS)
         if topics is not None:  # other Sparkplug messages still update the state of their edge node
             marked = messages.join(topics.withColumn("is_chosen", F.lit(True)), "topic", "left")
-            messages = marked.where(F.col("is_chosen") | is_sparkplug(self.rules))
+            messages = marked.where(F.col("is_chosen") | is_sparkplug(self._rules))
         stored = {name: self._silver.versions(name).newest()[1] for name in self._inferred}
-        decoded = Decoded(messages, self.rules, self._declared | stored, edges)
+        decoded = Decoded(messages, self._rules, self._declared | stored, edges)
         is_large = topics is None and records > 10 * SAMPLED_RECORDS
         if is_large and VOID in stored.values() and not self._has_sampled:
             # A batch that needs other types is decoded twice, so let a sample propose the first ones.
@@ -399,7 +424,7 @@ class Decoder:
                 changes[name] = [write_type(kind), name in self._inferred]
                 if self._silver.needs_rewrite(name, kind, name in self._inferred):
                     self._silver.rule_table(name).check_rewritable(f"change the schema of rule {name}")
-            if not number and next(rule for rule in self.rules if rule.name == name).like_0_1:
+            if not number and next(rule for rule in self._rules if rule.name == name).like_0_1:
                 make_folder(self._lake.root / "silver" / name / "schema=1")
         if changes:
             self._progress.notes["types"] = changes
@@ -427,12 +452,12 @@ class Decoder:
     def _births(self, hours: Collection[str] | None, edges: Mapping[str, str]) -> dict[str, str]:
         """Return *edges* with the names and types that were declared during *hours*."""
         rows = None if hours == {} else self._bronze.find(hours)
-        if rows is None or not any(rule.format == "sparkplug" for rule in self.rules):
+        if rows is None or not any(rule.format == "sparkplug" for rule in self._rules):
             return dict(edges)
-        births = rows.where(before(self._progress.position)).where(is_sparkplug(self.rules))
+        births = rows.where(before(self._progress.position)).where(is_sparkplug(self._rules))
         births = births.where(F.col("topic").rlike(BIRTH_TOPIC)).select(*COLUMNS)
         with self._buffers_for(None):
-            states = Decoded(births, self.rules, self._declared, edges).edges()
+            states = Decoded(births, self._rules, self._declared, edges).edges()
         return {key: json.dumps(json.loads(state) | {"seq": None}) for key, state in states.items()}
 
     def _buffers_for(self, largest_payload: int | None) -> AbstractContextManager[None]:

@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 
 from spark.errors import Refused
 from spark.silver.ddl import VOID, Type, read_ddl, width, write_type
-from spark.silver.documents import AutoReader, DocumentReader, binary_parser
+from spark.silver.documents import AutoReader, DocumentReader, ScalarOrJsonReader, binary_parser
 from spark.silver.encodings import GZIP_MAGIC, gunzip
 from spark.silver.formats import SCALAR_TYPES, JsonReader, PayloadReader, Reading, ScalarReader
 from spark.silver.layout import Layout
@@ -83,6 +83,8 @@ def reader_for(rule: Rule, kind: Type, edges: dict[str, EdgeNode]) -> PayloadRea
         return SparkplugReader(rule, edges)
     if rule.format == "auto":
         return AutoReader(rule, kind)
+    if rule.fallback == "json":
+        return ScalarOrJsonReader(rule, kind)
     if rule.format == "json" and rule.layout == Layout():
         return JsonReader(rule, kind)
     return DocumentReader(rule, kind) if rule.format in DOCUMENT_FORMATS else ScalarReader(rule, kind)

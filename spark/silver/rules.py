@@ -82,6 +82,7 @@ class Rule:
     clock: str | None = field(default=None, repr=False)  # None: the device's, where that is plausible
     meters: Meters = field(default=(), repr=False)
     keeps_repeats: bool = field(default=False, repr=False)
+    is_built_in: bool = field(default=False, compare=False)
     table: dict[str, Any] = field(default_factory=dict, compare=False)  # as in the file
 
     __repr__ = fingerprint_repr
@@ -121,6 +122,8 @@ class Rule:
         if not added and not self.series:
             return of_topic
         tags = dict(added) | (of_topic or {})
+        if self.format == "sparkplug" and topic_name.split("/")[1:2] == ["STATE"]:
+            return tags  # a host application belongs to no group or edge node
         if label := describe({"topic": topic_name} | tags, self.series):
             tags[SERIES_TAG] = label
         elif SERIES_TAG in tags:
@@ -147,7 +150,8 @@ def read_rules(path: Path) -> list[Rule]:
         place = re.search(r"\(at line (\d+), column \d+\)$", str(error))
         line = ": " + repr(text.split("\n")[int(place[1]) - 1][:100]) if place else ""
         raise RulesError(f"{path}: {error}{line}") from error
-    return rules_of(raw, str(path), path.parent)
+    rules = rules_of(raw, str(path), path.parent)
+    return [replace(rule, is_built_in=True) for rule in rules] if path.samefile(DEFAULT) else rules
 
 
 def load_rules(path: Path, zone: str | None = None, compat: str | None = None) -> list[Rule]:
@@ -161,8 +165,9 @@ def load_rules(path: Path, zone: str | None = None, compat: str | None = None) -
         raise Refused(str(error)) from error
     except OSError as error:
         raise Refused(f"`rules`: {error}", UNREADABLE) from error
-    built_in = [rule.table for rule in read_rules(DEFAULT)]
-    return [with_zone(rule, zone, rule.table in built_in) for rule in rules]
+    # A copy of the built-in rules may date from before they declared meters.
+    built_in = [rule.table | {"meters": None} for rule in read_rules(DEFAULT)]
+    return [with_zone(rule, zone, rule.table | {"meters": None} in built_in) for rule in rules]
 
 
 def with_zone(rule: Rule, zone: str, is_built_in: bool) -> Rule:
@@ -210,8 +215,11 @@ def rule_of(table: dict[str, Any], folder: Path = Path()) -> Rule:
         raise RulesError(f"format {table['format']!r} is none of {', '.join(FORMATS)}")
     for each in filters:
         check_filter(each)
-    if "fallback" in table and (table["fallback"] != "text" or table["format"] == "sparkplug"):
-        raise RulesError('fallback must be "text", and does not apply to Sparkplug')
+    if table.get("fallback") == "json":
+        if table["format"] not in ("number", "boolean", "text"):
+            raise RulesError('fallback = "json" is for the formats number, boolean and text')
+    elif "fallback" in table and (table["fallback"] != "text" or table["format"] == "sparkplug"):
+        raise RulesError('fallback must be "text" or "json", and does not apply to Sparkplug')
     schema = table.get("schema", "infer")
     if schema != "infer" and table["format"] not in DOCUMENT_FORMATS:
         raise RulesError('schema is for format = "json" and other formats with fields')
