@@ -11,14 +11,20 @@ import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from spark.errors import Refused
+from spark.page.text import rules_of
 from spark.session import carried_out
-from spark.silver.doubts import advice, find_doubts
+from spark.silver.doubts import Doubt, advice, doubts_of, rule_doubts
+from spark.silver.facts import Key, RuleFacts, Topic
+from spark.silver.findings import findings_of
 from spark.silver.layout import SERIES_TAG
+from spark.silver.marks import QUALITY_TAG
 from spark.silver.messages import decode_here, points_of
 from spark.silver.rules import DEFAULT, Rule, load_rules
 from spark.silver.suggestions import printable
+from spark.silver.trials import Example
 
 
 def parser() -> argparse.ArgumentParser:
@@ -58,10 +64,41 @@ def explain(rules: Sequence[Rule], topic: str, payload: bytes) -> int:
         print("warning: the payload has nothing at the path of the event time")
     if row["unreadable_times"]:
         print("warning: the event time is not readable")
-    if rule.name == rule.format == "auto" and row["value_auto"]:
-        for doubt in advice(find_doubts(topic, [row["value_auto"]])):
-            print(f"doubt: {doubt['message']}\n{doubt['rule']}".rstrip())
+    for doubt in advice(doubts_about(rule, topic, payload, points_of(row))):
+        print(f"doubt: {doubt['message']}\n{rules_of(doubt)}".rstrip())
     return 0
+
+
+def doubts_about(
+    rule: Rule, topic_name: str, payload: bytes, points: Sequence[dict[str, Any]]
+) -> list[Doubt]:
+    """Return the doubts that one message can raise."""
+    now = int(time.time())
+    keys = {
+        point["field"]: Key(
+            point["field"],
+            point["tags"].get(SERIES_TAG, topic_name),
+            list(point["tags"]),
+            min_arrival=now,
+            max_arrival=now,
+            numbers=point["number"] is not None,
+            labels=not (point["number"] or 0) % 1,
+            timed=point["event_time"] is not None,
+            judged=point["tags"].get(QUALITY_TAG) in ("good", "bad"),
+            min_number=point["number"],
+            max_number=point["number"],
+            max_text=point["text"],
+            texts=[] if point["text"] is None else [point["text"]],
+        )
+        for point in points
+    }
+    facts = RuleFacts(rule.name, rule.settings, rule.filters)
+    topic = Topic(topic_name, facts, list(keys.values()))
+    example = Example(payload.decode(errors="replace"), topic.names, any(key.timed for key in topic.keys))
+    return [
+        *rule_doubts(facts, topic_name, list(topic.unmatched_paths()), rule.filters, list(keys)),
+        *doubts_of(topic_name, facts, findings_of(topic), example),
+    ]
 
 
 def run(options: argparse.Namespace) -> int:

@@ -20,6 +20,7 @@ from spark import maintenance
 from spark.bronze import Ingest, ingest_table
 from spark.claim import check_places, mark_places
 from spark.errors import UNREADABLE, Refused
+from spark.gold.facts import Facts
 from spark.gold.refresh import Gold, writers
 from spark.gold.sensors import Sensors
 from spark.gold.summary import sensor_summary, summary
@@ -31,6 +32,7 @@ from spark.page.text import doubts, outcomes, text
 from spark.schema import KINDS
 from spark.session import (
     ENDED_TOO,
+    IS_BRIEF,
     Ending,
     choose_worker_python,
     parallelism,
@@ -38,6 +40,7 @@ from spark.session import (
     tuned_for,
     worker_advice,
 )
+from spark.silver.doubts import QUIET_KINDS
 from spark.silver.job import Decoder, fingerprints
 from spark.silver.rules import DEFAULT, Rule, check_filter, load_rules
 from spark.silver.tables import Silver, decode_progress
@@ -106,6 +109,7 @@ class Pipeline:
         self._place = (out, database, table)
         self.ending = Ending()  # once it is asked, steps return after their current batch
         self.keeps_valid_rules = False  # go on with the previous rules if the file becomes invalid
+        self.prints_doubts = True
         self._rule_file = DEFAULT if rules is None else Path(rules)
         self._zone = zone
         self._compat = compat
@@ -210,7 +214,10 @@ class Pipeline:
         """
         with self.step(), self.lake.locked(DERIVED):
             sensors = Sensors(self.lake, Silver(self.lake))
-            result = sensor_summary(sensors, sensors.refresh())
+            hours = sensors.refresh()
+            facts = Facts(self.lake, sensors)
+            facts.refresh()
+            result = sensor_summary(sensors, hours, facts.doubts(hours))
         self._tell_of_readings(result)
         return result
 
@@ -238,12 +245,14 @@ class Pipeline:
         with self.step(), self.lake.locked(DERIVED):
             gold = Gold(self.lake)
             gold.refresh(*period)
+            Facts(self.lake, gold.sensors).refresh()
             with tuned_for(self.lake.session, gold.records):
                 report = summary(gold, *period, series, explorer=format == "html")
         if output is not None:
             write_report(Path(output), render(report, format))
         spent = f"{len(gold.computed)} hours computed in {time.monotonic() - began:.1f} s"
-        print(f"{spent}, audit {'OK' if gold.ok else 'FAILED'}", file=sys.stderr, flush=True)
+        if not (IS_BRIEF.get() and gold.ok):
+            print(f"{spent}, audit {'OK' if gold.ok else 'FAILED'}", file=sys.stderr, flush=True)
         self._tell_of_readings(report)
         return report
 
@@ -288,7 +297,9 @@ class Pipeline:
                 counts = maintenance.delete_device(self.lake, lists[0], lists[1], lists[2], dry_run)
             if not dry_run:
                 with self.lake.locked(DERIVED):
-                    Gold(self.lake).refresh()
+                    gold = Gold(self.lake)
+                    gold.refresh()
+                    Facts(self.lake, gold.sensors).refresh()
         if not any(counts.values()):
             print(no_match_message(before, *lists), file=sys.stderr, flush=True)
         return counts
@@ -362,10 +373,14 @@ class Pipeline:
         return self._decoder
 
     def _tell_of_readings(self, report: Mapping[str, Any]) -> None:
-        if report["readings"]["points"]:
+        if not self.prints_doubts:
+            return
+        if report["readings"]["points"] and not IS_BRIEF.get():
             self._say("readings", outcomes(report["readings"]))
-        if serious := [each for each in report["doubts"] if each["kind"] != "words"]:
-            self._say("doubts", doubts(serious), [(each["topics"], each["rule"]) for each in serious])
+        if serious := [each for each in report["doubts"] if each["kind"] not in QUIET_KINDS]:
+            self._say(
+                "doubts", doubts(serious), [(each["topics"], each["kind"], each["rule"]) for each in serious]
+            )
 
     def _say(self, subject: str, message: str, content: object = None) -> None:
         """Print *message*, unless it or its *content* is the last thing said about *subject*."""

@@ -17,6 +17,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -77,6 +78,8 @@ FEW_ROWS_SETTINGS: Mapping[str, str] = {
     "spark.sql.shuffle.partitions": "1",
 }
 FEW_ROWS = 5_000
+# Set while a command reports its own progress to a person. Only batches with trouble are announced then.
+IS_BRIEF = ContextVar("is_brief", default=False)
 
 
 def build(app: str, master: str | None = None, conf: Mapping[str, str] | None = None) -> SparkSession:
@@ -270,7 +273,10 @@ def announce(said: Mapping[str, Any], *more: str, as_json: bool = True) -> None:
 
     *said* has `batch`, `rows` and `seconds`; `kind`, `age` and `bad` are told where it has them.
     """
-    if as_json:
+    if IS_BRIEF.get():
+        if not (said.get("bad") or said.get("unmatched") or ("kind" in said and more)):
+            return
+    elif as_json:
         print(json.dumps(said), flush=True)
     rows, seconds = said["rows"], said["seconds"]
     name = f"{said['kind']} batch" if "kind" in said else "batch"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections import Counter
 from collections.abc import Callable
@@ -14,7 +15,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.gold.readings import SERIES
-from spark.gold.values import IS_MEASUREMENT, SPAN_MERGES
+from spark.gold.values import INTERVAL_SECONDS, IS_MEASUREMENT, SPAN_MERGES
 from spark.silver.times import CURRENT_SECONDS
 from spark.silver.values import MAX_EXACT_INTEGER
 from spark.tables.guest import cached
@@ -25,6 +26,8 @@ CANDIDATES_PER_RULE = 200
 MAX_SERIES = 5000  # of one page
 PAGE_BUCKETS = 150_000  # shared by its series
 MAX_SERIES_BUCKETS = 1000
+MAX_METERS = 200  # whose consumption is plotted
+MAX_HOURLY_BARS = 8 * 24
 MAX_AXIS_BUCKETS = 120
 MAX_NAME_CHARACTERS = 200
 DETAILED_POINTS = 4_000_000  # with more, plots come from the intervals of gold/values
@@ -71,15 +74,16 @@ class Bucket(NamedTuple):
 
 
 def choose_featured(candidates: list[Row]) -> list[Row]:
-    """Prefer values that change and are not clocks, then a variety of rules and fields, then frequency."""
+    """Prefer values that change and are not clocks, then longer ones, then variety, then frequency."""
     ranked = []
     fields: Counter[tuple[str, str]] = Counter()
-    ranks: Counter[tuple[str, bool, int]] = Counter()
+    ranks: Counter[tuple[str, bool, bool, int]] = Counter()
     for row in candidates:
         rule = row["rule"]
         varies = 0 < row["max"] - row["min"] < MAX_EXACT_INTEGER  # beyond that: an outlier or an ID
         is_dull = not varies or CLOCK_FIELD.search(row["field"]) is not None
-        tier = (is_dull, fields[rule, row["field"]])
+        is_brief = row["last"] - row["first"] < INTERVAL_SECONDS * SECOND
+        tier = (is_dull, is_brief, fields[rule, row["field"]])
         ranked.append(((tier, ranks[rule, *tier], -row["count"], rule), row))
         fields[rule, row["field"]] += not is_dull
         ranks[rule, *tier] += 1
@@ -115,26 +119,25 @@ class Plots:
         self.series: list[Row] = []  # the featured ones first
         if values is None:
             return
+        names = F.lower(F.concat_ws("\0", *SERIES))
+        self._is_match = reduce(and_, map(names.contains, search.lower().split()), F.lit(True))
         values = values.withColumns({name: F.unix_micros(name) for name in ("first", "last")})
         totals = values.groupBy(*SERIES).agg(*map(F.expr, (*SPAN_MERGES, "min(topic) AS topic")))
         is_clock = F.col("field").rlike(TIME_FIELD) & (F.col("max") >= CURRENT_SECONDS[0])
         with cached(totals.where(~is_clock)) as totals:
-            self._choose(totals, values, points, search, limit)
+            self._choose(totals, values, points, limit)
 
     def _choose(
         self,
         totals: DataFrame,
         values: DataFrame,
         points: Callable[[], DataFrame | None],
-        search: str,
         limit: int,
     ) -> None:
-        name = F.lower(F.concat_ws("\0", *SERIES))
-        is_match = reduce(and_, map(name.contains, search.lower().split()), F.lit(True))
-        [(self.total, point_count)] = totals.agg(F.count_if(is_match), F.sum("count")).collect()
+        [(self.total, point_count)] = totals.agg(F.count_if(self._is_match), F.sum("count")).collect()
         if not self.total:
             return
-        totals = totals.where(is_match)
+        totals = totals.where(self._is_match)
         rank = F.expr("row_number() OVER (PARTITION BY rule ORDER BY count DESC, series, field)")
         candidates = totals.withColumn("rank", rank).where(f"rank <= {CANDIDATES_PER_RULE}").collect()
         featured = choose_featured([row.asDict() for row in sorted(candidates, key=lambda row: row["rank"])])
@@ -185,8 +188,11 @@ class Plots:
             result.append(row)
         return {"total": self.total, "at": axis.milliseconds(), "series": result}
 
-    def explorer(self) -> dict[str, Any]:
-        """Return all series for the page's script. `at` counts milliseconds from `start`."""
+    def explorer(self, intervals: DataFrame | None = None) -> dict[str, Any]:
+        """Return all series for the page's script. `at` counts milliseconds from `start`.
+
+        With gold/intervals, each declared meter also gets a series of its consumption.
+        """
         result = []
         for series in self.series:
             buckets: list[Bucket] = series["buckets"]
@@ -200,7 +206,37 @@ class Plots:
             if gaps := find_gaps(buckets):
                 row["gaps"] = gaps
             result.append(row)
-        return {"total": self.total, "featured": FEATURED_SERIES, "series": result}
+        increases = self._increases(intervals) if intervals is not None and self.series else []
+        series_list = [*increases[:1], *result, *increases[1:]]
+        return {"total": self.total + len(increases), "featured": FEATURED_SERIES, "series": series_list}
+
+    def _increases(self, intervals: DataFrame) -> list[Row]:
+        """Return the increases of meters by hour, or by day for a long period. Lifetime totals come first."""
+        plotted = {_key(row) for row in self.series if not CLOCK_FIELD.search(row["field"])}
+        first = min(row["first"] for row in self.series) // SECOND
+        last = max(row["last"] for row in self.series) // SECOND
+        unit, width = ("hour", 3600) if last - first <= MAX_HOURLY_BARS * 3600 else ("day", 86_400)
+        days = (
+            f"date BETWEEN date_from_unix_date({first // 86_400}) AND date_from_unix_date({last // 86_400})"
+        )
+        rows = intervals.where(f"{days} AND meter IN ('total', 'counter') AND increase IS NOT NULL")
+        rows = rows.withColumn("bar", F.expr(f"floor(unix_seconds(event_time) / {width})"))
+        rows = rows.where(f"bar BETWEEN {first // width} AND {last // width}").where(self._is_match)
+        bars = rows.groupBy(*SERIES, "bar").agg(F.expr("sum(increase) AS sum"), F.expr("max(meter) AS meter"))
+        meters = bars.groupBy(*SERIES).agg(
+            F.expr("sort_array(collect_list(struct(bar, sum))) AS bars"), F.expr("max(meter) AS meter")
+        )
+        ranked = meters.where("size(bars) > 1").orderBy(F.desc("meter"), F.size("bars").desc(), *SERIES)
+        result = []
+        for *key, numbers, sums in ranked.limit(MAX_METERS).select(*SERIES, "bars.bar", "bars.sum").collect():
+            if tuple(key) in plotted and math.isfinite(sum(sums)):
+                row: Row = dict(zip(SERIES, map(_shortened, key), strict=True))
+                row["field"] += f": increase per {unit}"
+                row |= {"count": len(sums), "min": min(sums), "max": max(sums), "sum": sum(sums)}
+                row |= {"start": numbers[0] * width * 1000, "bar": width * 1000, "means": sums}
+                row["at"] = [(number - numbers[0]) * width * 1000 for number in numbers]
+                result.append(row)
+        return result
 
 
 def _key(row: Row) -> tuple[str, ...]:

@@ -9,19 +9,19 @@ from datetime import datetime, timedelta
 from functools import reduce
 from typing import Any
 
-import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.gold import quality
+from spark.gold.facts import Facts
 from spark.gold.plots import FEATURED_SERIES, MAX_SERIES, Axis, Plots
 from spark.gold.refresh import Gold
 from spark.gold.sensors import Sensors
 from spark.gold.sketch import middle, quantile_of
 from spark.gold.values import COUNTS
-from spark.session import temporary_settings
-from spark.silver.doubts import Doubt, advice, find_doubts
-from spark.silver.job import CATCH_ALL, COUNTED_REASON
+from spark.silver.doubts import Doubt, advice
+from spark.silver.job import COUNTED_REASON
+from spark.silver.trials import with_fields
 from spark.tables.base import Table
 
 STEPS = (1, 2, 5, 10, 15, 30, 60, 120, 360, 720, 1440)  # minutes of one point of a plot
@@ -38,12 +38,6 @@ CLIENT_SUMS = (
     *("connection_seconds", "session_seconds"),
 )
 WORST = ("worst_latency", "worst_node", "worst_epoch", "worst_offset", "minute")
-# Doubts are drawn from the newest hours of the period, up to these limits.
-DOUBT_MESSAGES = 200_000
-DOUBT_HOURS = 7 * 24
-DOUBT_SAMPLES = 60  # of each topic
-DOUBT_PAYLOAD_CHARACTERS = 65_536
-MAX_DOUBTS = 200
 
 Row = dict[str, Any]
 Sketch = dict[int, int]
@@ -64,6 +58,7 @@ def summary(
     plots = Plots(queries.find("values"), queries.points, search, MAX_SERIES if explorer else FEATURED_SERIES)
     is_short = 0 < minutes <= DETAILED_MINUTES
     counted = (*TOTALS, "topics", "publishers", "dropped", "quarantined")
+    hours = gold.sensors.hours(since, until)
     late = _sketches(found["lateness"], "rule")
     return {
         "period": {**period, "step_minutes": step},
@@ -73,8 +68,8 @@ def summary(
         if is_short
         else None,
         "values": plots.featured() if minutes else None,
-        **({"explorer": plots.explorer()} if explorer else {}),
-        **sensor_summary(gold.sensors, gold.sensors.hours(since, until), queries.doubts()),
+        **({"explorer": plots.explorer(gold.table("intervals").find())} if explorer else {}),
+        **sensor_summary(gold.sensors, hours, Facts(gold.lake, gold.sensors).doubts(hours)),
         "unmatched": found["unmatched"],
         "decoding": {name: sum(row[name] for row in gold.balances.values()) for name in COUNTS}
         | {"failed_hours": gold.failed_hours},
@@ -96,10 +91,12 @@ def sensor_summary(sensors: Sensors, hours: Collection[str], doubts: Sequence[Do
     topics = sensors.notable_topics(hours)
     reduced = (row for row in topics if row["repeated"] or row["bad"])
     listed = sorted(reduced, key=lambda row: -row["repeated"] - row["bad"])[:LISTED]
+    rules = {name: with_fields(settings) for name, settings in sensors.rule_settings.items()}
+    with_rule = quality.add_doubts([each for each in doubts if each.settings], topics, rules)
     return {
         "readings": sensors.counts(hours)
         | {"topics": [{name: row[name] for name in ("topic", *quality.COUNTS)} for row in listed]},
-        "doubts": advice(quality.add_doubts(doubts, topics, sensors.rule_settings)),
+        "doubts": advice([*with_rule, *(each for each in doubts if not each.settings)]),
     }
 
 
@@ -210,44 +207,9 @@ class Queries:
             every += [{"kind": kind, "qos": qos, **percentiles(sketch)} for (qos,), sketch in by_qos]
         return {"points": [points[at] for at in sorted(points)], "all": every}
 
-    def doubts(self) -> list[Doubt]:
-        """Look at the newest payloads of each topic that the catch-all rule decoded."""
-        table = self._gold.silver.rule_table(CATCH_ALL)
-        hours = []
-        room = DOUBT_MESSAGES
-        for hour in sorted(table.partitions(*self._period), reverse=True)[:DOUBT_HOURS]:
-            if room > 0:
-                hours.append(hour)
-                room -= self._gold.balances.get(hour, {}).get("decoded", 0)
-        rows = table.find(hours)
-        if rows is None or rows.schema["value"].dataType.simpleString() != "string":
-            return []
-        age = "row_number() OVER (PARTITION BY topic ORDER BY received_at DESC, offset DESC) AS age"
-        rows = rows.where(f"length(value) < {DOUBT_PAYLOAD_CHARACTERS}").selectExpr("topic", "value", age)
-        payloads = F.expr("sort_array(collect_list(struct(age, value)), false).value AS payloads")
-        samples = rows.where(f"age <= {DOUBT_SAMPLES}").groupBy("topic").agg(payloads)
-        found = samples.mapInArrow(_find_doubts, ", ".join(f"{name} string" for name in Doubt._fields))
-        few = found.selectExpr(
-            "*", "row_number() OVER (PARTITION BY kind ORDER BY settings = '', topic) AS rank"
-        )
-        buffers = {"parquet.enableVectorizedReader": "false", "execution.arrow.maxRecordsPerBatch": 64}
-        with temporary_settings(
-            rows.sparkSession, {f"spark.sql.{key}": each for key, each in buffers.items()}
-        ):
-            return [Doubt(*row[:-1]) for row in few.where(f"rank <= {MAX_DOUBTS}").collect()]
-
     def _rows_of(self, table: Table) -> DataFrame | None:
         partitions = table.partitions(*self._period)
         return table.find(partitions) if partitions else None
-
-
-def _find_doubts(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    schema = pa.schema(dict.fromkeys(Doubt._fields, pa.string()))
-    for batch in batches:
-        found = [
-            each._asdict() for row in batch.to_pylist() for each in find_doubts(row["topic"], row["payloads"])
-        ]
-        yield pa.RecordBatch.from_pylist(found, schema)
 
 
 def _sums(*names: str) -> list[str]:

@@ -10,7 +10,7 @@ from typing import Any
 
 from spark.page import explorer, plots
 from spark.page import numbers as n
-from spark.page.text import DOUBT_ADVICE, VALUES, balance, outcomes, reason, topics_of
+from spark.page.text import DOUBT_ADVICE, VALUES, balance, outcomes, reason, rules_of, topics_of
 
 COLORS = ("c1", "c2", "c3", "c4", "c5", "c6")
 REST = "c7"  # of what is added up as others
@@ -201,7 +201,7 @@ def doubts(report: dict[str, Any]) -> str:
     parts = [
         f'<div class="doubt"><h3>{escape(topics_of(each))}</h3><p>{escape(each["message"])}</p>'
         f'<p class="note">For example: <code>{escape(each["sample"])}</code></p>'
-        + (f"<pre>{escape(each['rule'])}</pre>" if each["rule"] else "")
+        + (f"<pre>{escape(rules_of(each))}</pre>" if rules_of(each) else "")
         + "</div>"
         for each in report.get("doubts", ())
     ]

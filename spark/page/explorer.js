@@ -86,7 +86,7 @@ for (const canvas of document.querySelectorAll(".timeline")) {
   // A series that would fill less than half of that gets its own.
   function period(shown) {
     if (zoomed) return [...zoomed];
-    const endOf = (each) => each.start + (each.at.at(-1) ?? 0);
+    const endOf = (each) => each.start + (each.at.at(-1) ?? 0) + (each.bar ?? 0);
     const span = (some) => [Math.min(...some.map((each) => each.start)), Math.max(...some.map(endOf))];
     const shared = span([...figures.keys()]);
     const own = span([shown]);
@@ -124,7 +124,9 @@ for (const canvas of document.querySelectorAll(".timeline")) {
       marker: { size: x.length > 150 ? 3 : x.length > 10 ? 4 : 7 },
       hovertemplate: "%{x|%Y-%m-%d %H:%M:%S}<br><b>%{y:.10~g}</b><extra></extra>",
     };
-    plot(canvas, [...band, mean], { height: 190, margin: { l: 40, r: 12, t: 8, b: 36 }, xaxis: { range: period(each) } });
+    const bars = { type: "bar", x, y: each.means, offset: 0, width: 0.9 * each.bar, marker: { color: color(line) } };
+    const traces = each.bar ? [{ ...bars, hovertemplate: mean.hovertemplate }] : [...band, mean];
+    plot(canvas, traces, { height: 190, margin: { l: 40, r: 12, t: 8, b: 36 }, xaxis: { range: period(each) } });
   }
 
   function add(each) {
@@ -133,7 +135,8 @@ for (const canvas of document.querySelectorAll(".timeline")) {
     const canvas = element("div");
     const line = `c${(drawn++ % 6) + 1}`;
     const range = each.count === 1 ? `value, ${number(each.min)}` : `values, ${number(each.min)} to ${number(each.max)}`;
-    const note = `${each.series} · ${each.count.toLocaleString("en")} ${range}`;
+    const amount = each.bar ? `${number(each.sum)} in all` : `${each.count.toLocaleString("en")} ${range}`;
+    const note = `${each.series} · ${amount}`;
     figure.append(element("h3", each.field), element("p", note, "note"), canvas);
     plots.prepend(figure);
     figures.set(each, { figure, canvas, line });

@@ -43,10 +43,19 @@ def text(report: dict[str, Any]) -> str:
 def doubts(found: Sequence[dict[str, Any]]) -> str:
     """Return the doubts as TOML comments above their rules, so that the whole can be pasted."""
     parts = [
-        f"# {topics_of(each)}: {each['message']}\n# For example: {each['sample']}\n{each['rule']}".rstrip()
+        f"# {topics_of(each)}: {each['message']}\n# For example: {each['sample']}\n{rules_of(each)}".rstrip()
         for each in found
     ]
     return "\n\n".join([f"# Check these topics. {DOUBT_ADVICE}", *parts]) if parts else ""
+
+
+def rules_of(doubt: dict[str, Any]) -> str:
+    """Return the rule of a doubt. A rule that only the user can confirm is a comment, so pasting is safe."""
+    lines = doubt.get("possible_rule", "").splitlines()
+    heading = (
+        f"If that fits your devices, use this rule{' instead' * bool(doubt['rule'])}, without the # signs:"
+    )
+    return "\n".join([doubt["rule"], *(f"# {line}" for line in lines and [heading, *lines])]).strip()
 
 
 def topics_of(doubt: dict[str, Any]) -> str:

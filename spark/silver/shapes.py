@@ -1,6 +1,6 @@
 """Recognize the layout of a JSON payload by its structure and the words in its keys, for `format = "auto"`.
 
-Only clear shapes are recognized here, from one message. `doubts` looks at many messages for the others.
+Only clear shapes are recognized here, from one message. `findings` looks at all messages for the others.
 """
 
 from __future__ import annotations
@@ -76,6 +76,7 @@ class Keys(NamedTuple):
     value: str | None = None
 
 
+@lru_cache(maxsize=4096)
 def words(key: str) -> str:
     """Return "node id" for `NodeId`, `node_id` and `nodeID`."""
     return " ".join(re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+", key[-MAX_KEY_CHARACTERS:])).lower()

@@ -1,4 +1,4 @@
-"""Propose the keys of a rule for sample payloads, and write them as TOML. `doubts` tries the proposals."""
+"""Propose the keys of a rule for sample payloads, and write them as TOML. `trials` tries the proposals."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ Settings = dict[str, Any]  # a [[rule]] table without its name and filter
 
 AUTO: Settings = {"format": "auto", "fallback": "text"}
 MAX_COLUMNS = 40
+MAX_SAMPLE_CHARACTERS = 200
 MAX_TEMPLATE_CHARACTERS = 2000
 # These patterns are possessive, so that a failing match takes linear time.
 TOKEN_PATTERN = r"[\w.+%°−-]++"
@@ -54,6 +55,14 @@ def printable(text: str) -> str:
         return short or (f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}")
 
     return "".join(each if each.isprintable() else escaped(each) for each in text)
+
+
+def shortened(text: str, limit: int = MAX_SAMPLE_CHARACTERS) -> str:
+    return printable(text if len(text) <= limit else text[: limit - 3] + "...")
+
+
+def quoted(text: str) -> str:
+    return f'"{shortened(text, 40)}"'
 
 
 def to_toml(value: Any) -> str:

@@ -16,6 +16,10 @@ LAST_SECOND = 253_402_300_799  # of the year 9999
 PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
 CURRENT_SECONDS = (946_684_800, 4_102_444_800)  # 2000 to 2100; at most one unit puts a number inside
 MAX_TIME_CHARACTERS = 100
+# How far from arrival a plausible time can be.
+MAX_AHEAD_SECONDS = 300
+MAX_AGE_SECONDS = 366 * 86_400
+MAX_ZONE_SECONDS = 14 * 3600
 
 NUMBER = re.compile(r"-?[0-9]+(\.[0-9]+)?")
 OFFSET = re.compile(r"(?:UTC|GMT|UT)?([+-])(\d\d?)(?::?([0-5]\d))?")

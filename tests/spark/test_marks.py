@@ -1,11 +1,7 @@
 """Qualities, fault values, time patterns and the series of nested payloads, without a JVM."""
 
-import json
-import tomllib
-
 import pytest
 
-from spark.silver.doubts import advice, find_doubts
 from spark.silver.messages import points_of
 from spark.silver.rules import RulesError, load_rules, rules_of
 from tests.spark.decoding import NOON, RULE, SECOND, decode, decoded
@@ -47,6 +43,8 @@ def test_bad_points_are_marked(keys, payload, left_out):
     "keys",
     [
         {"clock": "mine"},
+        {"repeats": True},
+        *({"meters": each} for each in ("sum", ["a"], {"a": {"b": "total"}})),
         *({"quality": each} for each in ("q", {"path": "q"}, {"path": "q", "good": []})),
         *({"faults": each} for each in (-127, {"a": {"b": [1]}})),
         *({"event_time": {"path": "t", "pattern": each}} for each in ("dd.MM.yyyy", "%H:%M", "%d%d", 5)),
@@ -84,45 +82,26 @@ def test_records_in_a_list_of_lists(records, payload):
     assert decoded(payload, RULE | {"records": records}) == [("t", "a", 1, None), ("t", "b", 2, None)]
 
 
-@pytest.mark.parametrize(
-    ("payloads", "expected"),
-    [
-        (
-            [{"uplink_message": {"room": "ab"[n % 2], "t": (20, -18)[n % 2] + n / 50}} for n in range(24)],
-            {(f"t uplink_message.room={room}", "uplink_message.t", None) for room in "ab"},
-        ),
-        (
-            [{"deviceInfo": {"devEui": "0a"}, "devAddr": f"7a0{n}", "object": {"v": 3.9}} for n in range(2)],
-            {("t deviceInfo.devEui=0a", "object.v", None)},
-        ),
-        (
-            [{"battery": 3.1, "samples": [{"ts": NOW, "t": 22}, {"ts": NOW - 60, "t": 21}]}],
-            {("t", "t", NOW), ("t", "t", NOW - 60), ("t", "battery", None)},
-        ),
-    ],
-)
-def test_a_doubt_gives_one_series_for_each_quantity(payloads, expected):
-    [doubt] = advice(find_doubts("t", [*map(json.dumps, payloads)]))
-    points = [
-        each for payload in payloads for each in decoded(payload, *tomllib.loads(doubt["rule"])["rule"])
+def test_known_devices_declare_their_meters():
+    [row] = decode([("tele/a/SENSOR", {"ENERGY": {"Total": 3, "Today": [1, 2], "Power": 9}})])
+    assert [each["tags"].get("_meter") for each in points_of(row)] == ["total", "counter", "counter", None]
+
+
+def test_a_record_keeps_its_checksum_in_another_message():
+    first, second = ({"ts": NOW, "seq": seq, "pieces": 1} for seq in (1, 2))
+    alone, both = decode([("t", first), ("t", [first, second])])
+    assert [each["record"] == alone["groups"][0]["record"] for each in both["groups"]] == [True, False]
+
+
+@pytest.mark.parametrize("domain", ["sensor", "binary_sensor", "light", "climate"])
+def test_json_of_home_assistant_gives_numbers(domain):
+    topic = f"homeassistant/{domain}/room/state"
+    assert decoded({"t": 23.2, "state": "ON"}, topic=topic) == [
+        (topic, "t", 23.2, None),
+        (topic, "state", 1, None),
     ]
-    assert {
-        (name, field, time) for name, field, value, time in points if isinstance(value, float)
-    } == expected
+    assert decoded("{broken", topic=topic) == [(topic, "value", "{broken", None)]
 
 
-@pytest.mark.parametrize(
-    ("step", "values", "words", "keys"),
-    [
-        (60, [50000, 50001, 0, 50003, 50004], "lower the minimum", {"faults": {"v": [0]}}),
-        (60, [123, 128, 0, 5, 9, 12], "", {}),  # a real reset
-        (60, [90, 100, 0, 120, 80, 110], "", {}),  # not a meter
-        (0, [20, 21, 20, 21, 20, 25, 20], "stands still", {"clock": "arrival"}),
-        (0, [20] * 7, "", {}),  # real repeats
-    ],
-)
-def test_a_dip_of_a_meter_or_a_stuck_clock_raises_a_doubt(step, values, words, keys):
-    doubts = find_doubts("t", [json.dumps({"ts": NOW + n * step, "v": v}) for n, v in enumerate(values)])
-    suggested = AUTO | {"fallback": "text"} | keys
-    assert [tomllib.loads(doubt.settings) for doubt in doubts] == ([suggested] if keys else [])
-    assert all(words in doubt.message for doubt in doubts)
+def test_sparkplug_hosts_stay_apart():
+    assert decoded("ONLINE", topic="spBv1.0/STATE/a")[0][0] == "spBv1.0/STATE/a"

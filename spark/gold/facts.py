@@ -1,0 +1,218 @@
+"""Keep gold/facts up to date, which says how each topic was read, and derive the doubts from it.
+
+`field_days` has a summary of each series for each day of arrival, and `field_history` merges all days but the
+newest. New points are merged into their day. After a redo, a deletion or a kill, the days concerned are
+summarized again.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Iterator
+from datetime import UTC, datetime
+from functools import reduce
+from typing import Any
+
+import pyarrow as pa
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from spark.bronze import deletions, ingest_table
+from spark.gold import fields
+from spark.gold.fact_tables import FACT_TABLES
+from spark.gold.sensors import Sensors
+from spark.gold.tables import DAYS_AT_ONCE, write_partitions
+from spark.hours import HOUR_FORMAT, by_days, days_of, moved
+from spark.progress import Progress, before, between
+from spark.session import crash_point, temporary_settings, tuned_for
+from spark.silver.doubts import Doubt, doubts_of, rule_doubts
+from spark.silver.facts import Key, RuleFacts, Topic
+from spark.silver.findings import Finding, findings_of
+from spark.silver.tables import Silver
+from spark.silver.trials import Example
+from spark.tables.base import Table, literal, struct_type
+from spark.tables.files import arrow_schema
+from spark.tables.lake import Lake
+
+MAX_TOPICS = 5000  # with doubts
+MAX_EXAMPLES = 200
+MAX_EXAMPLE_BYTES = 65_536
+MAX_SIMILAR_FIELDS = 2000
+MAX_HASHED_POINTS = 1_000_000  # Spark sorts more points than these, because a sort can spill to disk
+MAX_HASHED_SERIES = 20_000
+
+
+class Facts:
+    """The caller holds the lock DERIVED, and has refreshed *sensors*."""
+
+    def __init__(self, lake: Lake, sensors: Sensors) -> None:
+        self._lake = lake
+        self._sensors = sensors
+        self._silver = Silver(lake)
+        self._bronze = ingest_table(lake, "messages")
+        self._progress = Progress(lake.root / "gold" / "_facts")
+        self._hours = sensors.hours(None, None)
+        notes = self._silver.progress.notes
+        self._rules = {
+            name: RuleFacts(
+                name, each, notes.get("filters", {}).get(name, []), name in notes.get("built_in", ())
+            )
+            for name, each in sensors.rule_settings.items()
+        }
+
+    def table(self, name: str) -> Table:
+        return self._lake.table(FACT_TABLES[name], like=self._bronze)
+
+    def refresh(self) -> None:
+        notes = self._progress.notes
+        decoded = self._silver.progress
+        hours, is_complete = self._sensors.progress.changes_since(notes.get("sensors"))
+        days = days_of(self._hours)
+        state = {
+            "revision": [decoded.id, decoded.notes.get("redone"), deletions(self._lake, "messages").mark],
+            "rules": json.dumps(list(self._rules.values())),
+            "sensors": self._sensors.progress.mark,
+            "newest": max(days, default=""),
+            "unfinished": [],
+        }
+        is_intact = self._progress.exists and is_complete and self._has_tables()
+        if is_intact and all(notes.get(name) == value for name, value in state.items()):
+            return
+        changed = days_of(hours).union(notes.get("unfinished", ()))
+        if not is_intact:
+            changed |= days.union(self.table("field_days").partitions())
+        appends = is_intact and decoded.position != self._progress.position
+        appends = appends and all(notes.get(name) == state[name] for name in ("revision", "unfinished"))
+        if not appends:
+            notes.pop("examples", None)  # their messages may have been deleted
+        notes["unfinished"] = sorted(changed)
+        self._progress.save()
+        for some in by_days(changed, DAYS_AT_ONCE):
+            self._summarize_days(some, hours if appends else None)
+            crash_point("after summaries")
+        newest = max(days, default="")
+        with tuned_for(self._lake.session, self._sensors.counts(self._hours)["points"]):
+            if changed - {newest} or newest != notes.get("newest"):
+                earlier = self.table("field_days").find(days - {newest}) if len(days) > 1 else None
+                self.table("field_history").overwrite([""], earlier and fields.merge(earlier, "node"))
+            self.table("facts").overwrite([""], self._facts(newest) if days else None)
+        notes |= state | {"tables": [name for name in FACT_TABLES if self.table(name).exists()]}
+        self._progress.finish(decoded.position, ())
+
+    def _has_tables(self) -> bool:
+        return all(self.table(name).exists() for name in self._progress.notes.get("tables", ()))
+
+    def _summarize_days(self, days: set[str], appended: set[str] | None) -> None:
+        """*appended* has the hours with new points. With None, all points of *days* are read."""
+        table = self.table("field_days")
+        hours = {hour for hour in self._hours if hour[:10] in days}
+        if not hours:
+            table.overwrite(days, None)
+            return
+        end = self._silver.progress.position
+        counts = self._sensors.counts(hours)
+        parts = []
+        if appended is None:
+            points = self._silver.points.read(hours).where(before(end))
+        else:
+            points = self._silver.points.read(hours & appended).where(between(self._progress.position, end))
+            parts.append(table.read(days).where("field IS NOT NULL"))
+        parts.append(fields.summarize(points))
+        if counts["repeated"]:
+            parts.append(fields.of_repeats(self._sensors.table("quality").read(hours)))
+        hashed = {"spark.sql.objectHashAggregate.sortBased.fallbackThreshold": MAX_HASHED_SERIES}
+        with (
+            tuned_for(self._lake.session, counts["points"]),
+            temporary_settings(self._lake.session, hashed if counts["points"] <= MAX_HASHED_POINTS else {}),
+        ):
+            rows = reduce(lambda one, other: one.unionByName(other, allowMissingColumns=True), parts)
+            write_partitions(table, days, fields.merge(rows, "date", "node"))
+
+    def _facts(self, newest: str) -> DataFrame:
+        summaries = self.table("field_days").read([newest])
+        if (history := self.table("field_history").find()) is not None:
+            summaries = summaries.unionByName(history, allowMissingColumns=True)
+        columns = struct_type(self._lake.session, FACT_TABLES["facts"].columns)
+        schema = arrow_schema(columns)
+        rules = self._rules
+
+        def describe(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+            for batch in batches:
+                rows = []
+                for row in batch.to_struct_array():
+                    name, topic_name, repeats, keys = row.as_py().values()
+                    rule = rules.get(name, RuleFacts(name, {}, []))
+                    topic = Topic(topic_name, rule, [Key(**each) for each in keys], repeats)
+                    found = findings_of(topic)
+                    rows.append(topic.row() | {"findings": json.dumps(found) if found else None})
+                yield pa.RecordBatch.from_pylist(rows, schema)
+
+        return fields.by_topic(summaries, self._sensors.table("latest").read()).mapInArrow(describe, columns)
+
+    def doubts(self, hours: Collection[str]) -> list[Doubt]:
+        """Return the doubts about the rules, and about the topics that were in use during *hours*."""
+        if not hours or (facts := self.table("facts").find()) is None:
+            return []
+        since, until = (f"timestamp'{hour}:00:00Z'" for hour in (min(hours), moved(max(hours), 1)))
+        doubtful = facts.where(f"findings IS NOT NULL AND last >= {since} AND first < {until}")
+        is_quiet = F.col("findings").startswith('[["words"')
+        ranked = doubtful.orderBy(is_quiet, "topic", "rule").limit(MAX_TOPICS)
+        # Topics with the same fields and proposals share the message on which the proposals are tried.
+        places: dict[str, str] = {}
+        topics = []
+        for row in ranked.select("rule", "topic", "named_by", "fields", "clock", "findings").collect():
+            found = [Finding(*each) for each in json.loads(row.findings)]
+            shape = repr((row.rule, row.named_by, row.fields, row.clock, [each.proposal for each in found]))
+            if len(places) < MAX_EXAMPLES and (
+                place := next((each.place for each in found if each.place), None)
+            ):
+                places.setdefault(shape, json.dumps(place))
+            topics.append((row, found, places.get(shape, "")))
+        examples = self._examples(set(places.values()))
+        doubts = list(self._rule_doubts(facts))
+        for row, found, key in topics:
+            rule = self._rules.get(row.rule, RuleFacts(row.rule, {}, []))
+            example = Example(examples.get(key, ""), row.named_by, uses_times=row.clock != "arrival")
+            doubts += doubts_of(row.topic, rule, found, example)
+        return doubts
+
+    def _rule_doubts(self, facts: DataFrame) -> Iterator[Doubt]:
+        if not (written := [name for name, rule in self._rules.items() if not rule.is_built_in]):
+            return
+        measures = (
+            "min(topic)",
+            "collect_set(unmatched_paths)",
+            "flatten(collect_set(filters))",
+            f"slice(sort_array(array_distinct(flatten(collect_set(fields)))), 1, {MAX_SIMILAR_FIELDS})",
+        )
+        groups = facts.where(F.col("rule").isin(written)).where("points > 0").groupBy("rule")
+        found = {name: others for name, *others in groups.agg(*map(F.expr, measures)).collect()}
+        for name in written:
+            topic, unmatched, filters, names = found.get(name, ("", [[]], [], []))
+            yield from rule_doubts(
+                self._rules[name], topic, set.intersection(*map(set, unmatched)), filters, names
+            )
+
+    def _examples(self, places: set[str]) -> dict[str, str]:
+        """Return the payloads at *places*. The progress keeps them, so that bronze is searched only once."""
+        known: dict[str, str] = self._progress.notes.get("examples", {})
+        examples = {place: known.get(place, "") for place in places}
+        missing: dict[tuple[Any, ...], str] = {}
+        hours = set()
+        for place in places - known.keys():
+            *identity, arrival = json.loads(place)
+            missing[tuple(identity)] = place
+            hours.add(datetime.fromtimestamp(arrival, UTC).strftime(HOUR_FORMAT))
+        if missing:
+            terms = (
+                f"node = {literal(node)} AND epoch = {epoch} AND offset = {at}" for node, epoch, at in missing
+            )
+            rows = self._bronze.read(hours).where(" OR ".join(terms)).where(f"size <= {MAX_EXAMPLE_BYTES}")
+            with temporary_settings(
+                self._lake.session, {"spark.sql.parquet.enableVectorizedReader": "false"}
+            ):
+                for *identity, payload in rows.select("node", "epoch", "offset", "payload").collect():
+                    examples[missing[tuple(identity)]] = bytes(payload or b"").decode(errors="replace")
+            self._progress.notes["examples"] = dict(list((known | examples).items())[-2 * MAX_EXAMPLES :])
+            self._progress.save()
+        return examples

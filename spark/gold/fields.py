@@ -1,0 +1,151 @@
+"""Summaries of the points of each series, from which `gold/facts` is made.
+
+A summary has a bounded size, and merging the summaries of consecutive parts of a node's log gives exactly the
+summary of the whole. So new points never need the earlier ones, and batches do not affect the result.
+
+Texts and whole numbers are *labels*, because they could name a sensor. A summary counts how often the label
+changes from one message to the next. It also keeps the smallest hashes of the labels, whose density gives the
+number of distinct ones (a K-minimum-values sketch). A hash is kept twice if its label came more than once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from spark.gold.readings import SERIES, classify, with_sql
+from spark.silver.facts import EXACT_LABELS
+from spark.silver.marks import QUALITY_TAG
+from spark.silver.suggestions import MAX_TEMPLATE_CHARACTERS
+from spark.silver.times import CURRENT_SECONDS
+
+KEPT_HASHES = EXACT_LABELS
+KEPT_TEXTS = 8
+# A hash and its position in a block of offsets fit one bigint, which Spark sorts quickly.
+HASH_BITS = 47
+BLOCK_OFFSETS = 1 << 16
+HASH_MASK = (1 << HASH_BITS) - 1
+
+SUMS = {
+    "points": "count(*)",
+    "numbers": "count(number)",
+    "timed": "count(event_time)",
+    "by_device": "count_if(time_source = 'device')",
+    "judged": f"count_if(try_element_at(tags, '{QUALITY_TAG}') IN ('good', 'bad'))",
+}
+RANGES = {
+    "number": "if(used, number, NULL)",
+    "arrival": "unix_seconds(received_at)",
+    "time": "unix_micros(event_time)",
+}
+SETS = ("tags", "units")
+TOTALS = {
+    **{name: f"sum({name})" for name in (*SUMS, "labels", "changes", "repeats")},
+    **{f"{end}_{name}": f"{end}({end}_{name})" for name in (*RANGES, "text") for end in ("min", "max")},
+    **{name: f"flatten(collect_set({name}))" for name in (*SETS, "texts")},
+    "hashes": "flatten(collect_list(hashes))",
+    "start": "min(start)",
+}
+SAMPLED = "size(array_distinct(hashes))"
+DISTINCT = (
+    f"CASE WHEN {SAMPLED} < {KEPT_HASHES} THEN {SAMPLED} "
+    f"ELSE least(labels, bigint(({SAMPLED} - 1D) * {HASH_MASK} / array_max(hashes))) END"
+)
+
+
+def _aggregate(rows: DataFrame, keys: Sequence[str], measures: Mapping[str, str]) -> DataFrame:
+    return rows.groupBy(*keys).agg(*(F.expr(f"{sql} AS {name}") for name, sql in measures.items()))
+
+
+def _bounded(rows: DataFrame) -> DataFrame:
+    """Shorten the arrays. Texts that differ only in digits have one *form*, of which one text is kept."""
+    form = "xxhash64(translate(text, '023456789', '111111111'))"
+    forms = f"array(sort_array(transform(texts, text -> struct({form} AS form, text))))"
+    firsts = "filter(sorted, (each, i) -> i = 0 OR each.form != get(sorted, i - 1).form).text"
+    twice = "filter(sorted, (each, i) -> i < 2 OR each != get(sorted, i - 2))"
+    return with_sql(
+        rows,
+        hashes=f"slice(transform(array(sort_array(hashes)), sorted -> {twice})[0], 1, {2 * KEPT_HASHES})",
+        texts=f"slice(transform({forms}, sorted -> {firsts})[0], 1, {KEPT_TEXTS})",
+        **{name: f"slice(sort_array(array_distinct({name})), 1, {KEPT_HASHES})" for name in SETS},
+    )
+
+
+def summarize(points: DataFrame) -> DataFrame:
+    """Return summaries of *points*, by day, series and block of offsets."""
+    is_label = f"number IS NULL OR number = rint(number) OR number > {CURRENT_SECONDS[0]}"  # or a time
+    entry = f"shiftleft(offset % {BLOCK_OFFSETS}, {HASH_BITS}) | (xxhash64(number, text) & {HASH_MASK})"
+    measures = {
+        **SUMS,
+        **{f"{end}_{name}": f"{end}({sql})" for name, sql in RANGES.items() for end in ("min", "max")},
+        "topic": "min(topic)",
+        "start": "min(struct(node, epoch, offset, unix_seconds(received_at) AS arrival, number))",
+        "tags": "flatten(collect_set(map_keys(tags)))",
+        "units": "collect_set(try_element_at(tags, 'unit'))",
+        "texts": f"collect_set(if(used, left(text, {MAX_TEMPLATE_CHARACTERS}), NULL))",
+        "entries": f"sort_array(collect_list(if({is_label}, {entry}, NULL)))",
+    }
+    rows = with_sql(classify(points), block=f"offset DIV {BLOCK_OFFSETS}")
+    rows = _aggregate(rows, ("date", *SERIES, "node", "epoch", "block"), measures)
+    rows = with_sql(rows, hashes=f"transform(entries, entry -> entry & {HASH_MASK})")
+    rows = with_sql(
+        rows,
+        labels="bigint(size(hashes))",
+        changes="bigint(size(filter(hashes, (each, i) -> each != get(hashes, i - 1))))",
+        first_hash="get(hashes, 0)",
+        last_hash="try_element_at(hashes, -1)",
+        min_text="array_min(texts)",
+        max_text="array_max(texts)",
+        repeats="0L",
+    )
+    return _bounded(rows).drop("entries", "epoch", "block")
+
+
+def of_repeats(quality: DataFrame) -> DataFrame:
+    """Return the dropped repeats in gold/quality as summaries without a field."""
+    return quality.where("repeated > 0").selectExpr(
+        "date", "rule", "topic", "topic AS series", "repeated AS repeats"
+    )
+
+
+def merge(summaries: DataFrame, *keys: str) -> DataFrame:
+    """Return one summary for each series and value of *keys*."""
+    ends = "sort_array(collect_list(if(labels > 0, struct(start, first_hash, last_hash), NULL)))"
+    rows = _aggregate(summaries, (*keys, *SERIES), TOTALS | {"topic": "min(topic)", "ends": ends})
+    rows = with_sql(
+        rows,
+        changes="changes + size(filter(ends, (each, i) -> each.first_hash != get(ends, i - 1).last_hash))",
+        first_hash="get(ends, 0).first_hash",
+        last_hash="try_element_at(ends, -1).last_hash",
+    )
+    return _bounded(rows).drop("ends")
+
+
+def by_topic(summaries: DataFrame, latest: DataFrame) -> DataFrame:
+    """Return `rule`, `topic`, `repeats` and `keys`, each of which has the fields of `silver.facts.Key`."""
+    of_meters = ("number", "meter", "assumed_resets", "ignored_readings", "doubtful_step", "usual_step")
+    rows = merge(summaries).join(latest.select(*SERIES, *of_meters), list(SERIES), "left")
+    has_risen = "assumed_resets = 0 AND number = max_number AND number > start.number AND start.number > 0"
+    # The zeros of a declared total are in no figure.
+    has_dip = "ignored_readings > 0 AND 2 * min_number < start.number AND (meter IS NULL OR min_number != 0)"
+    step = "struct(doubtful_step AS size, usual_step AS usual, series)"
+    measures = TOTALS | {
+        "series": "max(series)",
+        "series_count": "count(*)",
+        "first_messages": "size(collect_set(xxhash64(start.node, start.epoch, start.offset)))",
+        "distinct_in_series": f"sum({DISTINCT})",
+        "repeated_share": f"sum(size(hashes) - {SAMPLED}) / greatest(sum({SAMPLED}), 1)",
+        "varies": "count_if(min_number < max_number) > 0",
+        "stuck": "max(if(by_device > 0 AND min_time = max_time AND min_number < max_number, points, 0))",
+        "units": "flatten(collect_set(if(size(units) > 1, units, NULL)))",
+        "assumed_resets": "coalesce(sum(assumed_resets), 0)",
+        "ignored_readings": "coalesce(sum(ignored_readings), 0)",
+        "dips": f"sum(if({has_risen} AND {has_dip}, ignored_readings, 0))",
+        "step": f"max(if(doubtful_step IS NULL, NULL, {step}))",
+    }
+    keys = _bounded(_aggregate(rows, ("rule", "topic", "field"), measures))
+    columns = ", ".join(name for name in measures if name not in ("hashes", "repeats"))
+    key = f"if(field IS NULL, NULL, struct(field, {DISTINCT} AS distinct_labels, {columns}))"
+    return _aggregate(keys, ("rule", "topic"), {"repeats": "sum(repeats)", "keys": f"collect_list({key})"})

@@ -1,0 +1,284 @@
+"""Decide which facts about a topic call for the user's attention.
+
+A finding is *certain* if the data shows that its proposal is right. Where only the user can know, as with a
+number that could be a meter or a motor's speed, the rule is offered as a possibility.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from datetime import UTC
+from typing import Any, NamedTuple
+
+from spark.silver.facts import EXACT_LABELS, INDEX, Key, Topic
+from spark.silver.shapes import VALUE_KEY, words
+from spark.silver.suggestions import Settings, quoted
+from spark.silver.times import MAX_AHEAD_SECONDS, MAX_ZONE_SECONDS, parse_time
+from spark.silver.trials import NO_NUMBER, advise_on_text
+
+MAX_ADDED_TAGS = 3
+MIN_PATTERN_MESSAGES = 10  # fewer messages show a pattern by chance
+MIN_RUN_MESSAGES = 5  # to call a clock stuck, or a series a meter
+SERIAL = re.compile(r"[-+\d.:TZ ]+|[\da-f-]{32,36}")  # a count, a time or a UUID
+
+
+class Finding(NamedTuple):
+    kind: str
+    message: str
+    sample: str
+    # Keys of a rule, or what `trials.apply` turns into such keys: add_names, drop_name and use_time.
+    proposal: Settings | None = None
+    is_certain: bool = False
+    place: Sequence[Any] | None = None  # of a message to try the proposal on
+
+
+def findings_of(topic: Topic) -> list[Finding]:
+    checks = (_text, _sparkplug, _address, _times, _split, _units, _names, _repeats, _meters)
+    found = [finding for check in checks for finding in check(topic)] if topic.keys else []
+    return found or list(_positions(topic))
+
+
+def _about(
+    key: Key, kind: str, message: str, proposal: Settings | None = None, *, is_certain: bool = False
+) -> Finding:
+    sample = f"{key.field} = {', '.join(dict.fromkeys(key.examples[:3]))}"
+    needs_trial = proposal and proposal.keys() & {"add_names", "use_time"}
+    place = [key.start[name] for name in ("node", "epoch", "offset", "arrival")] if key.start else None
+    return Finding(
+        kind, f"{quoted(key.field)} {message}", sample, proposal, is_certain, place if needs_trial else None
+    )
+
+
+def _is_guessed(topic: Topic) -> bool:
+    is_auto = topic.settings.get("format") == "auto" or topic.settings.get("fallback") == "json"
+    return is_auto and not topic.settings.keys() & {"records", "payload_tags"}
+
+
+def _text(topic: Topic) -> Iterator[Finding]:
+    format = topic.settings.get("format")
+    if format in (None, "text", "raw", "sparkplug"):
+        return
+    first = topic.keys[0]
+    expects_numbers = format in ("auto", "number")
+    if (
+        expects_numbers
+        and [key.field for key in topic.keys] == ["value"]
+        and 2 * first.numbers < first.points
+    ):
+        if any(text.startswith("{") for text in first.texts):
+            yield _about(
+                first, "text", 'is JSON that was kept as text. With fallback = "json", --redo reads it.'
+            )
+        elif "numbers" not in topic.settings and (found := advise_on_text(first.examples)):
+            yield Finding(*found, is_certain=True)
+    elif unread := topic.unread_numbers:
+        # An object that wraps other objects with numbers is an envelope, and describes the transport.
+        parents = {key.parent for key in topic.numeric}
+        if not all(any(each.startswith(f"{key.parent}.") for each in parents) for key in unread):
+            numbers = [*topic.settings.get("numbers", ()), *(key.field for key in unread)]
+            message = f"is text such as {quoted(unread[0].examples[0])}, so it is not plotted."
+            yield _about(unread[0], "text", message, {"numbers": numbers}, is_certain=True)
+    elif expects_numbers and not topic.numeric:
+        has_digits = any(re.search(r"\d", text) for key in topic.keys for text in key.texts)
+        yield _about(first, "text" if has_digits else "words", "")._replace(message=NO_NUMBER)
+
+
+def _sparkplug(topic: Topic) -> Iterator[Finding]:
+    is_data = topic.settings.get("format") == "sparkplug" and re.match("[^/]*/[^/]*/[ND]DATA/", topic.name)
+    if is_data and any(key.series == topic.name for key in topic.keys):
+        message = "Each metric has one series for BIRTH and one for DATA, so a sum by field counts twice."
+        if "series" not in topic.settings:
+            join = {"tags": ["", "group", "type", "edge", "device"], "series": ["group", "edge"]}
+            message += " The rule and one --redo join them under a new name, such as group=plant edge=line1."
+            yield Finding("split", message, topic.keys[0].field, join, is_certain=True)
+        elif "topic" not in topic.settings["series"]:
+            yield Finding("split", f"{message} --redo joins the earlier messages.", topic.keys[0].field)
+
+
+def _address(topic: Topic) -> Iterator[Finding]:
+    """Look for a sensor that is named by its network address, although it states a lasting EUI."""
+    address = next((name for name in topic.names if words(name).endswith(("addr", "address"))), None)
+    if address and _is_guessed(topic):
+        names = (*topic.names, *(key.field for key in topic.keys))
+        if eui := next((name for name in names if words(name).endswith("dev eui")), None):
+            key = topic.keys[0]
+            finding = _about(key, "split", "", {"add_names": [eui], "drop_name": address}, is_certain=True)
+            message = f"{quoted(address)} names the sensor, so each new address starts a new series."
+            yield finding._replace(message=message, sample=key.series)
+
+
+def _times(topic: Topic) -> Iterator[Finding]:
+    if topic.settings.get("clock") == "arrival" or not topic.unused_times:
+        return
+    key = topic.unused_times[0]
+    if len(topic.keys) == 1:
+        return  # the time is itself the reading
+    if key.lags:
+        is_recent = -MAX_AHEAD_SECONDS <= key.lags[1] <= MAX_ZONE_SECONDS
+    else:  # the zone may be unknown
+        newest = (parse_time(key.max_text, "iso", UTC) or 0) / 1e6
+        is_recent = abs(key.max_arrival - newest) <= MAX_ZONE_SECONDS
+    is_certain = is_recent and len(topic.unused_times) == 1
+    if INDEX.search(key.field):
+        message = "looks like a time, but is not used, and each position in its list is a series."
+        yield _about(key, "split", message, {"use_time": key.field}, is_certain=is_certain)
+    else:
+        message = "looks like a time, but the readings are placed by arrival."
+        is_certain = is_certain and not any(each.timed for each in topic.keys)
+        yield _about(key, "time", message, {"use_time": key.field}, is_certain=is_certain)
+
+
+def _positions(topic: Topic) -> Iterator[Finding]:
+    """A list beside other readings usually has details, such as the gateways that heard a message."""
+    readings = [key for key in topic.numeric if not (key.is_counter or key.lags)]
+    in_records = [
+        key for key in readings if re.search(r"\d\][.\[]", key.field) and not topic.is_declared(key)
+    ]
+    if (
+        _is_guessed(topic)
+        and len(in_records) == len(readings)
+        and any("[1]" in key.field for key in readings)
+    ):
+        message = (
+            "is named by its position in a list. If the order can change, give the topic a rule with records."
+        )
+        yield _about(readings[0], "split", message)
+
+
+def _split(topic: Topic) -> Iterator[Finding]:
+    """Look for names and keys that never return. A fleet looks the same until its second round."""
+    key = max(topic.keys, key=lambda each: each.points)
+    if _is_guessed(topic) and key.first_messages >= max(MIN_PATTERN_MESSAGES, 0.9 * key.points):
+        for name in topic.names:
+            is_vague = " " not in words(name) and words(name) not in ("mac", "eui", "imei", "deveui")
+            if is_vague and SERIAL.fullmatch(key.series.partition(f" {name}=")[2].partition(" ")[0]):
+                message = (
+                    f"{quoted(name)} was taken for a sensor's name, and has {key.series_count} values in"
+                    f" {key.points} messages. If it numbers the messages, it should not name a series."
+                )
+                finding = _about(key, "split", "", {"add_names": [], "drop_name": name})
+                yield finding._replace(message=message, sample=key.series)
+                return
+    single = [each for each in topic.numeric if each.points == 1]
+    messages = {(each.start["node"], each.start["offset"]) for each in single if each.start}
+    if len(messages) >= max(3 * MIN_PATTERN_MESSAGES, 0.9 * key.points):
+        yield _about(
+            single[-1], "split", "came only once. Nearly every message has a new key, and starts a series."
+        )
+
+
+def _units(topic: Topic) -> Iterator[Finding]:
+    for key in topic.changed_units[:MAX_ADDED_TAGS]:
+        units = ", ".join(map(quoted, (key.unit_names or key.examples)[:3]))
+        if key.unit_names:
+            yield _about(key, "mixed", f"has several units ({units}) in one series. They are not converted.")
+        else:
+            message = f"changed ({units}), but the numbers beside it are one series, and are not converted."
+            is_certain = "unit" in key.words and len(topic.numeric) == 1
+            yield _about(key, "mixed", message, {"add_names": [key.field]}, is_certain=is_certain)
+
+
+def _is_returning(key: Key) -> bool:
+    """Return True if labels usually come back, unlike message IDs of which a few were sent twice."""
+    runs = key.changes + key.series_count
+    return 2 * key.repeated_share >= 1 and 2 * runs >= 3 * key.distinct_in_series
+
+
+def _takes_turns(key: Key) -> bool:
+    """Return True if nearly all labels return, but follow themselves less often than readings would."""
+    stays = key.labels - key.changes - key.series_count
+    by_chance = key.series_count * key.labels / key.distinct_in_series
+    return key.repeated_share > 0.9 and MIN_PATTERN_MESSAGES * stays < by_chance
+
+
+def _may_be_name(topic: Topic, key: Key) -> bool:
+    """Judge a key whose words say nothing. A reading must vary beside all of its labels."""
+    is_index = (key.min_number or 0) >= 0 and key.max_number != 1 and not VALUE_KEY.fullmatch(key.words)
+    if key.numbers and not (is_index and _takes_turns(key)):
+        return False
+    readings = (each for each in topic.numbers_beside(key) if not (each.is_counter or each.lags))
+    return any(each.varies and each.points >= 0.9 * key.points for each in readings)
+
+
+def _names(topic: Topic) -> Iterator[Finding]:
+    """Look for keys that tell sensors apart within one series. The strongest kind of evidence is reported."""
+    if partly := [key for key in topic.keys if key.field in topic.names and not topic.is_declared(key)]:
+        key = partly[0]
+        if _is_guessed(topic) and key.labels == key.points and len(topic.keys) > 1:
+            message = "names the series of some messages, but the others share one series."
+            yield _about(key, "mixed", message, {"add_names": [key.field]}, is_certain=True)
+            return
+    units = {key.field for key in topic.changed_units}
+    identities = {key.field for key in topic.changed_identities}
+    certain, likely, possible, unclear = [], [], [], []
+    for key in (each for each in topic.possible_names if each.field not in units):
+        is_frequent = _is_returning(key) and key.changes >= max(6, key.labels / 3)
+        if key.field in identities:
+            is_serial = key.changes + key.series_count >= 0.9 * key.labels and not _is_returning(key)
+            if _is_returning(key) and key.changes >= key.labels / 3:
+                certain.append(key)
+            elif is_serial and not key.parent and all(map(SERIAL.fullmatch, key.examples)):
+                unclear.append(key)
+            elif _is_returning(key) or any(topic.numbers_beside(key)):
+                likely.append(key)
+        elif key.is_named_as_label:
+            (likely if _is_returning(key) else unclear).append(key)
+        elif is_frequent and _may_be_name(topic, key):
+            possible.append(key)
+    if not (keys := (certain or likely or possible or unclear)[:MAX_ADDED_TAGS]):
+        return
+    key = keys[0]
+    count = f"{'about ' * (key.distinct_labels >= EXACT_LABELS)}{key.distinct_labels} values"
+    message = f"has {count} in {key.labels} messages, but the numbers beside it are one series."
+    # A name for the whole message would also split the readings of other objects.
+    is_certain = bool(certain) and not (
+        key.parent and any(topic.numbers_beside(key)) and len({each.parent for each in topic.numeric}) > 1
+    )
+    if not is_certain:
+        message += " If it names a sensor, several sensors are mixed."
+    kind = "mixed" if certain or likely or possible else "unclear"
+    names = [each.field for each in keys if each.parent == key.parent] if certain else [key.field]
+    yield _about(key, kind, message, {"add_names": names}, is_certain=is_certain)
+
+
+def _repeats(topic: Topic) -> Iterator[Finding]:
+    if "repeats" in topic.settings or topic.settings.get("format") == "sparkplug":
+        return
+    key = max(topic.numeric or topic.keys, key=lambda each: each.stuck)
+    is_lasting = key.series_count == 1 and key.max_arrival - key.min_arrival > MAX_AHEAD_SECONDS
+    if key.stuck >= MIN_RUN_MESSAGES and (topic.repeats or is_lasting) and "clock" not in topic.settings:
+        message = (
+            "changes while the time stands still, so equal messages are left out as repeats."
+            " The rule discards all stated times, and uses arrival."
+        )
+        yield _about(key, "time", message, {"clock": "arrival"}, is_certain=is_lasting)
+    elif topic.repeats >= max(MIN_PATTERN_MESSAGES, topic.points / MIN_RUN_MESSAGES):
+        message = (
+            f"Many points ({topic.repeats:,} of {topic.points:,}) were left out, because an earlier message"
+            " had the same time and content. If they are separate events, keep them."
+        )
+        yield _about(key, "time", "", {"repeats": "keep"})._replace(message=message)
+
+
+def _meters(topic: Topic) -> Iterator[Finding]:
+    meters = topic.settings.get("meters", {})
+    keys = [key for key in topic.numeric if key.step or 0 < MIN_RUN_MESSAGES * key.dips <= key.points]
+    for key in keys[:MAX_ADDED_TAGS]:
+        if key.step:
+            message = (
+                f"has an increase that rests on an assumed step ({key.step['size']:.10g} in"
+                f" {quoted(key.step['series'])}; usually up to {key.step['usual'] or 0:.10g} in ten minutes)."
+            )
+        else:
+            message = (
+                "rises like a meter, but falls for single readings. The increase ignores them, but they"
+                " lower the minimum and the mean."
+            )
+        if isinstance(meters, str) or topic.is_declared(key):
+            yield _about(key, "meter", f"{message} If its kind was declared later, run --redo once.")
+        else:
+            message += (
+                ' Declare it as "total", as a "counter" that resets, or as a "gauge" if it is no meter.'
+            )
+            yield _about(key, "meter", message, {"meters": {each.field: "total" for each in keys} | meters})
