@@ -1,6 +1,7 @@
 """`python -m spark`: ingest a message log, decode it and write a report, once or until a signal arrives.
 
-Progress goes to stderr, and one JSON line per batch to stdout.
+Progress goes to stderr, and one JSON line per batch to stdout. If stdout is a terminal, it gets the latest
+values, the doubts and the path of the report instead.
 """
 
 from __future__ import annotations
@@ -9,17 +10,19 @@ import argparse
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
+from typing import Any
 
 from pyspark.sql import SparkSession
 
-from spark import command, report
+from spark import command, report, terminal
 from spark.errors import DONE, LOSS, UNREADABLE, Refused
 from spark.hours import time_ago
 from spark.interval import trigger_seconds
 from spark.page.file import check_replaceable
 from spark.pipeline import IDLE_SECONDS, SUFFIXES, Pipeline
-from spark.session import carried_out
+from spark.session import IS_BRIEF, carried_out
 
 FOLLOWED_PERIOD = "7d"  # of the report, so that its cost does not grow for ever
 COMPACTION_SECONDS = 1800
@@ -60,7 +63,10 @@ def run(options: argparse.Namespace, given: SparkSession | None = None) -> int:
     """Run the three jobs, in a session of their own unless one is given or running. Raise Refused."""
     runner = Runner(options)
     runner.say("starting Spark")
-    with command.opened("spark", options, given) as pipeline:
+    with ExitStack() as stack:
+        stack.callback(IS_BRIEF.reset, IS_BRIEF.set(sys.stdout.isatty()))
+        with terminal.without_startup_messages() if IS_BRIEF.get() else nullcontext():
+            pipeline = stack.enter_context(command.opened("spark", options, given))
         if not options.follow:
             return runner.run_once(pipeline)
         with pipeline.ending.listening():
@@ -92,7 +98,16 @@ class Runner:
         self.say("2/3 decoding")
         self._decode(pipeline)
         self.say("3/3 updating the sensor tables" if self._is_sensors_only else "3/3 computing the report")
-        return DONE if self._report(pipeline) else LOSS
+        pipeline.prints_doubts = not IS_BRIEF.get()
+        result = self._report(pipeline)
+        if IS_BRIEF.get():
+            self._conclude(pipeline, result)
+        return DONE if result.get("ok", True) else LOSS
+
+    def _conclude(self, pipeline: Pipeline, result: dict[str, Any]) -> None:
+        print(f"\n{terminal.conclusion(pipeline.table('gold/latest'), result)}", flush=True)
+        if not self._is_sensors_only:
+            print(f"\nReport: {self._output.absolute()}", flush=True)
 
     def follow(self, pipeline: Pipeline) -> int:
         """Repeat until `pipeline.ending`. Failures of the storage or Spark are retried."""
@@ -127,7 +142,11 @@ class Runner:
         state = pipeline.marks()
         if state != self._reported:
             began = time.monotonic()
-            self._report(pipeline)  # a failed audit is shown, and is no reason to stop ingesting
+            result = self._report(pipeline)  # a failed audit is shown, and is no reason to stop ingesting
+            if IS_BRIEF.get() and self._reported is None:
+                self._conclude(pipeline, result | {"doubts": []})  # the pipeline prints each new doubt
+            elif IS_BRIEF.get() and self._is_sensors_only:
+                self.say("updated the sensor tables")
             if self._reported is not None:  # the first report pays for a cold JVM and the backlog
                 self._report_due = time.monotonic() + REPORT_PAUSE_FACTOR * (time.monotonic() - began)
             self._reported = state
@@ -157,16 +176,16 @@ class Runner:
     def _period_start(self) -> str | None:
         return self._period and time_ago("--last", self._period).isoformat()
 
-    def _report(self, pipeline: Pipeline) -> bool:
+    def _report(self, pipeline: Pipeline) -> dict[str, Any]:
         if self._is_sensors_only:
-            pipeline.update_sensors()
-            return True
+            return pipeline.update_sensors()
         options = self._options
         made = pipeline.report(
             self._output, format=options.format, since=self._period_start(), series=options.series
         )
-        self.say(f"wrote {self._output}")
-        return bool(made["ok"])
+        if options.follow or not IS_BRIEF.get():
+            self.say(f"wrote {self._output}")
+        return made
 
 
 def is_alive(session: SparkSession) -> bool:

@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, redirect_stdout
+from datetime import UTC, datetime
 from pathlib import Path
 
 from spark import __main__ as pipeline
@@ -25,6 +26,8 @@ from spark.tools import samples
 HOST = "127.0.0.1"
 START_SECONDS = 120
 SAMPLES_PER_SECOND = 400
+BACKLOG_STEP_SECONDS = 300
+METER_INSTALLED_DAY = 20_000  # since 1970
 GATEWAY = "demo-gateway"
 MARK_FILE = "_pybroker-demo"
 FILES = ("broker.db", "broker.log", "log", "tables", "report.html")
@@ -93,23 +96,44 @@ def running_broker(folder: Path, port: int, http: int) -> Iterator[None]:
         broker.wait()
 
 
-def publish_backlog(port: int) -> None:
-    """Upload a day of readings at once, from a room and a freezer that share a topic."""
-    now = int(time.time())
+def house_watts(second: int) -> int:
+    """Return the load of a house at a second of the day, with peaks in the morning and in the evening."""
+    peaks = ((7, 1400), (12.5, 700), (19, 2200))
+    return round(180 + sum(watts * math.exp(-((second / 3600 - hour) ** 2)) for hour, watts in peaks))
+
+
+def house_kwh(seconds: int) -> float:
+    """Return the consumption in the first *seconds* of a day."""
+    return sum(map(house_watts, range(0, seconds, BACKLOG_STEP_SECONDS))) * BACKLOG_STEP_SECONDS / 3.6e6
+
+
+def backlog(since: int, now: int) -> Iterator[tuple[str, dict[str, object]]]:
+    """Yield a day of an electricity meter, and of a room and a freezer that share a topic.
+
+    Each value depends only on its time, so a second demo continues the first one's meter.
+    """
+    start = max(since, now - 86_400)
+    daily_kwh = house_kwh(86_400)
+    for moment in range(start + -start % BACKLOG_STEP_SECONDS, now, BACKLOG_STEP_SECONDS):
+        day, second = divmod(moment, 86_400)
+        today = house_kwh(second)
+        total = (day - METER_INSTALLED_DAY) * daily_kwh + today
+        energy = {"Total": round(total, 3), "Today": round(today, 3), "Power": house_watts(second)}
+        yield "tele/house/SENSOR", {"Time": datetime.fromtimestamp(moment, UTC).isoformat(), "ENERGY": energy}
+        room = 20 + 2 * math.sin(moment / 86_400 * math.tau)
+        freezer = -20 + moment % 5400 / 1800
+        for model, sensor, degrees in (("Room", 11, room), ("Freezer", 77, freezer)):
+            reading = {"time": moment, "model": model, "id": sensor, "temperature_C": round(degrees, 2)}
+            yield "rtl_433/events", reading
+
+
+def publish_backlog(port: int, since: float = 0) -> None:
+    """Upload at once the readings of the last day that are later than *since*."""
     with Line(Address(HOST, port)) as line:
         line.connect(GATEWAY)
         window = Window(line, 100)
-        for moment in range(now - 86_400, now, 300):
-            room = 20 + 2 * math.sin(moment / 86_400 * math.tau)
-            freezer = -20 + moment % 5400 / 1800
-            for model, sensor, temperature in (("Room", 11, room), ("Freezer", 77, freezer)):
-                reading = {
-                    "time": moment,
-                    "model": model,
-                    "id": sensor,
-                    "temperature_C": round(temperature, 2),
-                }
-                window.publish("rtl_433/events", json.dumps(reading).encode(), 1, False, {})
+        for topic, reading in backlog(int(since), int(time.time())):
+            window.publish(topic, json.dumps(reading).encode(), 1, False, {})
         window.settle()
 
 
@@ -120,6 +144,8 @@ def keep_spark_on_loopback() -> None:
 
 def run_pipeline(flags: list[str]) -> int:
     """Show the progress on stderr, but not the JSON lines for programs."""
+    if sys.stdout.isatty():
+        return pipeline.main(flags)
     with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
         return pipeline.main(flags)
 
@@ -139,10 +165,11 @@ def run(options: argparse.Namespace) -> int:
         print(f"Broker: tcp://{HOST}:{port}\nDashboard: http://{HOST}:{http}\nPublishing samples", flush=True)
         devices = samples.Options(messages=options.messages, devices=30, late=0, future=0)
         samples.publish(devices, HOST, port, SAMPLES_PER_SECOND, current_time=True)
-        publish_backlog(port)
+        publish_backlog(port, since=report.stat().st_mtime if report.exists() else 0)
         if code := run_pipeline(flags):
             return code
-        print(f"\nReport: {report}", flush=True)
+        if not sys.stdout.isatty():  # otherwise the pipeline has printed it
+            print(f"\nReport: {report}", flush=True)
         if options.once or not sys.stdin.isatty():
             return 0
         print(f"Dashboard: http://{HOST}:{http}")
