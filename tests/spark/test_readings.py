@@ -1,15 +1,18 @@
 """The sensor tables against a reference in pandas, and the advice on times and qualities."""
 
+import json
 import random
 import shutil
 import tomllib
 from datetime import UTC, datetime
-from itertools import count
+from itertools import count, product
 from zoneinfo import ZoneInfo
 
+import numpy as np
 import pandas as pd
 import pytest
 
+from broker.message_log.line import MessageRecord, Publisher
 from spark.frames import decode, read_log, readings, summarize
 from spark.gold.quality import add_doubts
 from spark.silver.doubts import advice
@@ -28,36 +31,57 @@ METERS = RULE | {
     "faults": [-127],
 }
 STATISTICS = ["count", "sum", "min", "max", "first_value", "last_value", "increase"]
+STATISTICS += ["assumed_resets", "ignored_readings", "mean_by_time"]
+KINDS = ("total", "counter", "gauge")  # also the topics that declare them
+FLEET = METERS | {"name": "fleet", "filter": "fleet", "payload_tags": ["id"]}
+RULES = [*(METERS | {"name": kind, "filter": kind, "meters": {"v": kind}} for kind in KINDS), FLEET, METERS]
 
 
-def random_stream(rng):
+def random_stream(rng, fleet_size):
     """Return messages of meters in the order of arrival. `stated` is the true time of the device's clock."""
     messages = []
-    for series in "abc":
+    for series in (*"abc", *KINDS):
         level = rng.randrange(100)
         starts = [SUMMER_ENDS + shift for shift in (-2 * DAY, -4200, -600, 3000, DAY - 4200, 3 * DAY)]
-        for time in sorted(
-            start + rng.randrange(0, 1200, 100) for start in rng.sample(starts, 5) for _ in range(5)
-        ):
+        times = (start + rng.randrange(0, 1200, 100) for start in rng.sample(starts, 5) for _ in range(8))
+        dusk = rng.randrange(20)
+        for index, time in enumerate(sorted(times)):
+            is_night = series in ("c", "total", "counter") and dusk <= index < dusk + 15
             level = rng.randrange(3) if rng.random() < 0.1 else level + rng.randrange(4)
             message = {
                 "series": series,
                 "stated": rng.choice([time] * 8 + [None, 60]),
-                "v": str(rng.choice([level] * 8 + [-127, "off line"])),
+                "v": str(rng.choice([0 if is_night else level] * 8 + [-127, "off line"])),
                 "q": rng.choice([192] * 7 + [0]),
+                "seq": rng.randrange(2),
             }
             # In the hour that will repeat, only a prompt arrival shows which time is meant.
             delays = [1] if -3600 <= time - SUMMER_ENDS < 0 else [1, 1, 1, 3000, 6 * DAY]
             for _ in range(rng.choice([1, 1, 2, 3])):
                 messages.append(message | {"arrival": time + rng.choice(delays), "client": rng.choice("xxy")})
+    for turn, device in product(range(3), range(fleet_size)):
+        time = SUMMER_ENDS + DAY - 4200 + turn * 400 + device // 10
+        message = {
+            "series": f"fleet id={device}",
+            "stated": time,
+            "v": str(device + rng.randrange(9)),
+            "q": 192,
+        }
+        messages.append(message | {"arrival": time + rng.choice([1, 1, 3000]), "client": "x"})
     return sorted(messages, key=lambda each: each["arrival"])
 
 
 def publish(lake, messages):
+    records = []
     for each in messages:
         local = each["stated"] and datetime.fromtimestamp(each["stated"], ZoneInfo("Europe/Berlin"))
         payload = {"v": each["v"], "q": each["q"], "at": local and f"{local:%d.%m.%Y %H:%M:%S}"}
-        lake.publish((each["series"], payload), at=each["arrival"] * SECOND, client=each["client"])
+        topic, _, device = each["series"].partition(" id=")
+        data = json.dumps(payload | {"id": device, "seq": each.get("seq", 0)}).encode()
+        records.append(
+            MessageRecord(each["arrival"] * SECOND, topic, 0, Publisher(each["client"], 1, 5, None), data)
+        )
+    lake.write(*records)
 
 
 def replaced_time(rows, row):
@@ -99,33 +123,69 @@ def is_glitch(levels, times, index):
     return False
 
 
-def steps(numbers, times):
-    levels, times = list(numbers), list(times[numbers.index])
-    kept = numbers[[not is_glitch(levels, times, index) for index in range(len(levels))]]
-    is_reset = falls_far(kept.shift(), kept) & (kept >= 0)
-    return kept.diff().mask(is_reset, kept).reindex(numbers.index).fillna(0)
+def steps(kind, levels, times):
+    """Yield, for each number, its step, whether that is an assumed reset, and whether the number is ignored."""
+    previous = None
+    for index, level in enumerate(levels):
+        if kind == "total":
+            old, new = (
+                (levels[index - 1], levels[index + 1]) if 0 < index < len(levels) - 1 else (level, level)
+            )
+            is_outlier = old <= new and not old <= level <= new
+            kept = old if is_outlier else level
+            yield max(kept - (previous or kept), 0), False, is_outlier
+            previous = kept
+        elif kind == "gauge":
+            yield float("nan"), False, False
+        elif kind != "counter" and is_glitch(levels, times, index):
+            yield 0, False, True
+        else:
+            previous = level if previous is None else previous
+            is_reset = falls_far(previous, level) and level >= 0
+            yield level if is_reset else level - previous, is_reset and kind != "counter", False
+            previous = level
+
+
+def rounded(number):
+    return None if pd.isna(number) else round(float(number), 7)
+
+
+def intervals_of(numbers):
+    numbers = numbers.assign(start=numbers.time // 600 * 600).sort_values("series", kind="stable")
+    is_night = (numbers.series == "total") & (numbers.number == 0)
+    zeros = numbers[is_night].groupby(["series", "start"]).size().to_dict()
+    numbers = numbers[~is_night]
+    series = {name: (list(rows.number), list(rows.time)) for name, rows in numbers.groupby("series")}
+    step, reset, ignored = zip(*(each for name in series for each in steps(name, *series[name])), strict=True)
+    groups = numbers.assign(step=step, reset=reset, ignored=ignored).groupby(["series", "start"])
+    table = groups.number.agg(["count", "sum", "min", "max", "first", "last"])
+    table = table.join(groups[["step", "reset", "ignored"]].sum(min_count=1))
+    found = []
+    for (name, start), *figures in table.itertuples():
+        levels, times = series[name]
+        each_second = np.searchsorted(times, np.arange(max(start, times[0]), start + 600), "right") - 1
+        figures[-1] += zeros.get((name, start), 0)
+        found.append((name, start, *map(rounded, (*figures, np.take(levels, each_second).mean()))))
+    return sorted(found)
 
 
 def reference(messages):
     """Return the counts of the audit, the intervals and the latest values."""
-    rows = pd.DataFrame(messages)
+    rows = pd.DataFrame([{"seq": 0} | each for each in messages])
     rows["timed"] = (rows.arrival - rows.stated.astype(float)).between(-300, 366 * DAY)
     rows["time"] = rows.stated.where(rows.timed, rows.arrival).astype(int)
     for row in list(rows[~rows.timed & rows.stated.notna()].itertuples()):
         rows.loc[row.Index, "time"] = replaced_time(rows, row)
     rows["number"] = pd.to_numeric(rows.v, errors="coerce")
     good = rows[(rows.q == 192) & (rows.number != -127)]
-    used = good[~(good.timed & good.duplicated(["series", "time", "v", "timed"]))]
+    used = good[~(good.timed & good.duplicated(["series", "time", "v", "timed", "seq"]))]
     used = used.sort_values("time", kind="stable")
     numbers = used.dropna(subset="number")
-    step = numbers.groupby("series").number.transform(steps, numbers.time)
     states = good[good.index.isin(used.index) | (good.arrival - good.time <= 3600)]
     states = states.sort_values("time", kind="stable")
-    groups = numbers.assign(step=step).groupby(["series", numbers.time // 600 * 600])
-    intervals = groups.number.agg(["count", "sum", "min", "max", "first", "last"]).join(groups.step.sum())
     return (
         [len(used), len(good) - len(used), len(rows) - len(good), sum(~used.timed)],
-        sorted((*key, *values) for key, *values in intervals.itertuples()),
+        intervals_of(numbers),
         sorted(states.groupby("series")[["time", "v"]].last().itertuples(name=None)),
     )
 
@@ -133,7 +193,8 @@ def reference(messages):
 def as_intervals(rows):
     numeric = (row for row in rows if row["count"])
     return sorted(
-        (row["series"], row["event_time"].timestamp(), *(row[name] for name in STATISTICS)) for row in numeric
+        (row["series"], row["event_time"].timestamp(), *(rounded(row[name]) for name in STATISTICS))
+        for row in numeric
     )
 
 
@@ -149,27 +210,30 @@ def check(lake, messages, has_lost_days=False):
     assert as_intervals(rows) == intervals
     found = [(row["series"], row["time"].timestamp(), row["text"]) for row in lake.rows("gold/latest")]
     assert sorted(found) == latest
+    for row in (*rows, *lake.rows("gold/latest")):
+        assert " id=".join([row["topic"], *dict(row["tags"]).values()]) == row["series"]
     assert sum(row["sum"] for row in lake.rows("gold/values")) == sum(each[3] for each in intervals)
 
 
-def check_batches(lake, seed, batches):
+def check_batches(lake, seed, batches, fleet_size=3):
     rng = random.Random(seed)
-    messages = random_stream(rng)
+    messages = random_stream(rng, fleet_size)
     start = 0
     for end in (*sorted(rng.sample(range(10, len(messages)), batches - 1)), len(messages)):
         publish(lake, messages[start:end])
-        lake.decode(METERS).update_sensors()
+        lake.decode(*RULES).update_sensors()
         check(lake, messages[:end])
         start = end
     return messages
 
 
 @pytest.mark.parametrize(
-    ("seed", "batches"), [(0, 2), *(pytest.param(seed, 2 * seed - 1, marks=FULL) for seed in (1, 2, 3))]
+    ("seed", "batches", "fleet_size"),
+    [(0, 2, 3), *(pytest.param(*case, marks=FULL) for case in ((1, 1, 300), (2, 3, 3000), (3, 8, 50)))],
 )
-def test_tables_agree_with_pandas_after_each_batch(spark, tmp_path, seed, batches):
+def test_tables_agree_with_pandas_after_each_batch(spark, tmp_path, seed, batches, fleet_size):
     lake = Lake(spark, tmp_path)
-    check_batches(lake, seed, batches)
+    check_batches(lake, seed, batches, fleet_size)
     assert not (lake.out / "gold" / "rates").exists()
 
 
@@ -430,9 +494,14 @@ def test_users_tags_are_not_mistaken_for_marks(spark, tmp_path):
 def test_a_stream_counts_a_timed_repeat_once(spark, tmp_path):
     lake = Lake(spark, tmp_path)
     lake.publish(*[("timed", {"ts": NOW, "mm": 5}), ("untimed", {"mm": 5})] * 2)
+    lake.publish(*(("differing", {"ts": NOW, "mm": 5, "note": note}) for note in "aab"))
     batch = read_log(spark, lake.log)
     batch.write.parquet(str(tmp_path / "in"))
     points = decode(spark.readStream.schema(batch.schema).parquet(str(tmp_path / "in"))).points
     writer = summarize(readings(points, watermark="1 hour")).writeStream.format("memory").queryName("rain")
     writer.outputMode("update").trigger(availableNow=True).start().awaitTermination()
-    assert dict(spark.sql("SELECT series, sum FROM rain").collect()) == {"timed": 5, "untimed": 10}
+    assert dict(spark.sql("SELECT series, sum FROM rain").collect()) == {
+        "timed": 5,
+        "untimed": 10,
+        "differing": 10,
+    }
