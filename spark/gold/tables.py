@@ -6,6 +6,7 @@ from collections.abc import Collection
 
 from pyspark.sql import DataFrame
 
+from spark.gold.fact_tables import FACT_TABLES
 from spark.gold.sketch import TYPE as SKETCH
 from spark.tables.base import Definition, Table
 
@@ -103,7 +104,7 @@ def _definitions(hourly: dict[str, str], daily: dict[str, str], **whole: str) ->
 REPORT_TABLES = _definitions(_HOURLY, _DAILY, audit=_AUDIT)
 SENSOR_TABLES = _definitions(_SENSORS_HOURLY, _SENSORS_DAILY, latest=_LATEST)
 SENSOR_TABLES |= {name: SENSOR_TABLES[name]._replace(order=column) for name, column in _MERGED_BY.items()}
-GOLD_TABLES = REPORT_TABLES | SENSOR_TABLES
+GOLD_TABLES = REPORT_TABLES | SENSOR_TABLES | FACT_TABLES
 
 
 def write_partitions(table: Table, keys: Collection[str], rows: DataFrame | None) -> None:
