@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import reduce
 from typing import Any
@@ -26,6 +27,7 @@ from spark.hours import HOUR_FORMAT, by_days, days_of, moved
 from spark.progress import Progress, before, between
 from spark.session import crash_point, temporary_settings, tuned_for
 from spark.silver.doubts import Doubt, doubts_of, rule_doubts
+from spark.silver.encodings import GZIP_MAGIC, gunzip
 from spark.silver.facts import Key, RuleFacts, Topic
 from spark.silver.findings import Finding, findings_of
 from spark.silver.tables import Silver
@@ -69,7 +71,11 @@ class Facts:
         hours, is_complete = self._sensors.progress.changes_since(notes.get("sensors"))
         days = days_of(self._hours)
         state = {
-            "revision": [decoded.id, decoded.notes.get("redone"), deletions(self._lake, "messages").mark],
+            "revision": [
+                decoded.id,
+                *map(decoded.notes.get, ("redone", "redo")),
+                deletions(self._lake, "messages").mark,
+            ],
             "rules": json.dumps(list(self._rules.values())),
             "sensors": self._sensors.progress.mark,
             "newest": max(days, default=""),
@@ -212,7 +218,14 @@ class Facts:
                 self._lake.session, {"spark.sql.parquet.enableVectorizedReader": "false"}
             ):
                 for *identity, payload in rows.select("node", "epoch", "offset", "payload").collect():
-                    examples[missing[tuple(identity)]] = bytes(payload or b"").decode(errors="replace")
+                    examples[missing[tuple(identity)]] = _as_text(bytes(payload or b""))
             self._progress.notes["examples"] = dict(list((known | examples).items())[-2 * MAX_EXAMPLES :])
             self._progress.save()
         return examples
+
+
+def _as_text(payload: bytes) -> str:
+    if payload.startswith(GZIP_MAGIC):
+        with suppress(ValueError):
+            payload = gunzip(payload, MAX_EXAMPLE_BYTES)
+    return payload.decode(errors="replace")

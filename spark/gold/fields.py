@@ -143,6 +143,8 @@ def by_topic(summaries: DataFrame, latest: DataFrame) -> DataFrame:
         "assumed_resets": "coalesce(sum(assumed_resets), 0)",
         "ignored_readings": "coalesce(sum(ignored_readings), 0)",
         "dips": f"sum(if({has_risen} AND {has_dip}, ignored_readings, 0))",
+        "doubtful_series": "count(doubtful_step)",
+        "falling_series": "count_if(assumed_resets > 0 AND meter IS NULL)",
         "step": f"max(if(doubtful_step IS NULL, NULL, {step}))",
     }
     keys = _bounded(_aggregate(rows, ("rule", "topic", "field"), measures))

@@ -85,6 +85,8 @@ class Key(NamedTuple):
     assumed_resets: int = 0
     ignored_readings: int = 0
     dips: int = 0  # the ignored readings of series that otherwise rise
+    doubtful_series: int = 0  # those with an implausibly large assumed step
+    falling_series: int = 0  # the undeclared ones with an assumed reset
     step: Mapping[str, Any] | None = None  # the largest doubtful one: size, usual and series
     start: Mapping[str, Any] | None = None  # the first message: node, epoch, offset and arrival
 

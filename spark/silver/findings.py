@@ -281,4 +281,6 @@ def _meters(topic: Topic) -> Iterator[Finding]:
             message += (
                 ' Declare it as "total", as a "counter" that resets, or as a "gauge" if it is no meter.'
             )
-            yield _about(key, "meter", message, {"meters": {each.field: "total" for each in keys} | meters})
+            # Among many thermometers, a few look like meters by chance.
+            kind = "unclear" if key.falling_series > 2 * max(key.doubtful_series, key.dips) else "meter"
+            yield _about(key, kind, message, {"meters": {each.field: "total" for each in keys} | meters})

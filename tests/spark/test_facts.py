@@ -315,7 +315,7 @@ def test_a_fleet_equals_pandas_or_is_named_whatever_the_batches(spark, tmp_path,
             "topic": f"{style}/{size}",
             "key": key,
             "device": name(n + 1),
-            "t": rng.randrange(-80, 120) / 4 + 0.125,
+            "t": 20.125 + n % 40 + rng.randrange(8) / 4,
         }
         for _ in range(3)
         for style, (key, name) in FLEETS.items()
