@@ -12,7 +12,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.gold import readings
-from spark.gold.readings import IS_REPLACED, MAY_BE_LATEST, SERIES_HASH, with_sql
+from spark.gold.readings import IS_REPLACED, MAY_BE_LATEST, SERIES, SERIES_HASH, with_sql
 from spark.gold.values import INTERVAL_NUMBER, INTERVAL_SECONDS
 
 RESULTS = "struct(time, repeated)"
@@ -45,14 +45,16 @@ def in_intervals(column: str, numbers: Collection[int]) -> str:
 
 def with_clocks(new: DataFrame, same_hours: DataFrame) -> DataFrame:
     """Place the replaced times of *new*, and those of the same series in the stored *same_hours*."""
-    stored = sharing(same_hours, new).select(*new.columns)
-    stored = sharing(stored, new.union(stored).where(IS_REPLACED).select(*readings.SERIES).distinct())
+    stored = sharing(same_hours, new.select(*SERIES).distinct()).select(*new.columns)
+    stored = sharing(stored, new.union(stored).where(IS_REPLACED).select(*SERIES).distinct())
     stored = with_sql(stored, _was=RESULTS, time=f"if({IS_REPLACED}, received_at, time)")
     return readings.follow_device_clock(new.unionByName(stored, allowMissingColumns=True))
 
 
 def with_same_intervals(new: DataFrame, stored: DataFrame) -> DataFrame:
     """Return *new* and the *stored* readings of the same series and interval, with the repeats marked."""
-    stored = sharing(stored.where(MAY_BE_LATEST), new, f"xxhash64({SERIES_HASH}, {INTERVAL_NUMBER})")
+    start = f"timestamp_seconds({INTERVAL_NUMBER} * {INTERVAL_SECONDS}) AS time"
+    touched = new.selectExpr(*SERIES, start).distinct()
+    stored = sharing(stored.where(MAY_BE_LATEST), touched, f"xxhash64({SERIES_HASH}, {INTERVAL_NUMBER})")
     stored = with_sql(stored.select(*new.columns), _was=RESULTS, used="true")
     return readings.arranged(new.unionByName(stored, allowMissingColumns=True), may_repeat=True)

@@ -38,6 +38,7 @@ def by_interval(readings: DataFrame) -> DataFrame:
     rows = with_sql(readings.where(MAY_BE_LATEST), _number=f"if({IS_MEASUREMENT}, number, NULL)")
     order = f"unix_micros(time) AS micros, {arrival_order(rows)}, number, text"
     reading = f"struct({order}, _number, topic, meter, map_entries(tags) AS tags)"
+    brief = "struct(r.number AS number, r.micros AS micros)"
     measures = (
         *(f"{name}(_number) AS {name}" for name in ("count", "sum", "min", "max", "mean")),
         "min(time) AS first",
@@ -49,7 +50,7 @@ def by_interval(readings: DataFrame) -> DataFrame:
     rows = with_sql(
         rows.groupBy(*INTERVAL_KEY).agg(*map(F.expr, measures)),
         _newest="element_at(_all, -1)",
-        _timed="transform(filter(_all, r -> r._number IS NOT NULL), r -> struct(r.number, r.micros))",
+        _timed=f"transform(filter(_all, r -> r._number IS NOT NULL), r -> {brief})",
     )
     held = "(coalesce(get(_timed, k + 1).micros, unix_micros(_end)) - r.micros) / 1e6"
     areas = f"transform(_timed, (r, k) -> r.number * ({held}))"
@@ -65,7 +66,7 @@ def by_interval(readings: DataFrame) -> DataFrame:
         lead_seconds="(get(_timed, 0).micros - unix_micros(_start)) / 1e6",
     )
     needed = f"if({meters.is_calm('_timed')}, {meters.ends('_timed')}, _timed)"
-    timed = "struct(r.number, unix_seconds(timestamp_micros(r.micros)) AS second)"
+    timed = "struct(r.number AS number, unix_seconds(timestamp_micros(r.micros)) AS second)"
     return _without_helpers(with_sql(rows, numbers=f"transform({needed}, r -> {timed})"))
 
 

@@ -11,12 +11,12 @@ from typing import Any
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.gold.readings import IS_REPLACED, LAG_SECONDS, MAX_AGE_SECONDS, MAY_BE_LATEST, with_sql
+from spark.gold.readings import IS_REPLACED, LAG_SECONDS, MAY_BE_LATEST, with_sql
 from spark.gold.values import HOUR, INTERVAL_NUMBER, IS_MEASUREMENT
 from spark.silver.doubts import Doubt
 from spark.silver.rules import DEFAULT
 from spark.silver.suggestions import Settings, toml_lines
-from spark.silver.times import EPOCH, configured_zone, guess_pattern
+from spark.silver.times import EPOCH, MAX_AGE_SECONDS, MAX_ZONE_SECONDS, configured_zone, guess_pattern
 
 OUTCOMES = ("used", "repeated", "bad", "commands")
 COUNTS = {
@@ -30,9 +30,10 @@ COUNTS = {
 }
 ZONE_STEP_SECONDS = 1800
 ZONE_TOLERANCE_SECONDS = 120
-MAX_ZONE_SECONDS = 14 * 3600
 LAST_UNSET_YEAR = 2000  # a clock that was never set starts in 1970, 1980 or 2000
 MAX_TOPICS = 5000
+# By arrival within the hour and then by the stated time, as one number.
+SAMPLE_ORDER = "shiftleft(unix_seconds(received_at) % 3600, 48) + unix_seconds(event_time)"
 IS_DOUBTFUL = "implausible + unreadable > 0 OR shift IS NOT NULL OR unjudged IS NOT NULL"
 IS_NOTABLE = f"repeated + bad > 0 OR {IS_DOUBTFUL}"
 BUILT_IN_RULES = tuple(rule["name"] for rule in tomllib.loads(DEFAULT.read_text())["rule"])
@@ -71,7 +72,7 @@ def by_topic(readings: DataFrame, stored: DataFrame | None = None) -> DataFrame:
         F.expr(f"min({LAG_SECONDS}) AS least_lag"),
         F.expr(f"max({LAG_SECONDS}) AS most_lag"),
         F.expr("unix_seconds(max(received_at)) AS arrival"),
-        F.expr("unix_seconds(max(event_time)) AS stated"),
+        F.expr(f"unix_seconds(max_by(event_time, {SAMPLE_ORDER})) AS stated"),
     )
     sample = f"struct({IS_REPLACED} AS replaced, arrival, stated, unread_time)"
     parts = parts.selectExpr(
@@ -106,7 +107,7 @@ def by_topic(readings: DataFrame, stored: DataFrame | None = None) -> DataFrame:
         parts.groupBy(*keys).agg(*map(F.expr, (*merges, *measures))),
         shift=f"if({is_steady} AND abs({shift}) BETWEEN 3600 AND {MAX_ZONE_SECONDS}, {shift}, NULL)",
         unjudged=LIKELY_GOOD,
-        candidates="transform(candidates, each -> struct(each.unjudged, each.points))",
+        candidates="transform(candidates, each -> struct(each.unjudged AS unjudged, each.points AS points))",
     ).drop("doubted")
 
 

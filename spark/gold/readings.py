@@ -21,6 +21,7 @@ from spark.silver.marks import (
     REPEATS_TAG,
     UNREAD_TIME_TAG,
 )
+from spark.silver.times import MAX_AGE_SECONDS, MAX_AHEAD_SECONDS
 
 SERIES = ("rule", "series", "field")
 # Spark compares numbers much faster than names, so sorts by series start with this.
@@ -30,8 +31,6 @@ INTERVAL = "10 minutes"
 INTERVAL_KEY = ("_key", *SERIES, "_start", "_end")  # see `with_interval`
 USERS_TAGS = f"map_filter(tags, (name, value) -> name NOT IN {(SERIES_TAG, *MARK_TAGS)})"
 ARRIVAL = ("date", "hour", "received_at", "node", "epoch", "offset")
-MAX_AHEAD_SECONDS = 300
-MAX_AGE_SECONDS = 366 * 86_400
 TRUSTED_SECONDS = (-2_208_988_800, 4_102_444_800)  # 1900 to 2100, even for a clock that the rule trusts
 LAG_SECONDS = "unix_seconds(received_at) - unix_seconds(event_time)"
 MAY_REPEAT = "used AND time_source = 'device' AND NOT keeps_repeats"

@@ -38,11 +38,12 @@ from spark.tables.lake import Lake
 
 BY_ARRIVAL = ("readings", "quality", "values")
 LAYOUT = 2  # a new number makes the next update add the missing columns, and compute all hours again
-MAX_APPENDED_POINTS = 1_000_000  # an append broadcasts their keys
+BULK_POINTS = 100_000  # more new points are appended only to hours that already have as many
 CHECKSUM = "sum(hash(offset, rule, series, field, event_time, number, text))"
 SETTINGS = {
     # These queries only join by broadcast, so planning them again would only add a job for each shuffle.
     "spark.sql.adaptive.enabled": "false",
+    "spark.sql.broadcastTimeout": "-1",  # a broadcast may have to wait for the work of a whole batch
     # The JVM does not compile a longer method, such as the one that Spark would generate for a meter.
     "spark.sql.codegen.hugeMethodLimit": "8000",
     # The rows are already sorted by their groups. This operator would sort them again.
@@ -210,7 +211,7 @@ class Sensors:
         new = self._classified(hours, between(self.progress.position, self._silver.progress.position))
         with self._tuned_for(self._hours):
             count, numbers = self._count_points(new)
-        if count > MAX_APPENDED_POINTS:
+        if count > max(BULK_POINTS, self._sum("points", hours) - count):
             return False
         if not count:
             return True
@@ -234,7 +235,7 @@ class Sensors:
             write_partitions(self.table("quality"), hours, topics)
             self._record_counts(hours)
             self._merge("values", hours, values.values(rows.where(condition(hours))))
-            self._compute_times(numbers & self._used(hours), rows, series=added)
+            self._compute_times(numbers & self._used(hours), rows, series=added.select(*SERIES).distinct())
             # Last, because a catalog's table would now give *rows* the new readings twice.
             table.append(added.select(*new.columns).coalesce(1), self.progress.label)
         return True

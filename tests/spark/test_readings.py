@@ -124,7 +124,7 @@ def is_glitch(levels, times, index):
 
 
 def steps(kind, levels, times):
-    """Yield, for each number, its step, whether that is an assumed reset, and whether the number is ignored."""
+    """Yield each number's step, whether that is an assumed reset, and whether the number is ignored."""
     previous = None
     for index, level in enumerate(levels):
         if kind == "total":

@@ -1,0 +1,94 @@
+"""Declared meters, the guesses about other fields, separate events, and the mean by time."""
+
+import pandas as pd
+import pytest
+
+from spark.session import ROOT
+from tests.project.manual import blocks
+from tests.spark.decoding import NOON, SECOND
+from tests.spark.lake import Lake
+
+NOW = NOON // SECOND
+NIGHT = (8000, 8001, *[0] * 6, 8001, 8002)
+BOOT = (0, 5000.1, 5000.2)
+SAVED = (10.9, 11.0, 9.2, 9.3)
+CASES = [  # the kind and the readings; the increase, assumed resets, ignored readings, and the doubtful step
+    ("total", NIGHT, 2, 0, 6, None),
+    ("total", (8000, 8001, *[0] * 80, 8003), 3, 0, 80, None),
+    ("total", BOOT, 0.1, 0, 1, None),
+    ("total", SAVED, 0.2, 0, 0, None),
+    ("total", (0, 0), 0, 0, 2, None),
+    ("total", (5000, 5001, 0.42, 5002), 2, 0, 1, None),
+    ("total", (18, 19, 550, 20), 2, 0, 1, None),
+    ("total", (5000, 5001, 3, 4, 5), 3, 0, 0, None),
+    ("total", (5000, 5001, 3, 4, 5002), 5000, 0, 0, 4998),
+    ("counter", (18, 20, 0, 20, 22, 3), 27, 0, 0, None),
+    ("counter", (500, 503, 502, 504), 4, 0, 0, None),
+    ("gauge", NIGHT, None, 0, 0, None),
+    ("unknown", NIGHT, 8003, 1, 0, 8001),
+    ("unknown", BOOT, 5000.2, 0, 0, 5000.1),
+    ("unknown", SAVED, 9.4, 1, 0, 9.2),
+    ("unknown", (8000, 8001, *[1] * 6, 8002), 8003, 1, 0, 8001),
+    ("unknown", (1008, 1009, 0, 1010), 2, 0, 1, None),
+    ("unknown", (123, 128, 0, 5), 10, 1, 0, None),
+    ("unknown", (0, 2000, 2004, 1999, 2003, 0), 2003, 1, 0, None),  # a heater, which is no meter
+    ("unknown", (0, 1, 1, 0), 1, 1, 0, None),
+]
+GAPS = (60, 600, 86_400)
+
+
+def rule(name, **settings):
+    time = {"path": "ts", "unit": "s"}
+    return {"name": name, "filter": f"{name}/#", "format": "json", "event_time": time} | settings
+
+
+@pytest.fixture(scope="module")
+def lake(shared_session, tmp_path_factory):
+    lake = Lake(shared_session.get(), tmp_path_factory.mktemp("meters"))
+    lake.publish(
+        *(
+            (f"{kind}/{number}/{gap}", {"ts": NOW - 10 * 86_400 + index * gap, "v": level})
+            for number, (kind, levels, *_) in enumerate(CASES)
+            for gap in gaps_of(levels)
+            for index, level in enumerate(levels)
+        ),
+        *(("kettle", {"ts": NOW - 3600 + n, "power": 2000 * (n < 180)}) for n in range(0, 185, 5)),
+        *(("numbered", {"ts": NOW, "pieces": 1, "seq": seq}) for seq in (1, 2, 3, 2)),
+        *((topic, {"ts": NOW, "pieces": 1}) for topic in ("kept", "equal") * 3),
+        *(("total/house", {"ts": NOW - n * 86_400, "energy": 900 - n * n}) for n in range(3)),
+    )
+    declared = [rule(kind, meters=kind) for kind in ("total", "counter", "gauge")]
+    lake.decode(*declared, rule("kept", repeats="keep"), rule("others", filter="#")).update_sensors()
+    return lake
+
+
+def gaps_of(levels):
+    return GAPS if len(levels) <= 10 else GAPS[:2]
+
+
+def test_each_kind_follows_its_rule_and_large_guesses_are_named(lake):
+    intervals = pd.DataFrame(lake.rows("gold/intervals")).query("field == 'v'").groupby("series")
+    sums = intervals[["increase", "assumed_resets", "ignored_readings"]].sum(min_count=1)
+    latest = {row["series"]: row for row in lake.rows("gold/latest") if row["field"] == "v"}
+    for number, (kind, levels, *expected) in enumerate(CASES):
+        for name in (f"{kind}/{number}/{gap}" for gap in gaps_of(levels)):
+            found = [None if pd.isna(each) else each for each in sums.loc[name]]
+            assert [*found, latest[name]["doubtful_step"]] == pytest.approx(expected), (name, levels)
+            assert [latest[name]["assumed_resets"], latest[name]["ignored_readings"]] == found[1:]
+    assert intervals["mean"].min()["total/0/60"] == 8001
+
+
+def test_only_equal_messages_are_repeats(lake):
+    pieces = {row["topic"]: row["sum"] for row in lake.rows("gold/intervals") if row["field"] == "pieces"}
+    assert pieces == {"numbered": 3, "kept": 3, "equal": 1}
+
+
+def test_the_manual_gives_consumption_and_the_mean_by_time(lake):
+    def run(query):
+        query = query.replace("iot.gold_intervals", "{rows}").replace("current_date()", "DATE '2026-11-27'")
+        query = query.replace("current_timestamp()", f"timestamp_seconds({NOW - 1})")
+        return lake.spark.sql(query, rows=lake.pipeline().table("gold/intervals")).collect()
+
+    yesterday, hourly = map(run, blocks(ROOT / "docs/analytics/spark.md", "sql"))
+    assert yesterday == [("total/house", 3)]
+    assert [(row.series, row.mean) for row in hourly] == [("kettle", 100)]
