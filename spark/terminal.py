@@ -22,7 +22,7 @@ LISTED_SERIES = 12
 
 @contextmanager
 def without_startup_messages() -> Iterator[None]:
-    """Hide what a JVM that starts within the block writes during the block, unless the block fails."""
+    """Hide the first messages and the later warnings of a JVM that starts in the block, unless it fails."""
     held: list[bytes] = []
     has_ended = threading.Event()
     source, sink = os.pipe()
@@ -31,10 +31,10 @@ def without_startup_messages() -> Iterator[None]:
     def relay() -> None:
         with open(source, "rb") as lines:
             for line in lines:
-                if has_ended.is_set():
-                    os.write(2, line)
-                else:
+                if not has_ended.is_set():
                     held.append(line)
+                elif not line.lower().startswith(b"warning: "):
+                    os.write(2, line)
 
     thread = threading.Thread(target=relay, name="java-stderr", daemon=True)
     thread.start()

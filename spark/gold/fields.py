@@ -17,7 +17,7 @@ from pyspark.sql import functions as F
 
 from spark.gold.readings import SERIES, classify, with_sql
 from spark.silver.facts import EXACT_LABELS
-from spark.silver.marks import QUALITY_TAG
+from spark.silver.marks import QUALITY_TAG, RECORD_TAG
 from spark.silver.suggestions import MAX_TEMPLATE_CHARACTERS
 from spark.silver.times import CURRENT_SECONDS
 
@@ -77,12 +77,13 @@ def summarize(points: DataFrame) -> DataFrame:
     """Return summaries of *points*, by day, series and block of offsets."""
     is_label = f"number IS NULL OR number = rint(number) OR number > {CURRENT_SECONDS[0]}"  # or a time
     entry = f"shiftleft(offset % {BLOCK_OFFSETS}, {HASH_BITS}) | (xxhash64(number, text) & {HASH_MASK})"
+    has_tags = f"size(tags) > 1 OR NOT map_contains_key(tags, '{RECORD_TAG}')"
     measures = {
         **SUMS,
         **{f"{end}_{name}": f"{end}({sql})" for name, sql in RANGES.items() for end in ("min", "max")},
         "topic": "min(topic)",
-        "start": "min(struct(node, epoch, offset, unix_seconds(received_at) AS arrival, number))",
-        "tags": "flatten(collect_set(map_keys(tags)))",
+        "start": "min(struct(offset, unix_seconds(received_at) AS arrival, number))",
+        "tags": f"flatten(collect_set(if({has_tags}, map_keys(tags), NULL)))",
         "units": "collect_set(try_element_at(tags, 'unit'))",
         "texts": f"collect_set(if(used, left(text, {MAX_TEMPLATE_CHARACTERS}), NULL))",
         "entries": f"sort_array(collect_list(if({is_label}, {entry}, NULL)))",
@@ -99,6 +100,7 @@ def summarize(points: DataFrame) -> DataFrame:
         min_text="array_min(texts)",
         max_text="array_max(texts)",
         repeats="0L",
+        start="struct(node, epoch, start.offset, start.arrival, start.number)",
     )
     return _bounded(rows).drop("entries", "epoch", "block")
 

@@ -126,7 +126,8 @@ for (const canvas of document.querySelectorAll(".timeline")) {
     };
     const bars = { type: "bar", x, y: each.means, offset: 0, width: 0.9 * each.bar, marker: { color: color(line) } };
     const traces = each.bar ? [{ ...bars, hovertemplate: mean.hovertemplate }] : [...band, mean];
-    plot(canvas, traces, { height: 190, margin: { l: 40, r: 12, t: 8, b: 36 }, xaxis: { range: period(each) } });
+    const xaxis = { range: period(each), tickangle: 0, nticks: 4 };
+    plot(canvas, traces, { height: 190, margin: { l: 40, r: 12, t: 8, b: 36 }, xaxis });
   }
 
   function add(each) {

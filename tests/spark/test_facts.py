@@ -307,7 +307,8 @@ def wrong_topics(lake, sent):
     }
 
 
-@pytest.mark.parametrize(("seed", "sizes"), [(0, (3, 120)), pytest.param(1, (50, 3000), marks=FULL)])
+@FULL
+@pytest.mark.parametrize(("seed", "sizes"), [(0, (3, 120)), (1, (50, 3000))])
 def test_a_fleet_equals_pandas_or_is_named_whatever_the_batches(spark, tmp_path, seed, sizes):
     rng = random.Random(seed)
     sent = pd.DataFrame(
