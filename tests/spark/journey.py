@@ -6,11 +6,16 @@ As a program, this takes the folder for the log and JSON with the arguments for 
 import json
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from pyspark.sql import SparkSession
 
 from spark.errors import Foreign
+from spark.gold.sensors import Sensors
+from spark.gold.tables import SENSOR_TABLES
+from spark.silver.tables import Silver
+from spark.tables.lake import DERIVED
 from tests.spark.decoding import NOON, SECOND, sparkplug
 from tests.spark.lake import Lake, is_killed
 
@@ -72,6 +77,34 @@ def travel(lake):
         assert tuple(lake.spark.sql(query).first()) == (4.5, 2)
 
 
+def continue_sensors(lake):
+    """In a database, a sensor table of an earlier release gains its columns, and then takes new readings."""
+    pipeline = lake.pipeline()
+    name = f"{lake.settings['database']}.gold_latest"
+    latest = SENSOR_TABLES["latest"]
+    lake.spark.sql(f"DROP TABLE IF EXISTS {name}")
+    earlier = {"latest": latest._replace(columns=latest.columns.partition(", topic")[0])}
+    lake.publish(("plant/gas", {"t": 700}), at=NOON + HOUR)
+    with (
+        mock.patch.dict(SENSOR_TABLES, earlier),
+        mock.patch("spark.gold.sensors.LAYOUT", None),
+        lake.decode(PLANT, EDGE, METER).step(),
+        pipeline.lake.locked(DERIVED),
+    ):
+        Sensors(pipeline.lake, Silver(pipeline.lake)).refresh()
+    assert "topic" not in lake.spark.table(name).columns
+    for level in (701, 703):
+        lake.publish(("plant/gas", {"t": level}), at=NOON + HOUR)
+        lake.decode(PLANT, EDGE, METER).update_sensors()
+
+    def of_gas(table, *columns):
+        return sorted(pipeline.table(table).where("topic = 'plant/gas'").select(*columns).collect())
+
+    assert of_gas("gold/latest", "number", "readings") == [(703, 3)]
+    assert of_gas("gold/intervals", "count", "increase") == [(3, 3)]
+    assert of_gas("gold/readings", "number") == [(700,), (701,), (703,)]
+
+
 def respect_deletion_vectors(lake):
     """With Delta's jar, a row that a user has deleted stays deleted, and the audit misses it."""
     pipeline = lake.pipeline(PLANT, EDGE, METER)
@@ -115,3 +148,4 @@ if __name__ == "__main__":
         respect_other_tables(lake, "delta" if is_delta else "iceberg")
         if is_delta:
             respect_deletion_vectors(lake)
+        continue_sensors(lake)

@@ -11,6 +11,7 @@ import pytest
 
 from spark import __main__ as command
 from spark.silver.tables import read_wide
+from tests.spark.decoding import NOON, SECOND
 from tests.spark.filters import check_filters
 from tests.spark.lake import Lake, is_killed
 
@@ -25,10 +26,14 @@ RELEASES = [
 ]
 
 
-def unpack(spark, folder, version, layout):
-    with tarfile.open(Path(__file__).parent / "data" / f"release-{version}.tar.xz") as archive:
+def extract(name, folder):
+    with tarfile.open(Path(__file__).parent / "data" / f"{name}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
+
+
+def unpack(spark, folder, version, layout):
+    extract(f"release-{version}", folder)
     (folder / layout).rename(folder / "out")
     return Lake(spark, folder, rules=folder / "rules.toml")
 
@@ -113,3 +118,22 @@ def test_a_delta_table_that_was_killed_before_its_first_commit_is_recognized(spa
     shutil.rmtree(lake.out / "quarantine" / "payloads" / "_delta_log")
     lake.decode(adopts_rules=True)
     check_continued(lake, before)
+
+
+@pytest.mark.parametrize("is_interrupted", [False, pytest.param(True, marks=FULL)])
+def test_sensor_tables_gain_their_columns_and_keep_the_step_from_a_deleted_day(
+    spark, tmp_path, is_interrupted
+):
+    extract("sensors-0.5.0", tmp_path)
+    lake = Lake(spark, tmp_path)
+    last = NOON // SECOND + 2 * 86_400
+    resent, new = ("meter", {"ts": last, "kwh": 109}), ("meter", {"ts": last + 300, "kwh": 113})
+    lake.publish(resent, new, at=(last + 300) * SECOND, node="n2")
+    pipeline = lake.decode()
+    for step in count(0, 9) if is_interrupted else ():
+        if not is_killed(pipeline.update_sensors, step):
+            break
+    pipeline.update_sensors()
+    names = ("topic", "count", "increase", "assumed_resets", "mean_by_time")
+    found = [[row[name] for name in names] for row in lake.rows("gold/intervals") if row["field"] == "kwh"]
+    assert sorted(found) == [["meter", 1, 7, 0, 107], ["meter", 2, 6, 0, 111]]
