@@ -61,7 +61,7 @@ TOML = [
     pytest.param(block, id=f"{path.stem}-{number}")
     for path in sorted(DOCUMENTS)
     for number, block in enumerate(blocks(path, "toml"))
-    if not block.startswith(("[[rule]]", "[tool."))  # decoding rules and pyproject.toml
+    if not block.startswith(("[[rule]]", "builtin", "[tool."))  # decoding rules and pyproject.toml
 ]
 
 
