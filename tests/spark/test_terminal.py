@@ -34,7 +34,9 @@ def test_a_failed_start_and_later_errors_are_not_hidden(capfd):
         subprocess.run("echo no heap >&2; false", shell=True, check=True)
     assert capfd.readouterr().err == "no heap\n"
     with without_startup_messages():
-        child = subprocess.Popen("read line; echo Warning: old >&2; echo later >&2", shell=True, stdin=subprocess.PIPE)
+        child = subprocess.Popen(
+            "read line; echo Warning: old >&2; echo later >&2", shell=True, stdin=subprocess.PIPE
+        )
     child.communicate(b"\n")
     wait_until(lambda: all(each.name != "java-stderr" for each in threading.enumerate()))
     assert capfd.readouterr().err == "later\n"
