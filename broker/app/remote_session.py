@@ -153,7 +153,7 @@ class RemoteSession:
             return
         await own.close()
         group = "handler-" + hashlib.sha256(self._log_name.encode()).hexdigest()[:12]
-        client_id = self._cleanup.enter_context(claim_client_id(group, self._taken_ids))
+        client_id = self._cleanup.enter_context(claim_client_id(self._server.name, group, self._taken_ids))
         self._subscriber = PlainSubscriber(self._server, client_id, self._name, group, report.origin)
         await self._subscriber.open(self._topic_filter)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import socket
 import sys
@@ -15,16 +16,19 @@ MAX_WORKERS = 256
 
 
 @contextmanager
-def claim_client_id(group: str, taken: Container[str]) -> Iterator[str]:
+def claim_client_id(broker_name: str, group: str, taken: Container[str]) -> Iterator[str]:
     """Yield the host's name with the lowest number that no other worker has. Raise BrokerError.
 
-    The locks do not reach a worker with another temporary folder. *taken* has the known IDs of those.
+    Each broker has its own numbers. Otherwise, workers that restart in another order would miss their
+    sessions. The locks do not reach a worker with another temporary folder, or with another name for the
+    same broker. *taken* has the known IDs of those.
     """
+    digest = hashlib.sha256(broker_name.encode()).hexdigest()[:12]
     for number in range(MAX_WORKERS):
         client_id = f"{group}-{socket.gethostname()}-{number}"
         if client_id in taken:
             continue
-        if (descriptor := _try_lock(f"pybroker-{group}-{number}.lock")) is not None:
+        if (descriptor := _try_lock(f"pybroker-{digest}-{group}-{number}.lock")) is not None:
             try:
                 yield client_id
             finally:

@@ -81,6 +81,7 @@ class Server:
             raise ValueError(f"expected one or more addresses {ADDRESS_FORMS}") from None
         if tls is not None and not is_encrypted:
             raise ValueError("an SSL context needs tls:// or wss:// addresses")
+        self.name = " ".join(sorted(map(str, self._addresses)))
         self._user_name = user_name
         self._password = password
         self._tls = tls

@@ -24,7 +24,7 @@ NEWER = str(ROOT / "build/mosquitto/sbin/mosquitto")
 
 class Mosquitto:
     def __init__(self, program, folder):
-        self._program = program
+        self.program = program
         self._folder = folder
         self._port = free_port()
         self.url = f"tcp://127.0.0.1:{self._port}"
@@ -34,7 +34,7 @@ class Mosquitto:
         self.stop()
         lines = [f"listener {self._port} 127.0.0.1", f"user {getpass.getuser()}", "allow_anonymous true"]
         (self._folder / "conf").write_text("\n".join([*lines, "persistence true", *settings, ""]))
-        self._process = subprocess.Popen([self._program, "-c", "conf"], cwd=self._folder)
+        self._process = subprocess.Popen([self.program, "-c", "conf"], cwd=self._folder)
 
     def stop(self):
         if self._process is not None:
@@ -165,3 +165,31 @@ async def test_retained_messages_can_be_read_together(mosquitto, window):
     async with RemoteBroker(mosquitto.url) as remote:
         *found, missing = await asyncio.gather(*(remote.get_retained(f"d/{each}") for each in range(101)))
     assert [each.json() for each in found] == list(range(100)) and missing is None
+
+
+@run_async
+async def test_worker_keeps_its_session_beside_a_worker_for_another_broker(mosquitto, tmp_path_factory):
+    seen = []
+    async with mosquitto.worker(seen):
+        pass
+    await mosquitto.publish([1])
+    other = Mosquitto(mosquitto.program, tmp_path_factory.mktemp("other"))
+    other.restart()
+    try:
+        async with other.worker([]), mosquitto.worker(seen):
+            await mosquitto.publish([2, 3])
+            await until(lambda: 2 in seen or 3 in seen)
+    finally:
+        other.stop()
+    assert seen[:2] == [1, 2]
+
+
+@run_async
+async def test_workers_that_spell_one_address_differently_get_separate_ids(mosquitto, caplog):
+    first, second = [], []
+    async with mosquitto.worker(first):
+        mosquitto.url = mosquitto.url.replace("127.0.0.1", "localhost")
+        async with mosquitto.worker(second):
+            await until(lambda: caplog.text.count("uses a shared subscription") == 2)
+            await mosquitto.publish(range(20))
+            await until(lambda: len(first) == len(second) == 10)
