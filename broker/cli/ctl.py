@@ -222,12 +222,16 @@ def _disconnect(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     return {"client_id": args.client, "session_deleted": args.delete_session}, [line]
 
 
+def _describe_waiting(count: int) -> str:
+    return "1 waiting job" if count == 1 else f"{count} waiting jobs"
+
+
 def _trim(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     query = {"before": args.before} if args.keep is None else {"keep": args.keep}
     result = broker.call("DELETE", f"/{args.kind}-messages/{_path_segment(args.name)}", **query)
     lines = [f"deleted {result['deleted']} messages from the {args.kind} {args.name}"]
     if waiting := _count_waiting(broker, args):
-        lines.append(f"{waiting} waiting jobs will still run; deleting the queue deletes them")
+        lines.append(f"{_describe_waiting(waiting)} will still run; deleting the queue deletes them")
     return result, lines
 
 
@@ -236,7 +240,7 @@ def _delete(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     waiting = _count_waiting(broker, args)
     broker.call("DELETE", f"{path}/{_path_segment(args.name)}")
     line = f"deleted the {args.kind} {args.name}"
-    return {args.kind: args.name}, [f"{line} and its {waiting} waiting jobs" if waiting else line]
+    return {args.kind: args.name}, [f"{line} and its {_describe_waiting(waiting)}" if waiting else line]
 
 
 def _count_waiting(broker: RemoteBroker, args: argparse.Namespace) -> int:
