@@ -14,6 +14,7 @@ from broker.errors import DestinationRefused, Unavailable
 from broker.forwards.databases import MAX_POSTGRESQL_NAME_BYTES, Database, Shape, match_name
 from broker.forwards.sources import Absent, Values, is_field
 from broker.forwards.values import NUMBER_TYPES, Kind, choose_kind, is_failed_reading
+from broker.runtime.timing import monotonic
 
 log = logging.getLogger("broker.forwards")
 
@@ -24,6 +25,17 @@ class Evidence(NamedTuple):
     name: str
     kind: Kind
     displaces_text: bool
+
+
+class Refusal(NamedTuple):
+    """When the database refused a change. Each attempt locks the table, so the pauses double."""
+
+    first_at: float
+    latest_at: float
+
+    @property
+    def retry_at(self) -> float:
+        return 2 * self.latest_at - self.first_at
 
 
 def find_present(source: str, batch: list[Values]) -> list[Any]:
@@ -42,12 +54,13 @@ class OpenColumns:
         self._stated = stated
         self._has_zone = has_zone
         self._examined: set[Evidence] = set()
-        self._refused: set[Evidence] = set()  # not tried again, because each attempt locks the table
+        self._refused: dict[Evidence, Refusal] = {}
         self._kinds: dict[str, Kind] = {}  # of the open columns, whose type SQLite cannot declare afterwards
 
     def forget(self) -> None:
         """Call this if the table may have changed."""
-        self._examined.clear()
+        now = monotonic()
+        self._examined = {evidence for evidence, refusal in self._refused.items() if now < refusal.retry_at}
         self._kinds.clear()
 
     def name_text_column(self, name: str) -> str | None:
@@ -74,8 +87,12 @@ class OpenColumns:
                 shape = self._apply_kinds(self._database.read_shape(connection) or shape)
             self._examined.add(evidence)
             if failure:
-                self._refused.add(evidence)
-                log.warning("cannot change the column %s of %s: %s", evidence.name, shape.name, failure)
+                now = monotonic()
+                first_at, _ = self._refused.get(evidence, (now, now))
+                self._refused[evidence] = Refusal(first_at, now)
+                log.warning("cannot change the column %s of %s yet: %s", evidence.name, shape.name, failure)
+            else:
+                self._refused.pop(evidence, None)
         return shape
 
     def _apply_kinds(self, shape: Shape) -> Shape:
@@ -88,7 +105,7 @@ class OpenColumns:
         for wanted, source in self._columns.items():
             if shape.is_marked and is_field(source) and (name := match_name(wanted, list(shape.columns))):
                 evidence = self._read_evidence(shape, name, source, batch)
-                if evidence and evidence not in self._examined and evidence not in self._refused:
+                if evidence and evidence not in self._examined:
                     yield evidence
 
     def _read_evidence(self, shape: Shape, name: str, source: str, batch: list[Values]) -> Evidence | None:

@@ -133,6 +133,24 @@ def test_column_that_a_view_holds_stays_text_and_is_named(postgresql, caplog):
 
 
 @pytest.mark.full
+def test_refused_conversion_is_tried_again_after_growing_pauses(postgresql, caplog, monkeypatch):
+    now = 0.0
+    for module in ("table", "open_columns"):
+        monkeypatch.setattr(f"broker.forwards.{module}.monotonic", lambda: now)
+    with Plant(forward(postgresql.url, columns=COLUMNS)) as plant:
+        plant.send("unavailable")
+        postgresql.query("CREATE VIEW shown AS SELECT celsius FROM states")
+        for _ in range(16):
+            plant.send(95)
+            now += 60
+        assert caplog.text.count("used by a view") == 5
+        postgresql.query("DROP VIEW shown")
+        plant.send(1800)
+        assert "is for text" not in plant.problems()
+    assert postgresql.query("SELECT max(celsius), count(celsius) FROM states") == [(1800, 17)]
+
+
+@pytest.mark.full
 def test_advice_repairs_a_text_column(postgresql):
     postgresql.query("CREATE TABLE states (machine text, celsius text)")
     with Plant(forward(postgresql.url, columns=COLUMNS, types={"celsius": "number"})) as plant:
