@@ -84,6 +84,7 @@ def test_small_backlogs_continue_in_nats_when_together_they_fill_the_memory(clus
     devices = [str(number) for number in range(150)]
     leave_subscribed(node, "device", "t")
     fill_with_small_backlogs(node, devices, 30)
+    wait_until(lambda: metric(node, "memory_used_bytes") < 3 << 20, "room to receive a large packet")
     publish(node, range(2), [1_000_000, 10])
     wait_until(lambda: metric(node, "memory_used_bytes") < 3 << 20, "the spills to be stored")
     if moves:
