@@ -151,6 +151,8 @@ class Listeners(Service):
             engine=core.config.transport.engine,
             loop_iteration=core.loop_iteration,
             ssl_context=partial(self._context_of, endpoint),
+            # The budget does not count unhandled input, so that input must stay small beside the budget.
+            long_read_room=core.budget.maximum // 128,
             paced_accept=settings.auth.enabled,
             handshake_timeout=settings.tls.handshake_timeout,
             on_refusal=lambda address, error: core.stats.refuse(core.clock(), address, "", error),

@@ -270,6 +270,7 @@ class TransportOptions:
     ssl_context: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None
     # Called with the peer's address when a handshake fails.
     on_refusal: Callable[[str, OSError], None] = lambda address, error: None
+    long_read_room: int = 8 << 20  # bytes; see EpollEngine
     backlog: int = 1024
     paced_accept: bool = False  # see Acceptor
     handshake_timeout: float = 30.0  # seconds for TLS, and again for the HTTP upgrade

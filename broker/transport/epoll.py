@@ -35,12 +35,15 @@ class EpollEngine:
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, make_peer: Callable[[str], Peer],
-        linger: float, iteration: LoopIteration, long_reads: bool,
+        linger: float, iteration: LoopIteration, long_read_room: int,
     ) -> None:  # fmt: skip
-        """*make_peer* builds the Peer of an address. *linger* is in seconds."""
+        """*make_peer* builds the Peer of an address. *linger* is in seconds.
+
+        *long_read_room* limits the bytes of all long reads that wait to be handled.
+        """
         self.loop = loop
         self.linger = linger
-        self._max_long_readers = MAX_LONG_READERS if long_reads else 0
+        self._max_long_readers = min(MAX_LONG_READERS, -(-long_read_room // LONG_READ_BYTES))
         self._long_readers: list[EpollConnection] = []
         self.peers = PeerCache(make_peer)
         self.poller = acquire_poller(loop, iteration)

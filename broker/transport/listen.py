@@ -154,7 +154,7 @@ class SocketListener:
                     self._peer,
                     self._options.linger,
                     self._options.loop_iteration,
-                    long_reads=self._prepare is None,
+                    long_read_room=self._options.long_read_room if self._prepare is None else 0,
                 )
             paced = self._options.paced_accept
             is_behind = None if self._thread is None else self._thread.is_behind

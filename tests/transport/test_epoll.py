@@ -294,7 +294,8 @@ class Flood:
     """As many bytes as anybody reads, in place of the system's `read`; and connections to read them."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, long: bool = True) -> None:
-        self.poll = EpollEngine(asyncio.get_running_loop(), lambda address: None, 1.0, LoopIteration(), long)  # type: ignore[arg-type, return-value]
+        room = 8 << 20 if long else 0
+        self.poll = EpollEngine(asyncio.get_running_loop(), lambda address: None, 1.0, LoopIteration(), room)  # type: ignore[arg-type, return-value]
         self.most = 1 << 30
         self.connections: list[EpollConnection] = []
         self._sockets: list[socket.socket] = []
@@ -604,7 +605,7 @@ async def test_the_poll_ends_with_its_last_connection() -> None:
 def test_a_loop_that_ends_before_its_connections_leaves_no_descriptor_open() -> None:
     async def leave() -> None:
         loop = asyncio.get_running_loop()
-        poll = EpollEngine(loop, lambda address: None, 1.0, LoopIteration(), True)  # type: ignore[arg-type, return-value]
+        poll = EpollEngine(loop, lambda address: None, 1.0, LoopIteration(), 8 << 20)  # type: ignore[arg-type, return-value]
         for _ in range(3):
             near, far = socket.socketpair()
             far.close()
@@ -620,7 +621,7 @@ def test_a_loop_that_ends_before_its_connections_leaves_no_descriptor_open() -> 
 
 @run
 async def test_a_descriptor_that_cannot_be_watched_is_closed(caplog: pytest.LogCaptureFixture) -> None:
-    poll = EpollEngine(asyncio.get_running_loop(), lambda address: None, 1.0, LoopIteration(), True)  # type: ignore[arg-type, return-value]
+    poll = EpollEngine(asyncio.get_running_loop(), lambda address: None, 1.0, LoopIteration(), 8 << 20)  # type: ignore[arg-type, return-value]
     gc.collect()  # garbage of earlier tests may hold descriptors
     before = descriptors()
     descriptor = os.open(os.devnull, os.O_RDONLY)  # no epoll takes that
