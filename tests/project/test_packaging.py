@@ -49,7 +49,7 @@ def test_extras_are_tested_and_have_lower_bounds(project: dict[str, Any]) -> Non
 
 def test_version_is_consistent(project: dict[str, Any]) -> None:
     assert broker.__version__ == project["project"]["version"]
-    assert f"## {broker.__version__}\n" in (ROOT / "CHANGELOG.md").read_text()
+    assert f"## {broker.__version__} (" in (ROOT / "CHANGELOG.md").read_text()
 
 
 def test_types_are_published(project: dict[str, Any]) -> None:
