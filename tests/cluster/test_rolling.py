@@ -94,8 +94,9 @@ def test_backlogs_spill_only_when_no_older_node_is_left(cluster, release):
     assert received == sorted(set(received)) and received[kept:] == list(range(40, 80))
 
 
-def test_handler_keeps_its_backlog_and_order_beside_0_4_0(cluster, tmp_path):
-    old, new = serve(cluster, unpack_release("61cd20dc", tmp_path / "release")), serve(cluster, ROOT)
+@pytest.mark.parametrize("commit", ["61cd20dc", "863af706"], ids=["0.4.0", "0.5.0"])
+def test_handler_keeps_its_backlog_and_order_beside_an_earlier_release(cluster, tmp_path, commit):
+    old, new = serve(cluster, unpack_release(commit, tmp_path / "release")), serve(cluster, ROOT)
     seen = []
 
     def worker(node):

@@ -24,7 +24,7 @@ from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
 
 WAIT_SECONDS = 240
-RELEASE_COMMIT = "61cd20dc"  # 0.4.0
+RELEASES = {"0.4.0": "61cd20dc", "0.5.0": "863af706"}
 READINGS_PER_STEP = 20
 SETTINGS = """
 [message_log]
@@ -59,7 +59,7 @@ broker = RemoteBroker("tls://localhost:{port}", user_name="worker", password="se
 @broker.on("machines/{{machine}}/reading")
 def {name}(machine: str, reading: dict):
     with psycopg.connect("{database}") as connection:
-        connection.execute("INSERT INTO handled VALUES (%s) ON CONFLICT DO NOTHING", [reading["number"]])
+        connection.execute("INSERT INTO handled VALUES (%s) ON CONFLICT DO NOTHING", [reading["{field}"]])
 
 
 broker.run()
@@ -75,11 +75,12 @@ def is_listening(port):
 class Plant:
     """The commands run from the source in `tree`, in `folder`, and behind the words in `prefix`."""
 
-    def __init__(self, base, cleanup, database):
+    def __init__(self, base, cleanup, database, release):
+        self.release = release
         self.base = base
         self.cleanup = cleanup
         self.database = database
-        self.tree = unpack_release(RELEASE_COMMIT, base / "release", ("broker", "spark"))
+        self.tree = unpack_release(RELEASES[release], base / "release", ("broker", "spark"))
         self.folder = base / "first"
         self.folder.mkdir()
         self.prefix = []
@@ -118,9 +119,9 @@ class Plant:
         )
         assert self.broker.poll() is None
 
-    def start_worker(self, name):
+    def start_worker(self, name, field="number"):
         values = {"ca": self.folder / "ca.pem", "port": self.port, "database": self.database.url}
-        (self.base / "worker.py").write_text(WORKER.format(name=name, **values))
+        (self.base / "worker.py").write_text(WORKER.format(name=name, field=field, **values))
         self.worker = self.start(sys.executable, str(self.base / "worker.py"))
         wait_until(
             lambda: f"@on/{name}/" in self.pybroker("ctl", "queues"),
@@ -144,6 +145,11 @@ class Plant:
     def append_settings(self, text):
         with open(self.folder / "broker.toml", "a") as file:
             file.write(text.format(cloud_port=self.cloud_port, database=self.database.url))
+
+    def add_forward(self):
+        self.append_settings(FORWARD)
+        assert "applied: forwards" in self.pybroker("ctl", "reload")
+        self.first_forwarded = len(self.acknowledged)
 
     def send(self, machine, password="secret"):
         numbers = range(len(self.acknowledged), len(self.acknowledged) + READINGS_PER_STEP)
@@ -191,10 +197,24 @@ def install_the_earlier_release(plant):
     topics = ("machines/#", "$reply/#", "$queue/@on/#")
     plant.pybroker("ctl", "user", "add", "worker", *(f"--read={each}" for each in topics))
     plant.start_worker("save")
+    if plant.release != "0.4.0":
+        plant.add_forward()
+
+
+def deploy_a_bug_and_its_fix(plant, logins):
+    stop(plant.worker)
+    plant.send("press")
+    for machine, password in logins.items():
+        plant.send(machine, password)
+    plant.start_worker("save", field="misspelt")
+    wait_until(lambda: "misspelt" in plant.pybroker("ctl", "status"), "the problem", WAIT_SECONDS, interval=1)
+    stop(plant.worker)
+    plant.start_worker("save")
 
 
 def restore_elsewhere(plant):
     plant.pybroker("backup", "plant.tar.gz")
+    plant.pybroker("ctl", "user", "delete", "lathe-2")
     stop(plant.broker)
     home = plant.base / "home"
     home.mkdir()
@@ -214,13 +234,13 @@ def restore_elsewhere(plant):
     plant.start_broker()
 
 
-@pytest.fixture
-def plant():
+@pytest.fixture(params=RELEASES)
+def plant(request):
     with ExitStack() as cleanup:
         base = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
         base.chmod(0o755)
         cleanup.callback(lambda: print((base / "output.log").read_text()[-20_000:]))
-        yield Plant(base, cleanup, cleanup.enter_context(run_postgresql()))
+        yield Plant(base, cleanup, cleanup.enter_context(run_postgresql()), request.param)
 
 
 @pytest.mark.full
@@ -239,8 +259,10 @@ def test_every_acknowledged_reading_arrives_everywhere(plant):
 
     stop(plant.worker)
     stop(plant.cloud)
-    plant.send("press")  # for the backlogs of the handler and the bridge
+    plant.database.stop()
+    plant.send("press")  # for the backlogs of the handler, the bridge and any forward
     stop(plant.broker)
+    plant.database.start()
     plant.tree = ROOT
     plant.pybroker("check", "broker.toml")
     plant.start_broker()
@@ -249,11 +271,11 @@ def test_every_acknowledged_reading_arrives_everywhere(plant):
     (plant.folder / "machines.csv").write_text("Device;Hall\r\nlathe-1;North\r\nlathe-2;South\r\n")
     plant.pybroker("ctl", "import-users", "machines.csv", "--generate", "logins.csv")
     logins = dict(list(csv.reader((plant.folder / "logins.csv").read_text().splitlines()))[1:])
-    plant.append_settings(FORWARD)
-    assert "applied: forwards" in plant.pybroker("ctl", "reload")
-    first_forwarded = len(plant.acknowledged)
+    if plant.release == "0.4.0":
+        plant.add_forward()
     plant.send("lathe-1", logins["lathe-1"])
     wait_until(lambda: plant.numbers("forwarded"), "the forward", WAIT_SECONDS, interval=0.2)
+    deploy_a_bug_and_its_fix(plant, logins)
 
     plant.database.stop()
     plant.send("retired")
@@ -272,6 +294,8 @@ def test_every_acknowledged_reading_arrives_everywhere(plant):
     plant.send("lathe-1", logins["lathe-1"])
     with pytest.raises(MQTTException, match="Not authorized"):
         plant.send("retired")
+    with pytest.raises(MQTTException, match="Not authorized"):
+        plant.send("lathe-2", logins["lathe-2"])
     plant.database.start()
     plant.start_cloud()
 
@@ -280,7 +304,7 @@ def test_every_acknowledged_reading_arrives_everywhere(plant):
         lambda: plant.numbers("handled") == expected, "the handler's table", WAIT_SECONDS, interval=0.2
     )
     wait_until(
-        lambda: plant.numbers("forwarded") == expected[first_forwarded:],
+        lambda: plant.numbers("forwarded") == expected[plant.first_forwarded :],
         "the forward's table",
         WAIT_SECONDS,
         interval=0.2,
