@@ -69,6 +69,9 @@ nav:
       - reference/platforms.md
       - reference/choices.md
       - reference/conformance.md
+      - reference/queue-protocol.md
+      - reference/web-protocols.md
+      - reference/message-log-format.md
       - reference/store-format.md
       - repository/CHANGELOG.md
       - Python API:
