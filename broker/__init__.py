@@ -38,6 +38,7 @@ from broker.config import Channels as ChannelsConfig
 from broker.config import Dedup as DedupConfig
 from broker.config import MessageLog as MessageLogConfig
 from broker.embedding.local import LocalSubscription
+from broker.embedding.loops import loop_factory
 from broker.errors import (
     AcknowledgeOnly,
     AlreadyExists,
@@ -195,4 +196,5 @@ __all__ = [
     "Version",
     "WebSocket",
     "__version__",
+    "loop_factory",
 ]

@@ -15,8 +15,9 @@ from broker.app.application import F, Router
 from broker.broker import Broker
 from broker.config import Config
 from broker.embedding.blocking import BlockingSubscription, CallbackThread, check_callback
+from broker.embedding.loops import may_use_embedded_loop
 from broker.embedding.program import DEFAULT_MAXIMUM
-from broker.embedding.thread import BrokerThread, blocking, stop_at_exit
+from broker.embedding.thread import BrokerLoop, BrokerThread, EmbeddedBrokerLoop, blocking, stop_at_exit
 from broker.errors import BrokerError
 from broker.hook.base import HookBase
 from broker.packet.message import Message
@@ -94,7 +95,8 @@ class BackgroundBroker(Router):
                 self._has_run = False
                 self.broker._assemble(self.broker._recipe)
             stop_at_exit.add(self)
-            thread = self._thread = BrokerThread("pybroker")
+            loop_type = EmbeddedBrokerLoop if may_use_embedded_loop() else BrokerLoop
+            thread = self._thread = BrokerThread("pybroker", loop_type)
             thread.start()
             try:
                 thread.call(partial(self._start_serving, wait))

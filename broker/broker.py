@@ -329,6 +329,7 @@ class Broker(Router):
         """Serve in a new event loop until Ctrl-C, SIGTERM or `request_stop`, then stop and return.
 
         Signals are handled only in the main thread, and only those that the program does not handle itself.
+        The loop comes from `loop_factory`, unless the program has set an event loop policy.
         """
         self._lifecycle.run(self.serve, self.request_stop)
 

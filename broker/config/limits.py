@@ -166,7 +166,7 @@ class Capacity(Section):
     needs the `epoll` engine and a second core. 0 turns it off."""
     wakeup_interval: Annotated[float, Between(0, 0.01), SECONDS] = 0.001
     """Minimum time between wake-ups while many clients send in quick succession. This saves CPU and adds up
-    to this much latency. It applies to the daemon with the `epoll` engine and no uvloop. 0 turns it off."""
+    to this much latency. It needs the `epoll` engine and the broker's own event loop. 0 turns it off."""
     grace_time: Interval = 5.0
     """Time that clients have to receive queued data when the broker stops."""
     sweep_interval: Annotated[float, Between(0, 60), SECONDS] = 0.25

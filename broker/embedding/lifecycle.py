@@ -12,11 +12,13 @@ from typing import NamedTuple, Protocol
 
 from broker.core.service import Service
 from broker.core.state import Core
+from broker.embedding.loops import run_in_new_loop
 from broker.embedding.signals import stop_on_signals
 from broker.errors import BrokerError, StoreInUse
 from broker.hook.cancellation import cancel_task
 from broker.runtime.threads import await_in_loop, other_process_error, running_loop, wait_despite_cancellation
 from broker.runtime.timing import monotonic, sleep
+from broker.transport.loop import EmbeddedLoop
 
 log = logging.getLogger("broker")
 
@@ -102,6 +104,8 @@ class Lifecycle:
         self._stopping = asyncio.Event()
         self._process_id = os.getpid()
         self.loop = asyncio.get_running_loop()
+        if isinstance(self.loop, EmbeddedLoop) and not self.loop.selector.has_direct_reader:
+            self.loop.selector.wakeup_interval = self.parts.core.config.capacity.wakeup_interval
         self._starting = self.loop.create_future()
         deadline = self._start_deadline = asyncio.timeout(None)
         try:
@@ -149,8 +153,8 @@ class Lifecycle:
                 "BackgroundBroker if other code blocks this loop, as the cells of a notebook do"
             )
         try:
-            with contextlib.suppress(KeyboardInterrupt):  # asyncio.run has cancelled serve() by then
-                asyncio.run(self._serve_until_signal(serve, request_stop))
+            with contextlib.suppress(KeyboardInterrupt):  # asyncio has cancelled serve() by then
+                run_in_new_loop(self._serve_until_signal(serve, request_stop))
         finally:
             self._stop_requested = False
 

@@ -17,6 +17,7 @@ from broker.errors import BrokerError
 from broker.runtime.threads import other_process_error, submit, wait_for_result
 from broker.runtime.timing import monotonic
 from broker.transport.epoll import EpollConnection
+from broker.transport.loop import EmbeddedLoop
 from broker.transport.tcp import TcpConnection
 
 P = ParamSpec("P")
@@ -52,12 +53,16 @@ class BrokerLoop(asyncio.SelectorEventLoop):
             self._lingering.pop().abort()
 
 
+class EmbeddedBrokerLoop(BrokerLoop, EmbeddedLoop):
+    """A `BrokerLoop` with the cheaper wake-ups of `EmbeddedLoop`."""
+
+
 class BrokerThread(threading.Thread):
     """Runs an event loop from `start` until `close`."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, loop_type: type[BrokerLoop] = BrokerLoop) -> None:
         super().__init__(name=name, daemon=True)
-        self.loop = BrokerLoop()
+        self.loop = loop_type()
         self._process_id = os.getpid()
         self._running = threading.Event()
         self._closing = asyncio.Event()

@@ -8,7 +8,7 @@ Two measures reduce this. Both apply only while the loop has nothing else to run
 - *Moderation* keeps wake-ups a minimum interval apart, as network cards do with interrupts. The messages that
   arrive in between share one wake-up, and one write to each subscriber.
 
-An embedded broker runs on its host's loop and uses neither.
+A program that embeds the broker gets both from `EmbeddedLoop`, which moderates only the broker's clients.
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ import selectors
 from collections.abc import Callable, Sequence
 from contextvars import Context, copy_context
 from functools import partial
-from time import monotonic, sleep
 from typing import Final, TypeVarTuple
 
 from broker.runtime import system
+from broker.runtime.timing import monotonic, sleep_blocking
 
 TIMER_SLACK_SECONDS: Final = 50e-6  # by default, Linux extends every sleep by this much
 MAX_WAIT_SECONDS: Final = 3600.0
 MAX_EVENTS: Final = 256  # from one poll; the next poll begins with the other connections
+FD_SETSIZE: Final = 1024  # `select.select` takes only descriptors below this
 
 Args = TypeVarTuple("Args")
 Ready = Sequence[tuple[int, int]]  # descriptors and their events
@@ -89,7 +90,7 @@ class DirectSelector(selectors.DefaultSelector):
         deadline = now + timeout
         while now < deadline and not self.loop_has_work:
             if now < self._sleep_until < deadline:
-                sleep(self._sleep_until - now)
+                self._pause(self._sleep_until - now)
                 now = self._sleep_until
             ready = epoll.poll(deadline - now, MAX_EVENTS)
             if self._own_event in ready or not 0 < len(ready) < MAX_EVENTS:
@@ -101,6 +102,9 @@ class DirectSelector(selectors.DefaultSelector):
                 loop.call_exception_handler(report)
             now = monotonic()
         return []
+
+    def _pause(self, seconds: float) -> None:
+        sleep_blocking(seconds)
 
     def _leave_to_loop(
         self, loop: asyncio.AbstractEventLoop, reader: Callable[[Ready], None], ready: list[tuple[int, int]]
@@ -120,11 +124,25 @@ class DirectSelector(selectors.DefaultSelector):
         super().close()
 
 
+class EmbeddedSelector(DirectSelector):
+    """Ends the pause between two wake-ups when one of the program's sockets, threads or signals has input.
+
+    Otherwise a thread that waits for each `publish` would get one answer in each interval.
+    """
+
+    def _pause(self, seconds: float) -> None:
+        descriptor = self._own_event[0]
+        if descriptor < FD_SETSIZE:
+            select.select((descriptor,), (), (), seconds)
+        else:
+            selectors.DefaultSelector.select(self, seconds)  # rounds up to whole milliseconds
+
+
 class DaemonLoop(asyncio.SelectorEventLoop):
     """Tells its selector when the direct reader schedules work. Threads and signals wake it by a socket."""
 
-    def __init__(self, wakeup_interval: float) -> None:
-        self.selector = DirectSelector(self, wakeup_interval)
+    def __init__(self, wakeup_interval: float, selector_type: type[DirectSelector] = DirectSelector) -> None:
+        self.selector = selector_type(self, wakeup_interval)
         super().__init__(self.selector)
 
     def call_soon(
@@ -142,3 +160,10 @@ class DaemonLoop(asyncio.SelectorEventLoop):
     def stop(self) -> None:
         self.selector.loop_has_work = True
         super().stop()
+
+
+class EmbeddedLoop(DaemonLoop):
+    """The loop that a broker shares with a program. The first broker to start sets the wake-up interval."""
+
+    def __init__(self) -> None:
+        super().__init__(0.0, EmbeddedSelector)

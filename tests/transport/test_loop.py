@@ -40,7 +40,7 @@ def readable():
 @pytest.fixture
 def sleeps(monkeypatch):
     recorded = []
-    monkeypatch.setattr(daemon_loop, "sleep", recorded.append)
+    monkeypatch.setattr(daemon_loop, "sleep_blocking", recorded.append)
     return recorded
 
 
