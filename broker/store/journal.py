@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from broker.errors import BrokerError, MqttError, ReasonCode, StoreError, StoreUnavailable
 from broker.packet.message import Message
-from broker.runtime.timing import monotonic, sleep
+from broker.runtime.timing import monotonic, sleep, thread_time
 from broker.store import pacing
 from broker.store.base import (
     REFUSING_ATTEMPTS,
@@ -46,6 +46,9 @@ STALL_CHECK_SECONDS: Final = 0.1
 # How often the event loop yields the GIL to a working writer.
 GIL_YIELD_INTERVAL_SECONDS: Final = 0.001
 GIL_YIELD_SECONDS: Final = 0.0001  # and for how long
+# A loop that works for less than this share of the time leaves the GIL free, and is only looked at again.
+MIN_BUSY_LOOP_SHARE: Final = 0.2
+IDLE_LOOP_CHECK_SECONDS: Final = 0.01
 
 # Tables whose rows make the broker treat a resent message as a duplicate after a restart.
 DEDUPLICATING_TABLES: Final = frozenset({Table.HELD, Table.NOTE})
@@ -139,6 +142,10 @@ class Journal:
         self._hook_writes: asyncio.Future[None] | None = None
         self._hand_over_scheduled = False
         self._is_yielding_gil = False
+        self._idle_loop_timer: asyncio.TimerHandle | None = None  # for `_yield_gil`, while the loop is idle
+        self._loop_sampled_at = 0.0
+        self._loop_cpu_seconds = 0.0  # at that time
+        self._loop_was_busy = True  # until that time
         self._writing_seconds = 0.0  # for which the event loop has seen the writer work on the current batch
         self._writer_checked_at = 0.0
         self._is_stalled = False
@@ -580,6 +587,8 @@ class Journal:
         self._hand_over_scheduled = False
         self._close_at = 0.0
         self._delays = 1
+        if not self._pacer.is_sustained:  # no later batch would share the timer, so it would wake us in vain
+            self._cancel_close_timer()
         if self._busy or self._writer is None:
             return
         self._is_urgent = False
@@ -666,18 +675,39 @@ class Journal:
         """
         writer, loop = self._writer, self._loop
         self._is_yielding_gil = False
+        self._idle_loop_timer = None
         if (self._busy or self._queries) and writer is not None and loop is not None:
             self._is_yielding_gil = True
-            writer.let_work(GIL_YIELD_SECONDS)
+            is_loop_busy = self._is_loop_busy()
+            if is_loop_busy:
+                writer.let_work(GIL_YIELD_SECONDS)
             if self._busy and self._hook_writes is None and not self._is_stalled:
                 self._check_for_stall()
-            loop.call_later(
-                STALL_CHECK_SECONDS if self._is_stalled else GIL_YIELD_INTERVAL_SECONDS, self._yield_gil
-            )
+            if self._is_stalled:
+                loop.call_later(STALL_CHECK_SECONDS, self._yield_gil)
+            elif is_loop_busy:
+                loop.call_later(GIL_YIELD_INTERVAL_SECONDS, self._yield_gil)
+            else:
+                self._idle_loop_timer = loop.call_later(IDLE_LOOP_CHECK_SECONDS, self._yield_gil)
+
+    def _is_loop_busy(self) -> bool:
+        """Return True if the event loop has lately used enough CPU time to be in the writer's way."""
+        now = monotonic()
+        elapsed = now - self._loop_sampled_at
+        if elapsed >= IDLE_LOOP_CHECK_SECONDS:
+            cpu_seconds = thread_time()
+            self._loop_was_busy = cpu_seconds - self._loop_cpu_seconds >= MIN_BUSY_LOOP_SHARE * elapsed
+            self._loop_cpu_seconds = cpu_seconds
+            self._loop_sampled_at = now
+        return self._loop_was_busy
 
     def _on_written(self, batch: Batch, failure: StoreError | None) -> None:
         """Handle the writer's result for *batch*."""
         self._busy = False
+        if self._idle_loop_timer is not None and not self._queries:
+            self._idle_loop_timer.cancel()
+            self._idle_loop_timer = None
+            self._is_yielding_gil = False
         if self._is_stalled:
             self._is_stalled = False
             log.warning(

@@ -478,3 +478,17 @@ async def test_without_a_store_nothing_waits() -> None:
     journal.record_clock_jump()
     await journal.wait_committed(0)
     await journal.stop()
+
+
+@pytest.mark.parametrize(("cpu_share", "yields"), [(0.02, False), (0.9, True)])
+@with_bench()
+async def test_only_a_busy_loop_stops_for_the_writer(bench, monkeypatch, cpu_share, yields):
+    await bench.later(1)
+    much_later = 1e9
+    monkeypatch.setattr("broker.store.journal.monotonic", lambda: much_later)
+    monkeypatch.setattr("broker.store.journal.thread_time", lambda: cpu_share * much_later)
+    pauses = []
+    bench.writer.let_work = pauses.append
+    bench.put(1)
+    await bench.commit()
+    assert bool(pauses) == yields
