@@ -1,6 +1,6 @@
 """Find the highest rate of single messages that one core sustains from a fleet.
 
-    python benchmarks/capacity.py [SETUP...] [--compiled PYTHON] [--release FOLDER]
+    python benchmarks/capacity.py [SETUP...] [--compiled PYTHON] [--release FOLDER] [--older FOLDER]
 
 The rate rises in steps of a quarter, and the brokers take turns at each step. A broker drops out when the
 median p99 latency of its turns reaches 50 ms.
@@ -16,7 +16,6 @@ from deployed import Build, Contender, Setup, choose_setups, make_parser, prepar
 from tables import markdown, short
 
 MAX_P99_US = 50_000
-STEP = 1.25
 SETUPS = {
     "plain": Setup("plain", ""),
     "stored": Setup("persistent sessions", "session"),
@@ -34,7 +33,7 @@ def highest_rates(setup: Setup, builds: dict[str, Build | None], options: argpar
             brokers[name] = Contender(stack, setup, installed, options)
             brokers[name].take_turn()
         for step in range(options.steps):
-            rate = options.rate * STEP**step
+            rate = options.rate * options.step**step
             turns = [
                 {name: broker.take_turn(rate)[1] for name, broker in brokers.items()}
                 for _ in range(options.turns)
@@ -52,6 +51,7 @@ def main() -> None:
     parser.set_defaults(rate=5120)
     parser.add_argument("--steps", type=int, default=16, help="the most steps to try")
     parser.add_argument("--turns", type=int, default=5, help="turns at each step")
+    parser.add_argument("--step", type=float, default=1.25, help="the factor between two rates")
     options = parser.parse_args()
     setups = choose_setups(parser, options.setups, SETUPS)
     builds = prepare(options)

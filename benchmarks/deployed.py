@@ -38,6 +38,7 @@ PASSWORD = "benchmark"
 ACL = "user subscriber-0\ntopic read load/#\n\npattern readwrite load/%c/#\n"
 MOSQUITTO = "mosquitto"
 COMPILED_RELEASE = "compiled release"
+OLDER = "older release"
 TWIN = "identical code"
 VARIANT = "variant"
 # The load generator's arguments for each feature of a set-up.
@@ -50,6 +51,7 @@ LOAD_ARGUMENTS = {
     "properties": "--properties expiry,content_type,user",
     "group": "--share --subs 5",
     "churn": "--churn 100",
+    "120-bytes": "--size 120 --vary 0",
     "3.1.1": "--mqtt 4",
 }
 
@@ -196,6 +198,7 @@ class Contender:
         setup: Setup,
         installed: Build | peers.Daemon | None,
         options: argparse.Namespace,
+        turn_seconds: float = TURN_SECONDS,
     ) -> None:
         """*installed* is None for mosquitto."""
         if isinstance(installed, peers.Daemon):
@@ -217,7 +220,7 @@ class Contender:
         self._setup = setup
         if setup.is_fleet:
             size = ["--pubs", str(options.devices), "--topics", str(8 * options.devices)]
-            pace = ["--rate", str(options.rate), "--secs", str(TURN_SECONDS), "--turns"]
+            pace = ["--rate", str(options.rate), "--secs", str(turn_seconds), "--turns"]
             fleet = subprocess.Popen(
                 [*self._load, *size, *pace], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
             )
@@ -320,7 +323,7 @@ def describe(setup: Setup, rounds: list[Round]) -> Iterator[tuple[str, str]]:
     for name in names:
         yield f"{name}, µs", short(median_cpu(rounds, name))
     pairs = [(MOSQUITTO, SOURCE), (MOSQUITTO, COMPILED), (SOURCE, RELEASE), (COMPILED, COMPILED_RELEASE)]
-    pairs += [(SOURCE, TWIN), (VARIANT, SOURCE)]
+    pairs += [(RELEASE, OLDER), (SOURCE, TWIN), (VARIANT, SOURCE)]
     for above, below in pairs:
         if above in names and below in names:
             yield f"{above} / {below}", ratio(rounds, above, below)
@@ -378,8 +381,10 @@ def make_parser(description: str | None, setups: Iterable[str], devices: int) ->
     add("setups", nargs="*", metavar="SETUP", help=f"any of {', '.join(setups)} (default: the usual ones)")
     add("--compiled", metavar="PYTHON", help="add the compiled build that this interpreter has installed")
     add("--release", type=Path, metavar="FOLDER", help="add the source tree of an earlier release")
+    add("--older", type=Path, metavar="FOLDER", help="add the source tree of a release before that one")
     add("--compiled-release", metavar="PYTHON", help="add the compiled build of an earlier release")
     add("--mosquitto", default="mosquitto", metavar="BINARY")
+    add("--no-mosquitto", action="store_true", help="compare only builds of pybroker")
     add("--devices", type=int, default=devices)
     add("--rate", type=int, default=3000, help="messages a second")
     return parser
@@ -398,12 +403,15 @@ def choose_setups(
 def prepare(options: argparse.Namespace) -> dict[str, Build | None]:
     """Build the load generator, raise the limit on open files, and return the brokers to compare."""
     builds = {MOSQUITTO: None, SOURCE: SOURCE_BUILD}
+    if options.no_mosquitto:
+        del builds[MOSQUITTO]
     if options.compiled:
         peers.check_compiled(options.compiled)
         builds[COMPILED] = Build(peers.find_program(options.compiled), "")
-    if options.release:
-        peers.check_source_tree(options.release)
-        builds[RELEASE] = Build(sys.executable, str(options.release.resolve()))
+    for name, tree in ((RELEASE, options.release), (OLDER, options.older)):
+        if tree:
+            peers.check_source_tree(tree)
+            builds[name] = Build(sys.executable, str(tree.resolve()))
     if options.compiled_release:
         peers.check_compiled(options.compiled_release)
         builds[COMPILED_RELEASE] = Build(peers.find_program(options.compiled_release), "")
@@ -430,8 +438,8 @@ def main() -> None:
     setups = choose_setups(parser, options.setups, SETUPS)
     if min(options.rounds, options.turns, options.warm_turns, options.devices, options.rate) < 1:
         parser.error("all numbers must be at least 1")
-    if options.write and (options.setups or not options.compiled):
-        parser.error("--write needs --compiled, and measures all the usual set-ups")
+    if options.write and (options.setups or options.no_mosquitto or not options.compiled):
+        parser.error("--write needs --compiled, and measures mosquitto and all the usual set-ups")
     builds = prepare(options)
     if options.twin:
         builds[TWIN] = SOURCE_BUILD

@@ -1,11 +1,10 @@
-"""An embedded broker on asyncio's own loop, for deployed.py.
+"""A program that embeds a broker with `run()`, for deployed.py.
 
 python benchmarks/embedded.py URL [hook]
 """
 
 from __future__ import annotations
 
-import asyncio
 import sys
 
 from broker import Broker, ClientInfo, HookBase, Message
@@ -21,4 +20,4 @@ class Counter(HookBase):
 
 
 if __name__ == "__main__":
-    asyncio.run(Broker(listen=sys.argv[1], hooks=[Counter()] if sys.argv[2:] else []).serve())
+    Broker(listen=sys.argv[1], hooks=[Counter()] if sys.argv[2:] else []).run()

@@ -186,3 +186,14 @@ def test_handlers_measures_each_part() -> None:
     assert "| 100 |" in output and output.count("ratio") == 2
     command = [*command[:3], "scheduling", "--turns", "1", "--backlog", "1000"]
     assert subprocess.check_output(command, text=True, timeout=100, cwd=BENCHMARKS.parent).count("goal") == 4
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("command", "row_count"), [("home --seconds 2", 4), ("host_latency --turns 4 --devices 20 --rate 200", 3)]
+)
+def test_home_and_host_latency_print_whole_tables(command: str, row_count: int) -> None:
+    require_tool("mosquitto")
+    _, _, *body = rows(run(*command.split()))
+    assert len(body) == row_count
+    assert all(float(row[1].split()[0].replace(",", "")) > 0 for row in body)
