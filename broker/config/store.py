@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
+from broker.config.queues import Filters
 from broker.config.schema import FilePath, Like, Section
 
 FilterLevels = Annotated[
@@ -30,3 +31,7 @@ class Store(Section):
     [migration.md](../operations/migration.md#stored-data)."""
     import_bridges: Annotated[tuple[str, ...], Like("[^=]+=.+", 'entries like "BRIDGE=CLIENT_ID"')] = ()
     """The sessions in that file that belong to bridges with a `local_clientid`, as `BRIDGE=CLIENT_ID`."""
+    delay_retained: Filters = ()
+    """On these topics, a retained QoS 1 or 2 value that replaces another is written up to ten seconds after
+    its acknowledgement. This [spares an SD card](../operations/durability.md#flash-wear), but a crash or a
+    power loss can bring back an earlier value. Messages for persistent sessions are not delayed."""

@@ -34,6 +34,7 @@ class Housekeeping(Service):
         if interval and self._core.retained.rows is not None:
             # One sweep notices a delayed message, and another ends its delay.
             self._core.retained.rows.delay_seconds = max(0.0, MAX_DELAY_SECONDS - 2 * interval)
+            self._core.retained.rows.delay_filters = self._core.config.store.delay_retained
 
     def problems(self) -> Iterator[Problem]:
         count, size = self._core.journal.unsynced()

@@ -295,7 +295,7 @@ class PublishPipeline:
         is_checked = acknowledged or source.origin == "program"  # by `commit`
         retain = is_checked or self._has_retained_room(source, message)
         receipt = self.distributor.distribute(source, message, retain, may_defer, append_id, is_final)
-        if retain and not message.qos and (acknowledged or source.origin not in REFUSABLE_ORIGINS):
+        if retain and (source.origin not in REFUSABLE_ORIGINS or (acknowledged and not message.qos)):
             self._router.retained.hasten(message.topic_name)  # a PUBACK or the end of a will relies on it
         return receipt
 

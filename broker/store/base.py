@@ -34,7 +34,7 @@ class RetainedStore(Protocol):
         """Raise QuotaExceeded if `put` would exceed a limit."""
 
     def hasten(self, topic_name: str) -> None:
-        """Write the topic's message to the durable store now, although it has QoS 0."""
+        """Write the topic's message to the durable store now, if it has been delayed."""
 
     def delete(self, topic_name: str) -> None:
         """Forget the message of *topic_name*, if there is one."""

@@ -177,6 +177,8 @@ class MemoryRetainedStore:
         stored = message.bare()
         replaced = self._add_to_index(stored)
         if journal is not None and self.rows is not None and self.rows.put(stored.topic_name, stored, size):
+            if not journal.pending_batch:  # an earlier delayed value has been acknowledged without a commit
+                self._unstored.pop(stored.topic_name, None)
             self._remember_put(UncommittedPut(message, stored, replaced, journal.open_batch))
 
     def hasten(self, topic_name: str) -> None:

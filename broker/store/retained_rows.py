@@ -5,8 +5,8 @@ the topic's next message overwrites it, which changes a single page of the file.
 row with the sessions that queue it.
 
 The store may lag behind memory. A replaced QoS 0 value is *delayed*, so that a topic that changes often is
-written only now and then. Any message is *postponed* while the disk cannot take it; see postponed.py. The
-topic keeps its previous value on disk meanwhile.
+written only now and then. `store.delay_retained` extends that to QoS 1 and 2. Any message is *postponed*
+while the disk cannot take it; see postponed.py. The topic keeps its previous value on disk meanwhile.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from broker.store.base import Row, Table
 from broker.store.budget import SMALL_MESSAGE_BYTES, Shortage
 from broker.store.journal import Journal
 from broker.store.rows import encoded_message_row, new_row
+from broker.topic.match import match
 
 MESSAGE: Final = Table.MESSAGE  # avoids a slow enum lookup on the hot path
 RETAINED: Final = Table.RETAINED
@@ -39,6 +40,7 @@ class RetainedRows:
         # The ID of the topic's own `message` row, or an empty Message with the record of a shared one.
         self.contents: dict[str, int | Message] = {}
         self.delay_seconds = 0.0  # 0 unless something calls `sweep`
+        self.delay_filters: tuple[str, ...] = ()  # for the topics that are delayed at every QoS
         self._delayed: dict[str, Retained] = {}
         self._delayed_bytes = 0
         self._delayed_since: float | None = None
@@ -52,15 +54,19 @@ class RetainedRows:
         self.contents[topic_name] = content if isinstance(content, int) else _reference_to(content)
 
     def put(self, topic_name: str, message: Retained, size: int) -> bool:
-        """Store the topic's new message. Return True if it is in the open batch, and False if it waits."""
+        """Store the topic's new message. Return True if a failure of the open batch may still revoke it."""
         if self._delayed or self._postponed:
             self._forget_waiting(topic_name)
         is_qos_0 = isinstance(message, tuple) or not message.qos
-        if is_qos_0 and self.delay_seconds and topic_name in self._row_ids:
+        may_delay = is_qos_0 or (bool(self.delay_filters) and self._matches_delay_filter(topic_name))
+        if may_delay and self.delay_seconds and topic_name in self._row_ids:
             self._delayed[topic_name] = message
             self._delayed_bytes += size
-            return False
+            return not is_qos_0  # its copies for stored sessions are in that batch
         return self._write_or_postpone(topic_name, message, size, is_qos_0 or self._journal.may_postpone)
+
+    def _matches_delay_filter(self, topic_name: str) -> bool:
+        return any(match(topic_filter, topic_name) for topic_filter in self.delay_filters)
 
     def hasten(self, topic_name: str) -> None:
         """End the delay of the topic's message, if it has one."""
@@ -123,6 +129,9 @@ class RetainedRows:
             return False
         self._forget_waiting(topic_name)
         self._write(topic_name, message, size)
+        if isinstance(message, Message) and message.qos:
+            # The message has been acknowledged, so no publisher is left to ask for the sync.
+            self._journal.require_fsync(self._journal.fsync_policy.level_for(topic_name))
         return True
 
     def _can_write(self, topic_name: str, size: int) -> bool:

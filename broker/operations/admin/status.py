@@ -167,7 +167,7 @@ class StatusRoutes:
 
     @route("POST", f"{API}/flush", FLUSHED)
     async def flush(self) -> Json:
-        """Write the retained QoS 0 values that are only in memory, as a backup needs.
+        """Write the retained values that are only in memory, as a backup needs.
 
         `unwritten` counts the messages that still wait, because the disk does not take them.
         """

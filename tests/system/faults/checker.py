@@ -499,3 +499,7 @@ def _found(shelf: Shelf, event: Found) -> Iterator[str]:
             yield f"{event.topic_name}: nothing is retained, number {shelf.least} was acknowledged"
     elif event.tag.number < shelf.least or event.tag.number not in shelf.sent:
         yield f"{event.topic_name}: {event.tag.number} is retained, {shelf.least} was acknowledged"
+
+
+# The one breach that `store.delay_retained` permits. A topic must still have a value.
+EARLIER_RETAINED_VALUE = r"retained_is_the_last_or_later.* \d+ is retained, "

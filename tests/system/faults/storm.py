@@ -50,6 +50,7 @@ class Plan:
     slow: float = 0.5  # how many of its lives it spends with a slow disk
     stops: float = 0.1  # how many stops in order there are besides, for each kill
     paging: bool = False  # the sessions keep nearly all of their queues on disk
+    settings: tuple[str, ...] = ()  # further ones, for a broker with a store
     patience: float = 30.0  # seconds for what is still missing at the end
 
 
@@ -155,7 +156,8 @@ class Storm:
         window = f"limits.outbound_receive_maximum={self.dice.choice(WINDOWS)}"
         if self.broker.store == MEMORY:
             return [window]
-        return [window, f"store.fsync={self.dice.choice(LEVELS)}", *([PAGING] if self.plan.paging else [])]
+        paging = [PAGING] if self.plan.paging else []
+        return [window, f"store.fsync={self.dice.choice(LEVELS)}", *paging, *self.plan.settings]
 
     async def _live(self, seconds: float, actors: list[asyncio.Task[None]]) -> None:
         done, _ = await asyncio.wait(actors, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)

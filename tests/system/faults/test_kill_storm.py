@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+import re
 from pathlib import Path
 
 import pytest
 
+from tests.system.faults.checker import EARLIER_RETAINED_VALUE
 from tests.system.faults.daemon import MEMORY
 from tests.system.faults.storm import Plan, Report, storm
 
@@ -36,6 +38,12 @@ def test_acknowledged_messages_survive_a_few_kills(tmp_path: Path, paging: bool)
     )
     assert not report.breaches, report
     assert report.kills == 3
+
+
+@pytest.mark.full
+def test_delay_retained_costs_only_the_latest_retained_values(tmp_path: Path) -> None:
+    report = run(tmp_path / "storm.db", Plan(12, seed=2, settings=("store.delay_retained=#",)))
+    assert [each for each in report.breaches if not re.search(EARLIER_RETAINED_VALUE, each)] == []
 
 
 @pytest.mark.full

@@ -20,6 +20,7 @@ import pytest
 
 from broker.store.repair import verify
 from tests.support.effort import quick_first
+from tests.system.faults.checker import EARLIER_RETAINED_VALUE
 from tests.system.faults.history import Acknowledged, Arrived, Event, History, Published, Tag
 from tests.system.faults.powerloss import (
     CLIENTS,
@@ -77,12 +78,15 @@ def untroubled(disk: Disk, rng: random.Random) -> Iterator[None]:
     yield
 
 
-def record(place: Path, fsync: str, seed: int, trouble: Callable = untroubled) -> Recording:
+def record(
+    place: Path, fsync: str, seed: int, trouble: Callable = untroubled, settings: tuple[str, ...] = ()
+) -> Recording:
     """What the store does while clients work with it."""
     (place / "disk").mkdir()
     with Disk(place / "disk") as disk:
         disk.sync_delay = SYNC
         command = [sys.executable, "-m", "tests.system.faults.powerloss", str(disk.folder), fsync, str(seed)]
+        command += settings
         if trouble is not untroubled:  # by default, a failing disk is an exception to the promise
             command.append("limits.queue_full=refuse")
         with trouble(disk, random.Random(seed)):
@@ -139,6 +143,14 @@ def problems(folder: Path, before: History) -> list[str]:
 def test_with_always_nothing_acknowledged_is_lost(tmp_path: Path, seed: int, cuts: int) -> None:
     recording = record(tmp_path, "always", seed)
     assert judge(Wrecks(recording, tmp_path / "found", seed, cuts // 3)) == []
+
+
+@pytest.mark.full
+def test_delay_retained_costs_only_the_latest_retained_values(tmp_path: Path, cuts: int) -> None:
+    recording = record(tmp_path, "always", 1, settings=("store.delay_retained=#",))
+    wrecks = Wrecks(recording, tmp_path / "found", 1, cuts // 3)
+    assert judge(wrecks, but=f"{FINE}|{EARLIER_RETAINED_VALUE}") == []
+    assert judge(wrecks), "no value was delayed"
 
 
 @pytest.mark.full
