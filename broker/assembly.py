@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from broker.app.application import Router as HandlerRouter
+from broker.app.application import Router
 from broker.broadcast.service import BroadcastService
 from broker.config import VERSION, Config
 from broker.config.limits import maximum_qos2_3x, maximum_stored_bytes
@@ -30,7 +30,7 @@ from broker.core.publishing import PublishPipeline
 from broker.core.rate_limits import TakeoverLimiter
 from broker.core.replies import ReplyTopics
 from broker.core.revocation import check_paged_messages
-from broker.core.router import DropCallback, Router
+from broker.core.router import DropCallback, MessageRouter
 from broker.core.service import Service
 from broker.core.sink import SinkRegistry
 from broker.core.slices import Slicer
@@ -138,7 +138,7 @@ def build_services(core: MqttState) -> list[Service]:
     return [*services, Listeners(core, mqtt_server)]
 
 
-def add_forward_service(core: Core, config: Config, host: HandlerRouter) -> None:
+def add_forward_service(core: Core, config: Config, host: Router) -> None:
     """Make room for the forwards in *config*. They stop after the handlers, which are the last service."""
     if not config.forwards:
         return
@@ -235,7 +235,7 @@ def build_core(
 
         pager = context.pager = Pager(journal, context)
     sessions = SessionManager(context, SessionDirectory(journal))
-    router = Router(tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow)
+    router = MessageRouter(tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow)
     flush_pending = PendingMessages()
     sinks = SinkRegistry(tree.advance_generation)
     if not REPLY_PREFIX.startswith(config.protocol.dollar_topics):  # which makes them ordinary topics

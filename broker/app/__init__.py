@@ -1,4 +1,4 @@
 """Handlers, logins and requests, for applications that embed a broker or connect to one.
 
-A `Router` collects the decorated functions. A `Runner` feeds each handler from a local or remote `Session`.
+A `Router` collects the decorated functions. A `Runner` feeds each handler from a `WorkerLink`.
 """

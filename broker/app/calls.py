@@ -20,7 +20,7 @@ from broker.app.loops import MAX_HOPS, count_hops, current_call
 from broker.app.middleware import SKIPPED, Around, Call
 from broker.app.reporter import Reporter
 from broker.app.schedule import Item, Schedule
-from broker.app.sessions import Delivery, Session
+from broker.app.sessions import Delivery, WorkerLink
 from broker.app.threads import HandlerThreads
 from broker.app.timers import Timers
 from broker.app.turns import Lane
@@ -44,7 +44,7 @@ LOOK_AHEAD_SECONDS = 1.0  # an outage could end between slower calls, and good m
 class Host:
     """What a handler needs from an embedded or a remote broker."""
 
-    subscribe: Callable[[Handler], Session]
+    subscribe: Callable[[Handler], WorkerLink]
     describe: Callable[[Handler], WorkerReport]
     publish: Callable[..., Awaitable[object]]
     is_own_request: Callable[[str], bool]  # takes a Response Topic

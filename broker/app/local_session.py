@@ -54,7 +54,7 @@ class LocalDelivery(Delivery):
 
 
 class LocalSession:
-    """Implements Session."""
+    """Implements WorkerLink."""
 
     def __init__(self, queues: QueueService, client_id: str, log_name: str) -> None:
         self._queues = queues

@@ -117,7 +117,7 @@ class PlainDelivery(RemoteDelivery):
 
 
 class RemoteSession:
-    """Implements Session. The connection runs in *loop*, which is another thread's."""
+    """Implements WorkerLink. The connection runs in *loop*, which is another thread's."""
 
     def __init__(
         self,

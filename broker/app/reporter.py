@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 
-from broker.app.sessions import Delivery, Session
+from broker.app.sessions import Delivery, WorkerLink
 from broker.errors import BrokerError
 from broker.queues.handlers.reports import WorkerReport
 from broker.runtime.timing import monotonic
@@ -25,7 +25,7 @@ class Reporter:
     def __init__(self, options: WorkerReport, suspects: asyncio.Lock) -> None:
         self.options = options
         self.pending = replace(options)
-        self.session: Session | None = None
+        self.session: WorkerLink | None = None
         self._suspects = suspects
         self._sent = options
         self._running: dict[int, None] = {}

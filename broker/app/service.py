@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from broker.app.handler import Handler
     from broker.app.runner import Runner
     from broker.app.runners import Runners
-    from broker.app.sessions import Session
+    from broker.app.sessions import WorkerLink
     from broker.config import Config
     from broker.queues.handlers.reports import WorkerReport
 
@@ -140,7 +140,7 @@ class HandlerService(Service):
                     "move them with `pybroker ctl move` or broker.queues.move_backlog, or delete the queue"
                 )
 
-    def _subscribe(self, handler: Handler) -> Session:
+    def _subscribe(self, handler: Handler) -> WorkerLink:
         from broker.app.local_session import LocalSession
 
         client_id = f"$handler/{self._core.config.node_name}/{handler.name}"

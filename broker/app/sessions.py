@@ -85,13 +85,13 @@ class Delivery(ABC):
         """Leave the message to another worker, without counting this delivery."""
 
 
-class Session(Protocol):
+class WorkerLink(Protocol):
     """One subscription to a handler's messages. The coroutines raise BrokerError."""
 
     async def open(self, report: WorkerReport) -> None: ...
 
     async def receive(self) -> Sequence[Delivery]:
-        """Wait for messages. Return none once the session has been closed."""
+        """Wait for messages. Return none once the link has been closed."""
 
     async def send(self, report: WorkerReport, is_durable: bool) -> None:
         """With *is_durable*, wait until the report and the earlier answers would outlast this process."""

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from broker.core.fan_out import FanOut, Progress, RecordedFanOut, RefusableFanOut
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt
-from broker.core.router import Router
+from broker.core.router import MessageRouter
 from broker.core.slices import Slicer
 from broker.core.source import Source
 from broker.hook.base import Hold
@@ -49,7 +49,12 @@ class LocalDistributor:
     """Distributes messages within this process."""
 
     def __init__(
-        self, router: Router, journal: Journal, sessions: SessionManager, notes: NoteStore, slicer: Slicer
+        self,
+        router: MessageRouter,
+        journal: Journal,
+        sessions: SessionManager,
+        notes: NoteStore,
+        slicer: Slicer,
     ) -> None:
         self._router = router
         self._journal = journal

@@ -23,7 +23,7 @@ from broker.core.admission import Admission
 from broker.core.distribution import Distributor
 from broker.core.drop_reporter import DropReporter
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_receipts
-from broker.core.router import Router
+from broker.core.router import MessageRouter
 from broker.core.sink import NO_SINKS, SinkRegistry, Sinks, apply_retain_policy
 from broker.core.source import Source
 from broker.errors import AcknowledgeOnly, MqttError, QuotaExceeded, ReasonCode
@@ -51,7 +51,7 @@ class PublishPipeline:
         hooks: Hooks,
         admission: Admission,
         sinks: SinkRegistry,
-        router: Router,
+        router: MessageRouter,
         journal: Journal,
         sessions: SessionManager,
         distributor: Distributor,
@@ -110,8 +110,8 @@ class PublishPipeline:
         if qos:
             try:
                 message = receipt.message
-                is_patient = message is not None and not self._sinks.promise_storage(message.topic_name)
-                await self._journal.wait_committed(receipt.batch, message, is_patient=is_patient)
+                ends_at_stall = message is not None and not self._sinks.promise_storage(message.topic_name)
+                await self._journal.wait_committed(receipt.batch, message, ends_at_stall=ends_at_stall)
                 if hold.acknowledgement is not None:
                     await asyncio.shield(hold.acknowledgement)
             except Exception:

@@ -24,7 +24,7 @@ DropCallback = Callable[[str, Message | None, str], None]  # client_id, message,
 MAX_OFFLINE_AT_ONCE: Final = 1024  # a message for more offline sessions is queued by a FanOut
 
 
-class Router:
+class MessageRouter:
     """Chooses the recipients of a message. It knows them only through the Subscriber protocol."""
 
     def __init__(

@@ -12,7 +12,7 @@ from broker.core.admission import Admission
 from broker.core.cluster import ClusterNode
 from broker.core.pending import PendingMessages
 from broker.core.publishing import PublishPipeline
-from broker.core.router import DropCallback, Router
+from broker.core.router import DropCallback, MessageRouter
 from broker.core.service import Service
 from broker.core.sink import SinkRegistry
 from broker.core.slices import Slicer
@@ -57,7 +57,7 @@ class Core:
     tree: SubscriptionTree[Any]  # changed only through `subscriptions`
     retained: MemoryRetainedStore
     notes: NoteStore
-    router: Router
+    router: MessageRouter
     sessions: SessionManager
     pager: Pager | None  # None without a store
     flow: FlowControl

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from broker.config import Limits
 from broker.core.filter_provider import FilterProvider
-from broker.core.router import Router
+from broker.core.router import MessageRouter
 from broker.core.source import Source
 from broker.errors import MqttError, NotAuthorized, QuotaExceeded, TopicFilterInvalid
 from broker.hook.base import ClientInfo
@@ -33,7 +33,7 @@ class Subscriptions:
         self,
         limits: Limits,
         hooks: Hooks,
-        router: Router,
+        router: MessageRouter,
         context: SessionContext,
         flush_pending: Callable[[], None],
     ) -> None:

@@ -91,7 +91,7 @@ class ClientContext(OutputContext):
     serve: Callable[[Client, Pause | None, bool], None]
     # Handles leading packets without decoding them, and returns the remaining bytes.
     fast_lane: Callable[[Client, bytes], bytes]
-    lane_first_bytes: tuple[int, ...] = ()  # of the packets that it is offered even if they arrive alone
+    fast_lane_first_bytes: tuple[int, ...] = ()  # of the packets that it is offered even if they arrive alone
     # Revokes a message that could not be stored, and returns the negative acknowledgement.
     reject_unstored: Callable[[Client, bytes, Message | None, Exception], bytes | None]
     promise_storage: Callable[[str], bool] = lambda topic_name: False  # see `SinkRegistry.promise_storage`
@@ -111,7 +111,7 @@ class Client:
     __slots__ = (
         "_client_id", "_user_name", "cached_info", "close_reason", "connected_at", "connection", "context",
         "has_paused_input", "last_packet_at", "optional", "options", "output", "parked_in", "phase",
-        "publish_received", "quota_user_name", "read_state", "reader", "reads_without_lane", "session",
+        "publish_received", "quota_user_name", "read_state", "reader", "reads_without_fast_lane", "session",
         "task", "version",
     )  # fmt: skip
 
@@ -134,7 +134,9 @@ class Client:
         self.read_state = ReadState.IDLE
         self.has_paused_input = False  # the read loop holds bytes behind the packet that it waits for
         self.reader: PacketReader | None = None  # borrowed for CONNECT or for an incomplete packet
-        self.reads_without_lane = 0  # this many reads use the fast lane only if they hold several packets
+        self.reads_without_fast_lane = (
+            0  # this many reads use the fast lane only if they hold several packets
+        )
         self.task: asyncio.Task[Any] | None = None  # the task of the read loop, if it needs one
         self.last_packet_at = 0.0  # before CONNECT, the time at which the connection was accepted
         self.parked_in: list[Client] | None = None  # owned by the server's SweepSchedule

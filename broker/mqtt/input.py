@@ -16,7 +16,7 @@ from typing import Final
 from broker.errors import ImplementationSpecificError, MqttError, StreamEnded
 from broker.mqtt.client import HANDLER_RUNNING, NEW, Client
 from broker.mqtt.client_state import Pause, ReadState
-from broker.mqtt.fastlane.runs import ACK_BYTES, FIRST_BYTES, MAX_LANE_PACKET_BYTES, PUBACK
+from broker.mqtt.fastlane.runs import ACK_BYTES, FIRST_BYTES, MAX_FAST_LANE_PACKET_BYTES, PUBACK
 from broker.mqtt.output import NO_BACKPRESSURE
 from broker.mqtt.refusal import check_first_bytes
 from broker.runtime.diagnostics import quote
@@ -29,7 +29,7 @@ log = logging.getLogger("broker.client")
 TIME_SLICE_SECONDS = 0.01  # how long all busy clients together run before they yield to the event loop
 # The handlers take this much input before the replies are checked, and before the fast lane is tried again.
 STEP_BYTES: Final = 4096
-# A device keeps sending the same kind of message, so one whose packet the lane declined stays away from it.
+# A device keeps sending the same kind of message, so after a declined packet it skips the fast lane.
 SKIPPED_READS_AFTER_DECLINE: Final = 32
 
 
@@ -44,9 +44,9 @@ def handle_input(client: Client, data: bytes) -> Pause | None:
         if client.reader is not None or client.close_reason is not None or client.phase is NEW:
             return _handle_packets(client, _add_to_partial(client, data), 0, 0)
         step_end = 0
-        if client.reads_without_lane:
-            client.reads_without_lane -= 1
-        elif data[0] in context.lane_first_bytes or (size >= 2 * ACK_BYTES and data[0] == PUBACK):
+        if client.reads_without_fast_lane:
+            client.reads_without_fast_lane -= 1
+        elif data[0] in context.fast_lane_first_bytes or (size >= 2 * ACK_BYTES and data[0] == PUBACK):
             data = context.fast_lane(client, data)
             if not data:
                 client.record_activity()
@@ -58,7 +58,7 @@ def handle_input(client: Client, data: bytes) -> Pause | None:
         if packet is None or end < size:
             return _handle_packets(client, data, 0, step_end)
         if step_end:
-            client.reads_without_lane = SKIPPED_READS_AFTER_DECLINE
+            client.reads_without_fast_lane = SKIPPED_READS_AFTER_DECLINE
         context.stats.messages_received += 1  # most reads hold exactly one packet
         pending = context.dispatch(client, packet)
         if pending is not None:
@@ -96,7 +96,7 @@ def _handle_packets(
         if offset >= step_end:
             if offset and client.output.should_pause_reading:
                 return Pause(client.output.wait_to_resume_reading(), data, offset, step_end)
-            is_pipelined = end < len(data) and end - offset <= MAX_LANE_PACKET_BYTES
+            is_pipelined = end < len(data) and end - offset <= MAX_FAST_LANE_PACKET_BYTES
             if is_pipelined and data[offset] in FIRST_BYTES and client.session is not None:
                 data = context.fast_lane(client, data[offset:])
                 offset = 0

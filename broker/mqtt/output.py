@@ -334,7 +334,7 @@ class OutputQueue:
             gate = self.gate = Gate(self._context.budget, self.owner)
         gate.add(GateEntry(batch, data, subject, run_length))
         if batch > 0:
-            self._context.journal.add_waiter(self, batch, data[0] == PUBACK)
+            self._context.journal.add_waiter(self, batch, may_await_subscribers=data[0] == PUBACK)
         elif len(gate.entries) == 1:
             self._watch()
             self._open_gate(self._context.journal.committed_batch)

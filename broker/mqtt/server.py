@@ -59,11 +59,11 @@ class MqttServer(Service):
     def __init__(self, core: MqttState) -> None:
         self._core = core
         names = TopicNames(core.config.protocol.disallowed_code_points == "reject")
-        lane = FastLane(core, names, handle_publish)
+        fast_lane = FastLane(core, names, handle_publish)
         read = self._read_with_hooks if core.hooks.has_hooks else handle_input
-        self._context = build_client_context(core, names, lane, read, self._serve)
-        self._precheck = lane.precheck
-        core.flush_pending.register(lane.precheck.flush_pending)
+        self._context = build_client_context(core, names, fast_lane, read, self._serve)
+        self._precheck = fast_lane.precheck
+        core.flush_pending.register(fast_lane.precheck.flush_pending)
         self._tasks: dict[Client, asyncio.Task[Any] | None] = {}
         self.departing = SlicedQueue(core.slicer, self._serve_departure)  # ended, but not yet cleaned up
         self._is_out_of_time = False  # a stop can no longer wait for slices
@@ -438,7 +438,7 @@ def _host(peer: Peer) -> str:
 def build_client_context(
     core: MqttState,
     names: TopicNames,
-    lane: FastLane,
+    fast_lane: FastLane,
     read: Callable[[Client, bytes], Pause | None],
     serve: Callable[[Client, Pause | None, bool], None],
 ) -> ClientContext:
@@ -461,8 +461,8 @@ def build_client_context(
         dispatch=dispatch,
         read=read,
         serve=serve,
-        fast_lane=lane.consume if lane.enabled and use_fast_lane else no_fast_lane,
-        lane_first_bytes=lane.uniform_first_bytes if lane.enabled and use_fast_lane else (),
+        fast_lane=fast_lane.consume if fast_lane.enabled and use_fast_lane else no_fast_lane,
+        fast_lane_first_bytes=fast_lane.uniform_first_bytes if fast_lane.enabled and use_fast_lane else (),
         on_delivered=core.hooks.on_delivered if core.hooks.on_delivered.is_handled else None,
         promise_storage=core.sinks.promise_storage,
         reject_unstored=partial(reject_unstored_publish, core),

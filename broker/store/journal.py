@@ -32,7 +32,7 @@ from broker.store.budget import CLIENT_RESERVE_BYTES, DiskSpace
 from broker.store.pacing import DELIVERY_TABLES, PACED_TABLES, CommitPacer
 from broker.store.postponed import Postponed
 from broker.store.rows import encode_changes, message_row
-from broker.store.waiters import FUTURE_WAITERS, FutureWaiter, PatientWaiter
+from broker.store.waiters import FUTURE_WAITERS, CommitOrStallWaiter, FutureWaiter
 from broker.store.writer import WriterThread
 
 log = logging.getLogger("broker.store")
@@ -392,12 +392,12 @@ class Journal:
         """True while changes to sessions and retained messages are confirmed without waiting for the disk."""
         return self.failure is not None and self.may_postpone
 
-    def add_waiter(self, waiter: CommitWaiter, batch: int = 0, is_patient: bool = False) -> None:
+    def add_waiter(self, waiter: CommitWaiter, batch: int = 0, may_await_subscribers: bool = False) -> None:
         """Notify *waiter* of each failure, and of each commit from *batch* on, until it returns False.
 
-        Set *is_patient* for the acknowledgement of a message, which may wait for the message's subscribers.
+        Set *may_await_subscribers* for a message's acknowledgement, which need not hurry the commit.
         """
-        if not is_patient:
+        if not may_await_subscribers:
             self._is_hurried = True
         if self._waiting.setdefault(waiter, batch) > batch:
             self._waiting[waiter] = batch
@@ -425,19 +425,19 @@ class Journal:
             self._schedule()
 
     async def wait_committed(
-        self, number: int, message: Message | None = None, *, is_patient: bool = False
+        self, number: int, message: Message | None = None, *, ends_at_stall: bool = False
     ) -> None:
         """Wait for batch *number*. If it fails, revoke *message* and raise StoreUnavailable.
 
-        With *is_patient*, the wait also ends if the disk stalls and the journal `may_postpone`.
+        With *ends_at_stall*, the wait also ends if the disk stalls and the journal `may_postpone`. Such a
+        caller does not insist on the disk, so the batch may also stay open for the message's subscribers.
         """
         if number > self.committed_batch:
             self.check_open()
             future = asyncio.get_running_loop().create_future()
             revoke = None if message is None else partial(self.revoke, message)
-            self.add_waiter(
-                (PatientWaiter if is_patient else FutureWaiter)(number, future, revoke), 0, is_patient
-            )
+            waiter_type = CommitOrStallWaiter if ends_at_stall else FutureWaiter
+            self.add_waiter(waiter_type(number, future, revoke), may_await_subscribers=ends_at_stall)
             await future
 
     async def drain(self, seconds: float) -> None:

@@ -32,7 +32,7 @@ class FutureWaiter:
         return False
 
 
-class PatientWaiter(FutureWaiter):
+class CommitOrStallWaiter(FutureWaiter):
     """Also completes its future when the disk stalls. Implements StallWaiter."""
 
     def on_stall(self) -> bool:
@@ -40,4 +40,4 @@ class PatientWaiter(FutureWaiter):
         return False
 
 
-FUTURE_WAITERS = (FutureWaiter, PatientWaiter)
+FUTURE_WAITERS = (FutureWaiter, CommitOrStallWaiter)

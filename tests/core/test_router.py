@@ -1,4 +1,4 @@
-"""Router: who gets a message, what hooks make of it, and what becomes of retained messages."""
+"""MessageRouter: who gets a message, what hooks make of it, and what becomes of retained messages."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from broker.core.sink import TopicSink
 from broker.mqtt.client import Client
 from broker.mqtt.fastlane.qos1 import PUBACK_HEADER
 from broker.mqtt.fastlane.route_cache import MAX_CACHED_TOPIC_BYTES, MAX_CACHED_TOPICS, RouteCache
-from broker.mqtt.fastlane.runs import MAX_LANE_PACKET_BYTES, PUBACK, PUBLISH_1
+from broker.mqtt.fastlane.runs import MAX_FAST_LANE_PACKET_BYTES, PUBACK, PUBLISH_1
 from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
 from broker.packet.message import Message
@@ -97,7 +97,7 @@ class AppendPath:
             start, end = packet_bounds(data, position)
             topic_end = start + 2 + (data[start] << 8 | data[start + 1])
             payload_start = topic_end + 2 + is_v5
-            if not payload_start <= end <= len(data) or end - position > MAX_LANE_PACKET_BYTES:
+            if not payload_start <= end <= len(data) or end - position > MAX_FAST_LANE_PACKET_BYTES:
                 break
             topic = data[start:topic_end]
             packet_id = data[topic_end : topic_end + 2]
@@ -146,7 +146,7 @@ def _split_run(data: bytes, offset: int, topic: bytes, is_v5: bool) -> tuple[lis
             length = length & 0x7F | data[start] << 7
             start += 1
         end = start + length
-        if end - offset > MAX_LANE_PACKET_BYTES:
+        if end - offset > MAX_FAST_LANE_PACKET_BYTES:
             break
         id_end = start + len(topic) + 2
         payload_start = id_end + 1 if is_v5 else id_end

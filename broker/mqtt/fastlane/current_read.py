@@ -2,7 +2,7 @@
 
 A `may_publish` hook can do anything to the broker, so it must not run while a path holds collected packets.
 A path therefore stops at a topic without a cached permission, records it in `unchecked_topic` and flushes.
-The lane then calls `authorize` and restarts the path.
+The fast lane then calls `authorize` and restarts the path.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from broker.mqtt.fastlane.route_cache import RouteCache
 
 
 class CurrentRead:
-    """State that the paths share during one read. The lane reuses one instance for all reads."""
+    """State that the paths share during one read. The fast lane reuses one instance for all reads."""
 
     __slots__ = ("_access", "_route_cache", "allowed_topics", "unchecked_topic", "work_left")
 
@@ -33,7 +33,7 @@ class CurrentRead:
             self.unchecked_topic = b""
 
     def authorize(self, client: Client, topic: bytes) -> bool:
-        """Run `may_publish` for an encoded topic, and return True if the lane may continue.
+        """Run `may_publish` for an encoded topic, and return True if the fast lane may continue.
 
         A refusal is not reported here: the PUBLISH handler asks again and replies to the client.
         """

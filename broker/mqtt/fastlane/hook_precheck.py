@@ -215,7 +215,7 @@ class HookPrecheck:
         return cache.name_if_eligible(topic)
 
     def _forward_approved(self, client: Client) -> None:
-        """Forward the approved packets. Any that the lane cannot take are left to the handler."""
+        """Forward the approved packets. Any that the fast lane cannot take are left to the handler."""
         messages = self._approved
         if not messages:
             return

@@ -12,7 +12,7 @@ packets take the same route. tests/mqtt/fastlane checks that clients see the sam
     retained.py         QoS 0 PUBLISH with RETAIN
     acks.py             PUBACK from subscribers
 
-The lane answers PINGREQ itself, because the handlers would also decode the packets that follow it.
+The fast lane answers PINGREQ itself, because the handlers would also decode the packets that follow it.
 
 A path's `consume` method returns the offset of the first packet that it did not handle. Recipients come from
 route_cache.py, and hook_precheck.py runs the publish hooks beforehand. The loops parse packet headers inline,
@@ -36,7 +36,7 @@ from broker.mqtt.fastlane.qos1 import Qos1Path
 from broker.mqtt.fastlane.retained import RetainedPath
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import (
-    MAX_LANE_PACKET_BYTES,
+    MAX_FAST_LANE_PACKET_BYTES,
     PINGREQ,
     PUBACK,
     PUBLISH_0,
@@ -96,14 +96,16 @@ class FastLane:
             hooks.inspects_delivery
             or hooks.observes_each_message
             or limits.message_expiry_interval
-            or limits.maximum_packet_size < MAX_LANE_PACKET_BYTES
+            or limits.maximum_packet_size < MAX_FAST_LANE_PACKET_BYTES
         )
 
     def consume(self, client: Client, data: bytes) -> bytes:
         """Handle the leading packets of *data*, and return the bytes that are left for the handlers."""
         if client.session is None or client.phase is not CONNECTED or client.close_reason is not None:
             return data
-        if self.precheck.active_client is not None:  # a hook caused this read, and the lane is not reentrant
+        if (
+            self.precheck.active_client is not None
+        ):  # a hook caused this read, and the fast lane is not reentrant
             return data
 
         # Under pressure only PUBACK is handled here, because it frees memory and needs no reply.

@@ -10,7 +10,7 @@ from typing import Final
 
 from broker.config import Config
 from broker.errors import MqttError
-from broker.mqtt.fastlane.runs import MAX_LANE_PACKET_BYTES, PUBLISH_0, PUBLISH_1
+from broker.mqtt.fastlane.runs import MAX_FAST_LANE_PACKET_BYTES, PUBLISH_0, PUBLISH_1
 from broker.packet.message import ENCODED_TOPICS
 from broker.packet.properties import PUBLISH, publish_block, read_block
 from broker.packet.wire import TopicNames, varint_bytes
@@ -40,7 +40,7 @@ class PropertyBlockCache(dict[bytes, bytes]):
         return forwarded
 
     def split_alias(self, received: bytes) -> tuple[int, bytes]:
-        """Return the Topic Alias and the block to forward. The alias is 0 if the lane cannot use one."""
+        """Return the Topic Alias and the block to forward. The alias is 0 if the fast lane cannot use one."""
         if self[received]:  # the lookup also fills `_aliased_blocks`
             return 0, b""
         return self._aliased_blocks.get(received, (0, b""))
@@ -79,7 +79,7 @@ def expand_topic_aliases(
     parts: list[bytes] = []
     replacements: dict[bytes, tuple[bytes, bytes]] = {}  # the encoded topic and new block, by received block
     size = len(data)
-    bytes_left = 2 * size + MAX_LANE_PACKET_BYTES  # a long Topic Name could inflate the read enormously
+    bytes_left = 2 * size + MAX_FAST_LANE_PACKET_BYTES  # a long Topic Name could inflate the read enormously
     offset = 0
     while offset + 5 < size and bytes_left > 0:
         first_byte = data[offset]
@@ -112,7 +112,7 @@ def expand_topic_aliases(
         topic, block = replacement
 
         length += len(topic) - 2 + len(block) - len(received_block)
-        if length > MAX_LANE_PACKET_BYTES:
+        if length > MAX_FAST_LANE_PACKET_BYTES:
             break
         if first_byte == PUBLISH_0:
             parts += (b"\x30", varint_bytes(length), topic, block, data[payload_start:end])

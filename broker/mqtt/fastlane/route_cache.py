@@ -232,7 +232,7 @@ class RouteCache:
         return self._intern_list(grants) if is_cached else AckedRecipients(grants, is_disjoint=False)
 
     def _build_rotation(self, route: Route[Any], qos: int, build: Callable[[Grant], T]) -> Rotation[T] | None:
-        """Return None unless *route* is a single group and the lane can serve each of its members."""
+        """Return None unless *route* is a single group and the fast lane can serve each of its members."""
         group = route.groups[0]
         if route.size > 1 or len(group) > MAX_ROTATION_MEMBERS or not self._is_round_robin:
             return None
@@ -266,7 +266,7 @@ class RouteCache:
     def _find_grants(
         self, subscriptions: Iterable[Subscription], qos: int, cache_recipients: bool = True
     ) -> list[Grant] | None:
-        """Return None unless the lane can serve all of the subscribers."""
+        """Return None unless the fast lane can serve all of the subscribers."""
         sessions = find_eligible_sessions(subscriptions, qos)
         if sessions is None:
             return None

@@ -8,7 +8,7 @@ these names for the parts of a PUBLISH:
     |----------------------- head -----------------------|                   |------------ tail ------------|
 
 Only MQTT 5 has a property block. An empty one is a single zero byte, so adding `is_v5` to an offset skips it.
-The lane accepts a Remaining Length of one or two bytes, in its shortest encoding.
+The fast lane accepts a Remaining Length of one or two bytes, in its shortest encoding.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ FIRST_BYTES: Final = (PUBLISH_0, PUBLISH_RETAINED, PUBLISH_1, PUBACK, PINGREQ)
 TYPE_MASK: Final = 0xF0
 
 ACK_BYTES: Final = 4  # an acknowledgement without a Reason Code
-MAX_LANE_PACKET_BYTES: Final = 16 * 1024
+MAX_FAST_LANE_PACKET_BYTES: Final = 16 * 1024
 MIN_VIEW_BYTES: Final = 16 * 1024  # below this, a copy is cheaper than a memoryview
 
 # `count_uniform` checks a long read in growing probes, so that an early mismatch is cheap.

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from broker.mqtt.fastlane.properties import expand_topic_aliases
 from broker.mqtt.fastlane.runs import (
-    MAX_LANE_PACKET_BYTES,
+    MAX_FAST_LANE_PACKET_BYTES,
     MIN_VIEW_BYTES,
     MixedRun,
     UniformRun,
@@ -146,7 +146,7 @@ def test_alias_expansion_per_call_is_bounded() -> None:
     data = b"\x30\x08\0\0\x03\x23\0\1xy" * 1000
     packets, end = expand_topic_aliases(data, {1: "n" * 4000}, lambda raw: (1, b"\0"))
     assert 0 < end < len(data)
-    assert len(packets) < 2 * len(data) + MAX_LANE_PACKET_BYTES + 4100
+    assert len(packets) < 2 * len(data) + MAX_FAST_LANE_PACKET_BYTES + 4100
     again, _ = expand_topic_aliases(data[end:], {1: "n" * 4000}, lambda raw: (1, b"\0"))
     assert again == packets
 

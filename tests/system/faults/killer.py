@@ -88,9 +88,9 @@ PLACES: dict[str, Place] = {
     "DISCONNECT arrives": Place("broker.mqtt.handlers.disconnect", "handle_disconnect"),
     "lane takes PUBLISH": Place("broker.mqtt.fastlane.lane", "FastLane.consume", read_of(0x32)),
     # what is done
-    "route": Place("broker.core.router", "Router.route"),
-    "retain": Place("broker.core.router", "Router.retain_builtin"),
-    "hand on": Place("broker.core.router", "Router.redistribute_shared"),
+    "route": Place("broker.core.router", "MessageRouter.route"),
+    "retain": Place("broker.core.router", "MessageRouter.retain_builtin"),
+    "hand on": Place("broker.core.router", "MessageRouter.redistribute_shared"),
     "will": Place("broker.mqtt.session_lifecycle", "publish_will", by_name=True),
     "end of session": Place("broker.mqtt.session_lifecycle", "end_session", by_name=True),
     # what is stored

@@ -339,6 +339,6 @@ def test_a_place_that_is_gone_is_no_silent_success(tmp_path: Path) -> None:
     with contextlib.closing(Restartable(tmp_path / "point.db", SETTINGS)) as broker:
         broker.launch(module="tests.system.faults.killer", **{VARIABLE: "commit of something: after"})
         assert broker.ended() == MISSING
-    place = Place("broker.core.router", "Router.route_by_pigeon")
+    place = Place("broker.core.router", "MessageRouter.route_by_pigeon")
     with pytest.raises(LookupError, match="route_by_pigeon is not there"):
         find(place)
