@@ -41,17 +41,19 @@ def test_server_checks_logins_and_stops_quietly(tmp_path):
         assert line.endswith("(failed login)") and server.returncode == 0
 
 
-def test_hook_greets_a_client(tmp_path):
+def test_hook_greets_a_client_and_stops_quietly(tmp_path):
     port = free_port()
     command = [require_tool("mosquitto_pub", install="mosquitto-clients"), "-h", "127.0.0.1", "-p", str(port)]
     source = HOOKED.replace("Broker(", f"Broker(listen='tcp://127.0.0.1:{port}', ")
-    options = {"stdout": subprocess.PIPE, "env": os.environ | NATIVE.environ}
+    options = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "env": os.environ | NATIVE.environ}
     with subprocess.Popen([sys.executable, "-uc", source], text=True, cwd=tmp_path, **options) as server:
         try:
             for _ in range(600):
                 if not (done := subprocess.run([*command, "-i", "ann", "-t", "t", "-n"])).returncode:
                     break
                 time.sleep(0.1)
+            assert server.stdout.readline().startswith("starting")
             assert not done.returncode and server.stdout.readline() == "hello, ann\n"
         finally:
-            server.kill()
+            server.send_signal(signal.SIGINT)
+        assert server.communicate() == ("", "") and server.returncode == 0
