@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from math import inf
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from broker.config import Config
 from broker.core.bans import NOUNS, BanTable
@@ -36,6 +36,8 @@ from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.timing import sleep
 from broker.stats import Stats
 from broker.transport.base import Peer
+
+NO_SESSION_PRESENT: Final = False  # for `on_connack`, because hook events take no keywords
 
 
 class ClientIdTaken(NotAuthorized):
@@ -260,14 +262,14 @@ class Access:
         except MqttError as refusal:
             self._stats.refuse(self._clock(), peer.address, client.client_id, refusal)
             self.log_refusal(peer, client.client_id, refusal.reason, str(refusal))
-            self._hooks.on_connack(client.info, refusal.reason, False)
+            self._hooks.on_connack(client.info, refusal.reason, NO_SESSION_PRESENT)
             raise
         client.client_id = client.info.client_id = connect.client_id
         client.info.authenticated = True
         client.info.password = None
         self._gateway_clients[client.client_id] = client
         self.count_user(client, client.user_name)
-        self._hooks.on_connack(client.info, ReasonCode.SUCCESS, False)
+        self._hooks.on_connack(client.info, ReasonCode.SUCCESS, NO_SESSION_PRESENT)
         self.devices.arrive(client.client_id, client.describe_visit)
         try:
             if departure := self._departures.get(client.client_id):

@@ -37,7 +37,7 @@ class Denials:
         client_id = client_id[:MAX_TEXT_CHARACTERS]
         previous = self.by_client.pop(client_id, None)
         total = previous.total + 1 if previous else 1
-        self.by_client[client_id] = Denial(self._clock(), topic[:MAX_TEXT_CHARACTERS], total, True)
+        self.by_client[client_id] = Denial(self._clock(), topic[:MAX_TEXT_CHARACTERS], total, is_current=True)
         if len(self.by_client) > MAX_CLIENTS:
             self.by_client.popitem(last=False)
 

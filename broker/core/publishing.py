@@ -9,6 +9,10 @@ remaining steps. For QoS 2, `hold` and `release` are the two halves of `commit`.
     program   no                     no            raised
     sys       no                     no            reported; still routed
 
+A refusal is of use only to a sender that can hear it and try again. The client of a will has gone, and `$SYS`
+has no sender, so those messages go as far as they can. For the others, the checks come before any delivery,
+because a subscriber cannot give a message back.
+
 These methods run for every message, so they return an awaitable only when a hook has to wait.
 """
 
@@ -83,6 +87,7 @@ class PublishPipeline:
 
         The refusal of a client's message is logged and counted here, and then raised.
         """
+        # Messages that the fast lane has approved arrived earlier, so this one must not overtake them.
         self._flush_pending()
         self._journal.check_open()
         try:
@@ -110,9 +115,11 @@ class PublishPipeline:
         if qos:
             try:
                 message = receipt.message
+                # An ordinary message may wait in memory for a stalled disk, but a queue promises storage.
                 ends_at_stall = message is not None and not self._sinks.promise_storage(message.topic_name)
                 await self._journal.wait_committed(receipt.batch, message, ends_at_stall=ends_at_stall)
                 if hold.acknowledgement is not None:
+                    # Other publishers may share these futures, so a cancelled caller must not cancel them.
                     await asyncio.shield(hold.acknowledgement)
             except Exception:
                 if source.origin == "client":
@@ -159,12 +166,14 @@ class PublishPipeline:
             if message.retain and source.origin != "program":
                 message = apply_retain_policy(sinks, message)
         if self._has_commit_hooks:
+            # This precedes the checks, so that a duplicate is acknowledged even if there is no room for it.
             self._accept(source, message)
         try:
             if is_refusable:
                 self.distributor.check(source, message)
+                # Without an acknowledgement nothing is promised, so a full subscriber just drops its copy.
                 if acknowledged:
-                    self._check_recipients(source, message, False)
+                    self._check_recipients(source, message, is_stored=False)
                 if sinks or message.retain:
                     self._check_quotas(source, message, sinks, acknowledged)
             if message.retain and self._hook_retains:
@@ -172,6 +181,7 @@ class PublishPipeline:
                 return self._retain_by_hook(source, message, take, is_new=True)
             return self._take(source, message, sinks, changes, dup, acknowledged, append_id)
         except MqttError:
+            # Otherwise a hook such as `dedup` would discard the sender's next attempt as a duplicate.
             self._take_back(source, message)
             raise
 
@@ -182,10 +192,11 @@ class PublishPipeline:
         try:
             await self._hooks.store_retained(message)
             if is_new and source.origin in REFUSABLE_ORIGINS:  # the answer may have changed meanwhile
-                self._check_quotas(source, message, self._sinks.find(message.topic_name), True)
+                self._check_quotas(source, message, self._sinks.find(message.topic_name), acknowledged=True)
             return take()
         except MqttError as error:
             is_full = error.reason == ReasonCode.QUOTA_EXCEEDED
+            # No sender will repeat this message, so its subscribers get it without the retained copy.
             if source.origin not in REFUSABLE_ORIGINS or (
                 is_full and _is_unanswered(source, message.qos > 0)
             ):
@@ -223,14 +234,15 @@ class PublishPipeline:
         if release is not None:
             release()
         if routed is not None:
+            # No sender repeats a will or a released message, so its fan-out has to survive a crash.
             is_final = release is not None or not is_refusable
             if routed.retain and not self._hook_retains:
                 distributed = self._distribute_retained(
-                    source, routed, acknowledged, not sinks, append_id, is_final
+                    source, routed, acknowledged, may_defer=not sinks, append_id=append_id, is_final=is_final
                 )
             else:
                 distributed = self.distributor.distribute(
-                    source, routed, False, not sinks, append_id, is_final
+                    source, routed, retain=False, may_defer=not sinks, append_id=append_id, is_final=is_final
                 )
             receipt = combine_receipts(receipt, distributed) if sinks else distributed
         if not is_refusable:
@@ -240,6 +252,7 @@ class PublishPipeline:
         if acknowledged and (self._has_store or (sinks and release is None)):
             batch = self._journal.require_commit(changes, message.topic_name) or receipt.batch
             if self._journal.failure is not None and release is None and self._may_skip_commit(message):
+                # Waiting for a failing disk would stop the live traffic too.
                 batch = 0
         if batch or sinks or hold is not None:
             hold = receipt.hold if hold is None else combine_holds(hold, receipt.hold)
@@ -295,8 +308,10 @@ class PublishPipeline:
         is_checked = acknowledged or source.origin == "program"  # by `commit`
         retain = is_checked or self._has_retained_room(source, message)
         receipt = self.distributor.distribute(source, message, retain, may_defer, append_id, is_final)
+        # A will is deleted from the store once it is published, and a publisher whose QoS a hook has
+        # lowered to 0 still relies on its PUBACK. Neither value may therefore wait in memory.
         if retain and (source.origin not in REFUSABLE_ORIGINS or (acknowledged and not message.qos)):
-            self._router.retained.hasten(message.topic_name)  # a PUBACK or the end of a will relies on it
+            self._router.retained.hasten(message.topic_name)
         return receipt
 
     def _has_retained_room(self, source: Source, message: Message) -> bool:
@@ -312,7 +327,9 @@ class PublishPipeline:
         """Distribute a message that a sink has kept until now."""
         self._flush_pending()
         changes = self._journal.change_count
-        receipt = self.distributor.distribute(source, message, message.retain and not self._hook_retains)
+        receipt = self.distributor.distribute(
+            source, message, retain=message.retain and not self._hook_retains
+        )
         if self._has_store:
             receipt = Receipt(receipt.matched, self._journal.require_commit(changes, message.topic_name))
         return self._slow_down(source, message, receipt) if self._overflowed else receipt
@@ -332,7 +349,7 @@ class PublishPipeline:
         self._router.deliver(session, message, subscription)
         message.forget_frames()
         batch = self._journal.require_commit(changes, message.topic_name) if message.qos else 0
-        receipt = Receipt(True, batch, None, message=message)
+        receipt = Receipt(matched=True, batch=batch, message=message)
         return self._slow_down(source, message, receipt) if self._overflowed else receipt
 
     def _accept(self, source: Source, message: Message) -> None:
@@ -354,8 +371,9 @@ class PublishPipeline:
         # A payload that does not fit would fail the commit for every other message in it too.
         size = message.size
         has_no_room = not journal.has_room(size) and bool(message.payload)
-        is_short = has_no_room or journal.failure is not None or not journal.disk.free_bytes
-        if is_short and self._must_refuse(message, is_stored, has_no_room or journal.failure is not None):
+        cannot_store = has_no_room or journal.failure is not None
+        is_short = cannot_store or not journal.disk.free_bytes
+        if is_short and self._must_refuse(message, is_stored, cannot_store):
             journal.check_writable()
             raise journal.full_error()
         if needs_check(self._context, size):
@@ -372,12 +390,12 @@ class PublishPipeline:
         subscribers += [member for group in route.groups for member, _ in group]
         stored = [each for each in subscribers if isinstance(each, Session) and each.state_recorder]
         if any(session.connected for session in stored):
+            # Connected subscribers may use the headroom, so a volume that is merely full refuses nothing.
             return cannot_store and not may_postpone
         # Offline sessions without room drop the message, so they do not need the store.
         is_wanted = any(session.has_room(message) for session in stored)
-        if (
-            0 < len(stored) == len(subscribers)
-        ):  # all recipients are offline, so a refusal stops no live traffic
+        if 0 < len(stored) == len(subscribers):
+            # All recipients are offline, so a refusal stops no live traffic.
             return not (may_postpone and is_wanted)
         return cannot_store and is_wanted and not may_postpone
 
@@ -395,6 +413,7 @@ class PublishPipeline:
 
     def _slow_down(self, source: Source, message: Message, receipt: Receipt) -> Receipt:
         """Add the waits that are due because the message just routed has overfilled a subscriber."""
+        # A light publisher did not fill the queue, so it need not wait with the one that did.
         self._flow.use_allowances(source, message)
         if not self._overflowed:
             return receipt
@@ -428,8 +447,9 @@ class PublishPipeline:
         self._accept(source, message)
         try:
             self.distributor.check(source, message)
+            # PUBREC is the last chance to refuse, so the checks cannot wait for the release.
             self._check_recipients(source, message, is_stored=session.state_recorder is not None)
-            self._check_quotas(source, message, sinks, True)
+            self._check_quotas(source, message, sinks, acknowledged=True)
             _hold_in_session(session, packet_id, message)
             hold = self._tell_hooks(source, message, dup)
         except MqttError:
@@ -464,7 +484,7 @@ class PublishPipeline:
             is_placeholder = expires_at <= NEVER_ROUTED / 2  # a restart shifts stored deadlines
             if not is_placeholder:
                 self._context.dropped(source.client_id, message, "expired")
-            return Receipt(False, self._journal.require_commit(changes, message.topic_name))
+            return Receipt(matched=False, batch=self._journal.require_commit(changes, message.topic_name))
         take = partial(self._release, source, message, session, packet_id, append_id)
         if message.retain and self._hook_retains:
             return self._retain_by_hook(source, message, take, is_new=False)
@@ -485,7 +505,10 @@ class PublishPipeline:
                 journal.delivery_gate_batch = journal.require_commit(changes, message.topic_name)
 
         try:
-            receipt = self._take(source, message, sinks, changes, False, True, append_id, release)
+            receipt = self._take(
+                source, message, sinks, changes, dup=False, acknowledged=True, append_id=append_id,
+                release=release,
+            )  # fmt: skip
         finally:
             journal.delivery_gate_batch = 0
         if not sinks:
@@ -493,7 +516,7 @@ class PublishPipeline:
         hold = self._hold_until_committed(receipt.hold or Hold(), receipt.batch)
         if hold.acknowledgement is not None and not all(sink.retries_release for sink in sinks):
             hold.acknowledgement.add_done_callback(partial(self._hold_again, message, session, packet_id))
-        return Receipt(True, 0, hold, receipt.properties, throttle=receipt.throttle)
+        return Receipt(matched=True, hold=hold, properties=receipt.properties, throttle=receipt.throttle)
 
     def _hold_until_committed(self, hold: Hold, batch: int) -> Hold:
         """Return a hold that also fails with *batch*, because the sink's receipt is then no longer true."""
@@ -509,6 +532,7 @@ class PublishPipeline:
     ) -> None:
         if future_error(outcome) is None:
             return
+        # The sink has lost the message. Holding it again lets a repeated PUBREL deliver it.
         is_live = self._sessions.get(session.client_id) is session
         is_free = session.inflight.held.get(packet_id) is None
         if not (is_live and is_free and session.hold(packet_id, message.with_())):
@@ -530,7 +554,7 @@ class PublishPipeline:
 
     def duplicate_receipt(self) -> Receipt:
         """Return the receipt for a repeated message. It waits until the original has been stored."""
-        return Receipt(True, self._journal.pending_batch, Hold(self._pending_writes()))
+        return Receipt(matched=True, batch=self._journal.pending_batch, hold=Hold(self._pending_writes()))
 
     def _pending_writes(self) -> asyncio.Future[None] | None:
         return combine_futures(self._hooks.still_held(), self.distributor.pending())

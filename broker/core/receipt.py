@@ -36,8 +36,8 @@ class Receipt:
 
 
 # The receipts for a message that can be acknowledged at once.
-MATCHED: Final = Receipt(True)
-UNMATCHED: Final = Receipt(False)
+MATCHED: Final = Receipt(matched=True)
+UNMATCHED: Final = Receipt(matched=False)
 
 
 def combine_receipts(first: Receipt, second: Receipt) -> Receipt:

@@ -42,5 +42,7 @@ def restore_login_rules(core: Core) -> None:
             core.notes.delete(key)
         else:
             rules = tuple(LoginRule(*fields) for fields in json.loads(note))
-            session.ensure_optional().grant = Grant(LoginRules(rules, True, hash(rules)), None)
+            session.ensure_optional().grant = Grant(
+                LoginRules(rules, is_complete=True, _hash=hash(rules)), None
+            )
     core.tree.forget_routes()
