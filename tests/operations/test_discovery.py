@@ -171,6 +171,17 @@ def test_restored_broker_starts_with_its_hooks_logs_and_sockets(run):
         assert subscribe.simple("t", port=port, **ANN).payload == b"kept"
 
 
+def test_backup_has_the_values_of_delay_retained(run):
+    write({"a/broker.toml": SETTINGS, "a/users": entry("ann")})
+    with serving("-c broker.toml --set store.delay_retained=t", "a") as (port, _):
+        for value in ("old", "kept"):
+            publish.single("t", value, qos=1, retain=True, port=port, **ANN)
+        run("backup -c a/broker.toml b.tgz")
+    folder, flags = re.search("cd (.*) && pybroker (.*)", run("restore b.tgz new")).groups()
+    with serving(flags, folder) as (port, _):
+        assert subscribe.simple("t", port=port, **ANN).payload == b"kept"
+
+
 def test_ctl_without_sockets_uses_the_folder_of_init_and_spares_the_original(run, monkeypatch):
     run(f"init a --port {free_port()} --http {free_port()}")
     write({"a/broker.toml": Path("a/broker.toml").read_text().replace("*", "127.0.0.1")})
