@@ -23,7 +23,7 @@ from tests.system.platforms.pythons import NATIVE, ROOT
 GUIDE = (ROOT / "docs" / "python/embedding.md").read_text()
 PROGRAMS = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 APPLICATION, SCRIPT, ASYNCIO, BLOCKING, FLASK, *OTHERS = PROGRAMS
-*NOTEBOOK, FASTAPI, MANAGEMENT, CLOCK = OTHERS
+*NOTEBOOK, FASTAPI, MANAGEMENT, CLOCK, LOOP_FACTORY = OTHERS
 ENVIRONMENT = os.environ | NATIVE.environ
 
 FROZEN = """
@@ -62,8 +62,9 @@ def serving(program, port, folder):
         (BLOCKING, "resize"),
         (MANAGEMENT, "deleted old/lamp"),
         (CLOCK, "retained: []"),
+        (LOOP_FACTORY, "started"),
     ],
-    ids=["asyncio", "blocking", "management", "clock"],
+    ids=["asyncio", "blocking", "management", "clock", "loop_factory"],
 )
 def test_output(program, last_line):
     assert NATIVE.run("-c", program).splitlines()[-1] == last_line

@@ -42,11 +42,12 @@ class Reader:
         return re.sub(r"\b\d{4}\b", lambda match: self.ports.get(match[0], match[0]), text)
 
     def write(self, text):
-        is_addition, name, heading = re.match(r"# (add to )?(\S+)(?: below (\S+))?\n", text).groups()
-        if heading:
-            before, after = (self.folder / name).read_text().split(f"{heading}\n")
-            (self.folder / name).write_text(f"{before}{heading}\n{text}{after}")
+        if extension := re.match(r"# extend in (\S+)\n(.*\n)", text):
+            name, heading = extension.groups()
+            before, after = (self.folder / name).read_text().split(heading)
+            (self.folder / name).write_text(before + text + after)
             return
+        is_addition, name = re.match(r"# (add to )?(\S+)\n", text).groups()
         with open(self.folder / name, "a" if is_addition else "w") as file:
             file.write(self.localize(text))
 
