@@ -36,7 +36,7 @@ def run(args: argparse.Namespace) -> int:
     notes = []
     running = ask_socket(args.url) if args.url else search.find_running()
     if running is not None and (installation := search.installation_of(running)):
-        notes += _flush(running.url)
+        notes += flush_broker(running.url)
         installation = installation._replace(config=with_hooks(installation.config, args.hooks))
     elif args.url:
         raise BrokerError(f"the broker at {args.url} is too old to name its files; use -c FILE instead")
@@ -58,7 +58,7 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _flush(url: str) -> list[str]:
+def flush_broker(url: str) -> list[str]:
     """Have the broker write what it has delayed. Return notes on anything that the backup will lack."""
     from broker.operations.admin.remote import RemoteBroker
 
@@ -66,7 +66,7 @@ def _flush(url: str) -> list[str]:
         with closing(RemoteBroker(url)) as broker:
             count = broker.call("POST", "/flush", {})["unwritten"]
     except BrokerError as error:
-        return [f"the latest retained QoS 0 values may be missing: {error}"]
+        return [f"the latest retained values may be missing: {error}"]
     return [f"{count} messages are missing, because the disk has not taken them yet"] if count else []
 
 

@@ -12,6 +12,8 @@ examples:
 from __future__ import annotations
 
 import argparse
+import os
+import sys
 
 from broker.config.paths import resolve_path
 from broker.store import repair
@@ -66,8 +68,18 @@ def salvage(args: argparse.Namespace) -> int:
 
 def backup(args: argparse.Namespace) -> int:
     """Write a consistent copy of FILE to NEWFILE. The broker may be running."""
+    from broker.cli.backup import flush_broker
+    from broker.operations.installation.locations import SOCKET_SUFFIX
+
+    notes = []
+    if os.path.exists(args.file + SOCKET_SUFFIX):
+        notes = flush_broker(f"unix:{args.file}{SOCKET_SUFFIX}")
+    elif os.path.exists(f"{args.file}-wal"):
+        notes = ["if a broker is using this store, the copy can lack the last ten seconds of retained values"]
     size = repair.backup(args.file, args.new)
     print(f"{size} bytes written to {args.new}")
+    for note in notes:
+        print(f"note: {note}", file=sys.stderr)
     return 0
 
 

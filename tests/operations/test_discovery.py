@@ -182,6 +182,16 @@ def test_backup_has_the_values_of_delay_retained(run):
         assert subscribe.simple("t", port=port, **ANN).payload == b"kept"
 
 
+def test_copy_of_the_store_has_the_values_of_delay_retained(run):
+    write({"a/broker.toml": SETTINGS, "a/users": entry("ann")})
+    with serving("-c broker.toml --set store.delay_retained=t --set store.path=a.db", "a") as (port, _):
+        for value in ("old", "kept"):
+            publish.single("t", value, qos=1, retain=True, port=port, **ANN)
+        run("store backup a/a.db a/copy.db")
+    with serving("-c broker.toml --set store.path=copy.db", "a") as (port, _):
+        assert subscribe.simple("t", port=port, **ANN).payload == b"kept"
+
+
 def test_ctl_without_sockets_uses_the_folder_of_init_and_spares_the_original(run, monkeypatch):
     run(f"init a --port {free_port()} --http {free_port()}")
     write({"a/broker.toml": Path("a/broker.toml").read_text().replace("*", "127.0.0.1")})
