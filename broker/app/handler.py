@@ -148,7 +148,9 @@ class Handler:
         options = self.options
         order = None if options.order is None else list(options.order)
         drops_oldest = options.overflow == "drop_oldest"
-        return WorkerReport(order, options.batch or 0, drops_oldest, origin, filters, options.keep_expired)
+        batch = options.batch or 0
+        wait_ms = round(1000 * options.batch_wait) if batch > 1 else 0
+        return WorkerReport(order, batch, drops_oldest, origin, filters, options.keep_expired, wait_ms)
 
     def _annotation(self, name: str, default: Any) -> Any:
         """Return the type that a parameter needs for each message."""

@@ -539,10 +539,7 @@ class Journal:
         pacer = self._pacer
         if not (pacer.fleet_is_patient and pacer.is_sustained) or self._delays >= pacing.PATIENT_FLEET_DELAYS:
             return False
-        changed = [table for table, changes in self._open.items() if changes]
-        return (
-            bool(changed) and PACED_TABLES.issuperset(changed) and not (self._is_hurried or self._is_urgent)
-        )
+        return any(self._open.values()) and not (self._is_hurried or self._is_urgent)
 
     def _on_close_timer(self) -> None:
         """Close a batch that has waited long enough. Most close earlier, so they share one timer."""

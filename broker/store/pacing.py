@@ -10,8 +10,8 @@ trickle of messages would keep the writer busy all the time. Under sustained loa
   later PUBACK costs them little. Near the end of this delay, the batch closes as soon as subscribers have
   acknowledged all of its messages. While they keep up, there is then nothing to write.
 - Those clients are *patient*: together they keep the broker busy, but even the busiest publishes rarely.
-  The batch then stays open for up to four such delays, unless a delivery, a queue or another kind of reply
-  waits for it.
+  The batch then stays open for up to four such delays, unless a delivery, a queue's reader or another kind of
+  reply waits for it. A reader that collects messages for longer anyway, as a forward does, is not waiting.
 
 Without sustained load, a commit for every message would wear out a flash card. A batch then waits if:
 
@@ -32,6 +32,8 @@ UNAWAITED_DELAY_SECONDS = 0.025
 SUBSCRIBER_DELAY_SECONDS = 0.002
 FLEET_DELAY_SECONDS = 0.005
 PATIENT_FLEET_DELAYS = 4
+# A queue's reader that collects messages for this long can afford those delays.
+MIN_PATIENT_READER_SECONDS: Final = PATIENT_FLEET_DELAYS * FLEET_DELAY_SECONDS
 FLEET_WINDOW_SECONDS = 0.002  # the last part of that delay, in which the batch may close early
 QUIET_SUBSCRIBER_DELAY_SECONDS = 0.05
 QUIET_REMOVAL_DELAY_SECONDS: Final = 1.0

@@ -307,7 +307,7 @@ async def test_occasional_publishers_share_a_commit_and_a_busy_one_does_not_wait
             assert packet.payload == payload
 
 
-@pytest.mark.parametrize("reason", ["a command for the device", "a job", "a login"])
+@pytest.mark.parametrize("reason", ["a command for the device", "a job", "a login", "a handler"])
 @run_async
 async def test_only_pubacks_wait_for_the_long_batch_of_a_patient_fleet(tmp_path, monkeypatch, reason):
     for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS"):
@@ -315,6 +315,15 @@ async def test_only_pubacks_wait_for_the_long_batch_of_a_patient_fleet(tmp_path,
     monkeypatch.setattr(pacing, "PATIENT_FLEET_DELAYS", 10**9)
     async with Machine(tmp_path, by_hand()) as machine:
         broker = machine.broker
+
+        @broker.on("state", batch=1000, batch_wait=3600)
+        async def collect(payloads: list[bytes]):
+            pass
+
+        @broker.on("alarm")
+        async def react(payload: bytes):
+            pass
+
         devices = [await connected(broker, f"p{n}", f"to/{n}") for n in range(pacing.MIN_FLEET_WAITERS)]
         for device in devices:
             await device.publish("state", b"old", 1, retain=True)
@@ -328,7 +337,8 @@ async def test_only_pubacks_wait_for_the_long_batch_of_a_patient_fleet(tmp_path,
         if reason == "a login":
             await connected(broker, "newcomer", **PERSISTENT)
         else:
-            await devices[1].publish("$queue/jobs" if reason == "a job" else "to/0", b"", 1)
+            topic_name = {"a job": "$queue/jobs", "a handler": "alarm"}.get(reason, "to/0")
+            await devices[1].publish(topic_name, b"", 1)
         await devices[0].expect(Puback)
         await machine.restart_as(kill=True)
         assert (await machine.broker.get_retained("state")).payload == b"new"

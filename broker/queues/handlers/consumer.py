@@ -94,6 +94,8 @@ class HandlerConsumer(BaseConsumer):
         workers = [each for each in self.members if each.may_read(self.log.name) and not each.is_draining]
         if set(workers) != set(self.workers):
             self.workers = workers
+            waits_ms = (each.report.batch_wait_ms if each.report else 0 for each in workers)
+            self.log.reader_wait_seconds = min(waits_ms, default=0) / 1000
             self._turns.clear()
             self.cursor.claim()
             for lane in self._backlog.lanes.values():

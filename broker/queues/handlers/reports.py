@@ -30,6 +30,7 @@ class WorkerReport:
     origin: str = ""  # the file of a function that was not given a name
     filters: list[str] = field(default_factory=list)  # of the program's handlers with this name
     keeps_expired: bool = False
+    batch_wait_ms: int = 0  # how long the worker collects messages before a call
     running: list[int] = field(default_factory=list)  # the offsets to blame if the worker ends now
     problem: str = ""
     # Since the previous report:
@@ -47,6 +48,7 @@ class WorkerReport:
             given = json.loads(text)
             report = cls(**{name: given[name] for name in vars(cls()) if name in given})
             numbers: list[Any] = [report.batch, report.calls, report.failures, report.microseconds]
+            numbers.append(report.batch_wait_ms)
             numbers = numbers + report.running + ([] if report.order is None else report.order)
             texts = [report.origin, report.problem] + report.filters  # noqa: RUF005
         except (TypeError, RecursionError) as error:

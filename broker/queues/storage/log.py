@@ -35,6 +35,7 @@ from broker.queues.storage.storage import (
 from broker.runtime.extension import replaceable
 from broker.store.base import Fsync, LogPoint, Row, Table
 from broker.store.chunks import Chunk, Record, encode_record
+from broker.store.pacing import MIN_PATIENT_READER_SECONDS
 
 logger = logging.getLogger("broker.store")
 
@@ -64,6 +65,7 @@ class Log:
         self.newest = 0  # the last committed offset
         self.last_ms = 0  # no later record gets an earlier timestamp
         self.readers = 0
+        self.reader_wait_seconds = 0.0  # how long its readers collect records before they use them
         self.deleted = False
         self.is_provisional = False  # defined only by appends that may still be rolled back
         self.is_on_demand = policy.is_history  # exists for its readers and broadcasters, and ends with them
@@ -303,6 +305,8 @@ class Log:
         chunk = Chunk(journal.new_id(), self.row_id, journal.open_batch, record, encoded)
         chunks.append(chunk)
         journal.put(Table.CHUNK, chunk.row_id, Chunk.to_row, chunk, new=True)
+        if self.reader_wait_seconds < MIN_PATIENT_READER_SECONDS:
+            journal.hurry()
         self.save()
         journal.require_fsync(self.fsync)
 
