@@ -46,11 +46,23 @@ class Differences:
             for topic_name in await self.find_bridged_topics():
                 self._add(topic_name, RESTORED)
             self.mark_outdated()
+            self._warn_about_unlisted_topics()
             self._notes.put(context.note_key, json.dumps(state).encode())
         self._deletions.load()  # only now, because the remote values win over a restored store's deletions
         for topic_name in list(self._causes):
             if not (self._is_bridged(topic_name) and self._is_known(topic_name)):
                 self.settle(topic_name)
+
+    def _warn_about_unlisted_topics(self) -> None:
+        """Name the `out` filters. The bridge never reads them, so it cannot find the topics it has lost."""
+        settings = self._context.settings
+        filters = [each.remote_prefix + each.filter for each in settings.topics if each.direction == "out"]
+        if filters and settings.retain:
+            self._context.warn(
+                "restored",
+                f"the remote broker may retain topics in {', '.join(map(quote, filters))} that are newer "
+                "than this broker's backup; they are missing here until their next message",
+            )
 
     async def doubt_remote_values(self) -> None:
         for topic_name in await self.find_bridged_topics():

@@ -39,8 +39,8 @@ def run(args: argparse.Namespace) -> int:
         print(f"warning: {warning}")
     print("note: repeat any later changes of rules, additions of users and uses of `ctl ban`")
     print(
-        "note: if another pybroker has an MQTT 3.1.1 bridge to this one, run there: "
-        "pybroker ctl differences BRIDGE --send-all"
+        "note: a bridge to this broker from another product, or with MQTT 3.1.1, does not notice a restore. "
+        "Send its retained values again; on a pybroker, run: pybroker ctl differences BRIDGE --send-all"
     )
     if AUTHORITY_KEY in names:
         print(f"if the name or address has changed, run: pybroker init --renew {shlex.quote(str(folder))}")

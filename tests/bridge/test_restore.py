@@ -123,6 +123,7 @@ def test_operator_settles_what_a_fetch_cannot_show(site, start, ctl, tmp_path, c
     stop(edge)
 
     stop(start(hub.port(), "copy"))
+    assert caplog.text.count("may retain topics in 'r/out/#' that are newer") == 1
     assert "may have other retained values" in caplog.text
     edge = start(hub.port(), "copy")
     assert listed(edge) == ["both/a", "in/a", "out/a", "out/b"]
