@@ -75,7 +75,9 @@ def test_api_reference_has_every_export():
     assert names - described == set()
 
 
-def test_readme_lists_every_guide():
-    linked = set(re.findall(r"\]\(docs/(?:\w+/)?([\w-]+)\.md\)", (ROOT / "README.md").read_text()))
-    guides = {path.stem for path in find_pages() if not path.name.startswith("api-")}
-    assert guides - linked == {"index"}
+def test_links_lead_from_the_readme_to_every_page():
+    reached = [ROOT / "README.md"]
+    for page in reached:
+        links = re.findall(r"\]\(([\w./-]+\.md)", page.read_text())
+        reached += {(page.parent / link).resolve() for link in links}.difference(reached)
+    assert set(find_pages()).difference(reached) == set()
