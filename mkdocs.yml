@@ -69,6 +69,13 @@ nav:
       - reference/platforms.md
       - reference/choices.md
       - reference/conformance.md
+      - reference/ctl.md
+      - reference/handler-rules.md
+      - reference/hook-rules.md
+      - reference/bridge-rules.md
+      - reference/cluster-rules.md
+      - reference/user-import.md
+      - reference/mosquitto-directives.md
       - reference/queue-protocol.md
       - reference/web-protocols.md
       - reference/message-log-format.md

@@ -1,4 +1,4 @@
-"""Acknowledge repeated messages without routing them again. docs/python/hooks.md describes the protocol.
+"""Acknowledge repeated messages without routing them again. See docs/reference/hook-rules.md.
 
 A producer numbers its messages in the User Property `producer`. Its mark is the last routed (batch, n). The
 mark is committed with the message, so one PUBACK confirms both.
