@@ -42,6 +42,11 @@ class Reader:
         return re.sub(r"\b\d{4}\b", lambda match: self.ports.get(match[0], match[0]), text)
 
     def write(self, text):
+        if extension := re.match(r"# extend in (\S+)\n(.*\n)", text):
+            name, heading = extension.groups()
+            before, after = (self.folder / name).read_text().split(heading)
+            (self.folder / name).write_text(before + text + after)
+            return
         is_addition, name = re.match(r"# (add to )?(\S+)\n", text).groups()
         with open(self.folder / name, "a" if is_addition else "w") as file:
             file.write(self.localize(text))
