@@ -14,6 +14,7 @@ from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from broker.errors import BrokerError
+from broker.runtime.subprocesses import SubprocessLoop
 from broker.runtime.threads import other_process_error, submit, wait_for_result
 from broker.runtime.timing import monotonic
 from broker.transport.epoll import EpollConnection
@@ -24,7 +25,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class BrokerLoop(asyncio.SelectorEventLoop):
+class BrokerLoop(SubprocessLoop):
     """An event loop that keeps real time while a test has frozen it, and can close lingering sockets at once.
 
     A closed connection may keep its socket for a second, so that the peer can read the last bytes. The

@@ -22,6 +22,7 @@ from functools import partial
 from typing import Final, TypeVarTuple
 
 from broker.runtime import system
+from broker.runtime.subprocesses import SubprocessLoop
 from broker.runtime.timing import monotonic, sleep_blocking
 
 TIMER_SLACK_SECONDS: Final = 50e-6  # by default, Linux extends every sleep by this much
@@ -138,7 +139,7 @@ class EmbeddedSelector(DirectSelector):
             selectors.DefaultSelector.select(self, seconds)  # rounds up to whole milliseconds
 
 
-class DaemonLoop(asyncio.SelectorEventLoop):
+class DaemonLoop(SubprocessLoop):
     """Tells its selector when the direct reader schedules work. Threads and signals wake it by a socket."""
 
     def __init__(self, wakeup_interval: float, selector_type: type[DirectSelector] = DirectSelector) -> None:

@@ -86,6 +86,25 @@ def test_a_policy_of_the_program_is_respected():
         asyncio.set_event_loop_policy(None)
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="policies are deprecated")
+@pytest.mark.parametrize("host", [with_run, in_background, with_factory])
+def test_subprocesses_work_under_the_policy_of_uvloop(host):
+    async def work(broker):
+        await use_the_loop(broker)
+        with pytest.raises(FileNotFoundError):
+            await asyncio.create_subprocess_exec("/no/such/program")
+        failing = await asyncio.create_subprocess_shell("exit 3")
+        sleeping = await asyncio.create_subprocess_exec("sleep", "60")
+        sleeping.kill()
+        return await failing.wait(), await sleeping.wait()
+
+    asyncio.set_event_loop_policy(pytest.importorskip("uvloop").EventLoopPolicy())
+    try:
+        assert host(work) == (3, -signal.SIGKILL)
+    finally:
+        asyncio.set_event_loop_policy(None)
+
+
 @pytest.mark.parametrize("descriptor_limit", [loops.FD_SETSIZE, 0])
 @pytest.mark.parametrize("source", ["socket", "thread", "signal"])
 def test_input_of_the_program_ends_the_pause_between_wakeups(monkeypatch, source, descriptor_limit):
