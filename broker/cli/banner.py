@@ -131,7 +131,17 @@ def describe_store(config: Config) -> str:
     if store.path == IN_MEMORY:
         return "sessions, messages and bans are kept in memory: a restart loses them"
     survives = "a power loss" if store.fsync == "always" else "a crash of this program, not a power loss"
-    return f"sessions and messages are kept in {os.path.abspath(store.path)} and survive {survives}"
+    text = f"sessions and messages are kept in {os.path.abspath(store.path)} and survive {survives}"
+    levels = (rule.rpartition("=") for rule in store.fsync_for)
+    unsynced = ", ".join(repr(topic_filter) for topic_filter, _, level in levels if level != "always")
+    if unsynced and store.fsync == "always":
+        text += f"; a power loss can cost messages on {unsynced} (store.fsync_for)"
+    if delayed := ", ".join(map(repr, store.delay_retained)):
+        text += (
+            f"; a crash or power loss can cost the last ten seconds of retained values on {delayed}"
+            " (store.delay_retained)"
+        )
+    return text
 
 
 def example_command(
