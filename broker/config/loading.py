@@ -251,7 +251,20 @@ def _unknown_key(key: str, keys: Collection[str], source: str) -> ConfigError:
     advice = " In a file, it goes above the first [section]." if "." in key and "." not in nearest else ""
     if key.startswith("forwards"):
         advice = f" For upserts or conditions on values, {OWN_CODE}."
+    if "]." in key:
+        advice = _advise_on_misplaced_key(key, nearest) + advice
     return ConfigError(f"{source}: unknown setting {key}; did you mean {nearest}?{advice}")
+
+
+def _advise_on_misplaced_key(key: str, nearest: str) -> str:
+    """Name the right place of a setting that was appended to a table such as [[listeners]]."""
+    leaf = key.rpartition(".")[2]
+    setting = _nearest(leaf, every_setting())
+    section, _, name = setting.rpartition(".")
+    if name != leaf or nearest.endswith(f".{leaf}"):
+        return ""
+    place = f"to [{section}]" if section else "above the first [section]"
+    return f" To set {setting}, move the line {place}."
 
 
 def _nearest(name: str, keys: Collection[str]) -> str:

@@ -165,6 +165,8 @@ def test_a_file(tmp_path: Path) -> None:
         ("[limit]\nreceive_maximum = 1", "unknown setting limit; did you mean limits"),
         ("receive_maximum = 1", "unknown setting receive_maximum; did you mean limits.receive_maximum"),
         ("[capacity]\nmaximum_qos = 1", "unknown setting capacity.maximum_qos; .* limits.maximum_qos"),
+        ("[[listeners]]\ndelay_retained = []", "To set store.delay_retained, move the line to"),
+        ("[[forwards]]\nrouters = []", "To set routers, move the line above the first"),
         ("listens = []", "unknown setting listens; did you mean listen"),
         ("[limits.receive]\nmaximum = 1", "unknown setting limits.receive; .* limits.receive_maximum"),
         ("limits = 1", r"limits is a section: write \[limits\]"),
