@@ -72,6 +72,7 @@ def test_one_command_continues_and_the_audit_passes(spark, tmp_path, monkeypatch
     counts = json.loads((tmp_path / "report.json").read_text())["decoding"]
     assert (counts["bronze"], counts["pending"], counts["failed_hours"]) == (8, 0, [])
     assert len(lake.rows("gold/readings")) == len(lake.rows("silver/points"))
+    assert sum(row["points"] for row in lake.rows("gold/facts")) == len(lake.rows("silver/points"))
     assert 22 in [row["number"] for row in lake.rows("gold/latest") if row["field"] == "temperature"]
     lake.pipeline(rules=None).redo()
     assert lake.results()[2] == {"value": "unavailable"}
