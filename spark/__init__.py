@@ -1,4 +1,4 @@
-"""The pipeline from the broker's message log to tables: see docs/spark.md."""
+"""The pipeline from the broker's message log to tables: see docs/analytics/spark.md."""
 
 import os
 import sys
