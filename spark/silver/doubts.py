@@ -52,11 +52,14 @@ def doubts_of(topic: str, rule: RuleFacts, findings: Sequence[Finding], example:
     for finding in findings:
         possible = None if finding.is_certain else with_proposal(finding, settings)
         certain = _lines(settings) if finding.is_certain and settings != rule.settings else ""
+        message = finding.message
+        if possible and settings != rule.settings:
+            message += " Only one rule reads a topic: to use this one, take the topic out of its other rule."
         doubts.append(
             Doubt(
                 topic,
                 finding.kind,
-                finding.message,
+                message,
                 shortened(finding.sample),
                 certain,
                 _lines(possible or {}),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC
@@ -19,6 +21,11 @@ from spark.silver.trials import are_quantities
 
 MAX_LISTED_KEYS = 200
 EXACT_LABELS = 256  # more distinct labels are estimated, with a standard error of 6 %
+MAX_PERIOD = 4  # of sensors that take turns without a name
+CURVE_STEPS = 8  # a curve needs more mean steps than these to cross its range
+# A sampled number shares a bigint with its message's hash. As a scaled asinh, it keeps seven digits.
+NUMBER_BITS = 32
+NUMBER_SCALE = 1 << 26
 ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d")
 INDEX = re.compile(r"\[\d+\]")
 
@@ -81,13 +88,16 @@ class Key(NamedTuple):
     texts: Sequence[str] = ()  # of different forms
     units: Sequence[str] = ()  # in the tag `unit`, where one series has several
     varies: bool = False  # the number, within a series
-    stuck: int = 0  # the points of a series that has different numbers, but only one time
+    stuck: int = 0  # the points of a series that has different numbers at its newest time
+    has_stood_still: bool = False  # such points kept arriving for minutes
+    jumps: Mapping[str, Any] | None = None  # of the longest series that is no curve: mean_steps and sample
+    travel_of_starts: float = 0  # the sum of the steps from each series' first number to the next series'
     assumed_resets: int = 0
     ignored_readings: int = 0
     dips: int = 0  # the ignored readings of series that otherwise rise
     doubtful_series: int = 0  # those with an implausibly large assumed step
     falling_series: int = 0  # the undeclared ones with an assumed reset
-    step: Mapping[str, Any] | None = None  # the largest doubtful one: size, usual and series
+    step: Mapping[str, Any] | None = None  # the largest doubtful one: is_clear, size, usual and series
     start: Mapping[str, Any] | None = None  # the first message: node, epoch, offset and arrival
 
     @property
@@ -105,6 +115,18 @@ class Key(NamedTuple):
         return sorted(texts) or [
             f"{each:.15g}" for each in (self.min_number, self.max_number) if each is not None
         ]
+
+    def sample(self) -> dict[int, float]:
+        """Return numbers of the series in `jumps`, by the hash of their message."""
+        span = 1 << NUMBER_BITS
+        entries = json.loads(self.jumps["sample"]) if self.jumps else []
+        return {each // span: math.sinh((each % span - span // 2) / NUMBER_SCALE) for each in entries}
+
+    @property
+    def is_one_curve(self) -> bool:
+        """Return True if each series starts near the number at which the previous series started."""
+        spread = (self.max_number or 0) - (self.min_number or 0)
+        return 0 < CURVE_STEPS * self.travel_of_starts < spread * (self.series_count - 1)
 
     @property
     def is_text(self) -> bool:

@@ -7,8 +7,10 @@ number that could be a meter or a motor's speed, the rule is offered as a possib
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC
+from itertools import pairwise
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from spark.silver.facts import EXACT_LABELS, INDEX, Key, Topic
@@ -36,7 +38,7 @@ class Finding(NamedTuple):
 def findings_of(topic: Topic) -> list[Finding]:
     checks = (_text, _sparkplug, _address, _times, _split, _units, _names, _repeats, _meters)
     found = [finding for check in checks for finding in check(topic)] if topic.keys else []
-    return found or list(_positions(topic))
+    return found or [*_positions(topic), *_levels(topic)]
 
 
 def _about(
@@ -53,6 +55,10 @@ def _about(
 def _is_guessed(topic: Topic) -> bool:
     is_auto = topic.settings.get("format") == "auto" or topic.settings.get("fallback") == "json"
     return is_auto and not topic.settings.keys() & {"records", "payload_tags"}
+
+
+def _readings(keys: Iterable[Key]) -> list[Key]:
+    return [key for key in keys if not (key.is_counter or key.lags)]
 
 
 def _text(topic: Topic) -> Iterator[Finding]:
@@ -131,7 +137,7 @@ def _times(topic: Topic) -> Iterator[Finding]:
 
 def _positions(topic: Topic) -> Iterator[Finding]:
     """A list beside other readings usually has details, such as the gateways that heard a message."""
-    readings = [key for key in topic.numeric if not (key.is_counter or key.lags)]
+    readings = _readings(topic.numeric)
     in_records = [
         key for key in readings if re.search(r"\d\][.\[]", key.field) and not topic.is_declared(key)
     ]
@@ -146,13 +152,30 @@ def _positions(topic: Topic) -> Iterator[Finding]:
         yield _about(readings[0], "split", message)
 
 
+def _levels(topic: Topic) -> Iterator[Finding]:
+    """Look for a series that jumps between levels in a fixed rhythm, which no status explains."""
+    states = {key.distinct_labels for key in topic.unused_keys if key.is_status}
+    for key in _readings(topic.numeric):
+        if not key.jumps or key.jumps["numbers"] < 2 * MIN_PATTERN_MESSAGES or topic.is_declared(key):
+            continue
+        steps = key.jumps["mean_steps"]
+        for period, step in enumerate(steps, 1):
+            is_rhythm = 10 * step < steps[0] and all(period % count for count in states)
+            if is_rhythm and len(set(key.sample().values())) > 2 * period:
+                message = "jumps between levels in turn. If several sensors send it, give each its own topic."
+                yield _about(key, "mixed", message)
+                return
+
+
 def _split(topic: Topic) -> Iterator[Finding]:
     """Look for names and keys that never return. A fleet looks the same until its second round."""
     key = max(topic.keys, key=lambda each: each.points)
     if _is_guessed(topic) and key.first_messages >= max(MIN_PATTERN_MESSAGES, 0.9 * key.points):
+        is_one_curve = any(each.is_one_curve for each in _readings(topic.numeric))
         for name in topic.names:
             is_vague = " " not in words(name) and words(name) not in ("mac", "eui", "imei", "deveui")
-            if is_vague and SERIAL.fullmatch(key.series.partition(f" {name}=")[2].partition(" ")[0]):
+            value = key.series.partition(f" {name}=")[2].partition(" ")[0]
+            if (is_vague or is_one_curve) and SERIAL.fullmatch(value):
                 message = (
                     f"{quoted(name)} was taken for a sensor's name, and has {key.series_count} values in"
                     f" {key.points} messages. If it numbers the messages, it should not name a series."
@@ -192,13 +215,35 @@ def _takes_turns(key: Key) -> bool:
     return key.repeated_share > 0.9 and MIN_PATTERN_MESSAGES * stays < by_chance
 
 
+def _explains(key: Key, reading: Key) -> bool:
+    """Return True if *reading* hardly moves under one label, but jumps with the next label and message.
+
+    Related readings, such as watts and amperes, do not jump from one label to the next higher one.
+    """
+    if not (key.jumps and reading.jumps):
+        return False
+    numbers = reading.sample()
+    rows = sorted((label, message) for message, label in key.sample().items() if message in numbers)
+    within: list[float] = []
+    across: list[float] = []
+    for (label, message), (next_label, next_message) in pairwise(rows):
+        (within if label == next_label else across).append(abs(numbers[next_message] - numbers[message]))
+    if len(within) < MIN_RUN_MESSAGES or not across:
+        return False
+    # With no movement at all, the two fields may be one reading in two units.
+    return 0 < 4 * fmean(within) < min(fmean(across), float(reading.jumps["mean_steps"][0]))
+
+
 def _may_be_name(topic: Topic, key: Key) -> bool:
     """Judge a key whose words say nothing. A reading must vary beside all of its labels."""
     is_index = (key.min_number or 0) >= 0 and key.max_number != 1 and not VALUE_KEY.fullmatch(key.words)
-    if key.numbers and not (is_index and _takes_turns(key)):
+    if key.numbers and not is_index:
         return False
-    readings = (each for each in topic.numbers_beside(key) if not (each.is_counter or each.lags))
-    return any(each.varies and each.points >= 0.9 * key.points for each in readings)
+    return any(
+        not key.numbers or _takes_turns(key) or _explains(key, each)
+        for each in _readings(topic.numbers_beside(key))
+        if each.varies and each.points >= 0.9 * key.points
+    )
 
 
 def _names(topic: Topic) -> Iterator[Finding]:
@@ -246,13 +291,15 @@ def _repeats(topic: Topic) -> Iterator[Finding]:
     if "repeats" in topic.settings or topic.settings.get("format") == "sparkplug":
         return
     key = max(topic.numeric or topic.keys, key=lambda each: each.stuck)
-    is_lasting = key.series_count == 1 and key.max_arrival - key.min_arrival > MAX_AHEAD_SECONDS
+    is_lasting = key.has_stood_still
     if key.stuck >= MIN_RUN_MESSAGES and (topic.repeats or is_lasting) and "clock" not in topic.settings:
         message = (
             "changes while the time stands still, so equal messages are left out as repeats."
             " The rule discards all stated times, and uses arrival."
         )
-        yield _about(key, "time", message, {"clock": "arrival"}, is_certain=is_lasting)
+        # The rule would also discard the good times of other sensors, or from before the clock stopped.
+        is_certain = is_lasting and key.series_count == 1 and key.min_time == key.max_time
+        yield _about(key, "time", message, {"clock": "arrival"}, is_certain=is_certain)
     elif topic.repeats >= max(MIN_PATTERN_MESSAGES, topic.points / MIN_RUN_MESSAGES):
         message = (
             f"Many points ({topic.repeats:,} of {topic.points:,}) were left out, because an earlier message"
@@ -261,10 +308,16 @@ def _repeats(topic: Topic) -> Iterator[Finding]:
         yield _about(key, "time", "", {"repeats": "keep"})._replace(message=message)
 
 
+def _is_chance(key: Key) -> bool:
+    """Among many thermometers, a few look like meters. Those neither fall by half nor rise to a new peak."""
+    is_clear = key.dips or (key.step and key.step["is_clear"])
+    return not is_clear and key.falling_series > 2 * key.doubtful_series
+
+
 def _meters(topic: Topic) -> Iterator[Finding]:
     meters = topic.settings.get("meters", {})
     keys = [key for key in topic.numeric if key.step or 0 < MIN_RUN_MESSAGES * key.dips <= key.points]
-    for key in keys[:MAX_ADDED_TAGS]:
+    for key in sorted(keys, key=_is_chance)[:MAX_ADDED_TAGS]:
         if key.step:
             message = (
                 f"has an increase that rests on an assumed step ({key.step['size']:.10g} in"
@@ -281,6 +334,5 @@ def _meters(topic: Topic) -> Iterator[Finding]:
             message += (
                 ' Declare it as "total", as a "counter" that resets, or as a "gauge" if it is no meter.'
             )
-            # Among many thermometers, a few look like meters by chance.
-            kind = "unclear" if key.falling_series > 2 * max(key.doubtful_series, key.dips) else "meter"
-            yield _about(key, kind, message, {"meters": {each.field: "total" for each in keys} | meters})
+            totals = {each.field: "total" for each in keys if _is_chance(each) == _is_chance(key)}
+            yield _about(key, "unclear" if _is_chance(key) else "meter", message, {"meters": totals | meters})

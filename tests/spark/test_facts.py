@@ -12,6 +12,7 @@ from itertools import pairwise
 import pandas as pd
 import pytest
 
+from spark.gold import fields
 from spark.page.text import doubts as printed
 from spark.silver.rules import rules_of
 from spark.silver.tables import decode_progress
@@ -36,6 +37,22 @@ def pick(n, *choices):
 def two(n):
     """Return the reading of a room or of a freezer, in turn."""
     return (20.5, -18.5)[n % 2] + (n and noise(n))
+
+
+def hive(n, size):
+    """Return a message from one of *size* devices, which report at random."""
+    number = pick(n, *range(size)) + 3
+    return {"hive": number, "kg": 20 + number * 17 % 41 + noise(n)}
+
+
+def among_thermometers(n, readings):
+    """Return a message from one of four devices. The first sends *readings*, and the others often fall."""
+    turn, device = divmod(n, 4)
+    return {
+        "device": f"d{device}",
+        "ts": T - 6000 + 600 * turn,
+        "v": (9, 7, 5)[turn % 3] if device else readings[turn],
+    }
 
 
 def run(make, count=40):
@@ -83,6 +100,11 @@ MISREAD = {
         [("t model=PM", "id", 1001, T), ("t model=PM", "kw", 4.2, T)],
     ),
     "only tag": ("split?", lambda n: {"idx": n, "t": 1}, [("t", "idx", 0, None), ("t", "t", 1, None)]),
+    "one curve": (
+        "split?",
+        lambda n: {"node_id": n, "t": n / 10},
+        [("t", "node_id", 0, None), ("t", "t", 0, None)],
+    ),
     "unknown time key": (
         "time",
         lambda n: {"measured_at": datetime.fromtimestamp(T + n, UTC).isoformat(), "t": 1},
@@ -153,6 +175,14 @@ NAMED = {
     "pieces": ('repeats = "keep"', lambda n: {"ts": T + n // 3, "pieces": 1}),
     "stuck": ("stands still", lambda n: {"ts": T, "v": 20 + n % 2}),
     "inverter": ('value = "total"', lambda n: 0 if 10 < n < 20 else 8000 + n),
+    "stuck later": ("stands still", lambda n: {"ts": T + min(n, 9), "v": 20 + n % 2}),
+    "levels": ("between levels", two),
+    "random turns": ('payload_tags = ["hive"]', lambda n: hive(n, 3)),
+    "one inverter": ('v = "total"', lambda n: among_thermometers(n, [8000, 8001, *[0] * 6, 8002, 8003])),
+    "one draught": (
+        'v = "total"',
+        lambda n: among_thermometers(n, [20, 20.1, 20.2, 20.3, 20.4, 20.5, 17, 17.1, 17.2, 17.3]),
+    ),
     "dip": ('value = "total"', lambda n: 0.42 if n == 9 else 8000 + n),
     "tele/gas/SENSOR": ("lower the minimum", lambda n: {"Gas": {"m3": 0 if n == 9 else 5000 + n}}),
     "tele/probes/SENSOR": (
@@ -180,6 +210,7 @@ ORDINARY = {
     "kinds of message": lambda n: ({"type": "a", "x": noise(n)}, {"type": "b", "y": noise(n)})[n % 2],
     "broken": lambda n: '{"a":',
     "whole readings": lambda n: {"lux": pick(n, *range(30)), "t": noise(n)},
+    "related readings": lambda n: {"w": (w := pick(n, *range(100, 120))), "a": (w + noise(n)) / 230},
     "last start": lambda n: {"started": T - 90_000 + n // 30 * 5000, "t": noise(n)},
     "events": lambda n: {"ts": T + n // 3, "seq": n, "pieces": 1},
     "homeassistant/sensor/room/state": lambda n: {"temperature": 23.2, "humidity": 43.7},
@@ -234,6 +265,13 @@ def survey(shared_session, tmp_path_factory):
     lake.publish(sparkplug("NBIRTH", "birth"), sparkplug("NDATA", "quality"))
     records = [{"timestamp": T * 1000 + n, "data": [{"name": "core", "value": "19"}]} for n in (0, 200)]
     lake.publish(("nested", {"metrics": records, "request_id": "a"}))
+    lake.publish(*(("random fleet", hive(n, 500)) for n in range(1500)))
+    lake.publish(
+        *(("two rules", {"room": "ab"[n % 2], "t": two(n), "taken": T - 200_000 + n}) for n in range(9))
+    )
+    for minutes, numbers in ((0, range(38)), (10, range(38, 40))):
+        messages = (("stopped", {"ts": T + min(n, 34), "v": n / 4}) for n in numbers)
+        lake.publish(*messages, at=NOON + minutes * 60 * SECOND)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("spark.silver.doubts.MAX_ADVICE_PER_KIND", 100)
         return lake, doubts_by_topic(lake.decode().update_sensors())
@@ -256,7 +294,27 @@ def test_pasting_changes_nothing_that_only_the_user_can_judge(survey, name):
 
 
 def test_ordinary_data_raises_no_doubt(survey):
-    assert survey[1].keys() - MISREAD.keys() - NAMED.keys() == {"nested"}
+    assert survey[1].keys() - MISREAD.keys() - NAMED.keys() == {
+        "nested",
+        "random fleet",
+        "two rules",
+        "stopped",
+    }
+
+
+def test_falling_neighbours_hide_no_inverter(survey):
+    kinds = [doubt["kind"] for name in ("one inverter", "one draught") for doubt in survey[1][name]]
+    assert kinds == ["meter", "unclear"]
+
+
+@pytest.mark.parametrize(("topic", "words"), [("random fleet", '["hive"]'), ("stopped", 'clock = "arrival"')])
+def test_a_longer_history_gives_a_possible_rule(survey, topic, words):
+    [doubt] = survey[1][topic]
+    assert words in doubt["possible_rule"] and not doubt["rule"]
+
+
+def test_a_second_rule_for_a_topic_says_that_it_replaces_the_first(survey):
+    assert "out of its other rule" in printed(survey[1]["two rules"])
 
 
 @pytest.mark.parametrize(
@@ -345,6 +403,16 @@ def test_a_fleet_equals_pandas_or_is_named_whatever_the_batches(spark, tmp_path,
             == doubts_by_topic(result).keys()
             == {f"unknown/{size}" for size in sizes}
         )
+
+
+def test_merged_summaries_have_the_steps_of_the_whole_series(spark, survey):
+    pipeline = survey[0].pipeline()
+    points = pipeline.table("silver/points").where("topic = 'levels'")
+    in_blocks = points.withColumn("offset", points["offset"] * (fields.BLOCK_OFFSETS // 13))
+    [row] = fields.by_topic(fields.summarize(in_blocks), pipeline.table("gold/latest")).collect()
+    numbers = pd.Series(map(two, range(40)))
+    expected = [numbers.diff(apart).abs().mean() for apart in (1, 2, 3, 4)]
+    assert row["keys"][0].jumps.mean_steps == pytest.approx(expected)
 
 
 @FULL
