@@ -288,19 +288,21 @@ def _names(topic: Topic) -> Iterator[Finding]:
 
 
 def _repeats(topic: Topic) -> Iterator[Finding]:
-    if "repeats" in topic.settings or topic.settings.get("format") == "sparkplug":
+    if topic.settings.get("format") == "sparkplug":
         return
     key = max(topic.numeric or topic.keys, key=lambda each: each.stuck)
     is_lasting = key.has_stood_still
     if key.stuck >= MIN_RUN_MESSAGES and (topic.repeats or is_lasting) and "clock" not in topic.settings:
         message = (
-            "changes while the time stands still, so equal messages are left out as repeats."
+            "changes while the time stands still, so readings are misplaced or left out as repeats."
             " The rule discards all stated times, and uses arrival."
         )
         # The rule would also discard the good times of other sensors, or from before the clock stopped.
         is_certain = is_lasting and key.series_count == 1 and key.min_time == key.max_time
         yield _about(key, "time", message, {"clock": "arrival"}, is_certain=is_certain)
-    elif topic.repeats >= max(MIN_PATTERN_MESSAGES, topic.points / MIN_RUN_MESSAGES):
+    elif "repeats" not in topic.settings and topic.repeats >= max(
+        MIN_PATTERN_MESSAGES, topic.points / MIN_RUN_MESSAGES
+    ):
         message = (
             f"Many points ({topic.repeats:,} of {topic.points:,}) were left out, because an earlier message"
             " had the same time and content. If they are separate events, keep them."
@@ -312,6 +314,14 @@ def _is_chance(key: Key) -> bool:
     """Among many thermometers, a few look like meters. Those neither fall by half nor rise to a new peak."""
     is_clear = key.dips or (key.step and key.step["is_clear"])
     return not is_clear and key.falling_series > 2 * key.doubtful_series
+
+
+def _without_dip(topic: Topic, key: Key) -> Settings | None:
+    """Propose the lowest number as a fault value, unless it could be another sensor's true reading."""
+    faults = topic.settings.get("faults", {})
+    if key.step or key.series_count > 1 or not key.min_number or not isinstance(faults, dict):
+        return None
+    return {"faults": faults | {key.field: list(dict.fromkeys([*faults.get(key.field, ()), key.min_number]))}}
 
 
 def _meters(topic: Topic) -> Iterator[Finding]:
@@ -329,7 +339,8 @@ def _meters(topic: Topic) -> Iterator[Finding]:
                 " lower the minimum and the mean."
             )
         if isinstance(meters, str) or topic.is_declared(key):
-            yield _about(key, "meter", f"{message} If its kind was declared later, run --redo once.")
+            message += " List false values in faults. If the rule has changed, run --redo once."
+            yield _about(key, "meter", message, _without_dip(topic, key))
         else:
             message += (
                 ' Declare it as "total", as a "counter" that resets, or as a "gauge" if it is no meter.'
