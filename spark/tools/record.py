@@ -1,10 +1,10 @@
 """`python -m spark.tools.record`: the message log of a broker that is not ours.
 
 A small client with a fixed ClientID and a session that stays: the broker keeps for it what comes while it is
-away. It writes the log that docs/analytics/message-log.md describes,
-and sends PUBACK only when the line is on the
-disk: nothing acknowledged is lost, whatever is killed and whenever. What was written and not acknowledged yet
-when it was killed comes again and is in the log twice, with DUP set; the audit of spark.report counts it.
+away. It writes the log that docs/analytics/message-log.md describes, and sends PUBACK only when the line is
+on the disk: nothing acknowledged is lost, whatever is killed and whenever. What was written and not
+acknowledged yet when it was killed comes again and is in the log twice, with DUP set; the audit of
+spark.report counts it.
 
 Who published is not known here: client_id, connection and username stay empty. What a broker drops for a
 session that is away too long, or when a queue of its own is full, nobody can see either. Once in ten seconds,
