@@ -48,7 +48,7 @@ MEMORY = "resident"  # bytes, among the sizes
 BOUNDED: dict[str, int] = {
     "TopicNames": TopicNames.MAXIMUM,
     **dict.fromkeys(("SubscriptionTree.routes", "Route", "all Route"), MAX_CACHED_ROUTES),
-    "Router._unrestricted_routes": MAX_CACHED_ROUTES,  # another name for `SubscriptionTree.routes`
+    "MessageRouter._unrestricted_routes": MAX_CACHED_ROUTES,  # another name for `SubscriptionTree.routes`
     **dict.fromkeys(("Refusals.counts", "Refusals.last_at"), 20),  # causes
     "Refusals._recent": MAX_RECENT,
     "Refusals._recent[]": 2 * MAX_RECENT,  # a key is a pair
