@@ -73,14 +73,23 @@ def tree(root: int) -> list[int]:
     return found
 
 
+# PySpark's daemon does not wait for its workers, so the kernel forgets the time of one that has ended.
+_worker_ticks: dict[int | None, dict[int, int]] = {}
+
+
 def cpu(root: int | None = None) -> float:
     """Seconds of CPU that a process and all below it have used, those that ended as well."""
     total = 0
+    workers = _worker_ticks.setdefault(root, {})
     for pid in tree(root or os.getpid()):
         with contextlib.suppress(OSError):
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-            total += sum(map(int, fields[11:15]))
-    return total / TICK
+            ticks = sum(map(int, fields[11:15]))
+            if b"pyspark.daemon" in Path(f"/proc/{fields[1]}/cmdline").read_bytes():
+                workers[pid] = ticks
+            else:
+                total += ticks
+    return (total + sum(workers.values())) / TICK
 
 
 def best(work: Callable[[], object], rounds: int) -> float:
