@@ -1,8 +1,8 @@
 """Keep gold/facts up to date, which says how each topic was read, and derive the doubts from it.
 
 `field_days` has a summary of each series for each day of arrival, and `field_history` merges all days but the
-newest. New points are merged into their day. After a redo, a deletion or a kill, the days concerned are
-summarized again.
+newest. New points are merged into their day, and only their topics are described again. After a redo, a
+deletion or a kill, the days concerned are summarized again.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ from pyspark.sql import functions as F
 
 from spark.bronze import deletions, ingest_table
 from spark.gold import fields
+from spark.gold.additions import sharing
 from spark.gold.fact_tables import FACT_TABLES
-from spark.gold.sensors import Sensors
+from spark.gold.readings import SERIES, classify
+from spark.gold.sensors import SETTINGS, Sensors
 from spark.gold.tables import DAYS_AT_ONCE, write_partitions
 from spark.hours import HOUR_FORMAT, by_days, days_of, moved
 from spark.progress import Progress, before, between
@@ -42,6 +44,8 @@ MAX_EXAMPLE_BYTES = 65_536
 MAX_SIMILAR_FIELDS = 2000
 MAX_HASHED_POINTS = 1_000_000  # Spark sorts more points than these, because a sort can spill to disk
 MAX_HASHED_SERIES = 20_000
+MAX_SELECTED_TOPICS = 10_000  # in one filter; with more, all topics are described again
+ALL_TOPICS = "true"
 
 
 class Facts:
@@ -66,6 +70,10 @@ class Facts:
         return self._lake.table(FACT_TABLES[name], like=self._bronze)
 
     def refresh(self) -> None:
+        with temporary_settings(self._lake.session, SETTINGS):
+            self._refresh()
+
+    def _refresh(self) -> None:
         notes = self._progress.notes
         decoded = self._silver.progress
         hours, is_complete = self._sensors.progress.changes_since(notes.get("sensors"))
@@ -93,51 +101,84 @@ class Facts:
             notes.pop("examples", None)  # their messages may have been deleted
         notes["unfinished"] = sorted(changed)
         self._progress.save()
+        is_touched = ALL_TOPICS
+        if appends and notes["rules"] == state["rules"] and notes["newest"]:
+            is_touched = self._touched_topics(hours, changed | {notes["newest"]})
         for some in by_days(changed, DAYS_AT_ONCE):
-            self._summarize_days(some, hours if appends else None)
+            self._summarize_days(some, hours if appends else None, is_touched)
             crash_point("after summaries")
         newest = max(days, default="")
         with tuned_for(self._lake.session, self._sensors.counts(self._hours)["points"]):
             if changed - {newest} or newest != notes.get("newest"):
                 earlier = self.table("field_days").find(days - {newest}) if len(days) > 1 else None
                 self.table("field_history").overwrite([""], earlier and fields.merge(earlier, "node"))
-            self.table("facts").overwrite([""], self._facts(newest) if days else None)
+            self.table("facts").overwrite([""], self._facts(newest, is_touched) if days else None)
         notes |= state | {"tables": [name for name in FACT_TABLES if self.table(name).exists()]}
         self._progress.finish(decoded.position, ())
 
     def _has_tables(self) -> bool:
         return all(self.table(name).exists() for name in self._progress.notes.get("tables", ()))
 
-    def _summarize_days(self, days: set[str], appended: set[str] | None) -> None:
+    def _new_points(self, hours: Collection[str]) -> DataFrame:
+        is_new = between(self._progress.position, self._silver.progress.position)
+        return self._silver.points.read(hours).where(is_new)
+
+    def _summaries(self, days: Collection[str]) -> DataFrame:
+        return _union(self.table("field_days").read(days), self.table("field_history").find())
+
+    def _touched_topics(self, hours: Collection[str], days: Collection[str]) -> str:
+        """Return SQL that selects the topics whose facts the new points of *hours* can change.
+
+        A series can span topics, so its summary and its repeats may be under another topic than its points.
+        """
+        counts = self._sensors.counts(hours)
+        with tuned_for(self._lake.session, counts["points"]):
+            new = classify(self._new_points(hours)).select(*SERIES, "topic").distinct()
+            parts = [new, sharing(self._summaries(days), new)]
+            if counts["repeated"]:
+                parts.append(fields.of_repeats(self._sensors.table("quality").read(hours)))
+            topics = _union(*(each.selectExpr("xxhash64(topic) AS hash") for each in parts))
+            found = topics.distinct().limit(MAX_SELECTED_TOPICS + 1).collect()
+        if len(found) > MAX_SELECTED_TOPICS:
+            return ALL_TOPICS
+        return f"xxhash64(topic) IN ({', '.join(f'{row.hash}L' for row in found)})" if found else "false"
+
+    def _summarize_days(self, days: set[str], appended: set[str] | None, is_touched: str) -> None:
         """*appended* has the hours with new points. With None, all points of *days* are read."""
         table = self.table("field_days")
         hours = {hour for hour in self._hours if hour[:10] in days}
         if not hours:
             table.overwrite(days, None)
             return
-        end = self._silver.progress.position
         counts = self._sensors.counts(hours)
         parts = []
+        kept = None
         if appended is None:
-            points = self._silver.points.read(hours).where(before(end))
+            points = self._silver.points.read(hours).where(before(self._silver.progress.position))
         else:
-            points = self._silver.points.read(hours & appended).where(between(self._progress.position, end))
-            parts.append(table.read(days).where("field IS NOT NULL"))
+            points = self._new_points(hours & appended)
+            stored = table.read(days).where("field IS NOT NULL")
+            parts.append(stored.where(is_touched))
+            kept = stored.where(f"NOT {is_touched}")
         parts.append(fields.summarize(points))
         if counts["repeated"]:
             parts.append(fields.of_repeats(self._sensors.table("quality").read(hours)))
-        hashed = {"spark.sql.objectHashAggregate.sortBased.fallbackThreshold": MAX_HASHED_SERIES}
+        hashed = {
+            "spark.sql.execution.useObjectHashAggregateExec": "true",
+            "spark.sql.objectHashAggregate.sortBased.fallbackThreshold": MAX_HASHED_SERIES,
+        }
         with (
             tuned_for(self._lake.session, counts["points"]),
             temporary_settings(self._lake.session, hashed if counts["points"] <= MAX_HASHED_POINTS else {}),
         ):
-            rows = reduce(lambda one, other: one.unionByName(other, allowMissingColumns=True), parts)
-            write_partitions(table, days, fields.merge(rows, "date", "node"))
+            write_partitions(table, days, _union(fields.merge(_union(*parts), "date", "node"), kept))
 
-    def _facts(self, newest: str) -> DataFrame:
-        summaries = self.table("field_days").read([newest])
-        if (history := self.table("field_history").find()) is not None:
-            summaries = summaries.unionByName(history, allowMissingColumns=True)
+    def _facts(self, newest: str, is_touched: str) -> DataFrame:
+        summaries = self._summaries([newest])
+        kept = None
+        if is_touched != ALL_TOPICS:
+            summaries = sharing(summaries, summaries.where(is_touched))
+            kept = self.table("facts").read().where(f"NOT {is_touched}")
         columns = struct_type(self._lake.session, FACT_TABLES["facts"].columns)
         schema = arrow_schema(columns)
         rules = self._rules
@@ -153,7 +194,9 @@ class Facts:
                     rows.append(topic.row() | {"findings": json.dumps(found) if found else None})
                 yield pa.RecordBatch.from_pylist(rows, schema)
 
-        return fields.by_topic(summaries, self._sensors.table("latest").read()).mapInArrow(describe, columns)
+        topics = fields.by_topic(summaries, self._sensors.table("latest").read()).where(is_touched)
+        described = topics.mapInArrow(describe, columns)
+        return described if kept is None else _union(described, kept).repartition(1)
 
     def doubts(self, hours: Collection[str]) -> list[Doubt]:
         """Return the doubts about the rules, and about the topics that were in use during *hours*."""
@@ -222,6 +265,11 @@ class Facts:
             self._progress.notes["examples"] = dict(list((known | examples).items())[-2 * MAX_EXAMPLES :])
             self._progress.save()
         return examples
+
+
+def _union(*parts: DataFrame | None) -> DataFrame:
+    present = (each for each in parts if each is not None)
+    return reduce(lambda one, other: one.unionByName(other, allowMissingColumns=True), present)
 
 
 def _as_text(payload: bytes) -> str:

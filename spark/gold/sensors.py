@@ -29,7 +29,7 @@ from spark.gold.tables import DAYS_AT_ONCE, SENSOR_TABLES, write_partitions
 from spark.gold.values import HOUR, INTERVAL_NUMBER, INTERVAL_SECONDS
 from spark.hours import by_days, condition, days_of, is_within, key_of, moved
 from spark.progress import Progress, before, between
-from spark.session import crash_point, temporary_settings, tuned_for
+from spark.session import FEW_ROWS, crash_point, temporary_settings, tuned_for
 from spark.silver.tables import Silver
 from spark.silver.times import EPOCH
 from spark.tables.base import Table, struct_type
@@ -44,6 +44,7 @@ SETTINGS = {
     # These queries only join by broadcast, so planning them again would only add a job for each shuffle.
     "spark.sql.adaptive.enabled": "false",
     "spark.sql.broadcastTimeout": "-1",  # a broadcast may have to wait for the work of a whole batch
+    "spark.sql.constraintPropagation.enabled": "false",  # costly to plan, and these queries gain no filter
     # The JVM does not compile a longer method, such as the one that Spark would generate for a meter.
     "spark.sql.codegen.hugeMethodLimit": "8000",
     # The rows are already sorted by their groups. This operator would sort them again.
@@ -217,7 +218,8 @@ class Sensors:
             return True
         table = self.table("readings")
         new = self._as_readings(new)
-        with self._tuned_for(self._hours), ExitStack() as cache:
+        tasks = {"spark.sql.shuffle.partitions": 1} if count <= FEW_ROWS else {}
+        with self._tuned_for(self._hours), temporary_settings(table.session, tasks), ExitStack() as cache:
             if self._has_mixed_clocks(hours):
                 placed = cache.enter_context(cached(additions.with_clocks(new, table.read(hours))))
                 found = placed.where(f"{IS_NEW} OR {IS_REVISED}").selectExpr(INTERVAL_NUMBER, IS_REVISED)

@@ -405,6 +405,28 @@ def test_a_fleet_equals_pandas_or_is_named_whatever_the_batches(spark, tmp_path,
         )
 
 
+@FULL
+@pytest.mark.parametrize("table", ["parquet", "delta"])
+def test_updates_of_single_topics_give_the_facts_of_one_run(spark, tmp_path, table):
+    """Each room is one series, which is listed under the first of its topics."""
+    rule = RULE | {"payload_tags": ["room"], "series": ["room"]}
+    batches = [
+        (0, {"m": "hall", "n": "attic", "quiet": "shed"}),
+        (0, {"b": "hall"}),
+        (1, {"z": "attic"}),
+        (1, {"z": "cellar", "a": "hall"}),
+    ]
+    whole, lake = Lake(spark, tmp_path / "whole"), Lake(spark, tmp_path / "batches", table)
+    for gear, (day, rooms) in enumerate(batches):
+        messages = [(topic, {"room": room, "gear": gear, "ts": T}) for topic, room in rooms.items()]
+        for each in (whole, lake):
+            each.publish(*messages, at=NOON + day * DAY)
+        lake.decode(rule).update_sensors()
+    whole.decode(rule).update_sensors()
+    assert sorted(row["topic"] for row in lake.rows("gold/facts")) == ["a", "n", "quiet", "z"]
+    assert facts(lake) == facts(whole)
+
+
 def test_merged_summaries_have_the_steps_of_the_whole_series(spark, survey):
     pipeline = survey[0].pipeline()
     points = pipeline.table("silver/points").where("topic = 'levels'")
