@@ -78,7 +78,7 @@ class Stream:
         self.subjects = subjects
         self.config = {"name": name, "subjects": [subjects], **config}
         self._numbers = itertools.count()
-        self._has_existed = False
+        self._created_at = ""  # as `ensure` has found it
         self._next_election_at = -inf
         self.copies = Copies(name, config["num_replicas"])
         self.is_outdated = False  # `ensure` has found it as release 0.2.0 configures it
@@ -95,7 +95,7 @@ class Stream:
         is_bulk: bool = False,
         objection: Objection | None = None,
     ) -> dict[str, Any]:
-        """Fence the node if the stream stays missing. Joining again then creates it."""
+        """Fence the node if the stream stays missing, or returns as a new one. Joining again creates it."""
         lease = self.nats.lease
         node_id = lease.node_id
         subject = f"$JS.API.{action}.{self.name}"
@@ -106,6 +106,9 @@ class Stream:
                 subject, data, [*expected, NO_STREAM], is_bulk=is_bulk, objection=objection
             )
             if NO_STREAM in expected or answer.get("error", {}).get("err_code") != NO_STREAM:
+                if deadline != inf and await self._is_replaced():
+                    lease.fence(f"NATS stream {self.name} has been replaced by a new one")
+                    raise Fenced()
                 return answer
             problem = f"NATS stream {self.name} is missing"
             self.nats.report(problem)
@@ -115,11 +118,16 @@ class Stream:
             await sleep(3 * RETRY_SECONDS)
             lease.check(node_id)
 
+    async def _is_replaced(self) -> bool:
+        """A new stream uses the same sequences again, so its last sequence proves nothing."""
+        description = await self.describe()
+        return description is not None and self._created_at not in ("", description["created"])
+
     async def ensure(self) -> None:
         """Create the stream if it is missing. Raise ClusterError if it is configured differently."""
         answer = await self._call("STREAM.INFO", {}, [NO_STREAM])
         if "error" in answer:
-            if self._has_existed:
+            if self._created_at:
                 log.error("NATS has lost stream %s and its contents; creating an empty one", self.name)
             answer = await self._call("STREAM.CREATE", self.config, [STREAM_EXISTS, *CREATION_ADVICE])
         if error := answer.get("error"):
@@ -128,7 +136,7 @@ class Stream:
             if "error" in answer:
                 advice = CREATION_ADVICE.get(error["err_code"], "try again")
                 raise ClusterError(f"cannot create NATS stream {self.name}: {error['description']}; {advice}")
-        self._has_existed = True
+        self._created_at = answer["created"]
         self.is_outdated = (answer["config"].get("discard"), self.config["discard"]) == ("old", "new")
         for key, wanted in self.config.items():
             found = answer["config"].get(key)

@@ -59,6 +59,17 @@ def test_nodes_recover_when_the_log_is_deleted(cluster):
 
 
 @pytest.mark.full
+def test_node_notices_a_new_log_that_is_as_long_as_the_deleted_one(cluster, caplog):
+    node = cluster.node(lease=30)
+    assert cluster.server.api("STREAM.DELETE.MQ_LOG")["success"]
+    wait_until(lambda: "MQ_LOG is missing" in caplog.text)
+    other = cluster.node()
+    wait_rejoined(node)
+    assert "MQ_LOG has been replaced" in caplog.text
+    check_delivery(other, node)
+
+
+@pytest.mark.full
 def test_many_large_backlogs_move_at_once(cluster):
     a, b = cluster.node(), cluster.node()
     names = [f"device{number}" for number in range(50)]
