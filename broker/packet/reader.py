@@ -37,7 +37,9 @@ class PacketReader:
     buffer holds at most *maximum_packet_size* bytes plus one chunk.
     """
 
-    __slots__ = ("_dialect", "_held", "_needed", "_version", "apart", "error", "maximum_packet_size")
+    __slots__ = (
+        "_dialect", "_held", "_held_bytes", "_needed", "_version", "apart", "error", "maximum_packet_size",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -53,7 +55,8 @@ class PacketReader:
         self.apart = -1  # the packet type that `parts` does not pass to its `take` callback
         self._dialect = dialect_of(MQTT_5, strict, from_client, names)
         self._version: Version | None = None if from_client else MQTT_5
-        self._held: bytes | bytearray = b""  # a bytearray only while it holds something
+        self._held: list[bytes] = []  # in pieces, because many growing buffers would fragment the heap
+        self._held_bytes = 0
         self._needed = 0  # total size of the buffered packet, or 0 if unknown
 
     @property
@@ -71,31 +74,35 @@ class PacketReader:
     @property
     def partial(self) -> int:
         """The number of buffered bytes of an unfinished packet."""
-        return len(self._held)
+        return self._held_bytes
 
     def take_partial(self) -> bytes:
         """Remove and return the buffered bytes."""
-        held, self._held = bytes(self._held), b""
+        held = b"".join(self._held)
+        self.discard()
         return held
 
     def hold(self, beginning: bytes, needed: int = 0) -> None:
         """Hold the *beginning* of a packet, as if it had been fed. Decoding resumes at *needed* bytes."""
-        if self._held:
-            self._held += beginning
-        else:
-            self._held = bytearray(beginning)
+        held = self._held
+        if held and len(held[-1]) < PART:  # a piece for each byte would take far more than its size
+            held[-1] += beginning
+        elif beginning:
+            held.append(bytes(beginning))
+        self._held_bytes += len(beginning)
         self._needed = needed
 
     def join(self, data: bytes) -> bytes:
         """Return the held bytes followed by *data*. If those are too few, hold them and return nothing."""
         if not self._held:
             return data
-        self._held += data
-        return b"" if len(self._held) < self._needed else self.take_partial()
+        self.hold(data, self._needed)
+        return b"" if self._held_bytes < self._needed else self.take_partial()
 
     def discard(self) -> None:
         """Release the buffer when the connection ends."""
-        self._held = b""
+        self._held.clear()
+        self._held_bytes = 0
 
     def feed(self, data: bytes) -> list[Packet]:
         """Return the packets that *data* completes, or [] after an error. The total cost is linear."""
@@ -119,7 +126,7 @@ class PacketReader:
                 at = self._read(data, at, packets)
             except MqttError as error:
                 self.error = error
-                self._held = b""
+                self.discard()
             if packets:
                 yield packets
             if take is not None and at < size and data[at] >> 4 != self.apart and self.error is None:
