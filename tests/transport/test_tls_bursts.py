@@ -29,6 +29,12 @@ CERTIFICATE = CA.issue_cert("localhost")
 SLOW_SECONDS = 0.06  # of CPU time; one such handshake begins a burst
 
 
+@pytest.fixture(autouse=True)
+def clock_without_other_processes(monkeypatch):
+    """On a busy machine, handshakes might never get the share of the real time that begins a burst."""
+    monkeypatch.setattr("broker.transport.handshake_thread.monotonic", time.process_time)
+
+
 class Handshakes:
     """A server's context that records the thread of each handshake, and can slow down or hold one."""
 
