@@ -119,7 +119,7 @@ class Stream:
             lease.check(node_id)
 
     async def _is_replaced(self) -> bool:
-        """A new stream uses the same sequences again, so its last sequence proves nothing."""
+        """Return True if the stream was created anew. Its sequences cannot show that, as they repeat."""
         description = await self.describe()
         return description is not None and self._created_at not in ("", description["created"])
 

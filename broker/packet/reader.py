@@ -100,7 +100,7 @@ class PacketReader:
         return b"" if self._held_bytes < self._needed else self.take_partial()
 
     def discard(self) -> None:
-        """Release the buffer when the connection ends."""
+        """Release the buffered bytes."""
         self._held.clear()
         self._held_bytes = 0
 
