@@ -33,6 +33,8 @@ class Differences:
         self._deletions = Deletions(context)
         self._causes: dict[str, bytes] = {}  # by local topic
         self._under_way: set[str] | None = None  # during a fetch, the topics whose local values it may lack
+        # Until the fetched messages have arrived: hashes of the payloads that local changes have replaced.
+        self._replaced: dict[str, set[int]] | None = None
 
     def __contains__(self, topic_name: str) -> bool:
         return topic_name in self._causes
@@ -123,9 +125,17 @@ class Differences:
 
     def begin_fetch(self) -> None:
         self._under_way = set()
+        self._replaced = {}
+
+    def is_replaced(self, fetched: Message) -> bool:
+        """Return True if a local change has replaced this value while the value was being fetched."""
+        return hash(fetched.payload) in (self._replaced or {}).get(fetched.topic_name, ())
+
+    def forget_replaced(self) -> None:
+        self._replaced = None
 
     def end_fetch(self, *, is_complete: bool) -> None:
-        self._under_way = None
+        self._under_way = self._replaced = None
         if is_complete:
             self._notes.delete(self._outdated_key)
 
@@ -137,8 +147,13 @@ class Differences:
                 self._under_way.add(topic_name)
 
     def record_change(self, message: Message) -> None:
-        """Record a local retained message that the remote broker will get."""
+        """Record a local retained message that the remote broker will get, before it is retained here."""
         self.record_sent([message.topic_name])
+        if self._replaced is not None and self._can_fetch(message.topic_name):
+            core = self._context.core
+            hashes = self._replaced.setdefault(message.topic_name, set())
+            if (previous := core.retained.get(message.topic_name, core.clock())) is not None:
+                hashes.add(hash(previous.payload))
         if message.payload:
             self._deletions.discard(message.topic_name)
         else:
@@ -146,7 +161,8 @@ class Differences:
 
     def record_received(self, topic_name: str, *, replaces_by_fetch: bool) -> None:
         self._deletions.discard(topic_name)
-        if replaces_by_fetch and self.is_outdated and topic_name in (self._under_way or ()):
+        changed = self._under_way if self.is_outdated else self._replaced
+        if replaces_by_fetch and topic_name in (changed or ()):
             self._add(topic_name, DIFFERENT)  # the two values may have passed each other
         else:
             self.settle(topic_name)

@@ -221,7 +221,8 @@ class Link:
                 await sender.caught_up
                 self.differences.record_sent(self._held_up_topics())
                 await self._subscribe(connection, receiver, two_way=True)
-                tasks.create_task(self._watch_fetch(receiver))
+                arrival = tasks.create_task(self._wait_for_fetched_messages(receiver))
+                tasks.create_task(self._watch_fetch(receiver, arrival))
                 while self._requests.problems():
                     await sleep(TICK_SECONDS)
                     await self._requests.retry_forbidden(connection)
@@ -267,9 +268,16 @@ class Link:
             if target is not None and flight.record.message.client_id == RETAIN:
                 yield target.topic_name
 
-    async def _watch_fetch(self, receiver: Receiver) -> None:
+    async def _wait_for_fetched_messages(self, receiver: Receiver) -> None:
+        """Afterwards, a remote message that brings back a replaced value counts as new."""
+        if any(rule.is_two_way for rule in self.context.incoming_rules.all):
+            await receiver.wait_until_quiet()
+        self.differences.forget_replaced()
+
+    async def _watch_fetch(self, receiver: Receiver, arrival: asyncio.Task[None]) -> None:
         while not receiver.fetches.is_over:
             await sleep(TICK_SECONDS)
+        arrival.cancel()  # a busy link is never quiet
         self.differences.end_fetch(is_complete=True)
 
     async def _tick(self, sender: Sender) -> None:

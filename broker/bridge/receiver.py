@@ -99,16 +99,21 @@ class Receiver:
 
     async def take_backlog(self) -> None:
         """Wait briefly for what the remote session has queued, if it would look like fetched messages."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(BACKLOG_SECONDS):
-                while self.fetches.may_confuse_backlog:
-                    steps = self._steps
-                    was_idle = self._is_idle
-                    await self._connection.ping()
-                    if was_idle and steps == self._steps:
-                        self.fetches.may_confuse_backlog = False
-                    else:
-                        await sleep(BACKLOG_PAUSE_SECONDS)
+        if self.fetches.may_confuse_backlog:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(BACKLOG_SECONDS):
+                    await self.wait_until_quiet()
+                    self.fetches.may_confuse_backlog = False
+
+    async def wait_until_quiet(self) -> None:
+        """Wait until the remote broker answers a ping without sending a message first."""
+        while True:
+            steps = self._steps
+            was_idle = self._is_idle
+            await self._connection.ping()
+            if was_idle and steps == self._steps:
+                return
+            await sleep(BACKLOG_PAUSE_SECONDS)
 
     def forget_session(self) -> None:
         for key, _ in self._notes.items_with_prefix(self._note_prefix):
@@ -182,6 +187,9 @@ class Receiver:
             context.core.flush_pending()
             result: Receipt | Awaitable[Receipt]
             is_fetched = message.retain and self.fetches.expects(packet)
+            if is_fetched and self._differences.is_replaced(message):
+                self.fetches.take(packet)
+                return ()
             if is_repeat := self.fetches.is_repeat(packet, message, context.core.retained.get):
                 result = self._publishing.duplicate_receipt()
             else:

@@ -8,6 +8,7 @@ import pytest
 from broker import Config, Http
 from broker.cli.main import main
 from broker.config import Bridge, Store
+from broker.packet.packets import Pingreq, Publish, Subscribe
 from tests.bridge.conftest import free_port, topic
 from tests.bridge.support import frequent_ticks as frequent_ticks
 from tests.bridge.test_admin import ctl as ctl
@@ -72,15 +73,19 @@ def test_remote_value_wins_after_a_restore(site, start, tmp_path, kind, settings
     stop(edge)
     back_up(tmp_path)
     edge = start(port, "db", **settings)
+    retain(edge, {"both/changed": "new", "both/deleted": ""})
+    # After a message in each direction, the remote session has no old value left to send again.
     site.client(port).publish("r/both/fetched", "x", 1, True)
     wait_until(lambda: "both/fetched" in values_of(edge))
-    retain(edge, {"both/changed": "new", "both/added": "new", "both/deleted": ""})
+    retain(edge, {"both/added": "new"})
     expected = values_of(edge) | {"both/deleted": "old"}
+    assert expected["both/changed"] == "new"
     stop(edge)
 
     edge = start(port, "copy", **settings)
     wait_until(
-        lambda: listed(edge) == ["both/deleted"] and values_of(edge) == expected, lambda: values_of(edge)
+        lambda: listed(edge) == ["both/deleted"] and values_of(edge) == expected,
+        lambda: (listed(edge), values_of(edge)),
     )
     assert "since a restore, for 'both/deleted'; see `pybroker ctl differences up`" in problems(edge)[0]
     remote = site.client(port, "r/both/changed")
@@ -206,3 +211,37 @@ def test_start_resets_a_state_topic_that_no_bridge_has(site, start, tmp_path, ke
         else site.serve(Config(listen=(), store=Store(path=tmp_path / "copy")))
     )
     assert values_of(edge)["state"] == "0"
+
+
+@pytest.mark.parametrize("version", ["3.1.1", "5"])
+@pytest.mark.parametrize(
+    ("changes", "fetched", "expected", "differences"),
+    [
+        (["new"], "old", "new", []),
+        ([""], "old", None, []),
+        (["new", "newer"], "new", "newer", []),
+        (["new"], "unknown", "unknown", ["both/a"]),
+    ],
+)
+def test_change_during_a_fetch_is_kept_or_listed(
+    site, start, monkeypatch, version, changes, fetched, expected, differences
+):
+    def subscriptions():
+        return [each for each in remote.of_type(Subscribe) if each.requests[0].topic_filter == "r/both/#"]
+
+    monkeypatch.setattr("broker.bridge.fetches.QUIET_SECONDS", 600)
+    remote = site.scripted(lambda packet: 0, {"subscription_identifier_available": 0})
+    remote.ignored_types = (Pingreq,)  # the answer would follow the fetched messages
+    edge = start(remote.port, "db", version=version)
+    wait_until(subscriptions)
+    retain(edge, {"both/a": "old"})
+    edge.run(remote.cut())
+    wait_until(lambda: len(subscriptions()) == 2)
+    for payload in changes:
+        retain(edge, {"both/a": payload})
+    edge.run(remote.send(Publish("r/both/a", fetched.encode(), 0, True), Publish("r/in/end", b"1", 0, True)))
+    wait_until(lambda: "in/end" in values_of(edge))
+    assert (values_of(edge).get("both/a"), listed(edge)) == (expected, differences)
+
+    edge.run(remote.send(Publish("r/both/a", b"old", 0, True)))  # a new message
+    wait_until(lambda: values_of(edge).get("both/a") == "old" and not listed(edge))
