@@ -39,6 +39,8 @@ MASTER = "local[2]"
 SETTINGS: Mapping[str, str] = {
     "spark.ui.showConsoleProgress": "false",
     "spark.driver.memory": "1g",
+    # While a cache spills to disk, the serializer would hold on to 100 batches, which Spark does not count.
+    "spark.serializer.objectStreamReset": "1",
     "spark.sql.session.timeZone": "UTC",
     # The default, INT96, makes readers of Delta tables refuse the file.
     "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS",
@@ -58,10 +60,12 @@ LOCAL: Mapping[str, str] = {
     "spark.sql.shuffle.partitions": "2",
     "spark.buffer.pageSize": "2m",  # each sort and aggregation clears a page, by default one of 16 MB
 }
-# Most of the code that plans queries runs too seldom to repay the JVM's optimizing compiler.
+# Most of the code that plans queries runs too seldom to repay the JVM's optimizing compiler. That
+# compiler also inlines less here, because Scala's deep calls would otherwise keep it busy for a whole run.
 JAVA_OPTIONS = (
     "-XX:+UseParallelGC -XX:Tier3DelayOn=1 -XX:Tier4InvocationThreshold=50000 "
-    "-XX:Tier4MinInvocationThreshold=6000 -XX:Tier4CompileThreshold=150000"
+    "-XX:Tier4MinInvocationThreshold=6000 -XX:Tier4CompileThreshold=150000 "
+    "-XX:MaxInlineLevel=6 -XX:FreqInlineSize=100 -XX:InlineSmallCode=500"
 )
 # Through any of these the user may have chosen another collector, and with two the JVM does not start.
 JAVA_VARIABLES = (

@@ -47,6 +47,8 @@ SETTINGS = {
     "spark.sql.constraintPropagation.enabled": "false",  # costly to plan, and these queries gain no filter
     # The JVM does not compile a longer method, such as the one that Spark would generate for a meter.
     "spark.sql.codegen.hugeMethodLimit": "8000",
+    # In a user's own session, 100 batches stay in memory while a cache spills. See `session.SETTINGS`.
+    "spark.sql.inMemoryColumnarStorage.batchSize": "1000",
     # The rows are already sorted by their groups. This operator would sort them again.
     "spark.sql.execution.useObjectHashAggregateExec": "false",
 }
