@@ -36,8 +36,7 @@ def _pause(partition: str) -> str:
 def by_interval(readings: DataFrame) -> DataFrame:
     """Summarize each interval of `with_interval` by itself. `with_increase` then links the intervals."""
     rows = with_sql(readings.where(MAY_BE_LATEST), _number=f"if({IS_MEASUREMENT}, number, NULL)")
-    order = f"unix_micros(time) AS micros, {arrival_order(rows)}, number, text"
-    reading = f"struct({order}, _number, topic, meter, map_entries(tags) AS tags)"
+    order = f"unix_micros(time) AS micros, {arrival_order(rows)}, number"
     brief = "struct(r.number AS number, r.micros AS micros)"
     measures = (
         *(f"{name}(_number) AS {name}" for name in ("count", "sum", "min", "max", "mean")),
@@ -45,12 +44,13 @@ def by_interval(readings: DataFrame) -> DataFrame:
         "max(time) AS last",
         "count_if(used) AS readings",
         "count_if(used AND number = 0 AND _number IS NULL) AS zeros",
-        f"sort_array(collect_list({reading})) AS _all",
+        f"max(struct({order}, text, topic, meter, map_entries(tags) AS tags)) AS _newest",
+        # A list cannot spill to disk, so it must not hold texts or tags, which can be of any size.
+        f"sort_array(collect_list(if(_number IS NULL, NULL, struct({order})))) AS _numbers",
     )
     rows = with_sql(
         rows.groupBy(*INTERVAL_KEY).agg(*map(F.expr, measures)),
-        _newest="element_at(_all, -1)",
-        _timed=f"transform(filter(_all, r -> r._number IS NOT NULL), r -> {brief})",
+        _timed=f"transform(_numbers, r -> {brief})",
     )
     held = "(coalesce(get(_timed, k + 1).micros, unix_micros(_end)) - r.micros) / 1e6"
     areas = f"transform(_timed, (r, k) -> r.number * ({held}))"
