@@ -18,6 +18,7 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import parquet
 from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
 from pyspark.sql.types import StructField, StructType
 
@@ -115,8 +116,7 @@ def read_files(
         constants = {name: f"'{value}'" for name, value in values.popitem()[1].items()}
     else:
         path = "regexp_replace(url_decode(replace(_metadata.file_path, '+', '%2B')), '^file:/+', '/')"
-        pairs = [(str(file), *values[key].values()) for file, key in files.items()]
-        places = session.createDataFrame(pairs, ["_file", *partitions])
+        places = _text_rows(session, [{"_file": file, **values[key]} for file, key in files.items()])
         rows = rows.selectExpr("*", f"{path} AS _file").join(places.hint("broadcast"), "_file")
         constants = {name: name for name in partitions}
     casts = {
@@ -124,6 +124,13 @@ def read_files(
         for name, value in constants.items()
     }
     return rows.selectExpr(*(casts.get(name, name) for name in names))
+
+
+def _text_rows(session: SparkSession, rows: Sequence[Mapping[str, object]]) -> DataFrame:
+    """Return *rows* as strings. `createDataFrame` would make a guest the program's active session."""
+    columns = ", ".join(f"{name} STRING" for name in rows[0])
+    parsed = F.from_json(F.lit(json.dumps(rows, default=str)), f"ARRAY<STRUCT<{columns}>>")
+    return session.range(0, 1, numPartitions=1).select(F.inline(parsed))
 
 
 def columns_in(session: SparkSession, files: Collection[Any]) -> list[StructField]:

@@ -5,9 +5,11 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
+from pyspark.sql import SparkSession
 
 from spark.errors import Refused
 from spark.session import settings_of, temporary_settings
+from tests.spark.decoding import NOON
 from tests.spark.lake import Lake
 
 
@@ -22,6 +24,17 @@ def test_other_threads_keep_their_settings_during_a_step(spark, tmp_path):
             hour = pool.submit(lambda: spark.sql("SELECT hour(timestamp_seconds(0))").first()[0])
             assert (hour.result(), settings_of(spark)) == (9, before)
     assert pipeline.table("gold/latest").sparkSession is spark
+
+
+@pytest.mark.full
+def test_the_callers_session_stays_the_active_one(spark, tmp_path):
+    """Spark looks for data sources, such as `mqtt`, in the active session."""
+    lake = Lake(spark, tmp_path, "delta")
+    for hour in range(2):
+        lake.publish(("t", "1"), at=NOON + hour * 3600 * 10**6)
+    lake.decode()
+    assert SparkSession.active() is spark
+    assert [row["hour"] for row in lake.rows("points")] == [12, 13]
 
 
 @pytest.mark.full
