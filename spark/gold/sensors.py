@@ -49,6 +49,8 @@ SETTINGS = {
     "spark.sql.codegen.hugeMethodLimit": "8000",
     # In a user's own session, 100 batches stay in memory while a cache spills. See `session.SETTINGS`.
     "spark.sql.inMemoryColumnarStorage.batchSize": "1000",
+    # Spark limits this buffer by rows, and each text may be a camera's picture.
+    "spark.sql.parquet.columnarReaderBatchSize": "32",
     # The rows are already sorted by their groups. This operator would sort them again.
     "spark.sql.execution.useObjectHashAggregateExec": "false",
 }

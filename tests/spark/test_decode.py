@@ -132,9 +132,12 @@ def test_any_json_is_stored(lake):
 
 @FULL
 def test_large_payloads_fit_the_default_memory(lake):
-    lake.publish(*(("t", b"%d" % n * (1 << 20)) for n in range(10) for _ in range(20)))
+    lake.publish(*(("t", b"%04d" % n * (1 << 18)) for n in range(200)))
     lake.decode(RULE | {"format": "text"}).compact("0s")
     assert lake.balance() == (200, 0, 0)
+    lake.publish(("t", "appended"))
+    lake.decode(RULE | {"format": "text"})
+    assert lake.balance() == (201, 0, 0)
 
 
 @FULL
