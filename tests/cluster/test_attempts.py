@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from broker import Broker
+from broker.cluster.streams import name_hash
 from broker.packet.packets import Disconnect
 from tests.cluster.harness import KEPT
 from tests.cluster.support import gauge
@@ -98,6 +99,39 @@ def test_delayed_request_does_not_close_a_later_connection(cluster):
     proxy.heal()
     device.expect("CONNACK", reason_code=0)
     attempt.expect("CONNACK")
+    device.publish("status", b"online", 1, retain=True)
+    device.expect_nothing()
+
+
+@pytest.mark.parametrize("waits_for", ["the record", "a hook"])
+def test_device_that_returns_to_its_node_outlasts_its_attempt_at_another(cluster, waits_for):
+    """The other node continues its claim while the owner is still admitting the newer connection."""
+    owner_link, other_link = cluster.proxy(), cluster.proxy()
+    steps = Steps(is_holding=False)
+    owner = cluster.node(servers=owner_link.url, hooks=[Observer(steps)])
+    other = cluster.node(servers=other_link.url)
+    first = owner.connect("device", **KEPT)
+    other_link.stall_after = b"close_session"
+    attempt = other.client()
+    send_connect(other, attempt)
+    first.expect("DISCONNECT", reason_code=0x8E)
+
+    if waits_for == "a hook":
+        steps.start_holding("session end")
+    else:
+        owner_link.stall_after = rb"last_by_subj[^}]*" + name_hash("device").encode()
+    device = owner.client()
+    send_connect(owner, device)
+    wait_until(lambda: steps.held if waits_for == "a hook" else not owner_link.stall_after)
+    other_link.heal()
+    attempt.expect("CONNACK")
+
+    async def release():
+        steps.release_all()
+
+    owner.run(release())
+    owner_link.heal()
+    device.expect("CONNACK", reason_code=0)
     device.publish("status", b"online", 1, retain=True)
     device.expect_nothing()
 

@@ -8,6 +8,9 @@ Only step 2 decides. If the owner does not answer, the claimant continues from t
 Before steps 1 and 2 the claimant checks its client's `Attempt` against the record. Each step applies only
 to the connection that the record showed, so a request that is held up cannot close a later one.
 
+If the client returns to the owner after step 1, the owner saves the new attempt before admitting the client.
+Either that write comes first and the claimant gives up, or step 2 does and the owner claims the session back.
+
 An owner can also offer an offline session to another node, which then begins at step 2.
 """
 
@@ -160,12 +163,18 @@ class Claims:
                 attempt.check(0.0, has_session=False)  # reads nothing for a client that has left
                 self._check_still_waiting(attempt)
                 head, sequence = await self._read(client_id)
-                if head.owner == node.id and client_id in self._writer.owned:
+                owned = self._writer.owned.get(client_id) if head.owner == node.id else None
+                if owned is not None and not owned.is_contested:
                     return
                 attempt.check(head.attempt_at, has_session=bool(head.owner))
                 if head.owner and (head.expires_at is None or head.expires_at > self._core.store_time.now()):
                     is_connected = head.connected and self._may_be_live(head.owner)
                     check_session_owner(self._core, head.user_name, user_name, is_connected=is_connected)
+                if owned is not None:
+                    await owned.save_attempt(attempt.started_at)
+                    if self._writer.owns(owned):
+                        return
+                    continue
                 if not head.version:
                     head.user_name = user_name
                 else:
@@ -328,6 +337,8 @@ class Claims:
         core = self._core
         async with core.turns.lock(client_id):
             recorder = await self._owned_since(client_id, int(sequence))
+            if client_id in self._writer.owned:  # even an outdated request may be followed by step 2
+                self._writer.owned[client_id].is_contested = True
             if recorder is None:
                 return b""
             client = core.clients.get(client_id)

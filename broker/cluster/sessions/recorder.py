@@ -80,8 +80,8 @@ class Recorder:
     __slots__ = (
         "_attempt_sequence", "_changes", "_deliveries", "_is_spill_changed", "_last_delivery",
         "_saved_attempt_at", "_saver", "_source_bytes", "encode_source", "head", "held_ids", "id",
-        "is_persistent", "lost_at", "needs_flush", "needs_rewrite", "prerequisites", "sequence", "session",
-        "token", "unsaved_bytes", "unstored_payloads", "will",
+        "is_contested", "is_persistent", "lost_at", "needs_flush", "needs_rewrite", "prerequisites",
+        "sequence", "session", "token", "unsaved_bytes", "unstored_payloads", "will",
     )  # fmt: skip
 
     is_committed = True
@@ -95,6 +95,7 @@ class Recorder:
         self.id = token
         self.session: Session | None = None
         self.is_persistent = False
+        self.is_contested = False  # another node has asked for the session, and may take it at any moment
         self.will: PendingWill | None = None  # outlasts `session.will` until it has been published
         # If that will's client was connected to a node that is lost, the log position that the node reached.
         self.lost_at = head.seen if head.connected else None
@@ -150,6 +151,13 @@ class Recorder:
         """Save the session. If another node has claimed it, it is discarded here."""
         self._saver.save_now(self)
         await self._saver.wait_saved(self)
+
+    async def save_attempt(self, started_at: float) -> None:
+        """Like `confirm`, but also make the record refuse all earlier connection attempts."""
+        self.head.attempt_at = started_at
+        if self.session is not None:
+            self.session.attempt_at = started_at
+        await self.confirm()
 
     def note_saved(self, sequence: int) -> None:
         """Record that `head` has been written with this stream sequence."""
