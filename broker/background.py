@@ -21,6 +21,7 @@ from broker.embedding.thread import BrokerLoop, BrokerThread, EmbeddedBrokerLoop
 from broker.errors import BrokerError
 from broker.hook.base import HookBase
 from broker.packet.message import Message
+from broker.runtime.futures import start_task
 from broker.runtime.timing import monotonic
 
 T = TypeVar("T")
@@ -107,7 +108,7 @@ class BackgroundBroker(Router):
     async def _start_serving(self, wait: float) -> None:
         await self.broker.start(wait=wait)
         self._has_run = True
-        self._serving = asyncio.create_task(self.broker.serve())
+        self._serving = start_task(self.broker.serve())
         for reader in self._callback_threads:
             if reader.ident is None:  # it was added before the start, when it could not use the broker
                 reader.start()

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from broker.errors import Unavailable
-from broker.runtime.futures import resolve
+from broker.runtime.futures import resolve, start_task
 from broker.runtime.threads import LOOP_CHECK_SECONDS, call_in_loop
 
 CANCEL_SECONDS = 5.0  # the test may be blocking that loop while it stops the kit
@@ -28,7 +28,7 @@ async def call_in_other_loop(loop: asyncio.AbstractEventLoop, start: Callable[[]
             result = (None, Unavailable("the application's event loop has ended") if is_closing else error)
         call_in_loop(home, resolve, outcome, result)
 
-    loop.call_soon_threadsafe(lambda: tasks.append(loop.create_task(run())))
+    loop.call_soon_threadsafe(lambda: tasks.append(start_task(run())))
     try:
         while not outcome.done():
             if loop.is_closed():

@@ -14,7 +14,7 @@ from broker.outgoing.mqtt import ConnectionEnded, OutgoingConnection
 from broker.packet.message import Message
 from broker.packet.packets import Publish, SubscribeRequest
 from broker.queues.remote_links import FIRST_RETRY_SECONDS, NO_RETAINED, JobPublisher, Server, error_for
-from broker.runtime.futures import cancel_and_wait, resolve
+from broker.runtime.futures import cancel_and_wait, resolve, start_task
 from broker.runtime.locks import KeyedLocks
 from broker.runtime.timing import sleep
 
@@ -37,11 +37,11 @@ class Caller(JobPublisher):
         self.requests = Requests(self, self._publish_once)
 
     def start_subscription(self, subscription: RemoteSubscription) -> None:
-        task = asyncio.create_task(subscription.run(self._server, self._timeout))
+        task = start_task(subscription.run(self._server, self._timeout))
         self._subscriptions[subscription] = task
         task.add_done_callback(lambda _: self._subscriptions.pop(subscription))
         self._opening.append(subscription)
-        self._keep(asyncio.create_task(self._wait_for_subscriptions()))
+        self._keep(start_task(self._wait_for_subscriptions()))
 
     async def _wait_for_subscriptions(self) -> None:
         while self._opening:
@@ -80,7 +80,7 @@ class Caller(JobPublisher):
 
     def connected(self, connection: OutgoingConnection) -> None:
         self._filters = set()
-        self._keep(asyncio.create_task(self._receive(connection)))
+        self._keep(start_task(self._receive(connection)))
 
     def _keep(self, task: asyncio.Task[None]) -> None:
         self._tasks.add(task)
@@ -115,7 +115,7 @@ class Caller(JobPublisher):
 
     def ignore(self, topic_filter: str) -> None:
         self._filters.discard(topic_filter)
-        self._keep(asyncio.create_task(self._unsubscribe_if_unused(topic_filter)))
+        self._keep(start_task(self._unsubscribe_if_unused(topic_filter)))
 
     async def _unsubscribe_if_unused(self, topic_filter: str) -> None:
         async with self._subscribing.lock(topic_filter):
@@ -147,7 +147,7 @@ class Caller(JobPublisher):
             async with self._subscribing.lock(topic_name):
                 return await self.run(fetch_in_turn, self._timeout)
         finally:
-            self._keep(asyncio.create_task(self._unsubscribe_if_unused(topic_name)))
+            self._keep(start_task(self._unsubscribe_if_unused(topic_name)))
 
     async def close(self) -> None:
         for subscription in self._subscriptions:

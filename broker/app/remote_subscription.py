@@ -15,7 +15,7 @@ from broker.packet.message import Message
 from broker.packet.packets import Publish, SubscribeRequest
 from broker.queues.remote_links import NO_RETAINED, Server, Subscriber
 from broker.runtime.diagnostics import LogLimiter, quote
-from broker.runtime.futures import cancel_and_wait
+from broker.runtime.futures import cancel_and_wait, start_task
 from broker.runtime.threads import await_in_loop
 from broker.store.budget import ByteBudget
 from broker.topic.subscription import Subscription
@@ -74,7 +74,7 @@ class RemoteSubscription(LocalSubscription):
     async def run(self, server: Server, timeout: float) -> None:
         """Keep the connection until the subscription ends."""
         subscriber = LiveSubscriber(server, self._request, self)
-        opening = asyncio.create_task(self._open(subscriber, timeout))
+        opening = start_task(self._open(subscriber, timeout))
         try:
             await self._has_ended.wait()
         finally:

@@ -23,6 +23,7 @@ from broker.errors import BrokerError, MqttError
 from broker.hook.login import REPLY_PREFIX
 from broker.packet.message import Message
 from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.futures import start_task
 from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.handlers")
@@ -129,7 +130,7 @@ class ReplyTurns:
             return
         if is_objecting and len(self._objections) < MAX_UNSENT_OBJECTIONS:
             claim.has_objected = True
-            task = asyncio.create_task(self._object(message.topic_name, claim.token + b" " + sender))
+            task = start_task(self._object(message.topic_name, claim.token + b" " + sender))
             self._objections.add(task)
             task.add_done_callback(self._objections.discard)
 

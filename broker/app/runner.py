@@ -16,7 +16,7 @@ from broker.config.schema import Default
 from broker.errors import BrokerError
 from broker.queues.storage.lanes import UNORDERED
 from broker.runtime.diagnostics import LogLimiter, quote
-from broker.runtime.futures import cancel_and_wait, fail, resolve
+from broker.runtime.futures import cancel_and_wait, fail, resolve, start_task
 from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.handlers")
@@ -65,8 +65,8 @@ class Runner:
         self._is_paused = True
         self.last_call_at = 0.0
         self.subscribed: asyncio.Future[None] = self._loop.create_future()
-        self._reader = self._loop.create_task(self._read(predecessors))
-        self._watcher = self._loop.create_task(self._watch())
+        self._reader = start_task(self._read(predecessors))
+        self._watcher = start_task(self._watch())
 
     @property
     def is_calling(self) -> bool:
@@ -162,9 +162,7 @@ class Runner:
             if items := schedule.take():
                 running = Running(items, self._host.clock(), schedule.outage.is_suspended)
                 self.last_call_at = monotonic()
-                self._running[running] = self._loop.create_task(
-                    self._run(running), context=self._context.copy()
-                )
+                self._running[running] = start_task(self._run(running), context=self._context.copy())
 
     async def _run(self, running: Running) -> None:
         deliveries = [delivery for _, delivery in running.items]

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from broker.app.calls import Host
 from broker.app.handler import Handler
 from broker.app.runner import Runner
+from broker.runtime.futures import start_task
 
 
 class Runners:
@@ -45,7 +46,7 @@ class Runners:
             if runner.handler is handler:
                 self._runners.remove(runner)
                 runner.pause()
-                stopping = loop.create_task(runner.stop(loop.time() + seconds))
+                stopping = start_task(runner.stop(loop.time() + seconds))
                 self._leaving[stopping] = handler.name
                 stopping.add_done_callback(self._leaving.pop)
 

@@ -16,6 +16,7 @@ from broker.config.file import read_text
 from broker.errors import ConfigError, MqttError, ReasonCode
 from broker.outgoing.health import Health
 from broker.runtime.extras import needs_extra
+from broker.runtime.futures import start_task
 from broker.runtime.timing import sleep
 
 try:
@@ -131,7 +132,7 @@ class RemoteKeys:
 
     def _start_request(self) -> asyncio.Task[None]:
         if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._fetch())
+            self._task = start_task(self._fetch())
         return self._task
 
     async def _fetch(self) -> None:

@@ -28,7 +28,7 @@ from broker.packet.packets import Publish, SubscribeRequest
 from broker.queues.storage import Logs
 from broker.runtime.backoff import Backoff
 from broker.runtime.diagnostics import quote
-from broker.runtime.futures import cancel_and_wait
+from broker.runtime.futures import cancel_and_wait, start_task
 from broker.runtime.timing import sleep
 
 STABLE_SECONDS: Final = 10.0  # a connection that lasts this long resets the back-off
@@ -138,7 +138,7 @@ class Link:
                 connections = self.connections
                 began = self._core.clock()
                 # In its own task, because a failing TaskGroup can swallow the cancellation of its parent.
-                attempt = asyncio.create_task(self._attempt(dialer))
+                attempt = start_task(self._attempt(dialer))
                 try:
                     await asyncio.shield(attempt)
                 finally:

@@ -13,7 +13,7 @@ from broker.config import Bridge, Config
 from broker.core.service import Problem, Service, SettingsChange
 from broker.core.state import Core
 from broker.queues.storage import Logs
-from broker.runtime.futures import cancel_and_wait
+from broker.runtime.futures import cancel_and_wait, start_task
 
 
 class BridgeService(Service):
@@ -40,7 +40,7 @@ class BridgeService(Service):
         self._warn_about_leftovers()
         for link in self.links.values():
             await link.start()
-        self._tasks = {name: asyncio.create_task(link.run()) for name, link in self.links.items()}
+        self._tasks = {name: start_task(link.run()) for name, link in self.links.items()}
         self.is_started = True
 
     def _warn_about_leftovers(self) -> None:
@@ -84,7 +84,7 @@ class BridgeService(Service):
                 if self.is_started:
                     await link.start()
                 if self.is_started:
-                    self._tasks[name] = asyncio.create_task(link.run())
+                    self._tasks[name] = start_task(link.run())
             else:
                 self._warn_about_leftovers()
 

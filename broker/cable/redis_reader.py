@@ -21,6 +21,7 @@ from broker.outgoing.sockets import open_socket
 from broker.outgoing.tls import accept_private_authorities
 from broker.runtime.backoff import Backoff
 from broker.runtime.extras import needs_extra, require_methods
+from broker.runtime.futures import start_task
 
 try:
     from redis.asyncio import Connection, ConnectionPool, Redis
@@ -97,7 +98,7 @@ class RedisReader:
         self._redis = self._make_client()  # a restarted broker may run in another event loop
         self._busy = asyncio.Lock()
         tried = asyncio.Event()
-        task = asyncio.create_task(self._run(tried))
+        task = start_task(self._run(tried))
         try:
             with suppress(TimeoutError):  # broadcasts from before `_connect` never arrive
                 await asyncio.wait_for(tried.wait(), START_WAIT_SECONDS)

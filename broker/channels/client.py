@@ -12,6 +12,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from broker.errors import BrokerError
 from broker.outgoing.websocket import ClientSocket
+from broker.runtime.futures import start_task
 from broker.web.json_text import check_depth, dump, split_object, string_value
 
 MAX_UNACCEPTED_CHANNELS = 10_000
@@ -159,7 +160,7 @@ class ChannelClient:
         self._closing = False
         if self._incoming.closed:
             self._incoming = _Inbox()
-        self._reader = asyncio.create_task(self._read(self._socket))
+        self._reader = start_task(self._read(self._socket))
         _readers.add(self._reader)
         self._reader.add_done_callback(_readers.discard)
         try:

@@ -34,6 +34,7 @@ from broker.broadcast.consul.publisher import MAX_MESSAGE_BYTES, check_size
 from broker.cli import log_format
 from broker.errors import BrokerError, ConfigError, PacketTooLarge
 from broker.runtime import system
+from broker.runtime.futures import start_task
 
 T = TypeVar("T")
 
@@ -191,7 +192,7 @@ async def follow(queue: BroadcastQueue, args: argparse.Namespace) -> None:
     stop = asyncio.Event()
     for number in system.stop_signals():
         system.add_signal_handler(number, lambda _: stop.set())
-    receiving = asyncio.create_task(receive())
+    receiving = start_task(receive())
     receiving.add_done_callback(lambda _: stop.set())
     await stop.wait()
     with contextlib.suppress(TimeoutError):  # a line that gets printed should also get marked

@@ -36,6 +36,7 @@ from broker.cli.options import add_config_options, describe_unused_settings, loa
 from broker.errors import BrokerError, ConfigError, StoreError
 from broker.operations.installation.locations import with_socket
 from broker.runtime import system
+from broker.runtime.futures import start_task
 from broker.transport.loop import new_event_loop
 
 log = logging.getLogger("broker")
@@ -138,7 +139,7 @@ async def _serve(config: Config, daemon_settings: DaemonSettings) -> None:
     with_password = [url for url, settings in listeners.items() if settings.auth.enabled]
     with_psk = [url for url, settings in listeners.items() if settings.tls.psk_file]
     print(example_command(broker.addresses, with_password, with_psk), flush=True)
-    reloading = asyncio.create_task(_reload_on_request(broker, reload_requested))
+    reloading = start_task(_reload_on_request(broker, reload_requested))
     systemd.notify("READY=1")
     try:
         await broker.serve()

@@ -29,7 +29,7 @@ from broker.errors import ConfigError, QuotaExceeded
 from broker.outgoing.tls import tls_context
 from broker.runtime.diagnostics import LogLimiter
 from broker.runtime.extras import needs_extra, require_methods
-from broker.runtime.futures import fail, resolve
+from broker.runtime.futures import fail, resolve, start_task
 from broker.runtime.timing import monotonic, sleep
 from broker.transport.tls import load_chain
 
@@ -257,7 +257,7 @@ class NatsConnection:
 
     def _close_later(self, sockets: Sockets) -> None:
         for client in sockets:
-            task = asyncio.create_task(_close(client))
+            task = start_task(_close(client))
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
 

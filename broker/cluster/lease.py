@@ -15,7 +15,7 @@ from math import inf
 from typing import Any, TypeVar
 
 from broker.cluster.errors import Fenced
-from broker.runtime.futures import fail
+from broker.runtime.futures import fail, start_task
 from broker.runtime.timing import elapsed
 
 log = logging.getLogger("broker.cluster")
@@ -91,7 +91,7 @@ class Lease:
 
     def spawn(self, work: Coroutine[Any, Any, T], is_vital: bool = False) -> asyncio.Task[T]:
         """Run *work* until the lease ends. If a vital task fails, the node fences itself and starts again."""
-        task = asyncio.create_task(work)
+        task = start_task(work)
         self._tasks.add(task)
         task.add_done_callback(lambda _: self._on_task_done(task, is_vital))
         if not self._is_open:

@@ -38,6 +38,7 @@ from broker.core.service import Problem
 from broker.errors import MqttError, ReasonCode
 from broker.mqtt.state import MqttState
 from broker.runtime.diagnostics import quote
+from broker.runtime.futures import start_task
 from broker.runtime.timing import elapsed, sleep
 from broker.store.budget import Shortage
 
@@ -224,7 +225,7 @@ class Node(ClusterNode):
 
     async def start(self) -> None:
         self.members.start_watching()
-        self._supervisor = asyncio.create_task(self._supervise())
+        self._supervisor = start_task(self._supervise())
 
     async def _join(self) -> None:
         self._reset()

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from broker.core.service import Problem, Service
 from broker.core.slices import Step
 from broker.core.state import Core
-from broker.runtime.futures import cancel_and_wait
+from broker.runtime.futures import cancel_and_wait, start_task
 from broker.runtime.timing import sleep
 from broker.store.retained_rows import MAX_DELAY_SECONDS
 
@@ -30,7 +30,7 @@ class Housekeeping(Service):
             self._core.pager.start()
         interval = self._core.config.capacity.sweep_interval
         if interval:
-            self._task = asyncio.create_task(self._run())
+            self._task = start_task(self._run())
         if interval and self._core.retained.rows is not None:
             # One sweep notices a delayed message, and another ends its delay.
             self._core.retained.rows.delay_seconds = max(0.0, MAX_DELAY_SECONDS - 2 * interval)

@@ -15,7 +15,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Generic, TypeVar
 
-from broker.runtime.futures import fail, resolve
+from broker.runtime.futures import fail, resolve, start_task
 from broker.runtime.timing import monotonic
 from broker.store.journal import Journal
 
@@ -105,7 +105,7 @@ class Slicer:
         self._deadline = 0.0
         self._has_free_worker = False
         for _ in range(self._worker_count):
-            task = loop.create_task(self._work(self._turn))
+            task = start_task(self._work(self._turn))
             self.tasks.add(task)
             task.add_done_callback(self.tasks.discard)
         self._next_call = loop.call_soon(self._end_turn)  # right after the first step of the last worker

@@ -16,6 +16,7 @@ from broker.embedding.loops import run_in_new_loop
 from broker.embedding.signals import stop_on_signals
 from broker.errors import BrokerError, StoreInUse
 from broker.hook.cancellation import cancel_task
+from broker.runtime.futures import start_task
 from broker.runtime.threads import await_in_loop, other_process_error, running_loop, wait_despite_cancellation
 from broker.runtime.timing import monotonic, sleep
 from broker.transport.loop import EmbeddedLoop
@@ -136,7 +137,7 @@ class Lifecycle:
             for service in core.services:
                 await service.start()
         except BaseException:
-            await wait_despite_cancellation(asyncio.create_task(self._undo_start(loaded, hooks_started)))
+            await wait_despite_cancellation(start_task(self._undo_start(loaded, hooks_started)))
             raise
 
     async def _undo_start(self, services: list[Service], hooks_started: bool) -> None:
@@ -224,7 +225,7 @@ class Lifecycle:
         if self.loop is None:
             return
         if self._stop is None:
-            self._stop = asyncio.create_task(self._stop_in_order())
+            self._stop = start_task(self._stop_in_order())
         stop = self._stop
         try:
             await asyncio.shield(stop)

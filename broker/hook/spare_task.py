@@ -12,7 +12,7 @@ from asyncio.tasks import _enter_task, _leave_task  # documented in "Extending a
 from collections.abc import Awaitable
 from typing import Any
 
-from broker.runtime.futures import resolve
+from broker.runtime.futures import resolve, start_task
 
 
 class IdleTask:
@@ -25,7 +25,7 @@ class IdleTask:
         self.wakeup: asyncio.Future[None] | None = None  # set once the task has started
         self.work: Awaitable[bool] | None = None
         self.reserved_for: object = None
-        self.task = asyncio.create_task(self._run())  # anyio requires a native coroutine
+        self.task = start_task(self._run())  # anyio requires a native coroutine
 
     async def _run(self) -> bool:
         self.wakeup = self.loop.create_future()

@@ -52,6 +52,7 @@ from broker.packet.packets import NO_PROPERTIES, Connack, Packet, Properties
 from broker.packet.payloads import payload_bytes
 from broker.packet.reader import PacketReader, Readers
 from broker.runtime.diagnostics import quote
+from broker.runtime.futures import start_task
 from broker.session.alias import OutboundAliases, encode_aliased
 from broker.session.backlog import Backlog
 from broker.session.session import Session
@@ -565,7 +566,7 @@ class Client:
     # ---- callbacks from the output queue; see `OutputOwner`
 
     def start_write_loop(self) -> None:
-        self.ensure_optional().write_task = asyncio.create_task(self._run_write_loop())
+        self.ensure_optional().write_task = start_task(self._run_write_loop())
 
     async def _run_write_loop(self) -> None:
         try:

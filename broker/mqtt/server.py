@@ -33,6 +33,7 @@ from broker.packet.enums import Version
 from broker.packet.packets import Disconnect, Packet, Pingreq, Puback, Pubcomp, Pubrec
 from broker.packet.reader import Readers, TopicNames
 from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.futures import start_task
 from broker.runtime.timing import sleep
 from broker.session.session import Session
 from broker.session.survey import BacklogSurvey
@@ -124,7 +125,7 @@ class MqttServer(Service):
                 for client in clients:
                     if not client.blocked:
                         _close(client)  # if the time is over, it is still told why
-                closed = asyncio.create_task(_wait_closed(clients))
+                closed = start_task(_wait_closed(clients))
                 core.leaving.add(closed)
                 closed.add_done_callback(core.leaving.discard)
                 while pending := self._unfinished_work(begun):
@@ -325,7 +326,7 @@ class MqttServer(Service):
         except (Exception, asyncio.CancelledError) as error:
             self._on_task_failed(client, error)
         else:
-            task = caller.spare_task.take_over(rest) if needs_task else asyncio.create_task(rest)
+            task = caller.spare_task.take_over(rest) if needs_task else start_task(rest)
             self._track(client, task)
             client.task = None if client.read_finished else task
 
@@ -346,7 +347,7 @@ class MqttServer(Service):
             self._forget(client)
 
     def _start_task(self, client: Client, pause: Pause | None = None) -> None:
-        self._track(client, asyncio.create_task(serve_client(self._core, client, pause)))
+        self._track(client, start_task(serve_client(self._core, client, pause)))
 
     def _track(self, client: Client, task: asyncio.Task[bool]) -> None:
         self._tasks[client] = task

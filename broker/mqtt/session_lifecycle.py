@@ -33,6 +33,7 @@ from broker.mqtt.refusal import describe
 from broker.mqtt.state import MqttState
 from broker.packet.packets import Connect
 from broker.runtime.diagnostics import log_event, quote
+from broker.runtime.futures import start_task
 from broker.runtime.timing import sleep
 from broker.session.attempts import Attempt
 from broker.session.context import NEVER
@@ -140,7 +141,7 @@ async def detach_session(core: MqttState, client: Client, *, is_own_cleanup: boo
         if is_own_cleanup or not _detach_may_wait(core, client, session):
             await _detach(core, client, session)
             return
-        task = asyncio.create_task(_detach(core, client, session))
+        task = start_task(_detach(core, client, session))
         client.ensure_optional().detach_task = task
         core.leaving.add(task)
         task.add_done_callback(core.leaving.discard)
@@ -251,7 +252,7 @@ def delete_session(core: MqttState, session: Session) -> asyncio.Task[None]:
     if not session.connected:
         session.expires_at = core.clock()  # a client that gets the lock first cannot resume it
     session.save()
-    task = asyncio.create_task(_end_offline_session(core, session))
+    task = start_task(_end_offline_session(core, session))
     core.leaving.add(task)
     task.add_done_callback(core.leaving.discard)
     return task

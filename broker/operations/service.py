@@ -18,6 +18,7 @@ from broker.errors import AlreadyExists, BrokerError, ConfigError
 from broker.mqtt.state import MqttState
 from broker.operations.disconnection import Disconnector
 from broker.runtime.diagnostics import quote
+from broker.runtime.futures import start_task
 from broker.runtime.threads import wait_despite_cancellation
 
 if TYPE_CHECKING:
@@ -241,7 +242,7 @@ async def _check_is_new(nodes: NodeRequests, user_name: str, listener: str) -> N
 
 async def _finish(work: Coroutine[Any, Any, T]) -> T:
     """Run *work* to its end, even if the caller is cancelled."""
-    task = asyncio.create_task(work)
+    task = start_task(work)
     try:
         await wait_despite_cancellation(task)
     except asyncio.CancelledError:

@@ -15,6 +15,7 @@ from contextlib import suppress
 from itertools import chain, zip_longest
 from typing import Any, Final
 
+from broker.runtime.futures import start_task
 from broker.runtime.timing import monotonic
 
 ATTEMPT_DELAY_SECONDS: Final = 0.25  # [RFC 8305 5]
@@ -34,7 +35,7 @@ async def open_socket(host: str, port: int) -> socket.socket:
     try:
         while found or attempts:
             if found:
-                attempts.add(loop.create_task(_connect(found.popleft())))
+                attempts.add(start_task(_connect(found.popleft())))
             delay = ATTEMPT_DELAY_SECONDS if found else None
             done, _ = await asyncio.wait(attempts, timeout=delay, return_when=asyncio.FIRST_COMPLETED)
             for attempt in done:

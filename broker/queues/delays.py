@@ -23,7 +23,7 @@ from broker.queues.messages import delayed, read_delayed
 from broker.queues.names import DELAYS, ReadOptions, Target, delay_log_name
 from broker.queues.storage import Log
 from broker.queues.waiting_jobs import WaitingJobs
-from broker.runtime.futures import cancel_and_wait
+from broker.runtime.futures import cancel_and_wait, start_task
 from broker.runtime.timing import sleep
 
 GROUP_NAME = "@delay"
@@ -61,7 +61,7 @@ class Delays:
         logs = [log for log in self._context.logs.under(DELAYS).values() if log.oldest <= log.newest]
         for log in logs:
             if log.name not in self._movers or self._movers[log.name].done():
-                self._movers[log.name] = asyncio.create_task(self._run_mover(log.name))
+                self._movers[log.name] = start_task(self._run_mover(log.name))
         if logs and not self._is_trimming:
             self._is_trimming = True
             yield self._trim(logs)

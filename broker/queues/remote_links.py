@@ -23,7 +23,7 @@ from broker.packet.packets import NO_PROPERTIES, Connect, Properties, Publish, S
 from broker.queues.messages import delivery_fields
 from broker.queues.names import GROUP
 from broker.runtime.backoff import Backoff
-from broker.runtime.futures import cancel_and_wait
+from broker.runtime.futures import cancel_and_wait, start_task
 from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.queues")
@@ -284,7 +284,7 @@ class Subscriber:
     def _start(self) -> None:
         if self._task is None:
             self._loop = asyncio.get_running_loop()
-            self._task = asyncio.create_task(self._run())
+            self._task = start_task(self._run())
 
     async def _when_connected(self, work: Callable[[OutgoingConnection], Awaitable[T]]) -> T:
         """Return the result of *work*, which begins again if its connection ends."""
@@ -411,7 +411,7 @@ class Subscriber:
             await cancel_and_wait([receiving, watching])
 
     def _spawn(self, work: Callable[[], Any]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work())
+        task = start_task(work())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

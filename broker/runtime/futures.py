@@ -3,8 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Coroutine, Iterable
+from contextvars import Context
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def start_task(work: Coroutine[Any, Any, T], *, context: Context | None = None) -> asyncio.Task[T]:
+    """Run *work* in a new task, from the next turn of the event loop.
+
+    The program's task factory is not used. `asyncio.eager_task_factory` would run *work* before the caller
+    has recorded the task.
+    """
+    return asyncio.Task(work, loop=asyncio.get_running_loop(), context=context)
 
 
 def resolve(future: asyncio.Future[Any] | None, result: object = None) -> None:

@@ -22,7 +22,7 @@ from typing import Final, TypeVar
 from broker.errors import StoreUnavailable
 from broker.packet.message import Message
 from broker.runtime.diagnostics import LogLimiter, quote
-from broker.runtime.futures import cancel_and_wait
+from broker.runtime.futures import cancel_and_wait, start_task
 from broker.session import queue_limits
 from broker.session.context import NEVER, SessionContext
 from broker.session.delivery import Delivery
@@ -195,7 +195,7 @@ class Pager:
             # Postponed messages take memory, and must not wait behind tasks that wait for the disk.
             if len(self._tasks) < MAX_OFFLINE_TASKS or session.connected or session.postponed_bytes:
                 self._waiting_for_task.pop(session, None)
-                self._tasks[session] = asyncio.create_task(self._work(session))
+                self._tasks[session] = start_task(self._work(session))
             else:
                 self._waiting_for_task[session] = None
 

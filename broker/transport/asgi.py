@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from broker.runtime.diagnostics import quote
-from broker.runtime.futures import cancel_and_wait
+from broker.runtime.futures import cancel_and_wait, start_task
 from broker.transport.base import Accept, Peer, TransportOptions, host_port
 from broker.transport.http11 import HttpError, Request
 from broker.transport.memory import MemoryConnection, pipe
@@ -103,8 +103,8 @@ class AsgiWebSocket:
         outer, inner = pipe(linger=linger)
         inner.peer = peer
         inner.cost = CONNECTION_BYTES
-        receiving = asyncio.create_task(self._copy_input(outer))
-        sending = asyncio.create_task(self._copy_output(outer))
+        receiving = start_task(self._copy_input(outer))
+        sending = start_task(self._copy_output(outer))
         try:
             accept(inner)
             await inner.wait_closed()

@@ -19,7 +19,7 @@ from broker.errors import ConfigError
 from broker.runtime import system
 from broker.runtime.diagnostics import LogLimiter
 from broker.runtime.forks import keep_from_children
-from broker.runtime.futures import cancel_and_wait
+from broker.runtime.futures import cancel_and_wait, start_task
 from broker.runtime.timing import sleep
 from broker.transport.accept import Acceptor
 from broker.transport.address import Address, parse_address
@@ -222,7 +222,7 @@ class SocketListener:
             self._spawn(self._admit(raw))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
+        task = start_task(work)
         self._admitting.add(task)
         task.add_done_callback(self._admitting.discard)
 

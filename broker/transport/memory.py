@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
+from broker.runtime.futures import start_task
 from broker.transport.base import Accept, Connection, Octets, Peer, Reader, TransportOptions
 
 INBOX_BYTES = 64 * 1024  # the receive buffer; further output counts as pending, as with TCP
@@ -167,7 +168,7 @@ class MemoryConnection:
         self._incoming.discard()
         self._outgoing.end()
         if self._outgoing.pending():
-            self._closer = asyncio.get_running_loop().create_task(self._finish())
+            self._closer = start_task(self._finish())
         else:
             self._closed.set()
 

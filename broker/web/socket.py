@@ -19,6 +19,7 @@ from broker.errors import MqttError, ReasonCode
 from broker.hook.login import TopicRules
 from broker.packet.packets import Connect
 from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.futures import start_task
 from broker.runtime.timing import monotonic, sleep
 from broker.store.budget import SMALL_MESSAGE_BYTES
 from broker.store.order import Action
@@ -71,7 +72,7 @@ class SocketGroup:
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run *work* in a task that the broker waits for when it stops."""
-        task = asyncio.create_task(work)
+        task = start_task(work)
         self.tasks.add(task)
         task.add_done_callback(self._task_done)
         return task

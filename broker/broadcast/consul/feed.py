@@ -17,6 +17,7 @@ from broker.broadcast.consul.client import (
 )
 from broker.broadcast.consul.keys import Keys
 from broker.errors import BrokerError
+from broker.runtime.futures import start_task
 from broker.runtime.timing import sleep
 
 log = logging.getLogger("broker.broadcast")
@@ -78,7 +79,7 @@ class ConsulFeed:
         self._session = (await self._client.put("session/create", json.dumps(options)))["ID"]
         if self._renewal is not None:
             self._renewal.cancel()
-        self._renewal = asyncio.create_task(self._renew())
+        self._renewal = start_task(self._renew())
 
     async def _renew(self) -> None:
         while True:
@@ -110,7 +111,7 @@ class ConsulFeed:
 
     async def _watch(self, after_index: int) -> tuple[list[str], int]:
         assert self._renewal is not None
-        watch = asyncio.create_task(self._client.keys(self._keys.messages, after_index))
+        watch = start_task(self._client.keys(self._keys.messages, after_index))
         try:
             await asyncio.wait([watch, self._renewal], return_when=asyncio.FIRST_COMPLETED)
             if not watch.done():
@@ -155,7 +156,7 @@ class ConsulFeed:
 
     async def close(self) -> None:
         if self._closing is None:
-            self._closing = asyncio.create_task(self._destroy_session())
+            self._closing = start_task(self._destroy_session())
         await self._closing
 
     async def _destroy_session(self) -> None:

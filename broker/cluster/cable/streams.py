@@ -9,6 +9,7 @@ from broker.cluster.node import Node
 from broker.errors import StoreUnavailable
 from broker.packet.message import Message
 from broker.queues.storage import Logs
+from broker.runtime.futures import start_task
 from broker.runtime.timing import sleep
 
 EVENT = "cable_transient"
@@ -40,7 +41,7 @@ class ClusterStreams(CableStreams):
         """Do not wait for the lease of a node that has just died: clients would give up before that."""
         if topic_name in self.logs:
             return
-        task = asyncio.create_task(self.logs.define(topic_name))
+        task = start_task(self.logs.define(topic_name))
         try:
             while not task.done() and topic_name not in self.logs:
                 await asyncio.wait([task], timeout=SYNC_SECONDS)

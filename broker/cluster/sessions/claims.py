@@ -35,7 +35,7 @@ from broker.cluster.sessions.writer import RecordWriter
 from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
 from broker.mqtt.session_lifecycle import check_session_owner, detach_session, end_or_keep_session
 from broker.runtime.diagnostics import LogLimiter, quote
-from broker.runtime.futures import resolve
+from broker.runtime.futures import resolve, start_task
 from broker.runtime.timing import sleep
 from broker.session.attempts import ABANDONED, SUPERSEDED, Attempt
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
@@ -115,7 +115,7 @@ class Claims:
                 task.exception()  # the client may be gone, so mark it as retrieved
             del self._tasks[client_id]
 
-        task = asyncio.create_task(work)
+        task = start_task(work)
         task.add_done_callback(finish)
         self._tasks[client_id] = task
         return task

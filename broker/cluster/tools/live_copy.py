@@ -29,7 +29,7 @@ from broker.cluster.streams import Stream
 from broker.cluster.tools import archive
 from broker.cluster.tools.maintenance import Maintenance
 from broker.cluster.tools.resize import first_unsaved_sequence
-from broker.runtime.futures import cancel_and_wait
+from broker.runtime.futures import cancel_and_wait, start_task
 from broker.runtime.timing import monotonic, sleep
 
 ENTRY = Struct(">QHI")  # the sequence, and the sizes of the subject and the data
@@ -111,7 +111,7 @@ async def copy_streams(cluster: Maintenance, folder: Path) -> dict[str, archive.
 
 async def _run_round(copies: list[StreamCopy]) -> bool:
     """Return True if no stream had grown."""
-    rounds = [asyncio.create_task(copy.catch_up()) for copy in copies]
+    rounds = [start_task(copy.catch_up()) for copy in copies]
     try:
         return all(await asyncio.gather(*rounds))
     finally:

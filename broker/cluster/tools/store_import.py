@@ -31,6 +31,7 @@ from broker.core.ban_service import NOTE_PREFIX as BAN_NOTES
 from broker.core.ban_service import REMOVAL_KIND, REMOVAL_PREFIX
 from broker.queues.storage.deleted_streams import decode_entry
 from broker.runtime.diagnostics import quote
+from broker.runtime.futures import start_task
 from broker.store.base import Row, Table
 from broker.store.notes import DELETED_STREAMS_PREFIX
 
@@ -172,7 +173,7 @@ async def _copy_rows(rows: Iterator[tuple[int, Row]], copy: Callable[[int, Row],
         for row_id, row in rows:
             await copy(row_id, row)
 
-    workers = [asyncio.create_task(work()) for _ in range(CONCURRENT_WRITES)]
+    workers = [start_task(work()) for _ in range(CONCURRENT_WRITES)]
     try:
         await asyncio.gather(*workers)
     finally:

@@ -45,6 +45,7 @@ from broker.packet.properties import Place, property_block
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.packet.wire import is_portable_text
 from broker.runtime.diagnostics import log_event, quote
+from broker.runtime.futures import start_task
 from broker.session.alias import OutboundAliases
 from broker.session.attempts import Attempt
 from broker.session.session import Session
@@ -184,7 +185,7 @@ async def accept_connect(
         # The hooks get their own task, so that they finish even if a takeover ends this connection.
         disconnect_hooks = earlier_hooks(core, client.client_id)
         hooks = _run_connected_hooks(core, client, present, previous_hooks, disconnect_hooks)
-        task = client.ensure_optional().connect_hooks_task = asyncio.create_task(hooks)
+        task = client.ensure_optional().connect_hooks_task = start_task(hooks)
         await asyncio.shield(task)
 
 

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from broker.errors import QuotaExceeded, StoreError, StoreUnavailable
 from broker.queues.storage.policy import Unread
 from broker.runtime.extension import replaceable
-from broker.runtime.futures import cancel_and_wait
+from broker.runtime.futures import cancel_and_wait, start_task
 from broker.runtime.store_time import StoreTime
 from broker.runtime.timing import sleep
 from broker.store.base import LogPoint, Row, Table
@@ -236,7 +236,7 @@ class LogStorage:
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run *work* until it ends or `cancel_tasks` is called."""
-        task = asyncio.create_task(work)
+        task = start_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
