@@ -290,6 +290,8 @@ class Groups:
         key = (shared_filter, member_id)
         state = _decode(record) if record.value else None
         if state is not None:
+            if key not in self._local:  # each login writes the record
+                self._core.access.forget_reads(state.client_id)
             self._add_member(key, state, record.sequence)
         elif member := self.members.pop(key, None):
             self._tree.unsubscribe(member, shared_filter)

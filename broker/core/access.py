@@ -152,6 +152,7 @@ class Access:
         self.addresses: Counter[str] = Counter()  # open sockets by host, counted by each front end
         self.grants: Grants | None = None
         self.permissions: PermissionCache | None = None
+        self.forget_reads: Callable[[str], None] = lambda client_id: None  # set by `ReadPermissions`
         self.find_permission_hooks()
 
     def configure(self, config: Config) -> None:
@@ -268,6 +269,7 @@ class Access:
         client.info.authenticated = True
         client.info.password = None
         self._gateway_clients[client.client_id] = client
+        self.forget_reads(client.client_id)
         self.count_user(client, client.user_name)
         self._hooks.on_connack(client.info, ReasonCode.SUCCESS, NO_SESSION_PRESENT)
         self.devices.arrive(client.client_id, client.describe_visit)

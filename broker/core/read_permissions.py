@@ -15,7 +15,6 @@ from broker.core.grants import Grant
 from broker.errors import NotAuthorized
 from broker.hook.base import ClientInfo
 from broker.hook.hooks import Hooks
-from broker.runtime.bounded import BoundedCache
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.session.session import Session
 from broker.topic.subscription import Subscriber
@@ -26,7 +25,7 @@ log = logging.getLogger("broker.dropped")
 MAX_CACHED_ANSWERS: Final = 32_768  # the cache is cleared when full
 MAX_CACHED_KEY_LENGTH: Final = 256  # characters of the User Name, ClientID and topic together
 
-AnswerKey = tuple[str | None, str, str, Grant | None]
+AnswerKey = tuple[str | None, str, Grant | None]  # User Name, topic and rules
 
 
 class ReadPermissions:
@@ -41,14 +40,18 @@ class ReadPermissions:
         self._denials = access.devices.denied_reads
         self._tree = tree
         self._log = LogLimiter(log, clock)
-        self._answers: BoundedCache[AnswerKey, bool] = BoundedCache(MAX_CACHED_ANSWERS)
+        self._answers: dict[str, dict[AnswerKey, bool]] = {}  # by ClientID
+        self._answer_count = 0
+        if hooks.user_may_receive.is_handled:  # all other rules of a login are part of the key
+            access.forget_reads = self._forget_client
 
     def allows_user(
         self, user_name: str | None, client_id: str, topic_name: str, grant: Grant | None = None
     ) -> bool:
         """*grant* is None if the client's connection is unknown, or if all clients have the same rules."""
-        key = (user_name, client_id, topic_name, grant)
-        answer = self._answers.get(key)
+        key = (user_name, topic_name, grant)
+        answers = self._answers.get(client_id)
+        answer = None if answers is None else answers.get(key)
         if answer is not None:
             if not answer:
                 self._denials.record(client_id, topic_name)
@@ -60,7 +63,7 @@ class ReadPermissions:
         if answer and self._grants is not None:
             answer = self._grants.may_read(grant, user_name, client_id, topic_name)
         if len(user_name or "") + len(client_id) + len(topic_name) <= MAX_CACHED_KEY_LENGTH:
-            self._answers.store(key, answer)
+            self._remember(client_id, key, answer)
         if answer:
             self._denials.resolve(client_id, topic_name)
         else:
@@ -68,6 +71,19 @@ class ReadPermissions:
         if not answer and log.isEnabledFor(logging.INFO):
             self._log.log(logging.INFO, "read", client_id, "%s", _explain(user_name, client_id, topic_name))
         return answer
+
+    def _remember(self, client_id: str, key: AnswerKey, answer: bool) -> None:
+        if self._answer_count >= MAX_CACHED_ANSWERS:
+            self._forget_answers()
+        self._answers.setdefault(client_id, {})[key] = answer
+        self._answer_count += 1
+
+    def _forget_client(self, client_id: str) -> None:
+        self._answer_count -= len(self._answers.pop(client_id, ()))
+
+    def _forget_answers(self) -> None:
+        self._answers.clear()
+        self._answer_count = 0
 
     def would_allow(self, user_name: str | None, client_id: str, grant: Any, topic_name: str) -> bool:
         """Like `allows_user`, for a topic that nobody has asked for. It caches and reports nothing."""
@@ -109,7 +125,7 @@ class ReadPermissions:
 
     def invalidate(self) -> None:
         """Forget all answers and the routes that were built from them."""
-        self._answers.clear()
+        self._forget_answers()
         self._tree.forget_routes()
 
 

@@ -1,7 +1,8 @@
 """Applies changed permissions to caches, waiting messages and stored wills.
 
 The queue of a connected session is checked at once. An offline session is only marked, and is checked when
-it resumes, so it loses nothing to a wrong rule that is corrected in time.
+it resumes, so it loses nothing to a wrong rule that is corrected in time. The rules judge the topic that was
+routed, not the one that `on_publish_deliver` has made of it.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Iterator
 from broker.core.state import Core
 from broker.core.will_permissions import save_will_permission
 from broker.hook.base import ClientInfo
-from broker.session.delivery import Delivery
+from broker.session.delivery import UNKNOWN_TOPIC, Delivery
 from broker.session.optional import Recheck
 from broker.session.session import Session
 
@@ -57,7 +58,7 @@ def recheck_session(core: Core, session: Session) -> None:
         if session.will is not None:
             save_will_permission(core, session)
         if session.backlog_bytes and _checks_reads(core):
-            session.ensure_optional().recheck = Recheck.ALL_HOOKS
+            session.ensure_optional().recheck |= Recheck.ALL_HOOKS
             if session.connected:
                 _remove_unreadable(core, session, Recheck.ALL_HOOKS)
     finally:
@@ -71,26 +72,30 @@ def _checks_reads(core: Core) -> bool:
 def mark_restored_session(core: Core, session: Session) -> None:
     """Have the stored messages checked, because the rules may have changed while the broker was stopped."""
     if core.router.read_permissions is not None and session.backlog_bytes:
-        session.ensure_optional().recheck = Recheck.USER
+        session.ensure_optional().recheck |= Recheck.USER
 
 
-def update_rights(core: Core, session: Session, client: ClientInfo) -> bool:
-    """Give the session the rights of its new connection. Return True if they differ from those it had."""
-    has_changed = session.user_name != client.user_name
-    session.user_name = client.user_name
+def update_rights(core: Core, session: Session, client: ClientInfo) -> Recheck:
+    """Give the session the rights of its latest login. Return the check that its messages need."""
+    core.access.forget_reads(session.client_id)
+    recheck = Recheck.USER if core.hooks.user_may_receive.is_handled else Recheck.NONE
     if core.access.grants is not None:
         grant = core.access.grants.of(client)
-        has_changed = has_changed or session.optional.grant != grant
+        if session.optional.grant != grant:
+            recheck = Recheck.USER
         session.ensure_optional().grant = grant
-    return has_changed
+    if session.user_name != client.user_name:
+        recheck = Recheck.OTHER_USER
+        session.user_name = client.user_name
+    return recheck
 
 
-def check_resumed_session(core: Core, session: Session, has_new_rights: bool) -> None:
-    """Remove the messages that the new connection may not read. Call this before sending any."""
+def check_resumed_session(core: Core, session: Session, for_login: Recheck) -> None:
+    """Remove the messages that the new login may not read. Call this before sending any."""
     recheck = session.optional.recheck
-    if has_new_rights and core.router.read_permissions is not None:
-        core.tree.forget_routes()
-        recheck = max(recheck, Recheck.USER)
+    if for_login and core.router.read_permissions is not None:
+        core.tree.forget_routes_of(session.subscriptions)
+        recheck |= for_login
     if recheck:
         session.ensure_optional().recheck = Recheck.NONE
         _remove_unreadable(core, session, recheck)
@@ -104,15 +109,21 @@ def check_paged_messages(core: Core, session: Session, recheck: int) -> None:
 def _remove_unreadable(core: Core, session: Session, recheck: Recheck) -> None:
     if session.backlog is not None:
         session.backlog.recheck_later(recheck)
+    # A message was allowed when it was routed. That answer stands if a hook may have hidden the routed topic.
+    keeps_unknown = core.hooks.on_publish_deliver.is_handled and Recheck.OTHER_USER not in recheck
+
+    def topic_of(delivery: Delivery) -> str:
+        return UNKNOWN_TOPIC if keeps_unknown and delivery.is_topic_unknown else delivery.published_topic
+
     refused = {
         topic_name
-        for topic_name in session.unsent_topics()
+        for topic_name in session.unsent_topics(topic_of) - {UNKNOWN_TOPIC}
         if not core.router.may_receive(session, topic_name)
-        or (recheck is Recheck.ALL_HOOKS and not core.hooks.can_read.allows(session.client_id, topic_name))
+        or (Recheck.ALL_HOOKS in recheck and not core.hooks.can_read.allows(session.client_id, topic_name))
     }
     if not refused:
         return
-    for delivery in session.pop_unsent(refused):
+    for delivery in session.pop_unsent(refused, topic_of):
         if not (_can_move(delivery, core.clock()) and core.router.pass_to_other_member(session, delivery)):
             core.dropped(session.client_id, delivery.message, "not_authorized")
 

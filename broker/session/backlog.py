@@ -310,17 +310,17 @@ class Backlog:
             self.disk.moved_to_id = 0
             self.wake_pager()
 
-    def topic_names(self) -> set[str]:
+    def topic_names(self, topic_of: Callable[[Delivery], str]) -> set[str]:
         """Return the topics of the messages in memory."""
         topic_names = set()
         for entry in self.entries:
             if isinstance(entry, Delivery):
-                topic_names.add(entry.published_topic)
+                topic_names.add(topic_of(entry))
             else:
                 topic_names.update(entry.topic_names())
         return topic_names
 
-    def pop_topics(self, topic_names: set[str]) -> list[Delivery]:
+    def pop_topics(self, topic_names: set[str], topic_of: Callable[[Delivery], str]) -> list[Delivery]:
         """Remove and return the messages in memory on these topics, expanding the runs that have any."""
         expanded: deque[Delivery | QueuedRun] = deque()
         for entry in self.entries:
@@ -330,12 +330,12 @@ class Backlog:
                 expanded.extend(self._expand_run(entry))
         self.entries = expanded
         self._qos_0_span = len(expanded)
-        return self._remove(lambda delivery: delivery.published_topic in topic_names)
+        return self._remove(lambda delivery: topic_of(delivery) in topic_names)
 
     def recheck_later(self, recheck: int) -> None:
         """Have the permissions of the messages on disk checked as they are read. See `Recheck`."""
         if self.disk is not None:
-            self.disk.recheck = max(self.disk.recheck, recheck)
+            self.disk.recheck |= recheck
 
     def pop_pageable(self) -> list[Delivery | QueuedRun]:
         """Remove and return the last entries, as far as `backlog` rows can hold them. See `release_entry`."""

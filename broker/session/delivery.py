@@ -30,6 +30,9 @@ WAIT_PUBREC: Final = DeliveryState.WAIT_PUBREC
 WAIT_PUBCOMP: Final = DeliveryState.WAIT_PUBCOMP
 DONE: Final = DeliveryState.DONE
 
+# The routed topic of a delivery that was stored without it, as by 0.6.0. No Topic Name has a wildcard.
+UNKNOWN_TOPIC: Final = "#"
+
 # Any other acknowledgement is a protocol error. A first PUBREC with a failure code leads to DONE instead.
 TRANSITIONS: Final = {
     (WAIT_PUBACK, PacketType.PUBACK): DONE,
@@ -72,6 +75,7 @@ class Delivery:
     batch: int  # the journal batch of the latest change
     sequence: int  # position in the session's sending order
     is_shared: bool  # the memory budget counts its content once for all holders
+    is_topic_unknown: bool  # see UNKNOWN_TOPIC
 
     # Written out because mypyc does not compile a generated __init__.
     def __init__(
@@ -102,6 +106,7 @@ class Delivery:
         self.batch = 0
         self.sequence = sequence
         self.is_shared = False
+        self.is_topic_unknown = False
 
     @property
     def published_topic(self) -> str:
@@ -109,13 +114,36 @@ class Delivery:
         return (self.message.original or self.message).topic_name
 
     @property
+    def stored_topic(self) -> str:
+        """The stored form of `published_topic`: empty if no hook has changed it, or UNKNOWN_TOPIC."""
+        original = self.message.original
+        if original is not None and original.topic_name != self.message.topic_name:
+            return original.topic_name
+        return UNKNOWN_TOPIC if self.is_topic_unknown else ""
+
+    def restore_topic(self, stored_topic: str) -> None:
+        """Reverse `stored_topic`."""
+        message = self.message
+        if stored_topic == UNKNOWN_TOPIC:
+            self.is_topic_unknown = True
+        elif stored_topic and message.original is None:
+            message.original = message.with_(topic_name=stored_topic)
+
+    @property
     def can_join_run(self) -> bool:
         """True if a SentRun can represent this delivery without losing information."""
         if self.retain or self.subscription_ids or self.shared_filter or self.record is not None:
             return False
-        return self.qos == 1 and self.message.expires_at is None
+        return self.qos == 1 and self.message.expires_at is None and not self.is_topic_unknown
 
     def revoke(self) -> None:
         """Cancel this delivery, unless it was already sent, because its message could not be stored."""
         if self.record is not None:
             self.record.revoke_delivery(self)
+
+
+def parse_identifiers(column: str) -> tuple[tuple[int, ...], str]:
+    """Return the Subscription Identifiers and the `stored_topic` in that column of a `delivery` row."""
+    numbers, separator, stored_topic = column.partition(";")
+    identifiers = tuple(map(int, numbers.split(","))) if numbers else ()
+    return identifiers, stored_topic if separator else UNKNOWN_TOPIC

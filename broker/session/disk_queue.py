@@ -55,7 +55,7 @@ class DiskQueue:
         self.qos_0_searched_to_id = 0
         self.filters_to_move: frozenset[str] = frozenset()  # shared subscriptions for other members to take
         self.moved_to_id = 0
-        self.recheck = 0  # the `Recheck` level for messages that are read back
+        self.recheck = 0  # the `Recheck` flags for messages that are read back
 
     @property
     def has_older_messages(self) -> bool:

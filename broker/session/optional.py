@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from enum import IntEnum
+from enum import IntFlag
 from typing import Final
 
 from broker.session.context import NEVER, DeliverySource
 from broker.session.will import PendingWill
 
 
-class Recheck(IntEnum):
+class Recheck(IntFlag):
     """Which hooks must allow the waiting messages again when the session resumes."""
 
     NONE = 0
     USER = 1  # only `user_may_receive`; after a restart, `can_read` may not know the client yet
     ALL_HOOKS = 2
+    OTHER_USER = 4  # like USER, but the messages were queued for another User Name
 
 
 class OptionalSessionState:

@@ -51,7 +51,7 @@ def delivery_values(session_row_id: int, delivery: Delivery, cost: int) -> tuple
         int(delivery.from_subscribe),
         ",".join(map(str, delivery.subscription_ids)),
         delivery.shared_filter,
-        "" if delivery.published_topic == message.topic_name else delivery.published_topic,
+        delivery.stored_topic,
         encode_mark(message.mark),
         None if message.expires_at is None else message.expires_at + record.journal.clock_offset,
     )
@@ -110,17 +110,16 @@ class EntryLoader:
             content = page.contents[row.content]
             check_message_types(content)
             message = message_of(content, self._journal.clock_offset)
-            if row.topic_name:
-                message.original = message.with_(topic_name=row.topic_name)
             if row.mark and row.id >= self.first_own_id:
                 message.mark = tuple(map(int, row.mark.split(",")))
             if row.id in self._unstorable:
-                message.mark, original = self._unstorable[row.id]
-                message.original = original or message.original
+                message.mark, message.original = self._unstorable[row.id]
         identifiers = tuple(map(int, row.identifiers.split(","))) if row.identifiers else ()
-        return Delivery(
+        delivery = Delivery(
             message, row.qos, bool(row.retain), identifiers, row.share, from_subscribe=bool(row.requested)
         )
+        delivery.restore_topic(row.topic_name)
+        return delivery
 
     def _load_run(self, row: BacklogRow, page: Page) -> QueuedRun:
         """Return the run of a row that refers to one. Raise one of INVALID_ROW_ERRORS."""

@@ -315,9 +315,9 @@ class Pager:
             if disk_queue.trim_to_bytes != NO_LIMIT:
                 session.ensure_backlog().trim(disk_queue.trim_to_bytes)
             session.send_pending()
-        elif disk_queue.recheck > session.optional.recheck:
+        elif disk_queue.recheck:
             # Trimming also reads pages for an offline session. What it leaves is checked on resuming.
-            session.ensure_optional().recheck = Recheck(disk_queue.recheck)
+            session.ensure_optional().recheck |= Recheck(disk_queue.recheck)
 
     # ---- removing messages
 

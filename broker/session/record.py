@@ -409,14 +409,14 @@ def subscription_row(source: tuple[int, Subscription]) -> Row:
 
 def delivery_row(delivery: Delivery) -> Row:
     assert delivery.record is not None
-    subscription_ids = delivery.subscription_ids
+    identifiers = ",".join(map(str, delivery.subscription_ids)) if delivery.subscription_ids else ""
     values = (
         delivery.record.id,
         delivery.message.record.id,
         delivery.qos,
         1 if delivery.retain else 0,
         1 if delivery.from_subscribe else 0,
-        ",".join(map(str, subscription_ids)) if subscription_ids else "",
+        f"{identifiers};{delivery.stored_topic}",
         delivery.shared_filter,
         delivery.packet_id,
         int(delivery.state),

@@ -21,7 +21,7 @@ from broker.packet.enums import Version
 from broker.packet.message import Message, encode_retained_packet
 from broker.packet.raw import measure_publish
 from broker.session.context import NEVER
-from broker.session.delivery import Delivery, DeliveryState
+from broker.session.delivery import Delivery, DeliveryState, parse_identifiers
 from broker.session.manager import SessionManager
 from broker.session.record import SessionRecord, StoredRun, StoredRunPart
 from broker.session.runs import PUBLISHER_SEPARATOR, QueuedRun, publishers_of
@@ -226,7 +226,8 @@ class Restore:
 
     def _read_delivery(self, row_id: int, row: Row) -> None:
         session_id, message_id, qos, retain, from_subscribe = row.values[:5]
-        subscription_ids, shared_filter, packet_id, state = row.values[5:]
+        identifiers, shared_filter, packet_id, state = row.values[5:]
+        subscription_ids, stored_topic = parse_identifiers(identifiers)
         record = self._records[session_id]
         session = record.session
         is_in_flight = state != DeliveryState.QUEUED
@@ -236,12 +237,13 @@ class Restore:
             self._reference_message(message_id),
             qos,
             bool(retain),
-            tuple(map(int, subscription_ids.split(","))) if subscription_ids else (),
+            subscription_ids,
             shared_filter,
             packet_id,
             DeliveryState(state),
             from_subscribe=bool(from_subscribe),
         )
+        delivery.restore_topic(stored_topic)
         delivery.record = record
         delivery.row_id = row_id
         session.reserve_delivery(delivery)

@@ -11,7 +11,7 @@ be sent until a change is on disk is handed to the client with the number of the
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from broker.errors import ReasonCode
@@ -506,14 +506,14 @@ class Session:
 
     # ---- withdrawing messages
 
-    def unsent_topics(self) -> set[str]:
+    def unsent_topics(self, topic_of: Callable[[Delivery], str]) -> set[str]:
         """Return the topics of the messages that wait to be sent or resent."""
-        topic_names = {delivery.published_topic for delivery in self._publishes_to_resend()}
-        return topic_names if self.backlog is None else topic_names | self.backlog.topic_names()
+        topic_names = set(map(topic_of, self._publishes_to_resend()))
+        return topic_names if self.backlog is None else topic_names | self.backlog.topic_names(topic_of)
 
-    def pop_unsent(self, topic_names: set[str]) -> list[Delivery]:
+    def pop_unsent(self, topic_names: set[str], topic_of: Callable[[Delivery], str]) -> list[Delivery]:
         """Remove and return the messages on these topics that wait to be sent or resent."""
-        withdrawn = [each for each in self._publishes_to_resend() if each.published_topic in topic_names]
+        withdrawn = [each for each in self._publishes_to_resend() if topic_of(each) in topic_names]
         source = self.optional.source
         for delivery in withdrawn:
             if delivery.qos == 1:
@@ -524,7 +524,9 @@ class Session:
                     delivery.record.update_delivery(delivery)
             if source is not None:
                 source.acknowledged(delivery, ReasonCode.NOT_AUTHORIZED, NO_PROPERTIES)
-        return withdrawn if self.backlog is None else withdrawn + self.backlog.pop_topics(topic_names)
+        return (
+            withdrawn if self.backlog is None else withdrawn + self.backlog.pop_topics(topic_names, topic_of)
+        )
 
     def _publishes_to_resend(self) -> list[Delivery]:
         return [delivery for delivery in self.inflight.resend if delivery.state not in (WAIT_PUBCOMP, DONE)]
@@ -791,6 +793,7 @@ class Session:
         delivery = Delivery(
             removed.message, removed.qos, removed.retain, removed.subscription_ids, removed.shared_filter
         )
+        delivery.is_topic_unknown = removed.is_topic_unknown
         self.ensure_backlog().append_accepted(delivery)
 
     # ---- the will

@@ -5,7 +5,7 @@ from __future__ import annotations
 from broker.store.base import Table
 
 APPLICATION_ID = 0x50794272  # "PyBr"
-FORMAT = 5  # PRAGMA user_version
+FORMAT = 6  # PRAGMA user_version
 
 # The BLOB columns of each table, then the others. No two tables have the same sequence of types, so
 # salvage can tell which table a page belongs to when the tree above it is lost.
@@ -169,4 +169,5 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
         *BACKLOG_INDEXES,
     ),
     5: (),  # earlier releases would take the lanes in a handler's cursor for damage
+    6: (),  # likewise for the routed topic in `delivery.identifiers`
 }

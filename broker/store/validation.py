@@ -120,6 +120,9 @@ def _check_subscription(row: Row) -> None:
 
 def _check_delivery(row: Row) -> None:
     _, _, qos, _, _, identifiers, share, packet_id, state = row.values
+    identifiers, _, routed_topic = identifiers.partition(";")
+    if routed_topic not in ("", "#"):
+        check_topic_name(routed_topic)
     check_backlog_options(qos, identifiers, share)
     if (qos, state) not in DELIVERY_STATES or (packet_id > 0) != (state > 0):
         raise ValueError(f"QoS {qos}, state {state} and packet identifier {packet_id} are inconsistent")

@@ -131,6 +131,12 @@ class SubscriptionTree(Generic[S]):
             self._forget_all()
             self.generation += 1
 
+    def forget_routes_of(self, topic_filters: Iterable[str]) -> None:
+        """Like `forget_routes`, for the names that may match these filters."""
+        with self._lock:
+            for topic_filter in topic_filters:
+                self._invalidate(split_share(topic_filter)[1])
+
     def group(self, topic_filter: str) -> SharedGroup[S] | None:
         """Return the group of a `$share/` filter, or None if it has no members."""
         share_name, topic_filter = split_share(topic_filter)

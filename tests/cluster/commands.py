@@ -44,9 +44,9 @@ def start(cluster, *words, **cluster_settings) -> Process:
     return process
 
 
-def single_broker(cluster, path, *sets) -> EmbeddedNode:
+def single_broker(cluster, path, *sets, hooks=()) -> EmbeddedNode:
     sets = [f"store.path={path}", "store.fsync=never", *sets, *(f"{k}={v}" for k, v in FRONT_ENDS.items())]
-    broker = EmbeddedNode(cluster, load(environ={}, sets=sets, listen=LISTEN), ())
+    broker = EmbeddedNode(cluster, load(environ={}, sets=sets, listen=LISTEN), hooks)
     cluster.cleanup.callback(broker.stop)
     return broker
 

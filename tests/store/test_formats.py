@@ -47,7 +47,7 @@ def written_in(old: Path) -> int:
 def test_each_format_has_a_sample_file_and_a_migration() -> None:
     assert {file.name for file in FORMATS.glob("*.db")} == {f"{number}.db" for number in EVERY}
     assert set(MIGRATIONS) == set(EVERY) - {1}
-    assert [step for step, statements in MIGRATIONS.items() if not statements] == [5]  # only a new meaning
+    assert [step for step, statements in MIGRATIONS.items() if not statements] == [5, 6]  # new meanings
     for number in EVERY:
         with closing(sqlite3.connect(f"file:{FORMATS}/{number}.db?mode=ro&immutable=1", uri=True)) as db:
             assert db.execute("PRAGMA user_version").fetchone() == (number,)

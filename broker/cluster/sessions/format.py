@@ -15,7 +15,7 @@ from typing import Any
 
 from broker.packet.message import Message
 from broker.session.context import NEVER
-from broker.session.delivery import Delivery, DeliveryState
+from broker.session.delivery import UNKNOWN_TOPIC, Delivery, DeliveryState
 from broker.store.base import Row
 from broker.store.rows import message_of, message_row
 from broker.topic.subscription import Subscription
@@ -31,6 +31,9 @@ CHANGE = struct.Struct(">BHI")  # kind, size of the key, size of the value (0 de
 MESSAGE = struct.Struct(">B?dHHI")  # QoS, RETAIN, expiry, sizes of the topic, ClientID and properties
 DELIVERY = struct.Struct(">B??HI")  # QoS, RETAIN, from SUBSCRIBE, size of the shared filter, identifiers
 PROGRESS = struct.Struct(">HB")  # packet ID, state
+# A delivery's routed topic follows the publisher's ClientID, where the nodes of earlier releases preserve it.
+TOPIC_SEPARATOR = "\0"
+MAX_PUBLISHER_BYTES = 0xFFFF
 
 
 class Kind(IntEnum):
@@ -164,8 +167,15 @@ def decode_message(data: bytes, clock_offset: float) -> Message:
     return message_of(Row(values, (data[payload_at:], data[block_at:payload_at])), clock_offset)
 
 
-def encode_delivery(delivery: Delivery, message: Message, clock_offset: float) -> bytes:
-    """Return everything that precedes the payload."""
+def encode_delivery(
+    delivery: Delivery, message: Message, clock_offset: float, *, has_delivery_hook: bool
+) -> bytes:
+    """Return everything that precedes the payload. An unchanged topic is noted only if a hook had a say."""
+    stored_topic = delivery.stored_topic
+    if stored_topic != UNKNOWN_TOPIC and (stored_topic or has_delivery_hook):
+        publisher = message.client_id + TOPIC_SEPARATOR + stored_topic
+        if len(publisher.encode()) <= MAX_PUBLISHER_BYTES:
+            message = message.with_(client_id=publisher)
     shared = delivery.shared_filter.encode()
     count = len(delivery.subscription_ids)
     header = DELIVERY.pack(delivery.qos, delivery.retain, delivery.from_subscribe, len(shared), count)
@@ -180,6 +190,8 @@ def decode_delivery(data: bytes, progress: bytes | None, clock_offset: float) ->
     identifiers = struct.unpack_from(f">{count}I", data, identifiers_at)
     message = decode_message(data[identifiers_at + 4 * count :], clock_offset)
     delivery = Delivery(message, qos, retain, identifiers, shared_filter, from_subscribe=from_subscribe)
+    message.client_id, *noted = message.client_id.split(TOPIC_SEPARATOR)
+    delivery.restore_topic(noted[-1] if noted else UNKNOWN_TOPIC)
     if progress is not None:
         delivery.packet_id, state = PROGRESS.unpack(progress)
         delivery.state = DeliveryState(state)

@@ -95,6 +95,7 @@ class Loader:
         """Make a ClientID that has just been claimed this node's own. Cancel either all loads or none."""
         client_id = recorder.head.client_id
         self._writer.loading[client_id] = recorder
+        self._core.access.forget_reads(client_id)  # the client has logged in elsewhere since they were cached
         try:
             if recorder.head.version:
                 await self._read(recorder)
@@ -220,9 +221,11 @@ class Loader:
             delivery = decode_delivery(value, items[Kind.PROGRESS].get(key), clock_offset)
             delivery.record = recorder
             delivery.row_id = int(key)
-            delivery.message.payload = self._payloads.share(payloads.get(key) or delivery.message.payload)
+            routed = delivery.message.original or delivery.message
+            routed.payload = self._payloads.share(payloads.get(key) or routed.payload)
+            delivery.message.payload = routed.payload
             if delivery.shared_filter:
-                note_position(delivery.message, int(items[Kind.SOURCE].get(POSITION_KEY_PREFIX + key, 0)))
+                note_position(routed, int(items[Kind.SOURCE].get(POSITION_KEY_PREFIX + key, 0)))
             session.reserve_delivery(delivery)
             if delivery.packet_id:
                 session.ensure_inflight().restore(delivery)

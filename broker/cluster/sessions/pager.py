@@ -155,7 +155,7 @@ class SpillPager:
             return
         spill = self._spills.get(session) or self.open(session)
         cost = delivery.size + session.context.overhead
-        spill.add(delivery, cost, self._clock_offset)
+        spill.add(delivery, cost, self._clock_offset, self._core.hooks.on_publish_deliver.is_handled)
         self._account()
         session.ensure_backlog().count_on_disk(1, cost, delivery.qos)
         recorder.note_spill(delivery.size)
@@ -307,8 +307,8 @@ class SpillPager:
             disk.trim_to_bytes = NO_LIMIT
         if disk.recheck and session.connected:
             check_paged_messages(self._core, session, disk.recheck)
-        elif disk.recheck > session.optional.recheck:
-            session.ensure_optional().recheck = Recheck(disk.recheck)
+        elif disk.recheck:
+            session.ensure_optional().recheck |= Recheck(disk.recheck)
         if spill.is_empty:
             self._close(session, disk)
         if session.connected:

@@ -456,14 +456,16 @@ class Recorder:
                 progress = PROGRESS.pack(delivery.packet_id, delivery.state)
                 changes.append((encode_change(Kind.PROGRESS, key, progress),))
         self._changes = {}
-        return _encode_lazily(changes, clock_offset)
+        return _encode_lazily(changes, clock_offset, self._saver.core.hooks.on_publish_deliver.is_handled)
 
 
-def _encode_lazily(changes: list[Change | NewDelivery], clock_offset: float) -> Iterator[Change]:
+def _encode_lazily(
+    changes: list[Change | NewDelivery], clock_offset: float, has_delivery_hook: bool
+) -> Iterator[Change]:
     for change in changes:
         if isinstance(change, NewDelivery):
             number, delivery, message, payload = change
-            value = encode_delivery(delivery, message, clock_offset)
+            value = encode_delivery(delivery, message, clock_offset, has_delivery_hook=has_delivery_hook)
             yield encode_change(Kind.DELIVERY, str(number), value, len(payload)), payload
             if delivery.shared_filter and (position := position_of(message)):
                 yield (encode_change(Kind.SOURCE, f"{POSITION_KEY_PREFIX}{number}", b"%d" % position),)

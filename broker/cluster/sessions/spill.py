@@ -111,9 +111,9 @@ class Spill:
     def is_empty(self) -> bool:
         return not (self._series or self._newest.size)
 
-    def add(self, delivery: Delivery, cost: int, clock_offset: float) -> None:
+    def add(self, delivery: Delivery, cost: int, clock_offset: float, has_delivery_hook: bool) -> None:
         message = delivery.message
-        header = encode_delivery(delivery, message, clock_offset)
+        header = encode_delivery(delivery, message, clock_offset, has_delivery_hook=has_delivery_hook)
         size = len(header) + len(message.payload)
         if self._newest.size + ENTRY.size + size > self._page_bytes:
             self.bundle()

@@ -35,7 +35,7 @@ from broker.core.will_permissions import ALLOWED, NOTE_PREFIX
 from broker.packet.message import Message
 from broker.queues.names import QUEUE
 from broker.runtime.diagnostics import quote
-from broker.session.delivery import Delivery, DeliveryState
+from broker.session.delivery import Delivery, DeliveryState, parse_identifiers
 from broker.store.base import Row, Table
 from broker.topic.name import split_share
 from broker.topic.subscription import Subscription
@@ -149,7 +149,8 @@ class SessionImport:
             if content_id in self._shared_contents and (digest := await self._store_payload(head, message)):
                 head.payloads[key] = digest
             payload = b"" if key in head.payloads else message.payload
-            changes += encode_change(Kind.DELIVERY, key, encode_delivery(delivery, message, 0) + payload)
+            header = encode_delivery(delivery, message, 0, has_delivery_hook=True)  # the nodes may have one
+            changes += encode_change(Kind.DELIVERY, key, header + payload)
             if delivery.packet_id:
                 changes += encode_change(
                     Kind.PROGRESS, key, PROGRESS.pack(delivery.packet_id, delivery.state)
@@ -197,16 +198,19 @@ class SessionImport:
                 delivery.state = DeliveryState(state)
                 yield message_id, delivery
         for _, row in store.rows_of(Table.BACKLOG, session_id):
-            _, content_id, run_length, _, *options, _, _, _ = row.values
+            _, content_id, run_length, _, *flags, identifiers, share, stored_topic, _, _ = row.values
             if run_length:
                 for message in store.run(content_id):
                     yield content_id, Delivery(message, 1, False)
             else:
+                options = [*flags, f"{identifiers};{stored_topic}", share]
                 yield content_id, _delivery(store.message(content_id), *options)
 
 
 def _delivery(
     message: Message, qos: int, retain: int, requested: int, identifiers: str, share: str
 ) -> Delivery:
-    subscription_ids = tuple(map(int, identifiers.split(","))) if identifiers else ()
-    return Delivery(message, qos, bool(retain), subscription_ids, share, from_subscribe=bool(requested))
+    subscription_ids, stored_topic = parse_identifiers(identifiers)
+    delivery = Delivery(message, qos, bool(retain), subscription_ids, share, from_subscribe=bool(requested))
+    delivery.restore_topic(stored_topic)
+    return delivery

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from broker.core.access import check_user_name
-from broker.core.revocation import refresh_permissions
+from broker.core.revocation import check_resumed_session, refresh_permissions, update_rights
 from broker.errors import (
     BadAuthenticationMethod,
     NotAuthorized,
@@ -94,7 +94,7 @@ async def _call_on_auth(
 
 
 async def _finish_reauthentication(core: MqttState, client: Client, new_user_name: str | None) -> None:
-    """Apply a change of user, and authorize the subscriptions again if the settings ask for it."""
+    """Apply the new login's rights, and authorize the subscriptions again if the settings ask for it."""
     protocol = core.config.protocol
     if new_user_name is not None:
         if protocol.re_authentication == "same_user":
@@ -104,10 +104,12 @@ async def _finish_reauthentication(core: MqttState, client: Client, new_user_nam
         check_user_name(new_user_name)
         client.info.user_name = new_user_name
         core.access.count_user(client, new_user_name)
-        if client.session is not None:
-            client.session.user_name = new_user_name
-            client.session.save()
-        refresh_permissions(core, client.client_id)
+    core.access.invalidate(client.info)
+    if (session := client.session) is not None:
+        check_resumed_session(core, session, update_rights(core, session, client.info))
+        if new_user_name is not None:
+            session.save()
+            refresh_permissions(core, client.client_id)
     if protocol.re_check_subscriptions:
         await reauthorize_subscriptions(core, client)
 

@@ -48,6 +48,7 @@ from broker.runtime.diagnostics import log_event, quote
 from broker.runtime.futures import start_task
 from broker.session.alias import OutboundAliases
 from broker.session.attempts import Attempt
+from broker.session.optional import Recheck
 from broker.session.session import Session
 from broker.session.will import PendingWill, will_from_connect
 from broker.store.order import Action
@@ -315,11 +316,11 @@ def _attach_session(
     properties = packet.properties
     session.expiry_interval = min(_requested_expiry(core, packet), limits.session_expiry_interval)
     session.set_will(will)
-    has_new_rights = False
+    recheck = Recheck.NONE
     if core.hooks.has_hooks:
         session.will_client_info = None if will is None else client.info
         client.info.session_expiry_interval = session.expiry_interval
-        has_new_rights = update_rights(core, session, client.info)
+        recheck = update_rights(core, session, client.info)
     session.user_name = client.user_name
     session.version = client.version
     core.sessions.directory.attach_recorder(session)
@@ -349,7 +350,7 @@ def _attach_session(
     log_connected(client, present)
     if core.hooks.has_hooks:
         if present:
-            check_resumed_session(core, session, has_new_rights)
+            check_resumed_session(core, session, recheck)
         core.hooks.on_connack(client.info, 0, present)
         core.hooks.on_session(session.client_id, "resumed" if present else "created", session.queued_count)
     session.send_pending()

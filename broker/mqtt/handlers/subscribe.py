@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from broker.core.subscriptions import Prepared
 from broker.errors import (
     ImplementationSpecificError,
     MqttError,
+    NotAuthorized,
     ProtocolError,
     QuotaExceeded,
     ReasonCode,
@@ -291,8 +292,11 @@ async def reauthorize_subscriptions(core: MqttState, client: Client) -> None:
     session = client.session
     assert session is not None
     for topic_filter, subscription in tuple(session.subscriptions.items()):
+        request = replace(_as_request(subscription), topic_filter=subscription.requested_filter)
         try:
-            await core.subscriptions.authorize(client, _as_request(subscription))
+            granted = await core.subscriptions.authorize(client, request)
+            if topic_filter not in (request.topic_filter, granted.topic_filter):
+                raise NotAuthorized(f"on_subscribe now grants {quote(granted.topic_filter)} instead")
         except MqttError as refusal:
             log.info("filter %s of %s removed: %s", quote(topic_filter), quote(client.client_id), refusal)
             _remove(core, session, topic_filter)

@@ -130,7 +130,7 @@ class StoreRows:
             if not packet_id and self._skip_if_expired(each.message):
                 continue
             used_ids.add(packet_id)
-            options = (each.qos, int(each.retain), 0, ",".join(map(str, each.identifiers)), "")
+            options = (each.qos, int(each.retain), 0, ",".join(map(str, each.identifiers)) + ";", "")
             message_id = self._message_id(each.message)
             self._add(Table.DELIVERY, session_id, message_id, *options, packet_id, int(state))
             self.counts["queued messages"] += 1
