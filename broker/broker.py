@@ -32,6 +32,7 @@ from broker.embedding.local import LocalSubscription
 from broker.embedding.payloads import Payload
 from broker.embedding.program import DEFAULT_MAXIMUM, LocalSubscriptions, build_message
 from broker.embedding.recipe import Recipe, make_recipe
+from broker.embedding.signals import stop_on_signals
 from broker.errors import BrokerError, ReasonCode
 from broker.hook.base import HookBase, Notes
 from broker.mqtt.client import Client
@@ -107,6 +108,7 @@ class Broker(Router):
         super().__init__()
         self._login: Callable[..., object] | None = None
         self._queue_policies: dict[str, QueuePolicy] = {}
+        self._named_routers: dict[tuple[str, ...], Router] = {}  # by the value of the setting
         self._lifecycle = Lifecycle(self._renew_if_spent)
         self._burst_bytes = 0
         settings = make_config(config, listen, store)
@@ -142,7 +144,7 @@ class Broker(Router):
         if config.routers:
             from broker.app.named_routers import NamedRouters
 
-            self._core.services.append(NamedRouters(config.routers, self))
+            self._core.services.append(NamedRouters(lambda: self._named_routers[tuple(config.routers)], self))
         self._core.services.append(
             HandlerService(queues, self._application, self.publish, self._is_own_request)
         )
@@ -158,6 +160,19 @@ class Broker(Router):
             close_subscriptions=self._locals.close_all,
         )
         self._rebind_features(queues)
+        self._load_routers(tuple(config.routers))
+
+    def _load_routers(self, references: tuple[str, ...]) -> None:
+        """Call each router's function once. It may call `login`, which assembles the broker again."""
+        if references and references not in self._named_routers:
+            from broker.app.named_routers import load_routers
+
+            self._named_routers[references] = Router()
+            try:
+                self._named_routers[references] = load_routers(references, self)
+            except BaseException:
+                del self._named_routers[references]
+                raise
 
     def _add_services(self, config: Config) -> None:
         add_bridge_service(self._core, config)
@@ -334,9 +349,14 @@ class Broker(Router):
         self._lifecycle.run(self.serve, self.request_stop)
 
     async def serve(self) -> None:
-        """Start if necessary, serve until cancelled or asked to stop, then stop."""
+        """Start if necessary, serve until cancelled or asked to stop, then stop.
+
+        In the main thread, SIGTERM stops the broker and then ends the process, unless the program handles
+        that signal itself.
+        """
         self._application.enter()
-        await self._in_loop(self._lifecycle.serve, self.start, self.stop)
+        with stop_on_signals(self.request_stop, raise_again=True):
+            await self._in_loop(self._lifecycle.serve, self.start, self.stop)
 
     def request_stop(self) -> None:
         """Make `serve` or `run` stop and return. Safe to call from any thread and from a signal handler."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import Any, NoReturn, Self, TypeVar, cast
 
 from broker.app.application import Router
-from broker.app.remote import GRACE_SECONDS, RemoteBroker
+from broker.app.remote import RemoteBroker
 from broker.embedding.blocking import BlockingSubscription, CallbackThread, check_callback
 from broker.embedding.program import DEFAULT_MAXIMUM
 from broker.embedding.thread import BrokerThread, blocking, stop_at_exit
@@ -40,9 +40,16 @@ class BackgroundRemoteBroker(Router):
         tls: ssl.SSLContext | None = None,
         timeout: float = 30.0,
         service: str = "",
+        grace_time: float = 5.0,
     ) -> None:
         self.broker = RemoteBroker(
-            address, user_name=user_name, password=password, tls=tls, timeout=timeout, service=service
+            address,
+            user_name=user_name,
+            password=password,
+            tls=tls,
+            timeout=timeout,
+            service=service,
+            grace_time=grace_time,
         )
         self._application = self.broker._application
         self._thread: BrokerThread | None = None
@@ -87,7 +94,7 @@ class BackgroundRemoteBroker(Router):
         thread = self._thread
         if thread is None or thread.is_forked_copy or self.broker._is_lent:
             return
-        deadline = monotonic() + GRACE_SECONDS
+        deadline = monotonic() + self.broker._grace_time
         CallbackThread.wait_until_idle(self._readers, deadline)
         thread.call(self.broker.stop)
         CallbackThread.join_all(self._readers, deadline)

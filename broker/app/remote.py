@@ -23,7 +23,7 @@ from broker.app.remote_session import RemoteSession
 from broker.app.remote_subscription import RemoteSubscription, make_request
 from broker.app.requests import DEFAULT_TIMEOUT_SECONDS
 from broker.app.runners import Runners
-from broker.embedding.arguments import check_text
+from broker.embedding.arguments import check_text, to_seconds
 from broker.embedding.lifecycle import ALREADY_RUNNING
 from broker.embedding.local import LocalSubscription
 from broker.embedding.payloads import Payload
@@ -50,7 +50,6 @@ T = TypeVar("T")
 
 REPORT_SECONDS = 5.0
 START_PATIENCE_SECONDS = 5.0
-GRACE_SECONDS = 5.0
 
 
 class RemoteBroker(Router):
@@ -66,6 +65,7 @@ class RemoteBroker(Router):
         tls: The context for a private CA or a client certificate.
         timeout: The seconds after which a call gives up with ConnectionError.
         service: Goes before the names of the handlers, so that they share no messages with another program's.
+        grace_time: The seconds that running handlers have to finish at a stop.
     """
 
     def __init__(
@@ -77,6 +77,7 @@ class RemoteBroker(Router):
         tls: ssl.SSLContext | None = None,
         timeout: float = 30.0,
         service: str = "",
+        grace_time: float = 5.0,
     ) -> None:
         addresses = [address] if isinstance(address, str) else list(address)
         self._make_queues: Callable[[], RemoteQueues] = partial(
@@ -85,6 +86,7 @@ class RemoteBroker(Router):
         self._make_queues()  # validates the arguments
         check_text("service", service)
         self._service = service
+        self._grace_time = to_seconds("grace_time", grace_time)
         self._timeout = timeout
         self._clock: Callable[[], float] = monotonic
         super().__init__()
@@ -198,10 +200,10 @@ class RemoteBroker(Router):
 
     def _remove(self, handler: Handler) -> None:
         if self._runners is not None and self._process_id == os.getpid():
-            call_in_loop(self._loop, self._runners.remove, handler, GRACE_SECONDS)
+            call_in_loop(self._loop, self._runners.remove, handler, self._grace_time)
 
     async def stop(self) -> None:
-        """Give running handlers five seconds to finish, and close the connections."""
+        """Give running handlers `grace_time` to finish, and close the connections."""
         await self._application.leave()
         if not self._is_lent:
             await self._stop()
@@ -217,7 +219,7 @@ class RemoteBroker(Router):
         self._stopping.set()
         try:
             if runners is not None:
-                await runners.stop(GRACE_SECONDS)
+                await runners.stop(self._grace_time)
         finally:
             links = self._links
             self._links = self._loop = None
@@ -234,14 +236,15 @@ class RemoteBroker(Router):
         await self.stop()
 
     async def serve(self) -> None:
-        """Start if necessary, run the handlers until cancelled or asked to stop, then stop."""
+        """Like `Broker.serve`: run the handlers until cancelled or asked to stop, or until SIGTERM."""
         self._application.enter()
-        if self._loop is None:
-            await self.start()
-        try:
-            await self._stopping.wait()
-        finally:
-            await self.stop()
+        with stop_on_signals(self.request_stop, raise_again=True):
+            if self._loop is None:
+                await self.start()
+            try:
+                await self._stopping.wait()
+            finally:
+                await self.stop()
 
     def request_stop(self) -> None:
         """Make `serve` or `run` stop and return. Safe to call from any thread."""
@@ -253,7 +256,7 @@ class RemoteBroker(Router):
             raise BrokerError("run() would block the running event loop; use `await broker.serve()` here")
 
         async def serve_until_signal() -> None:
-            with stop_on_signals(self.request_stop):
+            with stop_on_signals(self.request_stop, raise_again=False):
                 await self.serve()
 
         with suppress(KeyboardInterrupt):

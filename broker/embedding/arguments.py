@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -29,6 +30,17 @@ def check_callable(argument: str, value: object) -> None:
     """Raise TypeError unless *value* can be called."""
     if not callable(value):
         raise wrong_type(argument, "a function", value)
+
+
+def to_seconds(argument: str, value: object) -> float:
+    """Return a number or a timedelta as seconds. Raise TypeError or ValueError."""
+    if hasattr(value, "total_seconds"):
+        value = value.total_seconds()
+    if not isinstance(value, int | float):
+        raise wrong_type(argument, "a number of seconds", value)
+    if not 0 <= value < math.inf:
+        raise ValueError(f"{argument} must be finite and not negative, got {value!r}")
+    return value
 
 
 def check_qos(qos: object) -> None:

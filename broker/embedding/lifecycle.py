@@ -43,6 +43,8 @@ class Server(Protocol):
 
     def start_accepting(self) -> None: ...
 
+    async def finish_input(self) -> None: ...
+
     def abort_all(self, cause: str, /) -> None: ...
 
 
@@ -165,7 +167,7 @@ class Lifecycle:
                 request_stop()
 
         asyncio.get_running_loop().call_soon(stop_if_requested)
-        with stop_on_signals(request_stop):
+        with stop_on_signals(request_stop, raise_again=False):
             await serve()
 
     async def serve(self, start: Step, stop: Step) -> None:
@@ -246,7 +248,9 @@ class Lifecycle:
             steps.push_async_callback(self.parts.core.hooks.stop)
             steps.callback(self.parts.close_subscriptions)
             steps.callback(self.parts.core.flow.release_all)
-            await self._stop_services(self.parts.core.services)
+            steps.push_async_callback(self._stop_services, self.parts.core.services)
+            self.parts.server.accepting = False
+            await self.parts.server.finish_input()
 
     async def _write_unsynced(self) -> None:
         if self.parts.core.retained.rows is not None:

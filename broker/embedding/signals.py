@@ -1,22 +1,68 @@
-"""Stop a broker that a script runs when the process is asked to end."""
+"""Stop the brokers that the main thread serves when the process is asked to end."""
 
 from __future__ import annotations
 
+import asyncio
+import os
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, suppress
 
-from broker.runtime import system
+from broker.runtime import forks, system
+
+# A signal has one handler, so all brokers of the process share this state.
+_serving: list[tuple[asyncio.AbstractEventLoop, Callable[[], None]]] = []
+_received: list[int] = []
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_serving.clear)
+    os.register_at_fork(after_in_child=_received.clear)
 
 
 @contextmanager
-def stop_on_signals(request_stop: Callable[[], None]) -> Iterator[None]:
-    """In the main thread's event loop, handle the stop signals that the program does not handle itself."""
-    with ExitStack() as handlers:
-        if threading.current_thread() is threading.main_thread():
-            for number in system.stop_signals():
-                if signal.getsignal(number) is signal.SIG_DFL:
-                    system.add_signal_handler(number, lambda _: request_stop())
-                    handlers.callback(system.remove_signal_handler, number)
+def stop_on_signals(request_stop: Callable[[], None], *, raise_again: bool) -> Iterator[None]:
+    """In the main thread's event loop, handle the stop signals that the program does not handle itself.
+
+    With *raise_again*, a signal still ends the process, once the last of these blocks has been left.
+    """
+    if threading.current_thread() is not threading.main_thread():
         yield
+        return
+    entry = (asyncio.get_running_loop(), request_stop)
+    _serving.append(entry)
+    for number in system.stop_signals():
+        if signal.getsignal(number) is signal.SIG_DFL:
+            forks.handled_signals.add(number)
+            signal.signal(number, _handle_signal)
+    try:
+        yield
+    finally:
+        if entry in _serving:
+            _serving.remove(entry)
+        if not raise_again:
+            _received.clear()
+        if not _serving:
+            _restore_signals()
+
+
+def _handle_signal(number: int, frame: object) -> None:
+    _received.append(number)
+    running = [(loop, request_stop) for loop, request_stop in _serving if loop.is_running()]
+    for loop, request_stop in running:
+        loop.call_soon_threadsafe(request_stop)
+    if not running:
+        _restore_signals()
+
+
+def _restore_signals() -> None:
+    """Remove the handler, unless the program has replaced it, and raise any signal that it has received."""
+    for number in system.stop_signals():
+        if signal.getsignal(number) is _handle_signal:
+            signal.signal(number, signal.SIG_DFL)
+            forks.handled_signals.discard(number)
+    while _received:
+        with suppress(Exception):  # the stream may be missing or closed
+            sys.stdout.flush()
+        signal.raise_signal(_received.pop())

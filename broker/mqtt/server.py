@@ -17,7 +17,7 @@ from broker.errors import MqttError, QuotaExceeded, ServerShuttingDown
 from broker.hook.cancellation import cancel_task
 from broker.hook.eager import ResumedCoroutine
 from broker.mqtt.client import Client, ClientContext, no_fast_lane
-from broker.mqtt.client_state import Pause
+from broker.mqtt.client_state import Pause, Phase
 from broker.mqtt.fastlane.lane import FastLane
 from broker.mqtt.handlers.deadlines import check_deadlines, is_at_rest, keep_alive_deadline
 from broker.mqtt.handlers.disconnect import serve_client
@@ -105,6 +105,12 @@ class MqttServer(Service):
         await self._core.publishing.distributor.resume()
         await detach_restored_sessions(self._core, self.interrupted_sessions)
         self.interrupted_sessions.clear()
+
+    async def finish_input(self) -> None:
+        """Give the input that waits behind hooks the grace time, while every service still runs."""
+        busy = {task for client, task in self._tasks.items() if task and client.phase is Phase.CONNECTED}
+        if busy and self._core.hooks.has_async_hooks:
+            await asyncio.wait(busy, timeout=self._core.config.capacity.grace_time)
 
     async def stop(self) -> None:
         """Take no more messages, acknowledge those taken, and close every connection.
@@ -266,6 +272,10 @@ class MqttServer(Service):
 
     def abort_all(self, reason: str) -> None:
         """Abort every connection, and cancel cleanups that are in progress."""
+        if not self._is_out_of_time:
+            _report_cut_off("the output", [client for client in self if client.blocked])
+            busy = [client for client, task in self._tasks.items() if task and not task.done()]
+            _report_cut_off("the hooks", busy)
         self._is_out_of_time = True
         for client in self.departing.pop_all():
             self._start_task(client)
@@ -395,6 +405,12 @@ def _ignoring_requests(context: ClientContext) -> Iterator[None]:
     finally:
         context.dispatch = dispatch
         context.fast_lane = fast_lane
+
+
+def _report_cut_off(what: str, clients: list[Client]) -> None:
+    if clients:
+        text = "the stop cut off %s of %d clients, such as %s (capacity.grace_time)"
+        log.warning(text, what, len(clients), quote(clients[0].client_id))
 
 
 def _begin_closing(client: Client) -> Step:

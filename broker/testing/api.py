@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import math
 import threading
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
@@ -14,7 +13,7 @@ from functools import partial
 from typing import Any, Self, cast
 
 from broker.broker import Broker
-from broker.embedding.arguments import check_callable, check_text, wrong_type
+from broker.embedding.arguments import check_callable, check_text, to_seconds
 from broker.embedding.payloads import Payload
 from broker.embedding.program import build_message
 from broker.embedding.thread import BrokerThread
@@ -87,7 +86,7 @@ class MqttBroker:
         self._make_driver = partial(Driver, build_config(settings, listen), hook_list, real_time, app)
         self._latest_driver: Driver | None = None
         self._calls = Calls()
-        self.timeout = _to_seconds("timeout", timeout)
+        self.timeout = to_seconds("timeout", timeout)
         self.allow_hook_errors = allow_hook_errors
         self.clock = Clock(self)
 
@@ -518,7 +517,7 @@ class MqttBroker:
         return self._calls.run(name, wait)
 
     def _within(self, within: float | None) -> float:
-        return _to_seconds("within", self.timeout if within is None else within)
+        return to_seconds("within", self.timeout if within is None else within)
 
     # ---- faults
 
@@ -634,18 +633,8 @@ class Clock:
         Raises:
             ValueError: If `seconds` is negative or not finite.
         """
-        advance = partial(self._owner._driver.advance, _to_seconds("seconds", seconds), keep_connected)
+        advance = partial(self._owner._driver.advance, to_seconds("seconds", seconds), keep_connected)
         return self._owner._calls.run("clock.advance", advance)
-
-
-def _to_seconds(argument: str, value: object) -> float:
-    if isinstance(value, timedelta):
-        value = value.total_seconds()
-    if not isinstance(value, int | float):
-        raise wrong_type(argument, "a number of seconds", value)
-    if not 0 <= value < math.inf:
-        raise ValueError(f"{argument} must be finite and not negative, got {value!r}")
-    return value
 
 
 def _check_client_id(client_id: object) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Iterable
 
 from broker.core.service import Service
@@ -16,6 +17,8 @@ from broker.transport.http11 import HttpError, Request
 from broker.transport.origin import request_peer
 from broker.transport.websocket import Handler, check_upgrade
 from broker.web.socket import SocketGroup, WebSocket, peer_host
+
+log = logging.getLogger("broker")
 
 MINIMUM_GRACE_SECONDS = 0.1  # lets `on_disconnect` run when `capacity.grace_time` is 0
 
@@ -94,6 +97,10 @@ class WebService(SocketGroup, Service):
         try:
             await self._wait_for_tasks(max(self.core.config.capacity.grace_time, MINIMUM_GRACE_SECONDS))
         finally:
+            if self.tasks:
+                log.warning(
+                    "the stop cut off %d tasks of WebSocket clients (capacity.grace_time)", len(self.tasks)
+                )
             while self.tasks:  # a cancelled handler still starts its socket's cleanup
                 for task in self.tasks:
                     cancel_task(task)
