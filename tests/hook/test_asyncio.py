@@ -83,7 +83,7 @@ async def test_hook_cannot_suppress_a_disconnect():
         await swallows_cancellation()
 
     hooks = [hook(on_publish=stubborn, on_accepted=lambda client, message: accepted.append(message))]
-    async with memory_broker(hooks=hooks) as broker:
+    async with memory_broker(Config(capacity=Capacity(grace_time=0.05)), hooks=hooks) as broker:
         peer = Peer(broker)
         await peer.connect("c")
         peer.send(Publish("t"))
