@@ -289,8 +289,8 @@ class HookBase:
     def user_may_receive(self, user_name: str | None, client_id: str, topic_name: str) -> bool:
         """Return True if the client, which may be offline, may receive the topic, otherwise False.
 
-        Both answers are cached until `BrokerApi.ask_again` is called, which makes this much cheaper than
-        `can_read`. It runs while a message is being routed, so it must not call the broker.
+        Both answers are cached until the client's next login or `BrokerApi.ask_again`, which makes this much
+        cheaper than `can_read`. It runs while a message is being routed, so it must not call the broker.
         """
         return True
 

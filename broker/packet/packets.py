@@ -8,7 +8,7 @@ them.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, NoReturn
 
 from broker.packet.enums import Version
@@ -190,6 +190,10 @@ class SubscribeRequest:
     def plain_filter(self) -> str:
         """The filter without any `$share/NAME/`. Access rules should check this one."""
         return self.topic_filter.removeprefix(f"$share/{self.share_name}/")
+
+    def with_plain_filter(self, plain_filter: str) -> SubscribeRequest:
+        """Return a copy with another filter, and with the same options and any `$share/NAME/`."""
+        return replace(self, topic_filter=self.topic_filter.removesuffix(self.plain_filter) + plain_filter)
 
 
 @dataclass(slots=True)

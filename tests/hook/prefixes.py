@@ -1,7 +1,5 @@
 """Hooks that hide a prefix from clients, with read rules that name the prefix."""
 
-from dataclasses import replace
-
 from broker import LoginHook, Permissions
 
 
@@ -15,8 +13,7 @@ class Prefixed(LoginHook):
         return True
 
     def on_subscribe(self, client, request):
-        shared = request.topic_filter.removesuffix(request.plain_filter)
-        return replace(request, topic_filter=f"{shared}acme/{request.plain_filter}")
+        return request.with_plain_filter("acme/" + request.plain_filter)
 
     def on_publish_received(self, client, message):
         return message.with_(topic_name="acme/" + message.topic_name)

@@ -5,12 +5,12 @@ from contextlib import closing
 
 import pytest
 
-from broker import AuthStep, Capacity, Config, Protocol
+from broker import Acl, AuthStep, Capacity, Config, Protocol
 from broker.packet.packets import Auth, Connect, Puback, Publish
 from broker.store import repair
 from broker.transport.base import Peer as Address
 from tests.hook.made import hook
-from tests.hook.prefixes import ByHook, ByLogin
+from tests.hook.prefixes import ByHook, ByLogin, Prefixed
 from tests.support.peer import Peer, memory_broker, run_async, settle
 
 BEFORE = ("acme/a;1", "acme/b", "acme/kept", "acme/end")
@@ -82,6 +82,24 @@ async def test_backlog_that_was_sent_at_once_keeps_its_routed_topics(rules):
         rules.readable = AFTER
         broker.ask_again()
         assert await drain(broker, await connect(broker)) == ["a;1"] * 20
+
+
+@run_async
+async def test_reload_after_a_restart_drops_only_revoked_topics(tmp_path):
+    acl = tmp_path / "acl"
+    acl.write_text("user ann\ntopic read acme/#\n")
+    options = {
+        "config": Config(acl=Acl(file=str(acl))),
+        "hooks": [Prefixed()],
+        "store": tmp_path / "broker.db",
+    }
+    async with memory_broker(**options) as broker:
+        await fill(broker, rounds=2)
+    async with memory_broker(**options) as broker:
+        device = await connect(broker, receive_maximum=1)
+        acl.write_text("user ann\n" + "".join(f"topic read {each}\n" for each in AFTER))
+        await broker.reload()
+        assert await drain(broker, device) == ["a;1"] * 2
 
 
 @run_async

@@ -181,7 +181,7 @@ def test_delivery_row_follows_its_state(world: World) -> None:
     def steps() -> list[tuple[int, ...]]:
         return [(values[2], *values[-2:]) for values in rows(world, Table.DELIVERY)]  # QoS, identifier, state
 
-    assert rows(world, Table.DELIVERY)[0][2:7] == (2, 1, 0, "7", "")
+    assert rows(world, Table.DELIVERY)[0][2:7] == (2, 1, 0, "7;", "")
     assert steps() == [(2, 1, 2), (1, 0, 0)]
     session.acknowledge(1, PUBREC, 0)
     assert steps() == [(2, 1, 3), (1, 0, 0)]
@@ -324,8 +324,8 @@ def test_subscription_ids_and_from_subscribe_are_stored(world: World) -> None:
     world.publish(Message("t", b"live", 1, True))
     world.session("c").deliver_retained(Message("t", b"kept", 1, True), 1, (7,))
     assert [values[3:7] for values in rows(world, Table.DELIVERY)] == [
-        (0, 0, "7,268435455", ""),
-        (1, 1, "7", ""),
+        (0, 0, "7,268435455;", ""),
+        (1, 1, "7;", ""),
     ]
     again = world.again()
     found = [

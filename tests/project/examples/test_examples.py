@@ -20,7 +20,7 @@ from types import ModuleType
 import pytest
 import trustme
 
-from broker import Broker, Config, HookBase, ReasonCode
+from broker import BackgroundBroker, Broker, Config, HookBase, ReasonCode
 from broker.packet.packets import Publish
 from tests.spark import jvm
 from tests.spark.brokers import broker_with_dedup, read_all, subscribe
@@ -38,6 +38,7 @@ RUN_HERE = {
     "embed": "test_embed",
     "message_log": "test_message_log",
     "minimal": "test_minimal",
+    "mount_points": "test_mount_points",
     "replay": "test_replay",
     "spark_alarms": "test_spark_alarms",
     "test_with_pytest": "test_in_your_pytest",
@@ -107,6 +108,21 @@ def test_each_example_has_a_test() -> None:
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_short(file: Path) -> None:
     assert file.read_text().count("\n") < 60
+
+
+def test_mount_points() -> None:
+    require_tool("mosquitto_pub", install="mosquitto-clients")
+    with BackgroundBroker(hooks=[load("mount_points").MountPoints()], listen="tcp://127.0.0.1:0") as broker:
+
+        def run(command: str) -> str:
+            arguments = [*command.split(), "-h", "127.0.0.1", "-p", broker.addresses[0].rpartition(":")[2]]
+            return subprocess.run(arguments, capture_output=True, text=True, timeout=30).stdout
+
+        run("mosquitto_pub -u alan -P turing -t lamp -m on -r -q 1")
+        run("mosquitto_pub -u grace -P hopper -t lamp -m off -r -q 1")
+        run("mosquitto_pub -u alan -P wrong -t lamp -m refused -r -q 1")
+        assert run("mosquitto_sub -u ada -P lovelace -t # -v -C 1") == "lamp on\n"
+        assert run("mosquitto_sub -u grace -P hopper -t # -v -C 1 -V 5") == "lamp off\n"
 
 
 def test_channels_rpc() -> None:
