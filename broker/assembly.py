@@ -24,6 +24,7 @@ from broker.core.bridge_states import BridgeStates
 from broker.core.device_events import DeviceEvents
 from broker.core.distribution import LocalDistributor
 from broker.core.drop_reporter import DropReporter
+from broker.core.hook_retained import HookRetainedStore
 from broker.core.housekeeping import Housekeeping
 from broker.core.pending import PendingMessages
 from broker.core.publishing import PublishPipeline
@@ -83,6 +84,8 @@ def build_services(core: MqttState) -> list[Service]:
     """
     config = core.config
     services: list[Service] = []
+    if core.router.hook_store is not None:
+        services.append(core.router.hook_store)
     node = None
     if config.cluster.enabled:
         from broker.cluster.bans import SharedBanService
@@ -235,7 +238,10 @@ def build_core(
 
         pager = context.pager = Pager(journal, context)
     sessions = SessionManager(context, SessionDirectory(journal))
-    router = MessageRouter(tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow)
+    hook_store = HookRetainedStore(hooks, clock, wall) if hooks.replaces_retained_store else None
+    router = MessageRouter(
+        tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow, hook_store
+    )
     flush_pending = PendingMessages()
     sinks = SinkRegistry(tree.advance_generation)
     if not REPLY_PREFIX.startswith(config.protocol.dollar_topics):  # which makes them ordinary topics

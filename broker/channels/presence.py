@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 from urllib.parse import quote
 
 from broker.core.receipt import Receipt
 from broker.core.source import SYS
 from broker.core.state import Core
+from broker.hook.eager import as_coroutine
 from broker.packet.message import Message, as_message
 from broker.runtime.unix_time import unix_time
 from broker.web.json_text import dump
@@ -32,11 +32,9 @@ class Presence:
         self._core = core
         self._spawn = spawn
         self._enabled = core.config.channels.presence
-        self._lock = asyncio.Lock()
 
     async def start(self) -> None:
         """Delete the entries that a crash has left in the store."""
-        self._lock = asyncio.Lock()  # the broker may be restarting in another event loop
         chunks = await self._core.router.find_retained(f"{PREFIX}/+/+")
         for topic_name in [as_message(each).topic_name for chunk in chunks for each in chunk]:
             await self._core.publishing.publish(SYS, Message(topic_name, retain=True))
@@ -55,9 +53,4 @@ class Presence:
         message = Message(f"{PREFIX}/{role_level(role)}/{connection_id}", payload.encode(), retain=True)
         result = self._core.publishing.commit(SYS, message)
         if not isinstance(result, Receipt):
-            self._spawn(self._finish_in_order(result))
-
-    async def _finish_in_order(self, commit: Awaitable[Receipt]) -> None:
-        """Keep a leave from overtaking its join in a `store_retained` hook."""
-        async with self._lock:
-            await commit
+            self._spawn(as_coroutine(result))

@@ -189,23 +189,28 @@ class PublishPipeline:
         self, source: Source, message: Message, take: Callable[[], Receipt], is_new: bool
     ) -> Receipt:
         """Wait for `store_retained`, and then call *take*. *is_new* is false for a message that was held."""
-        try:
-            await self._hooks.store_retained(message)
-            if is_new and source.origin in REFUSABLE_ORIGINS:  # the answer may have changed meanwhile
-                self._check_quotas(source, message, self._sinks.find(message.topic_name), acknowledged=True)
-            return take()
-        except MqttError as error:
-            is_full = error.reason == ReasonCode.QUOTA_EXCEEDED
-            # No sender will repeat this message, so its subscribers get it without the retained copy.
-            if source.origin not in REFUSABLE_ORIGINS or (
-                is_full and _is_unanswered(source, message.qos > 0)
-            ):
-                reason = "retained_full" if is_full else "retained_failed"
-                self._context.dropped(source.client_id, message, reason)
+        store = self._router.hook_store
+        assert store is not None
+        async with store.lock_topic(message):
+            try:
+                await store.put(message)
+                if is_new and source.origin in REFUSABLE_ORIGINS:  # the answer may have changed meanwhile
+                    self._check_quotas(
+                        source, message, self._sinks.find(message.topic_name), acknowledged=True
+                    )
                 return take()
-            if is_new:
-                self._take_back(source, message)
-            raise
+            except MqttError as error:
+                is_full = error.reason == ReasonCode.QUOTA_EXCEEDED
+                # No sender will repeat this message, so its subscribers get it without the retained copy.
+                if source.origin not in REFUSABLE_ORIGINS or (
+                    is_full and _is_unanswered(source, message.qos > 0)
+                ):
+                    reason = "retained_full" if is_full else "retained_failed"
+                    self._context.dropped(source.client_id, message, reason)
+                    return take()
+                if is_new:
+                    self._take_back(source, message)
+                raise
 
     def _take(
         self,

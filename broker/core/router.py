@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from broker.core.cluster import GroupDirectory
 from broker.core.fan_out import FanOut
+from broker.core.hook_retained import HookRetainedStore, deletes_retained
 from broker.core.read_permissions import ReadPermissions
 from broker.hook.hooks import Hooks
 from broker.packet.message import Message, Retained
@@ -36,6 +37,7 @@ class MessageRouter:
         dropped: DropCallback,
         shared_choice: Choice = "round_robin",
         flow: FlowControl | None = None,
+        hook_store: HookRetainedStore | None = None,
     ) -> None:
         self.tree = tree
         self.read_permissions: ReadPermissions | None = None
@@ -44,6 +46,7 @@ class MessageRouter:
         # Lets `route` use a cached route without testing for read permissions.
         self._unrestricted_routes: dict[str, Route[Any]] = tree.routes
         self.retained = retained
+        self.hook_store = hook_store  # replaces `retained` if a hook stores or provides the messages
         self._hooks = hooks
         self._clock = clock
         self._dropped = dropped
@@ -74,6 +77,8 @@ class MessageRouter:
         topic_name = message.topic_name
         if self.fan_outs and topic_name in self.fan_outs:
             self.fan_outs[topic_name].finish()
+        if message.retain and self.hook_store is not None:
+            self.hook_store.record_routed(message)
         route = self._unrestricted_routes.get(topic_name)
         if route is None:
             route = self.tree.match(topic_name)
@@ -236,38 +241,32 @@ class MessageRouter:
 
     def check_retained_quota(self, message: Message) -> None:
         """Raise QuotaExceeded if the built-in store has no room. A deletion is never refused."""
-        if not self._hooks.store_retained.is_handled and not self._deletes_retained(message):
+        if not self._hooks.store_retained.is_handled and not deletes_retained(message, self._clock()):
             self.retained.check_quota(message)
 
     def retain_builtin(self, message: Message) -> None:
         """Store, replace or delete a retained message, even beyond the quota [MQTT5 3.3.1.3]."""
-        if self._deletes_retained(message):
+        if deletes_retained(message, self._clock()):
             self.retained.delete(message.topic_name)
         else:
             self.retained.put(message, owned=True)
 
-    def _deletes_retained(self, message: Message) -> bool:
-        return not message.payload or (message.expires_at is not None and message.expires_at <= self._clock())
-
     async def find_retained(self, topic_filter: str) -> Iterator[list[Retained]]:
         """Return the matching, unexpired retained messages in chunks, from a hook or the built-in store."""
-        now = self._clock()
-        if not self._hooks.replaces_retained_store:
-            return self.retained.find_in_chunks(topic_filter, now)
-        messages = await self._hooks.get_retained(topic_filter)
-        return iter([[each for each in messages if each.expires_at is None or each.expires_at > now]])
+        if self.hook_store is None:
+            return self.retained.find_in_chunks(topic_filter, self._clock())
+        return await self.hook_store.find(topic_filter, is_subscribed=False)
 
     def still_retained(self, messages: list[Retained]) -> list[Retained]:
         """Leave out the messages that were replaced or deleted since they were found.
 
         Messages without RETAIN come from a FilterProvider. They are not in the store and always pass.
         """
-        if self._hooks.replaces_retained_store:
-            return messages
+        store = self.hook_store or self.retained
         return [
             message
             for message in messages
-            if (isinstance(message, Message) and not message.retain) or self.retained.is_current(message)
+            if (isinstance(message, Message) and not message.retain) or store.is_current(message)
         ]
 
 

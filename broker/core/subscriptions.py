@@ -14,7 +14,7 @@ from broker.core.source import Source
 from broker.errors import MqttError, NotAuthorized, QuotaExceeded, TopicFilterInvalid
 from broker.hook.base import ClientInfo
 from broker.hook.hooks import Hooks
-from broker.packet.message import Retained
+from broker.packet.message import Message, Retained, as_message
 from broker.packet.packets import NO_PROPERTIES, Properties, SubscribeRequest
 from broker.session.context import SessionContext
 from broker.session.session import Session
@@ -227,16 +227,30 @@ class Subscriptions:
 
     async def initial_messages(self, topic_filter: str) -> Iterator[list[Retained]]:
         """Return provided and retained messages in chunks. The caller applies the delivery hooks."""
-        if not self._hooks.replaces_retained_store or _is_exclusive(self._providers_for(topic_filter)):
-            return self.builtin_initial_messages(topic_filter)
-        retained = await self._router.find_retained(topic_filter)
-        return chain(_provided_messages(self._providers_for(topic_filter), topic_filter), retained)
+        providers = self._providers_for(topic_filter)
+        hook_store = self._router.hook_store
+        if hook_store is None or _is_exclusive(providers):
+            return self._builtin_initial_messages(providers, topic_filter)
+        retained = await hook_store.find(topic_filter, is_subscribed=True)
+        return chain(_provided_messages(providers, topic_filter), retained)
 
-    def builtin_initial_messages(
-        self, topic_filter: str, subscriber: Subscriber | None = None
-    ) -> Iterator[list[Retained]]:
-        """Like `initial_messages`, but without asking a `get_retained` hook."""
+    def deliver_initial_messages(
+        self, topic_filter: str, subscriber: Subscriber, deliver: Callable[[Message], None]
+    ) -> None:
+        """Like `initial_messages`, for a caller that cannot wait. The messages of a hook follow later."""
         providers = self._providers_for(topic_filter, subscriber)
+        hook_store = self._router.hook_store
+        if hook_store is None or _is_exclusive(providers):
+            chunks = self._builtin_initial_messages(providers, topic_filter)
+        else:
+            chunks = _provided_messages(providers, topic_filter)
+            hook_store.deliver_later(topic_filter, deliver)
+        for message in chain(*chunks):
+            deliver(as_message(message))
+
+    def _builtin_initial_messages(
+        self, providers: list[FilterProvider], topic_filter: str
+    ) -> Iterator[list[Retained]]:
         retained = self._router.retained.find_in_chunks(topic_filter, self._context.clock())
         if not providers:
             return retained

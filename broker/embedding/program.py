@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from itertools import chain, count
+from itertools import count
 from typing import Any
 
 from broker.core.state import Core
@@ -13,7 +13,7 @@ from broker.embedding.arguments import check_qos, check_text, wrong_type
 from broker.embedding.local import LocalSubscription
 from broker.embedding.payloads import Payload, encode_payload
 from broker.errors import ProtocolError
-from broker.packet.message import Message, as_message, travelling
+from broker.packet.message import Message, travelling
 from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.properties import Place, property_block
 from broker.runtime.diagnostics import quote
@@ -110,9 +110,13 @@ class LocalSubscriptions:
         self._filters[local] = topic_filter
         core.flow.program_backlogs.add(local)
         core.subscriptions.activate(local, subscription)
+
+        def deliver(message: Message) -> None:
+            if local in self._filters:
+                core.router.deliver(local, message, subscription)
+
         if retained and not share_name:
-            for message in chain(*core.subscriptions.builtin_initial_messages(topic_filter, local)):
-                core.router.deliver(local, as_message(message), subscription)
+            core.subscriptions.deliver_initial_messages(topic_filter, local, deliver)
         return local
 
     def _remove(self, local: LocalSubscription) -> None:
