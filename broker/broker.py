@@ -29,6 +29,7 @@ from broker.core.source import PROGRAM
 from broker.embedding.arguments import check_callable, check_text, make_config, settings_reader, wrong_type
 from broker.embedding.lifecycle import Lifecycle, Parts
 from broker.embedding.local import LocalSubscription
+from broker.embedding.notes import ProgramNotes
 from broker.embedding.payloads import Payload
 from broker.embedding.program import DEFAULT_MAXIMUM, LocalSubscriptions, build_message
 from broker.embedding.recipe import Recipe, make_recipe
@@ -51,7 +52,6 @@ from broker.runtime.threads import (
 )
 from broker.runtime.timing import elapsed, sleep
 from broker.stats import Stats
-from broker.store.notes import ScopedNotes
 from broker.transport.base import Listener
 
 if TYPE_CHECKING:
@@ -337,7 +337,7 @@ class Broker(Router):
         If another process has the store or a port, keep trying for *wait* seconds. A broker that has stopped
         can start again. Raises OSError, ConfigError, StoreError. After an error nothing is left open.
         """
-        self._application.enter()
+        await self._application.enter()
         await self._lifecycle.start(wait)
 
     def run(self) -> None:
@@ -354,9 +354,12 @@ class Broker(Router):
         In the main thread, SIGTERM stops the broker and then ends the process, unless the program handles
         that signal itself.
         """
-        self._application.enter()
         with stop_on_signals(self.request_stop, raise_again=True):
-            await self._in_loop(self._lifecycle.serve, self.start, self.stop)
+            try:
+                await self._application.enter()
+                await self._in_loop(self._lifecycle.serve, self.start, self.stop)
+            finally:
+                await self._application.leave()
 
     def request_stop(self) -> None:
         """Make `serve` or `run` stop and return. Safe to call from any thread and from a signal handler."""
@@ -470,7 +473,7 @@ class Broker(Router):
         """Return the key-value table named *owner*. Raise BrokerError if the store is not open."""
         self._lifecycle.current_loop()  # raises in a forked child
         self._core.journal.check_open()
-        return ScopedNotes(self._core.notes, owner)
+        return ProgramNotes(self._core.notes, owner, lambda: self._lifecycle.loop)
 
     @property
     def clients(self) -> Mapping[str, Client]:

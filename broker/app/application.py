@@ -27,22 +27,19 @@ class Application:
         self.parents: list[Application] = []  # those that include this one
         self.on_added: Callable[[Handler], None] | None = None  # set while the handlers run
         self.on_removed: Callable[[Handler], None] = lambda handler: None
-        # The test kit runs the broker in a thread of its own. It sets this to wait for the handlers.
-        self.wait_for_calls: Callable[[], Awaitable[object]] | None = None
+        # The test kit runs the broker in a thread of its own. It sets this function, which changes `loop`.
+        self.move_to: Callable[[asyncio.AbstractEventLoop | None], Awaitable[None]] | None = None
         self.loop: asyncio.AbstractEventLoop | None = None  # for coroutines, if that is not the broker's
 
-    def enter(self) -> None:
+    async def enter(self) -> None:
         """Note that the program starts its broker. In a test, coroutines then run in the caller's loop."""
-        if self.wait_for_calls is not None:
-            self.loop = asyncio.get_running_loop()
+        if self.move_to is not None and self.loop is not asyncio.get_running_loop():
+            await self.move_to(asyncio.get_running_loop())
 
     async def leave(self) -> None:
         """In a test, let the calls finish before the program closes what they use."""
-        if self.wait_for_calls is not None and self.loop is asyncio.get_running_loop():
-            try:
-                await self.wait_for_calls()
-            finally:
-                self.loop = None
+        if self.move_to is not None and self.loop is asyncio.get_running_loop():
+            await self.move_to(None)
 
     def add(self, handler: Handler) -> None:
         handler = handler.within(self.middleware)

@@ -143,7 +143,7 @@ class RemoteBroker(Router):
 
         If the broker cannot be reached, a warning is logged, and the handlers start when it is back.
         """
-        self._application.enter()
+        await self._application.enter()
         if not self._is_lent:
             await self._start()
 
@@ -237,7 +237,7 @@ class RemoteBroker(Router):
 
     async def serve(self) -> None:
         """Like `Broker.serve`: run the handlers until cancelled or asked to stop, or until SIGTERM."""
-        self._application.enter()
+        await self._application.enter()
         with stop_on_signals(self.request_stop, raise_again=True):
             if self._loop is None:
                 await self.start()

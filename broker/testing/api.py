@@ -55,7 +55,7 @@ class MqttBroker:
         app: The application's `Broker`, `BackgroundBroker` or remote form of either. Its handlers, login and
             hooks run in this test broker, and its calls go there. Its own settings are not used.
             A `Router` works too.
-        hooks: One hook or a list of hooks. They run in the broker's thread.
+        hooks: One hook or a list of hooks. They run after those of `app`.
         listen: One address or a list. The default is a free TCP port on 127.0.0.1, even if a `Config` or
             a file sets `listen`.
         timeout: The number of seconds to wait when a call does not pass `within`.
@@ -120,6 +120,7 @@ class MqttBroker:
             raise
         self._latest_driver = driver
         self._calls.on_awaited = driver.note_test_loop
+        self._calls.hook_loop = driver.hook_loop
 
     def stop(self) -> None:
         """Close all connections and end the broker's thread. Do nothing if it is not running.

@@ -6,6 +6,8 @@ it is given back, the application's calls to start and stop it do nothing.
 
 from __future__ import annotations
 
+import asyncio
+import threading
 import warnings
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
@@ -23,10 +25,13 @@ from broker.config import Config
 from broker.embedding.arguments import wrong_type
 from broker.hook.base import HookBase
 from broker.queues.remote import RemoteQueues
+from broker.testing.hook_loop import HookLoop
 
 Lender = Broker | BackgroundBroker | RemoteBroker | BackgroundRemoteBroker
 App = Lender | Router
 Clock = Callable[[], float]
+Loop = asyncio.AbstractEventLoop | None
+MoveTo = Callable[[Loop], Awaitable[None]]
 
 
 class Loan:
@@ -39,15 +44,24 @@ class Loan:
     def check_settings(self, config: Config) -> None:
         """Warn if the test's settings allow what the application's deny."""
 
-    def take(self, wait_for_calls: Callable[[], Awaitable[object]]) -> None:
+    def take(self, move_to: MoveTo) -> None:
         """Take over the application's object, in the kit's thread."""
         if self._lender is not None:
             self._cleanup.enter_context(self._lender._lend())
         if isinstance(self._lender, Broker | RemoteBroker):  # the blocking forms have a loop of their own
             application = self._lender._application
-            application.wait_for_calls = wait_for_calls
-            self._cleanup.callback(setattr, application, "wait_for_calls", None)
+            application.move_to = move_to
+            self._cleanup.callback(setattr, application, "move_to", None)
             self._cleanup.callback(setattr, application, "loop", None)
+
+    async def move(self, loop: Loop, thread: threading.Thread) -> None:
+        """Run the application's coroutines in the *loop* of *thread*, or with None in the kit's."""
+        assert self._lender is not None
+        self._lender._application.loop = loop
+
+    def hook_loop(self) -> Loop:
+        """Return the application's loop if the broker needs it to run hooks."""
+        return None
 
     def note_test_loop(self) -> None:
         """Called in the task of an asyncio test, whenever that uses the kit."""
@@ -73,7 +87,9 @@ class Loan:
 def make_loan(app: object) -> Loan:
     if app is None:
         return Loan()
-    if isinstance(app, Broker | BackgroundBroker):
+    if isinstance(app, Broker):
+        return BrokerLoan(app)
+    if isinstance(app, BackgroundBroker):
         return EmbeddedLoan(app)
     if isinstance(app, RemoteBroker | BackgroundRemoteBroker):
         return RemoteLoan(app)
@@ -101,6 +117,26 @@ class EmbeddedLoan(Loan):
         return self._broker
 
 
+class BrokerLoan(EmbeddedLoan):
+    """The program chooses the loop of a `Broker`, and so that of its hooks."""
+
+    def take(self, move_to: MoveTo) -> None:
+        super().take(move_to)
+        self._hooks = HookLoop(self._broker, self._cleanup)
+
+    def create_broker(self, config: Config, hooks: Sequence[HookBase], clock: Clock, wall: Clock) -> Broker:
+        recipe = self._recipe.for_test(config, hooks, clock, wall)
+        self._hooks.adopt([*recipe.hooks, *recipe.added_hooks])
+        self._broker._assemble(recipe)
+        return self._broker
+
+    async def move(self, loop: Loop, thread: threading.Thread) -> None:
+        await self._hooks.move(loop, thread)
+
+    def hook_loop(self) -> Loop:
+        return self._hooks.loop
+
+
 class RouterLoan(EmbeddedLoan):
     """No program starts a broker for the router, so an asyncio test's own loop runs its coroutines."""
 
@@ -108,13 +144,13 @@ class RouterLoan(EmbeddedLoan):
         super().__init__(Broker())
         self._router = router
 
-    def take(self, wait_for_calls: Callable[[], Awaitable[object]]) -> None:
-        super().take(wait_for_calls)
+    def take(self, move_to: MoveTo) -> None:
+        super().take(move_to)
         self._broker.include(self._router)
         self._cleanup.callback(self._broker.exclude, self._router)
 
     def note_test_loop(self) -> None:
-        self._broker._application.enter()
+        self._broker._application.loop = asyncio.get_running_loop()
 
 
 class RemoteLoan(Loan):

@@ -10,7 +10,8 @@ from typing import Any, TypeVar
 
 from broker.embedding.thread import BrokerThread
 from broker.errors import BrokerError
-from broker.runtime.threads import running_loop
+from broker.runtime.threads import running_loop, wait_for_result
+from broker.testing.threads import run_other_tasks_until
 
 __tracebackhide__ = True  # makes pytest report a failure at the line of the test
 
@@ -33,6 +34,7 @@ class Calls:
     def __init__(self) -> None:
         self.thread: BrokerThread | None = None
         self.on_awaited: Callable[[], None] = lambda: None
+        self.hook_loop: Callable[[], asyncio.AbstractEventLoop | None] = lambda: None
         self._coroutines: list[tuple[Coroutine[Any, Any, Any], str]] = []
 
     def run(self, name: str, work: Work[Any]) -> Any:
@@ -40,8 +42,13 @@ class Calls:
         return self.require_await(name, self._wait(work)) if in_task() else self.block(work)
 
     def block(self, work: Work[T]) -> T:
+        thread = self._running_thread()
+        thread.check_caller()
+        future = thread.submit(work)
+        if in_task() and running_loop() is self.hook_loop():
+            run_other_tasks_until(future)
         try:
-            return self._running_thread().call(work)
+            return wait_for_result(thread.loop, future)
         except Unmet as failure:
             raise AssertionError(str(failure)) from None
 

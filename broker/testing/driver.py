@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack
+from functools import partial
 from typing import Any
 
 from broker.app.runner import Runner
@@ -18,9 +20,10 @@ from broker.hook.base import ClientInfo, HookBase
 from broker.mqtt.client import Client
 from broker.mqtt.handlers.deadlines import keep_alive_deadline
 from broker.packet.message import Message
-from broker.runtime.threads import await_in_loop
+from broker.runtime.futures import start_task
+from broker.runtime.threads import await_in_loop, wait_despite_cancellation
 from broker.runtime.timing import monotonic, sleep
-from broker.testing.applications import make_loan
+from broker.testing.applications import Loop, make_loan
 from broker.testing.calls import Unmet
 from broker.testing.faults import Fault, FaultInjector
 from broker.testing.history import MAX_SHOWN_LINES, History, shorten
@@ -45,6 +48,8 @@ class Driver:
         self._loan = make_loan(app)
         self._loan.check_settings(config)
         self.note_test_loop = self._loan.note_test_loop
+        self.hook_loop = self._loan.hook_loop
+        self._moving = asyncio.Lock()
         self.config = config
         self.history = History(config)
         self.injector = FaultInjector()
@@ -62,8 +67,7 @@ class Driver:
     async def open(self) -> None:
         asyncio.get_running_loop().set_exception_handler(self._on_loop_error)
         async with AsyncExitStack() as cleanup:
-            loop = asyncio.get_running_loop()
-            self._loan.take(lambda: await_in_loop(loop, self.wait_for_handlers(MAX_HANDLER_SECONDS)))
+            self._loan.take(partial(self._request_move, asyncio.get_running_loop()))
             cleanup.callback(self._loan.give_back)
             self.config = await choose_ports(self.config, cleanup.enter_context(ExitStack()))
             self._create_broker()
@@ -75,6 +79,25 @@ class Driver:
 
     async def close(self) -> None:
         await self._cleanup.aclose()
+
+    async def _request_move(self, kit_loop: asyncio.AbstractEventLoop, loop: Loop) -> None:
+        """Called in the application's loop. A cancellation must not leave its hooks stopped."""
+        if loop is not kit_loop:
+            move = start_task(await_in_loop(kit_loop, self._move(loop, threading.current_thread())))
+            await wait_despite_cancellation(move)
+            move.result()
+
+    async def _move(self, loop: Loop, thread: threading.Thread) -> None:
+        """Let calls finish in the old loop, and begin no other until the hooks are ready in the new one."""
+        async with self._moving:
+            await self.wait_for_handlers(MAX_HANDLER_SECONDS)
+            for runner in self._runners().values():
+                runner.pause()
+            try:
+                await self._loan.move(loop, thread)
+            finally:
+                for runner in self._runners().values():
+                    runner.resume()
 
     def _create_broker(self) -> None:
         self.broker = self._loan.create_broker(self.config, self._hooks, self._monotonic, self.wall)
