@@ -168,7 +168,7 @@ class Capacity(Section):
     """Minimum time between wake-ups while many clients send in quick succession. This saves CPU and adds up
     to this much latency. It needs the `epoll` engine and the broker's own event loop. 0 turns it off."""
     grace_time: Interval = 5.0
-    """Time that clients have to receive queued data when the broker stops."""
+    """Time for each step of a stop: waiting input, running handlers, and closing the connections."""
     sweep_interval: Annotated[float, Between(0, 60), SECONDS] = 0.25
     """Time between checks of timeouts and expiry. With 0, the program must call `sweep()`."""
     sys_interval: Interval = 10.0
