@@ -101,7 +101,7 @@ async def test_stop_counts_the_hooks_that_it_cuts_off(event, caplog):
         for number in range(3):
             device = Peer(broker)
             await device.connect(f"device{number}")
-    [warning] = [each for each in caplog.messages if "capacity.grace_time" in each]
+    [warning] = [each for each in caplog.messages if "cut off the hooks" in each]
     assert "cut off the hooks of 3 clients, such as 'device0'" in warning
     assert not gate.departed
 
