@@ -22,4 +22,5 @@ micromamba create -qy -p "$prefix" --override-channels -c conda-forge python pip
     trustme uvicorn websockets
 "$prefix/bin/python" --version
 exec "$prefix/bin/python" -m pytest \
-    tests/{testing,config,conformance,core,embedding,hook,message_log,mqtt,packet,session,store,topic,transport} "$@"
+    tests/{testing,config,conformance,core,embedding,hook,message_log,mqtt,packet,session,store,topic,transport} \
+    tests/app/test_kit_loops.py tests/system/hook_variants/test_variants.py::test_one_broker "$@"

@@ -48,6 +48,7 @@ def drop_explanations(config: Config) -> dict[str, str]:
         "packet_too_large": "the message exceeds the Maximum Packet Size that the client set in CONNECT",
         "not_authorized": "it may not read this topic (acl.file, user_may_receive, can_read)",
         "not_routed": "a hook acknowledged the message without routing it (AcknowledgeOnly, dedup.enabled)",
+        "cut_off": "the broker closed the publisher's connection while the message was waiting to be handled",
         "hook_failed": "an on_publish_deliver hook failed",
         "store_failed": "the message could not be written to disk (store.path, message_log.path)",
         "no_shared_member": f"no member of the shared subscription could take the message ({queue})",

@@ -7,8 +7,11 @@ is current there depends on timing and may be shared between clients, so hooks n
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from typing import Any
+
+# The `id` of the connection whose hook is running, or has started the current task or thread.
+_owner_id: ContextVar[int] = ContextVar("pybroker_connection", default=0)
 
 
 class ConnectionContext:
@@ -44,6 +47,11 @@ class ContextOwner:
     _hook_context: ConnectionContext  # unset until the first hook call
 
 
+def is_context_of(subject: ContextOwner) -> bool:
+    """Return True if the caller is one of the connection's hooks, or was started by one."""
+    return _owner_id.get() == id(subject)
+
+
 class HookContexts:
     """Creates the contexts for the hooks of one broker."""
 
@@ -62,4 +70,5 @@ class HookContexts:
             return subject._hook_context
         except AttributeError:
             subject._hook_context = ConnectionContext(self.initial.copy())
+            subject._hook_context.variables.run(_owner_id.set, id(subject))
             return subject._hook_context

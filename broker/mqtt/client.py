@@ -15,7 +15,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from math import ceil, inf
 from struct import Struct
@@ -32,7 +32,7 @@ from broker.errors import (
     StreamEnded,
 )
 from broker.hook.base import ClientInfo
-from broker.hook.cancellation import cancel_task
+from broker.hook.cancellation import cancel_after_hook, cancel_task
 from broker.hook.eager import PendingResult
 from broker.mqtt.client_state import (
     EMPTY_CLIENT_STATE,
@@ -42,17 +42,18 @@ from broker.mqtt.client_state import (
     ReadState,
 )
 from broker.mqtt.client_state import Phase as Phase
+from broker.mqtt.cut_off import unhandled_packets
 from broker.mqtt.gate import AckSubject
 from broker.mqtt.output import NO_BACKPRESSURE, OutputContext, OutputQueue
 from broker.mqtt.refusal import encode_connack_refusal, encode_disconnect, error_properties
 from broker.packet.codec import fit
 from broker.packet.enums import Version
 from broker.packet.message import Message, encode_publish
-from broker.packet.packets import NO_PROPERTIES, Connack, Packet, Properties
+from broker.packet.packets import NO_PROPERTIES, Connack, Disconnect, Packet, Properties, Publish
 from broker.packet.payloads import payload_bytes
 from broker.packet.reader import PacketReader, Readers
-from broker.runtime.diagnostics import quote
-from broker.runtime.futures import start_task
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.futures import resolve, start_task
 from broker.session.alias import OutboundAliases, encode_aliased
 from broker.session.backlog import Backlog
 from broker.session.session import Session
@@ -98,6 +99,7 @@ class ClientContext(OutputContext):
     promise_storage: Callable[[str], bool] = lambda topic_name: False  # see `SinkRegistry.promise_storage`
     hasten_cleanup: Callable[[Client], bool] = lambda client: False  # see `MqttServer.hasten_cleanup`
     on_delivered: Callable[[str, Message, int], None] | None = None
+    warnings: LogLimiter = field(default_factory=lambda: LogLimiter(log))
     coarse_time: float = -inf  # see `Client.record_activity`
 
 
@@ -111,7 +113,7 @@ class Client:
 
     __slots__ = (
         "_client_id", "_user_name", "cached_info", "close_reason", "connected_at", "connection", "context",
-        "has_paused_input", "last_packet_at", "optional", "options", "output", "parked_in", "phase",
+        "last_packet_at", "optional", "options", "output", "parked_in", "pause", "phase",
         "publish_received", "quota_user_name", "read_state", "reader", "reads_without_fast_lane", "session",
         "task", "version",
     )  # fmt: skip
@@ -133,7 +135,7 @@ class Client:
         self.phase = Phase.NEW
         self.close_reason: MqttError | None = None  # the first reason wins
         self.read_state = ReadState.IDLE
-        self.has_paused_input = False  # the read loop holds bytes behind the packet that it waits for
+        self.pause: Pause | None = None  # what the read loop waits for, and the input behind that
         self.reader: PacketReader | None = None  # borrowed for CONNECT or for an incomplete packet
         self.reads_without_fast_lane = (
             0  # this many reads use the fast lane only if they hold several packets
@@ -204,7 +206,8 @@ class Client:
     @property
     def has_left(self) -> bool:
         """True if the client has closed its connection, and sent nothing after the packet being handled."""
-        return not self.has_paused_input and self.connection.is_at_end()
+        pause = self.pause
+        return (pause is None or pause.offset >= len(pause.data)) and self.connection.is_at_end()
 
     @property
     def has_unread(self) -> bool:
@@ -327,6 +330,30 @@ class Client:
             self.context.serve(self, None, True)
         elif self.read_state is READING:
             self.read_state = ReadState.NOTIFIED
+
+    def finish_input(self, seconds: float) -> asyncio.Future[None] | None:
+        """Return a future that is done when the input is handled, or after *seconds*. Do not cancel it.
+
+        Return None if no input is waiting. Later calls share the deadline of the first. Meanwhile the client
+        gets no PUBACK or PUBCOMP, because a publisher would answer those with further messages.
+        """
+        if self.read_state is IDLE or self.read_finished:
+            return None
+        optional = self.ensure_optional()
+        if optional.input_finished is None:
+            loop = asyncio.get_running_loop()
+            finished: asyncio.Future[Any] = loop.create_future()
+            timer = loop.call_later(seconds, resolve, finished)
+            finished.add_done_callback(lambda _: timer.cancel())
+            optional.input_finished = finished
+            if not self.output.withholds_acknowledgements:
+                self.output.withhold_acknowledgements(finished)
+        return optional.input_finished
+
+    @property
+    def is_input_overdue(self) -> bool:
+        """True if input is still waiting after the time that `finish_input` allowed."""
+        return self.optional.input_finished is not None and self.optional.input_finished.done()
 
     def ensure_reader(self) -> PacketReader:
         """Return this client's packet reader, borrowing one from the pool if necessary."""
@@ -624,6 +651,7 @@ class Client:
         """Close the connection and stop the read loop. An MQTT 5 client is sent DISCONNECT [MQTT5 4.13].
 
         Queued packets are sent first. If the socket is blocked they are discarded, unless *flush* is set.
+        A running hook finishes, but no further packet is handled.
         """
         if self.phase is CLOSED:
             return
@@ -637,8 +665,12 @@ class Client:
             self._send_disconnect(error)
         self.phase = CLOSED
         self._close()
+        self.interrupt()
+
+    def interrupt(self) -> None:
+        """Interrupt the read loop of a closed connection, after letting a running hook finish."""
         if self.task is not None and self.task is not asyncio.current_task():
-            cancel_task(self.task)
+            cancel_after_hook(self.task)
 
     def _send_disconnect(self, error: MqttError) -> None:
         data = encode_disconnect(error, self.options.maximum_packet_size, self.context.protocol)
@@ -648,14 +680,13 @@ class Client:
 
     def flush_and_close(self) -> None:
         """Send the queued packets and close, after the client's DISCONNECT [MQTT-3.14.4-2]."""
-        self.output.flush()
-        self.phase = CLOSED
         self._close()
 
     def abort(self, error: MqttError) -> None:
         """Drop the connection without sending anything, as a network failure would."""
         self.set_close_reason(error)
         self.phase = CLOSED
+        self._cut_off_input()
         self.connection.abort()
 
     def abort_on_internal_error(self, error: Exception, where: str) -> None:
@@ -667,7 +698,7 @@ class Client:
         self.cancel()
 
     def cancel(self) -> None:
-        """Interrupt the read loop if it is waiting."""
+        """Interrupt the read loop if it is waiting, even for a hook."""
         if self.task is not None:
             cancel_task(self.task)
 
@@ -701,12 +732,43 @@ class Client:
         is_probe = self.phase is NEW and not self.partial_bytes  # such as a TCP health check
         self.set_close_reason(ProbeEnded(text) if is_probe else StreamEnded(text))
 
+    def _cut_off_input(self) -> None:
+        """Report the packets behind the one that is waiting. A DISCONNECT still withdraws the will."""
+        pause = self.pause
+        session = self.session
+        if pause is None or session is None:
+            return
+        self.pause = None
+        count = 0
+        for packet in unhandled_packets(pause.data[pause.offset :], self.connection, self.ensure_reader()):
+            if isinstance(packet, Disconnect):
+                if not packet.reason_code and session.client is self:
+                    session.set_will(None)
+                break
+            count += 1
+            self.report_cut_off(packet)
+        if count:
+            self.context.warnings.log(
+                logging.WARNING, "cut_off", self.client_id,
+                "client %s: %d received packets were not handled: %s",
+                quote(self.client_id), count, self.close_reason,
+            )  # fmt: skip
+
+    def report_cut_off(self, packet: Packet) -> None:
+        """Report an unhandled packet as a dropped message, if it is a PUBLISH."""
+        if isinstance(packet, Publish):
+            message = Message(packet.topic_name, packet.payload, packet.qos, client_id=self.client_id)
+            self.context.dropped(self.client_id, message if packet.topic_name else None, "cut_off")
+
     def _close(self) -> None:
         """Release the buffers and close the transport."""
         if self.phase is not CLOSED:
+            if self.optional.input_finished is not None:
+                self.output.release_acknowledgements()
             self.output.flush()
             self.phase = CLOSED
         self.output.close()
+        self._cut_off_input()
         if self.reader is not None:
             self.reader.discard()
         self.reserve_partial(0)

@@ -71,8 +71,8 @@ class OptionalClientState:
 
     __slots__ = (
         "auth_exchange", "connect_hooks_task", "detach_task", "dropped", "inbound_aliases",
-        "inbound_qos2_ids", "input_rate", "outbound_aliases", "partial_reserved_bytes", "partial_since",
-        "prechecked", "write_task",
+        "inbound_qos2_ids", "input_finished", "input_rate", "outbound_aliases", "partial_reserved_bytes",
+        "partial_since", "prechecked", "write_task",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -82,6 +82,7 @@ class OptionalClientState:
         self.auth_exchange: object = None  # owned by the AUTH handler
         self.partial_since: float | None = None  # when the timeout of an incomplete packet started
         self.partial_reserved_bytes = 0  # that packet's share of the memory budget
+        self.input_finished: asyncio.Future[None] | None = None  # see `Client.finish_input`
         self.input_rate: InputRate | None = None
         self.inbound_aliases: InboundAliases | None = None
         self.outbound_aliases: OutboundAliases | None = None

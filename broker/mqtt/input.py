@@ -20,6 +20,7 @@ from broker.mqtt.fastlane.runs import ACK_BYTES, FIRST_BYTES, MAX_FAST_LANE_PACK
 from broker.mqtt.output import NO_BACKPRESSURE
 from broker.mqtt.refusal import check_first_bytes
 from broker.runtime.diagnostics import quote
+from broker.runtime.futures import resolve
 from broker.runtime.timing import monotonic, sleep
 from broker.stats import Stats
 from broker.transport.base import FramingError
@@ -145,8 +146,9 @@ async def read_loop(client: Client, pause: Pause | None = None) -> bool:
                 pause = None if client.is_closing else handle_input(client, pause.data)
                 continue
             client.last_packet_at = HANDLER_RUNNING
-            client.has_paused_input = pause.offset < len(pause.data)
+            client.pause = pause
             await pause.wait
+            client.pause = None
             client.record_activity()
             pause = _handle_packets(
                 client, pause.data, pause.offset, pause.step_end, bool(pause.data), pause.deadline
@@ -159,6 +161,7 @@ async def read_loop(client: Client, pause: Pause | None = None) -> bool:
         if task := asyncio.current_task():
             task.uncancel()  # `Client.end` only meant to stop the loop; the task still has to clean up
     except Exception as error:
+        client.pause = None  # nothing counts after a packet that closes the connection
         _fail(client, error)
     finally:
         client.task = None
@@ -166,6 +169,9 @@ async def read_loop(client: Client, pause: Pause | None = None) -> bool:
             client.read_state = ReadState.IDLE
         else:
             client.end_reading()
+        if client.optional.input_finished is not None:
+            resolve(client.optional.input_finished)
+            client.optional.input_finished = None
     return is_idle
 
 

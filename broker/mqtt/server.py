@@ -14,7 +14,8 @@ from broker.core.rate_limits import limits_input
 from broker.core.service import Service
 from broker.core.slices import SlicedQueue, Step
 from broker.errors import MqttError, QuotaExceeded, ServerShuttingDown
-from broker.hook.cancellation import cancel_task
+from broker.hook.cancellation import cancel_task, is_in_hook
+from broker.hook.context import is_context_of
 from broker.hook.eager import ResumedCoroutine
 from broker.mqtt.client import Client, ClientContext, no_fast_lane
 from broker.mqtt.client_state import Pause, Phase
@@ -33,7 +34,7 @@ from broker.packet.enums import Version
 from broker.packet.packets import Disconnect, Packet, Pingreq, Puback, Pubcomp, Pubrec
 from broker.packet.reader import Readers, TopicNames
 from broker.runtime.diagnostics import LogLimiter, quote
-from broker.runtime.futures import start_task
+from broker.runtime.futures import resolve, start_task
 from broker.runtime.timing import sleep
 from broker.session.session import Session
 from broker.session.survey import BacklogSurvey
@@ -108,9 +109,17 @@ class MqttServer(Service):
 
     async def finish_input(self) -> None:
         """Give the input that waits behind hooks the grace time, while every service still runs."""
-        busy = {task for client, task in self._tasks.items() if task and client.phase is Phase.CONNECTED}
-        if busy and self._core.hooks.has_async_hooks:
-            await asyncio.wait(busy, timeout=self._core.config.capacity.grace_time)
+        if not self._core.hooks.has_async_hooks:
+            return
+        grace_time = self._core.config.capacity.grace_time
+        busy = [client for client in self if client.read_state and client.phase is Phase.CONNECTED]
+        # A hook that has called `stop` cannot finish before the stop does.
+        waits = [client.finish_input(0 if self._is_hook_of(client) else grace_time) for client in busy]
+        if pending := [each for each in waits if each is not None]:
+            await asyncio.wait(pending, timeout=grace_time)
+            for each in pending:
+                resolve(each)  # a takeover may have set a later deadline
+            _report_cut_off("the input", [client for client in busy if client.is_input_overdue])
 
     async def stop(self) -> None:
         """Take no more messages, acknowledge those taken, and close every connection.
@@ -207,10 +216,12 @@ class MqttServer(Service):
         return is_departing
 
     def _is_hook_of(self, client: Client) -> bool:
-        """Return True if the caller is a hook that the client's cleanup has to wait for."""
-        caller = asyncio.current_task()
-        connections = [client, *self._core.departures.get(client.client_id, ())]
-        return any(caller in (self.task_for(each), each.optional.connect_hooks_task) for each in connections)
+        """Return True if the caller is a hook that the client's cleanup waits for, or that hook's task."""
+        for each in (client, *self._core.departures.get(client.client_id, ())):
+            tasks = (self.task_for(each), each.optional.connect_hooks_task)
+            if asyncio.current_task() in tasks or (any(map(is_in_hook, tasks)) and is_context_of(each.info)):
+                return True
+        return False
 
     def task_for(self, client: Client) -> asyncio.Task[Any] | None:
         """Return the task that is serving the client, if any."""
@@ -396,7 +407,11 @@ def _ignoring_requests(context: ClientContext) -> Iterator[None]:
     fast_lane = context.fast_lane
 
     def dispatch_while_stopping(client: Client, packet: Packet) -> Awaitable[None] | None:
-        return dispatch(client, packet) if type(packet) in WHILE_STOPPING else None
+        if type(packet) in WHILE_STOPPING:
+            return dispatch(client, packet)
+        if client.is_input_overdue:
+            client.report_cut_off(packet)
+        return None
 
     context.dispatch = dispatch_while_stopping
     context.fast_lane = no_fast_lane
@@ -429,6 +444,8 @@ async def _close_later(client: Client) -> None:
 
 def _awaits_acknowledgement(client: Client) -> bool:
     """Return True if a reply to the client waits for a commit, a hook or a fan-out."""
+    if is_in_hook(client.task) and client.session is not None and not client.is_input_overdue:
+        return True
     output = client.output
     gate = output.gate
     return output.corked or (gate is not None and any(each.data[0] in PUBLISH_ACKS for each in gate.entries))
@@ -436,6 +453,8 @@ def _awaits_acknowledgement(client: Client) -> bool:
 
 def _close(client: Client) -> None:
     client.end(ServerShuttingDown("the broker is shutting down"), flush=True)
+    if client.is_input_overdue:
+        client.cancel()
 
 
 async def _wait_closed(clients: list[Client]) -> None:

@@ -34,7 +34,6 @@ from broker.mqtt.state import MqttState
 from broker.packet.packets import Connect
 from broker.runtime.diagnostics import log_event, quote
 from broker.runtime.futures import start_task
-from broker.runtime.timing import sleep
 from broker.session.attempts import Attempt
 from broker.session.context import NEVER
 from broker.session.session import Session
@@ -335,6 +334,8 @@ async def take_over_session(
 ) -> asyncio.Task[None] | None:
     """Close and detach the connection that has this ClientID, if any [MQTT-3.1.4-3].
 
+    That connection's input is handled first. If the input ends the connection, nothing is taken over.
+
     Return the task that runs that connection's `on_connected` hooks, if it has one. Raise MqttError if
     *attempt* comes too late.
     """
@@ -343,11 +344,13 @@ async def take_over_session(
     previous = core.clients.get(packet.client_id)
     if previous is None:
         return None
-    was_departing = previous.context.hasten_cleanup(previous)
-    if was_departing:
-        await sleep(0)  # its read loop finds out why the connection has ended
-    if not (was_departing and previous.is_closing):
+    previous.context.hasten_cleanup(previous)
+    if (finished := previous.finish_input(core.config.capacity.hook_timeout)) is not None:
+        await asyncio.wait([finished])
+        attempt.check(0.0, has_session=True)
+    if not previous.is_closing:
         _close_for_takeover(core, client, previous)
+    previous.cancel()  # a hook that still runs is out of time
     await detach_session(core, previous)
     return previous.optional.connect_hooks_task
 

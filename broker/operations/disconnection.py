@@ -9,6 +9,7 @@ from broker.mqtt.client import Client
 from broker.mqtt.server import MqttServer
 from broker.mqtt.session_lifecycle import delete_session
 from broker.mqtt.state import MqttState
+from broker.session.session import Session
 
 CAUSE = "disconnected by the broker's program"
 
@@ -45,8 +46,9 @@ class Disconnector:
         clients = [each for each in candidates if each.user_name == user_name]
         for client in clients:
             client.end(MqttError(CAUSE, ReasonCode.ADMINISTRATIVE_ACTION))
-        if delete_sessions:
-            await asyncio.gather(*map(self.delete_session, self.sessions_of(user_name)))
+        if delete_sessions and (sessions := [each for each in core.sessions if each.user_name == user_name]):
+            core.journal.check_open()
+            await self._delete_sessions(sessions)
         for client in clients:
             if isinstance(client, Client):
                 await self._server.wait_for_cleanup(client)
@@ -62,11 +64,16 @@ class Disconnector:
         session = core.sessions.get(client_id)
         if session is None:
             return False
-        client = core.clients.get(client_id)
-        ending = delete_session(core, session)
-        if client is not None:
-            await self.disconnect(client_id)
-        else:  # the wait is limited because it may be for the hook that is calling
-            await asyncio.wait([ending], timeout=core.config.capacity.grace_time)
-        await core.journal.drain(core.config.capacity.grace_time)
+        await self._delete_sessions([session])
         return True
+
+    async def _delete_sessions(self, sessions: list[Session]) -> None:
+        core = self._core
+        grace_time = core.config.capacity.grace_time
+        endings = {each.client_id: delete_session(core, each) for each in sessions}
+        connected = endings.keys() & core.clients.keys()
+        for client_id in connected:
+            await self.disconnect(client_id)
+        if offline := [task for client_id, task in endings.items() if client_id not in connected]:
+            await asyncio.wait(offline, timeout=grace_time)  # it may be for the hook that is calling
+        await core.journal.drain(grace_time)

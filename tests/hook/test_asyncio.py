@@ -9,7 +9,7 @@ from contextvars import ContextVar
 
 import pytest
 
-from broker import Broker, Config
+from broker import Broker, Capacity, Config
 from broker.config import Transport
 from broker.packet.codec import encode
 from broker.packet.enums import Version

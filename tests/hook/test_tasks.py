@@ -119,24 +119,24 @@ async def test_two_coroutines_can_suspend_on_one_future_before_they_have_tasks()
 
 
 @run_async
-async def test_disconnecting_a_client_cancels_only_its_own_hook():
+async def test_disconnecting_a_client_interrupts_no_hook():
     started = asyncio.Event()
-    cancelled = []
+    released = asyncio.Event()
+    finished = []
 
-    async def wait_forever(broker, client):
+    async def wait(broker, client):
         started.set()
-        try:
-            await asyncio.Event().wait()
-        finally:
-            cancelled.append(client.client_id)
+        await released.wait()
+        finished.append(client.client_id)
 
-    async with serving(wait_forever, 2) as (broker, (stuck, other)):
+    async with serving(wait, 2) as (broker, (stuck, other)):
         for _ in range(2):
             other.send(Publish("plain", b"", 1, packet_id=1))
             assert await answer(other) == 0x87
         stuck.send(Publish("work", b"", 1, packet_id=1))
         await started.wait()
+        asyncio.get_running_loop().call_soon(released.set)
         await broker.disconnect("c0")
-        assert cancelled == ["c0"]
+        assert finished == ["c0"]
         other.send(Publish("plain", b"", 1, packet_id=1))
         assert await answer(other) == 0x87

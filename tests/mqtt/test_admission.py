@@ -200,7 +200,9 @@ async def test_takeover_succeeds_while_a_hook_of_the_old_connection_hangs(event:
             old.send_raw(b"\x82\x07\x00\x01\x00\x00\x01t\x00")
         await hook.entered.wait()  # type: ignore[attr-defined]
         assert (await asyncio.wait_for(new.connect("c"), 1)).reason_code == 0
-        assert (await old.expect(Disconnect)).reason_code == 0x8E
+        while not isinstance(packet := await old.recv(), Disconnect):
+            assert packet is not None  # the refusal, because the hook has timed out
+        assert packet.reason_code == 0x8E
         await old.expect_end()
         await new.expect_nothing()
         async with asyncio.timeout(1):

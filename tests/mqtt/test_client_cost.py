@@ -20,6 +20,7 @@ from broker.session.optional import EMPTY_SESSION_STATE
 from tests.project.build_kind import COMPILED
 from tests.support.client_bench import BY_HAND, ERROR, V3, V5, Bench, joined, running
 from tests.support.peer import Clock, Peer, memory_broker, run_async
+from tests.support.tasks import record_tasks
 from tests.support.waiting import until
 from tests.support.wire import Wire, turns
 
@@ -218,17 +219,17 @@ class Counting:
             self.futures += 1
             return create_future()
 
-        def task(loop: asyncio.AbstractEventLoop, coroutine: Any, **kwargs: Any) -> asyncio.Task[Any]:
+        def task(name: str) -> None:
             self.tasks += 1
-            return asyncio.Task(coroutine, loop=loop, **kwargs)
 
         loop.create_future = future  # type: ignore[method-assign]
-        loop.set_task_factory(task)
+        self.patch = pytest.MonkeyPatch()
+        record_tasks(self.patch, task)
         return self
 
     def __exit__(self, *_: object) -> None:
         del self.loop.create_future
-        self.loop.set_task_factory(None)
+        self.patch.undo()
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])

@@ -337,12 +337,13 @@ WAITERS: list[Packet] = [
     "packet", WAITERS, ids=lambda packet: f"{type(packet).__name__}{getattr(packet, 'qos', '')}"
 )
 @run_async
-async def test_client_closed_during_a_hook_leaves_no_message_or_subscription(
+async def test_client_closed_during_a_hanging_hook_leaves_no_message_or_subscription(
     packet: Packet, how: str, stubborn: bool, expiry: int
 ) -> None:
     hook = Waiting(stubborn)
     fields = {"clean_start": False, "properties": {"session_expiry_interval": expiry}}
-    async with memory_broker(BY_HAND, hooks=[hook]) as broker:
+    config = Config(capacity=Capacity(sweep_interval=0, hook_timeout=0.05))
+    async with memory_broker(config, hooks=[hook]) as broker:
         watcher = broker.subscribe("wait")
         old, new = Peer(broker), Peer(broker)
         await old.connect("c", **fields)
@@ -354,7 +355,9 @@ async def test_client_closed_during_a_hook_leaves_no_message_or_subscription(
         else:
             assert (await new.connect("c", **fields)).session_present is (expiry > 0)
             code = 0x8E
-        assert (await old.expect(Disconnect)).reason_code == code
+        while not isinstance(answer := await old.recv(), Disconnect):
+            assert answer is not None  # the refusal, because the hook has timed out
+        assert answer.reason_code == code
         await old.expect_end()
         await until(lambda: len(hook.calls) == 2, f"{hook.calls}", interval=0)
         assert hook.calls == ["cancelled", f"on_disconnect c 0x{code:02X}"]

@@ -6,6 +6,7 @@ A hook waits at a gate, the other thing happens, the gate opens. No test waits f
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import Any
 
 import pytest
@@ -382,6 +383,7 @@ async def test_a_re_authentication_that_is_cut_off_changes_no_count(data: bytes)
         peer.send(again(data))
         if data == b"wait":
             await hook.gate.reached()
+            asyncio.get_running_loop().call_soon(hook.gate.open)
             assert await broker.disconnect("c")
         await peer.expect(Disconnect)
         await settle(broker, "c")
@@ -438,11 +440,10 @@ class Swallows(HookBase):
 
     async def on_subscribe(self, client: Any, request: SubscribeRequest) -> SubscribeRequest:
         if request.topic_filter == "first":
-            try:
-                await self.gate.passes()
-            except asyncio.CancelledError:
-                await self.gate.passes()
-                raise self._error from None
+            while True:
+                with contextlib.suppress(asyncio.CancelledError):
+                    await self.gate.passes()
+                    raise self._error
         return request
 
 
@@ -450,7 +451,7 @@ class Swallows(HookBase):
 @run_async
 async def test_a_hook_that_answers_a_cancellation_with_an_error_subscribes_nobody(error: Exception) -> None:
     hook = Swallows(error)
-    async with memory_broker(config(), hooks=[hook]) as broker:
+    async with memory_broker(config(hook_timeout=0.05), hooks=[hook]) as broker:
         old, new = Peer(broker), Peer(broker)
         await old.connect("c")
         old.send(Subscribe(1, [SubscribeRequest("first"), SubscribeRequest("second")]))
@@ -609,8 +610,11 @@ class WaitsOnce(WillWaits):
         if self._event == "on_session_created":
             await self.gate.passes()
 
+    async def on_session_ended(self, client_id: str) -> None:
+        await self._wait("on_session_ended")
 
-@pytest.mark.parametrize("event", ["on_publish", "on_session_created"])
+
+@pytest.mark.parametrize("event", ["on_publish", "on_session_ended"])
 @run_async
 async def test_a_stop_during_a_takeover_loses_neither_the_will_nor_the_end_of_the_session(event: str) -> None:
     hook, diary = WaitsOnce(event), Diary()
@@ -619,8 +623,6 @@ async def test_a_stop_during_a_takeover_loses_neither_the_will_nor_the_end_of_th
     watcher = broker.subscribe("will")
     old, new = Peer(broker), Peer(broker)
     await old.connect("c", will=Will("will", b"gone"))
-    if event == "on_session_created":
-        await hook.gate.reached()
     new.send(Connect("c", clean_start=False))
     assert (await old.expect(Disconnect)).reason_code == 0x8E
     await hook.gate.reached()

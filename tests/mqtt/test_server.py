@@ -26,6 +26,7 @@ from broker.transport.tcp import TcpConnection
 from broker.transport.tls import TlsConnection
 from broker.transport.websocket import WebSocketConnection
 from tests.support.peer import Peer, memory_broker, run_async, settle
+from tests.support.tasks import record_tasks
 from tests.support.waiting import until
 from tests.support.wire import Most, Wire
 
@@ -33,17 +34,10 @@ CONNECT = encode(Connect("c"), Version.MQTT_5)
 SERVING = {"serve_client", "ResumedCoroutine", "_detach_and_wait", "Slicer._work"}
 
 
-def count_tasks() -> list[str]:
+def count_tasks(monkeypatch) -> list[str]:
     """From now on, the names of what gets a task to serve a client."""
     names: list[str] = []
-
-    def factory(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
-        name = getattr(work, "__qualname__", type(work).__name__)
-        if name in SERVING:
-            names.append(name)
-        return asyncio.Task(work, loop=loop, **options)
-
-    asyncio.get_running_loop().set_task_factory(factory)
+    record_tasks(monkeypatch, lambda name: name in SERVING and names.append(name))
     return names
 
 
@@ -58,9 +52,9 @@ def arrive(broker: Broker, data: bytes) -> tuple[Wire, Client]:
 
 @pytest.mark.usefixtures("no_time_slice")
 @run_async
-async def test_connection_that_never_suspends_creates_no_task() -> None:
+async def test_connection_that_never_suspends_creates_no_task(monkeypatch) -> None:
     async with memory_broker() as broker:
-        tasks, peer = count_tasks(), Peer(broker)
+        tasks, peer = count_tasks(monkeypatch), Peer(broker)
         await peer.connect("c")
         await peer.subscribe("t", qos=1)
         assert await peer.publish("u", b"x", qos=1) == 0x10
@@ -72,9 +66,9 @@ async def test_connection_that_never_suspends_creates_no_task() -> None:
 
 @pytest.mark.usefixtures("no_time_slice")
 @run_async
-async def test_dropped_connection_is_cleaned_up_in_one_task() -> None:
+async def test_dropped_connection_is_cleaned_up_in_one_task(monkeypatch) -> None:
     async with memory_broker() as broker:
-        tasks, peer = count_tasks(), Peer(broker)
+        tasks, peer = count_tasks(monkeypatch), Peer(broker)
         await peer.connect("c")
         peer.drop()
         await settle(broker, "c")
@@ -83,9 +77,9 @@ async def test_dropped_connection_is_cleaned_up_in_one_task() -> None:
 
 @pytest.mark.usefixtures("no_time_slice")
 @run_async
-async def test_suspended_handler_continues_in_a_task_before_later_packets() -> None:
+async def test_suspended_handler_continues_in_a_task_before_later_packets(monkeypatch) -> None:
     async with memory_broker() as broker:
-        tasks = count_tasks()
+        tasks = count_tasks(monkeypatch)
         async with broker._core.turns.lock("c"):
             wire, client = arrive(broker, CONNECT)
             wire.incoming.put_nowait(bytes.fromhex("c000"))
@@ -163,10 +157,10 @@ class Plain(HookBase):
 
 
 @run_async
-async def test_plain_hooks_need_no_task() -> None:
+async def test_plain_hooks_need_no_task(monkeypatch) -> None:
     hook = Plain()
     async with memory_broker(hooks=[hook]) as broker:
-        tasks, peer = count_tasks(), Peer(broker)
+        tasks, peer = count_tasks(monkeypatch), Peer(broker)
         await peer.connect("c")
         assert await peer.publish("u", b"x", qos=1) == 0x10
         assert tasks == []

@@ -7,6 +7,7 @@ from typing import Final
 
 from broker.core.receipt import Receipt
 from broker.errors import MqttError, ReasonCode
+from broker.hook.cancellation import finishing_step
 from broker.mqtt.client import Client
 from broker.mqtt.handlers.publish import PUBCOMP, acknowledge, pause_reading
 from broker.mqtt.state import MqttState
@@ -90,7 +91,8 @@ async def _release_once(
     result = core.publishing.release(
         client, message, session, packet_id, directory.held_id(session, packet_id)
     )
-    receipt = result if isinstance(result, Receipt) else await result
+    with finishing_step():
+        receipt = result if isinstance(result, Receipt) else await result
     stored = None if receipt.hold is None else receipt.hold.acknowledgement
     if stored is not None and core.sinks.find(message.topic_name):
         directory.save_after(session, stored)  # by itself, the save waits only for the cluster's log
@@ -104,7 +106,8 @@ async def _release_once(
 
 
 async def _finish_release(client: Client, packet_id: int, result: Awaitable[Receipt]) -> None:
-    receipt = await result
+    with finishing_step():
+        receipt = await result
     pending = _send_pubcomp(client, packet_id, receipt)
     if pending is not None:
         await pending

@@ -32,7 +32,7 @@ def check_deadlines(client: Client, limits: Limits, now: float) -> None:
     if output.blocked and output.is_stalled(now, timeout, session.completed_count if session else 0):
         setting = "limits.send_timeout" if timeout == limits.send_timeout else "capacity.maximum_bytes"
         client.abort(MqttError(f"send timed out after {timeout:g} s: the client is not reading ({setting})"))
-        client.cancel()
+        client.interrupt()
 
 
 def is_at_rest(client: Client) -> bool:

@@ -21,6 +21,7 @@ from broker.errors import (
     StoreUnavailable,
     TopicAliasInvalid,
 )
+from broker.hook.cancellation import finishing_step
 from broker.mqtt.client import SUCCESS_ACK, Client
 from broker.mqtt.gate import HeldAck
 from broker.mqtt.state import MqttState
@@ -123,28 +124,42 @@ async def _finish_admit(
             pending = _hold(core, client, session, packet, message)
         else:
             result = core.publishing.commit(client, message, packet.dup, packet.qos == 1)
-            pending = _finish_commit(core, client, packet, message, result)
+            if isinstance(result, Receipt):
+                pending = _reply(client, packet, result)
+            else:
+                pending = _finish_commit(core, client, packet, message, result)
     except MqttError as refusal:
         _refuse(core, client, packet, message, refusal)
         return
+    except asyncio.CancelledError:
+        core.dropped(client.client_id, message, "cut_off")
+        raise
     if pending is not None:
         await pending
 
 
 async def _finish_commit(
-    core: MqttState, client: Client, packet: Publish, message: Message, result: Receipt | Awaitable[Receipt]
+    core: MqttState, client: Client, packet: Publish, message: Message, result: Awaitable[Receipt]
 ) -> None:
-    """Reply once a `store_retained` hook, if there is one, has finished."""
+    """Reply once a `store_retained` hook has finished."""
     try:
-        receipt = result if isinstance(result, Receipt) else await result
+        with finishing_step():
+            receipt = await result
     except MqttError as refusal:
         _refuse(core, client, packet, message, refusal)
         return
-    if packet.qos:
-        acknowledge(client, PUBACK, packet.packet_id, receipt)
-    pending = pause_reading(receipt)
+    except asyncio.CancelledError:
+        core.dropped(client.client_id, message, "cut_off")
+        raise
+    pending = _reply(client, packet, receipt)
     if pending is not None:
         await pending
+
+
+def _reply(client: Client, packet: Publish, receipt: Receipt) -> Awaitable[None] | None:
+    if packet.qos:
+        acknowledge(client, PUBACK, packet.packet_id, receipt)
+    return pause_reading(receipt)
 
 
 def _hold(

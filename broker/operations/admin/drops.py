@@ -14,7 +14,15 @@ MAX_ENTRIES = 10_000
 MAX_CLIENT_ID_CHARACTERS = 100
 # These drops happen before a recipient is chosen, so they concern every subscriber of the topic.
 BEFORE_DELIVERY = frozenset(
-    ("refused", "will_refused", "not_routed", "no_shared_member", "retained_full", "retained_failed")
+    (
+        "refused",
+        "will_refused",
+        "cut_off",
+        "not_routed",
+        "no_shared_member",
+        "retained_full",
+        "retained_failed",
+    )
 )
 
 
