@@ -596,7 +596,7 @@ async def test_a_hook_may_stop_the_broker() -> None:
 
 
 class WaitsOnce(WillWaits):
-    """The will waits at the gate, or the news of the first session does."""
+    """The will waits at the gate, or the end of the first session does."""
 
     def __init__(self, event: str) -> None:
         super().__init__()
@@ -606,12 +606,9 @@ class WaitsOnce(WillWaits):
         if self._event == "on_publish":
             await self.gate.passes()
 
-    async def on_session_created(self, client_id: str) -> None:
-        if self._event == "on_session_created":
-            await self.gate.passes()
-
     async def on_session_ended(self, client_id: str) -> None:
-        await self._wait("on_session_ended")
+        if self._event == "on_session_ended":
+            await self.gate.passes()
 
 
 @pytest.mark.parametrize("event", ["on_publish", "on_session_ended"])
