@@ -30,7 +30,6 @@ from broker.embedding.arguments import check_callable, check_text, make_config, 
 from broker.embedding.lifecycle import Lifecycle, Parts
 from broker.embedding.local import LocalSubscription
 from broker.embedding.notes import ProgramNotes
-from broker.embedding.payloads import Payload
 from broker.embedding.program import DEFAULT_MAXIMUM, LocalSubscriptions, build_message
 from broker.embedding.recipe import Recipe, make_recipe
 from broker.embedding.signals import stop_on_signals
@@ -44,6 +43,7 @@ from broker.packet.message import Message
 from broker.packet.packets import Properties
 from broker.queues.policy import QueuePolicy
 from broker.queues.service import QueueService
+from broker.runtime.payloads import Payload
 from broker.runtime.threads import (
     await_in_loop,
     block_on_loop,

@@ -11,12 +11,13 @@ from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
-from broker.app.failures import identify_error, is_from_dependency
+from broker.app.failures import identify_error
 from broker.app.shared_errors import SharedErrors
 from broker.app.turns import Lane
 from broker.config.schema import Default
 from broker.errors import DestinationSuspected, Reject, Unavailable
 from broker.queues.handlers.reports import WINDOW_PLACES
+from broker.runtime.outages import is_from_dependency
 
 SEVERAL_LANES = 3
 WORKING_SECONDS = 120.0  # a success shows for this long that the handler works; it outlasts all retries

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from broker.app.application import Application
 from broker.app.blame import Verdict
 from broker.app.conversion import InvalidValue
-from broker.app.failures import describe_error, is_from_dependency, unwrap_group
+from broker.app.failures import describe_error
 from broker.app.handler import Handler
 from broker.app.loops import MAX_HOPS, count_hops, current_call
 from broker.app.middleware import SKIPPED, Around, Call
@@ -24,11 +24,12 @@ from broker.app.sessions import Delivery, WorkerLink
 from broker.app.threads import HandlerThreads
 from broker.app.timers import Timers
 from broker.app.turns import Lane
-from broker.embedding.payloads import encode_result
 from broker.errors import DestinationRefused, Reject, Unavailable
 from broker.packet.message import Message
 from broker.queues.handlers.reports import WorkerReport, printable
 from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.outages import is_from_dependency, unwrap_group
+from broker.runtime.payloads import encode_result
 from broker.runtime.timing import monotonic
 
 log = logging.getLogger("broker.handlers")

@@ -3,26 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 from broker.app.application import Application
-from broker.app.failures import is_from_dependency, unwrap_group
 from broker.app.functions import EMPTY, UserFunction
 from broker.app.middleware import SKIPPED, Around, Call
-from broker.auth.throttle import LoginThrottle, UnclearAnswer
+from broker.auth.throttle import LoginThrottle
 from broker.auth.workers import Workers, count_hash_threads
 from broker.config import Config
-from broker.errors import MqttError, NotAuthorized, ReasonCode, Unavailable
+from broker.errors import NotAuthorized
 from broker.hook.base import ClientInfo, LoginHook, login_refusal
 from broker.hook.restrictions import Permissions
 from broker.packet.packets import Connect
-from broker.runtime.diagnostics import LogLimiter
 from broker.runtime.futures import resolve
-
-log = logging.getLogger("broker.hook")
 
 THREADS = 4
 FIRST_CALL_SECONDS = 0.5
@@ -60,7 +55,6 @@ class FunctionLogin(LoginHook):
             LoginThrottle, config.auth.failure_delay, timeout, clock, "capacity.hook_timeout"
         )
         self._throttle = self._make_throttle()
-        self._warnings = LogLimiter(log)
         self._first_call: asyncio.Future[None] | None = None
 
     async def stop(self) -> None:
@@ -85,22 +79,10 @@ class FunctionLogin(LoginHook):
                 given["password"] = password.decode()
             except UnicodeDecodeError:
                 raise NotAuthorized(f"the password is not UTF-8, and {self.id} does not take bytes") from None
-        try:
-            result = await self._call(client, {name: given[name] for name in self._wanted})
-        except Exception as error:
-            if isinstance(error, MqttError) or not is_from_dependency(error):
-                raise
-            raise self._report_outage(error) from error
+        result = await self._call(client, {name: given[name] for name in self._wanted})
         if result is not True and not isinstance(result, Permissions):
             raise login_refusal(self.id, None if result is SKIPPED else result)
         return result
-
-    def _report_outage(self, error: Exception) -> MqttError:
-        """Return the refusal. A driver can raise the same error for a wrong password, so it is throttled."""
-        text = f"a dependency of the login function {self.id} is unavailable"
-        self._warnings.log(logging.ERROR, "outage", "", "%s", text, error=error)
-        kind = MqttError if isinstance(unwrap_group(error), Unavailable) else UnclearAnswer
-        return kind(text, ReasonCode.SERVER_UNAVAILABLE)
 
     async def _call(self, client: ClientInfo, arguments: Mapping[str, object]) -> object:
         """Let the first call run alone for a moment, to learn whether the function computes or waits."""

@@ -26,7 +26,6 @@ from broker.app.runners import Runners
 from broker.embedding.arguments import check_text, to_seconds
 from broker.embedding.lifecycle import ALREADY_RUNNING
 from broker.embedding.local import LocalSubscription
-from broker.embedding.payloads import Payload
 from broker.embedding.program import DEFAULT_MAXIMUM, build_message, check_subscription
 from broker.embedding.signals import stop_on_signals
 from broker.errors import BrokerError
@@ -35,6 +34,7 @@ from broker.packet.packets import Properties
 from broker.queues.handlers.names import SHARED, handler_log_name
 from broker.queues.handlers.reports import WorkerReport
 from broker.queues.remote import RemoteQueues
+from broker.runtime.payloads import Payload
 from broker.runtime.threads import (
     await_in_loop,
     call_in_loop,

@@ -18,9 +18,10 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from broker.errors import MqttError, ReasonCode
+from broker.errors import MqttError, ReasonCode, Unavailable
 from broker.hook.login import LoginExpired
 from broker.runtime.diagnostics import LogLimiter
+from broker.runtime.outages import is_from_dependency, unwrap_group
 from broker.runtime.slots import Slots
 from broker.runtime.timing import sleep
 from broker.transport.base import host_of
@@ -114,11 +115,13 @@ class LoginThrottle:
         login = object()
         self._arrivals[login] = self._clock()
         try:
-            async with asyncio.timeout(self._timeout):
+            async with asyncio.timeout(self._timeout) as deadline:
                 slots = line.repeat_slot if is_repeat else line.slots
                 await self._acquire(slots, source)
                 return await self._run_in_slot(line, slots, user, credentials, verify)
-        except TimeoutError:
+        except TimeoutError as error:
+            if not deadline.expired() and is_from_dependency(error):
+                raise
             cause = f"the login waited for {self._timeout:g} s ({self._timeout_setting})"
             raise MqttError(cause, ReasonCode.SERVER_BUSY) from None
         finally:
@@ -199,6 +202,9 @@ class LoginThrottle:
 
 
 def _is_outage(error: Exception) -> bool:
+    """Trust only a stated outage, because a driver can raise its usual error for a wrong password too."""
+    if isinstance(unwrap_group(error), Unavailable):
+        return True
     is_unavailable = isinstance(error, MqttError) and error.reason in OUTAGE_REASONS
     return is_unavailable and not isinstance(error, UnclearAnswer)
 

@@ -63,7 +63,7 @@ class BridgeContext:
             return True
         if any(rule.can_produce(response_topic) for rule in self.incoming_rules.all):
             return True
-        is_open = self.core.access.permissions is None  # every client may publish to every topic
+        is_open = not self.core.access.has_publish_rules
         return is_open and self.outgoing_rules.translate(response_topic) is not None
 
     def loop_digest(self, payload: bytes) -> str:

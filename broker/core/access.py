@@ -207,6 +207,13 @@ class Access:
         """True if the operator has set up anything that keeps strangers out."""
         return self.verifies_names or self._hooks.verifies_users or self.protects_cable
 
+    @property
+    def has_publish_rules(self) -> bool:
+        """True if anything but the Permissions from an `on_connect` can keep a client from a topic."""
+        if self.grants is not None and self.grants.sources.are_tentative:
+            return len(self._hooks.may_publish.handlers) > 1  # `grants` is one of them
+        return self.permissions is not None
+
     def can_log_in(self, user_name: str | None) -> bool:
         """Return False if no client can be this user any longer, so that it has no claim on a ClientID."""
         if user_name is None and self._has_admitted_anonymous:

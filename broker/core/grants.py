@@ -47,6 +47,7 @@ class RuleSources(NamedTuple):
     files: Mapping[str, RuleFile | None]  # by path, with None for ""
     default_path: str  # for clients that use no listener
     has_login_rules: bool
+    are_tentative: bool = False  # the only source is an `on_connect`, which may never return Permissions
 
     @property
     def are_empty(self) -> bool:

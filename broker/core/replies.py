@@ -51,7 +51,8 @@ def may_request_answer(core: Core, source: Source, response_topic: str) -> bool:
     info = source.info
     if info is None or info.restored:  # a will whose login and listener are unknown
         return core.access.permissions is None and not _has_publish_hooks(core)
-    if core.access.permissions is None and _has_publish_hooks(core):
+    has_rules = core.access.has_publish_rules or (info.login is not None and info.login.rules is not None)
+    if not has_rules and _has_publish_hooks(core):
         return _is_harmless(core, source, info, response_topic)
     return core.admission.may_publish(source, response_topic) or _is_personal(core, info, response_topic)
 

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from itertools import count
 from typing import Any
 
 from broker.core.state import Core
 from broker.embedding.arguments import check_qos, check_text, wrong_type
 from broker.embedding.local import LocalSubscription
-from broker.embedding.payloads import Payload, encode_payload
 from broker.errors import ProtocolError
 from broker.packet.message import Message, travelling
 from broker.packet.packets import NO_PROPERTIES, Properties
-from broker.packet.properties import Place, property_block
+from broker.packet.properties import Place, convert_properties, property_block
 from broker.runtime.diagnostics import quote
+from broker.runtime.payloads import Payload, encode_payload
 from broker.runtime.threads import running_loop
 from broker.topic.name import check_topic_filter, split_share
 from broker.topic.subscription import Subscription
@@ -55,17 +55,11 @@ def forwarded_properties(properties: Properties) -> Properties:
         raise wrong_type("properties", 'a mapping such as {"content_type": "text/plain"}', properties)
     forwarded = travelling(properties)
     pairs = forwarded.get("user_property")
-    if isinstance(pairs, Mapping | Iterator):
-        forwarded = {
-            **forwarded,
-            "user_property": list(pairs.items() if isinstance(pairs, Mapping) else pairs),
-        }
-    elif isinstance(pairs, list) and AddedProperty in map(type, pairs):
+    if isinstance(pairs, list) and AddedProperty in map(type, pairs):
         forwarded = {name: value for name, value in forwarded.items() if name != "user_property"}
         if own := [pair for pair in pairs if type(pair) is not AddedProperty]:
             forwarded = {**forwarded, "user_property": own}
-    if isinstance(correlation := forwarded.get("correlation_data"), str):
-        forwarded = {**forwarded, "correlation_data": correlation.encode()}
+    forwarded = convert_properties(forwarded)
     try:
         property_block(forwarded, Place.PUBLISH)
     except (ValueError, TypeError, AttributeError, KeyError) as error:

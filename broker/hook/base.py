@@ -19,6 +19,7 @@ from broker.hook.restrictions import Permissions, restrict_login
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, Properties, SubscribeRequest
+from broker.runtime.diagnostics import quote
 
 P = ParamSpec("P")
 
@@ -225,11 +226,11 @@ class HookBase:
         return frozenset(name for name in EVENTS if getattr(mine, name) is not getattr(HookBase, name))
 
     @_plain_or_async
-    async def on_connect(self, client: ClientInfo, packet: Connect) -> bool | None:
+    async def on_connect(self, client: ClientInfo, packet: Connect) -> bool | Permissions | None:
         """Return None or True to admit a client, or False to refuse it [MQTT5 3.1.4].
 
-        To check credentials, use `LoginHook`, in which only True admits. Set `packet.client_id` to assign a
-        different ClientID.
+        `Permissions` admit the client to some topics. To check credentials, use `LoginHook`, in which None
+        refuses. Set `packet.client_id` to assign a different ClientID.
         """
 
     @_plain_or_async
@@ -369,12 +370,13 @@ class HookBase:
     async def store_retained(self, message: Message) -> None:
         """Store a retained message, or delete it if the payload is empty. Raise a MqttError to refuse.
 
-        Only the first hook with this method is used.
+        Define `get_retained` too. Only the first hook with each method is used. In both methods,
+        `message.expires_at` is Unix time.
         """
 
     @_plain_or_async
     async def get_retained(self, topic_filter: str) -> Iterable[Message]:
-        """Return the matching retained messages. Only the first hook with this method is used."""
+        """Return the stored messages. The broker leaves out those that have expired or do not match."""
         return ()
 
     def on_dropped(self, client_id: str, message: Message | None, reason: str) -> None:
@@ -408,20 +410,40 @@ class LoginHook(HookBase, ABC):
 
     async def on_connect(self, client: ClientInfo, packet: Connect) -> bool:
         result = await await_fully(self.authenticate(client, packet))
-        if isinstance(result, Permissions):
-            client.login = restrict_login(client.login, client.user_name or "", result)
-            return True
-        if result is True:
+        if apply_permissions(client, result) or result is True:
             return True
         if isinstance(result, MqttError):
             raise result.with_traceback(None)
         raise login_refusal(f"{self.id or type(self).__name__}.authenticate", result)
 
 
+def apply_permissions(client: ClientInfo, result: object) -> bool:
+    """Restrict the client and return True if *result* is Permissions."""
+    if not isinstance(result, Permissions):
+        return False
+    client.login = restrict_login(client.login, client.user_name or "", result)
+    return True
+
+
+def split_verdict(result: object) -> tuple[Any, object]:
+    """Return the parts of a result such as `False, "bad password"`, or else *result* and None.
+
+    A longer or named tuple is a user's record, whose first field may be anything.
+    """
+    return result if type(result) is tuple and len(result) == 2 else (result, None)
+
+
+def describe_verdict(name: str, result: object) -> str:
+    """Return the log text for a refusal by the function *name*, with any reason that it gave."""
+    verdict, reason = split_verdict(result)
+    text = f"{name} returned {verdict!r}"
+    return f"{text}: {quote(reason)}" if isinstance(reason, str) else text
+
+
 def login_refusal(name: str, result: object) -> NotAuthorized:
     """Return the error for a *result* of the login function *name* that does not admit the client."""
-    if result is None or result is False:
-        return NotAuthorized(f"{name} returned {result}")
+    if result is None or split_verdict(result)[0] is False:
+        return NotAuthorized(describe_verdict(name, result))
     kind = type(result).__name__
     return NotAuthorized(f"{name} returned a value of type {kind}; only True admits, or Permissions")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextvars import copy_context
 from types import CoroutineType
@@ -16,6 +17,7 @@ from typing import Any
 from broker.errors import MqttError
 from broker.hook import dispatch
 from broker.hook.base import EVENTS, BrokerApi, ClientInfo, HookBase, Origin
+from broker.hook.connect import ConnectChain
 from broker.hook.context import HookContext
 from broker.hook.eager import PendingResult, StartedCoroutine, await_fully
 from broker.hook.validation import (
@@ -48,11 +50,12 @@ class Hooks:
     ) -> None:
         caller = self.caller = dispatch.HookCaller(hooks, timeout)
         expiry = self._expiry = dispatch.ExpiryRule(clock, max_expiry_seconds)
+        self._timeout_seconds = timeout
         self.all = caller.hooks
         self.is_rechecking = False  # true while `ask_again` calls hooks, which may call it in turn
 
         self.on_auth = dispatch.FirstAuthProvider(caller, HookBase.on_auth)
-        self.on_connect = dispatch.FirstRefusal(caller, HookBase.on_connect)
+        self.on_connect = ConnectChain(caller)
         self.on_connack = dispatch.NotifyAllNow(caller, HookBase.on_connack)
         self.on_connected = dispatch.NotifyAll(caller, HookBase.on_connected)
         self.on_disconnect = dispatch.NotifyAll(caller, HookBase.on_disconnect)
@@ -125,14 +128,32 @@ class Hooks:
         started: list[HookBase] = []
         try:
             for hook in self.all:
-                result: Any = hook.init(broker)
-                if inspect.isawaitable(result):
-                    await result
+                await self._init_one(hook, broker)
                 started.append(hook)
                 self.caller.contexts.initial = copy_context()
         except BaseException:
             await self._stop(started)
             raise
+
+    async def _init_one(self, hook: HookBase, broker: BrokerApi) -> None:
+        """Call `init`, and warn if it is slow. The timer is a thread, because the hook may block the loop."""
+        if getattr(hook.init, "__func__", None) is HookBase.init:
+            return
+        text = (
+            "%s.init has not returned after %g s, and the broker does not listen until it does; "
+            "start periodic work with asyncio.create_task"
+        )
+        seconds = min(self._timeout_seconds, threading.TIMEOUT_MAX)
+        timer = threading.Timer(seconds, log.warning, (text, hook.id or type(hook).__name__, seconds))
+        timer.daemon = True
+        timer.start()
+        try:
+            result: Any = hook.init(broker)
+            if inspect.isawaitable(result):
+                await result
+        finally:
+            timer.cancel()
+            timer.join()
 
     async def stop(self) -> None:
         """Stop the hooks in reverse order, logging any errors."""

@@ -11,7 +11,7 @@ from math import isfinite
 from typing import Any, Final, TypeVar
 
 from broker.errors import AcknowledgeOnly, ImplementationSpecificError, MqttError, NotAuthorized, ReasonCode
-from broker.hook.base import AuthStep, Hold, HookBase
+from broker.hook.base import AuthStep, Hold, HookBase, describe_verdict, split_verdict
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
 from broker.packet.properties import Place, property_block
@@ -95,7 +95,11 @@ def warn_once(method: HookMethod, value: Any, advice: str) -> None:
 
 
 def is_refusal(value: Any) -> bool:
-    """Return True for False, an exception, an exception class or a ReasonCode that reports a failure."""
+    """Return True for False, an exception, an exception class or a ReasonCode that reports a failure.
+
+    Each of them may be paired with a reason.
+    """
+    value = split_verdict(value)[0]
     if isinstance(value, ReasonCode):
         return value >= ReasonCode.UNSPECIFIED_ERROR
     kind = value if isinstance(value, type) else type(value)
@@ -108,9 +112,10 @@ def raise_if_refusal(method: HookMethod, value: Any) -> None:
     """Raise the MqttError that *value* stands for, if it is a refusal."""
     if not is_refusal(value):
         return
+    text = describe_verdict(f"{method.hook}.{method.event}", value)
+    value = split_verdict(value)[0]
     if isinstance(value, MqttError):
         raise value.with_traceback(None)  # the hook may return the same object every time
-    text = f"{method.hook}.{method.event} returned {value!r}"
     if isinstance(value, ReasonCode):
         raise MqttError(text, value)
     if value is AcknowledgeOnly:
@@ -189,24 +194,32 @@ def validate_message(method: HookMethod, value: Any) -> Message:
     Raise MqttError otherwise. An invalid Topic Name gives 0x90, as it does for a client.
     """
     message = validate_type(Message, method, value)
-    payload: Any = message.payload
-    qos: Any = message.qos
-    retain: Any = message.retain
-    expires_at: Any = message.expires_at
     try:
-        sound = isinstance(payload, bytes) and isinstance(qos, int) and qos in (0, 1, 2)
-        sound = sound and isinstance(retain, int) and retain in (0, 1)
-        sound = sound and isinstance(message.client_id, str)
-        sound = sound and (expires_at is None or isfinite(expires_at))
+        _check_fields(message)
         message.client_id.encode()
         property_block(message.properties, Place.PUBLISH)
         check_topic_name(message.topic_name)
     except (AttributeError, TypeError, ValueError, KeyError, OverflowError) as error:
         raise invalid_result_error(method, value, "Message", f" ({error})") from error
-    if not sound:
-        raise invalid_result_error(method, value, "Message")
     message.changed()
     return message
+
+
+def _check_fields(message: Any) -> None:
+    """Raise TypeError or ValueError, naming the field that is wrong."""
+    if not isinstance(message.topic_name, str):
+        raise TypeError("topic_name must be a string")
+    if not isinstance(message.payload, bytes):
+        raise TypeError("payload must be bytes; message.with_(payload=...) also takes text")
+    if not isinstance(message.qos, int) or message.qos not in (0, 1, 2):
+        raise ValueError("qos must be 0, 1 or 2")
+    if not isinstance(message.retain, int) or message.retain not in (0, 1):
+        raise ValueError("retain must be True or False")
+    if not isinstance(message.client_id, str):
+        raise TypeError("client_id must be a string")
+    expires_at = message.expires_at
+    if expires_at is not None and not (isinstance(expires_at, int | float) and isfinite(expires_at)):
+        raise ValueError("expires_at must be a finite number or None")
 
 
 def snapshot_fields(message: Message) -> tuple[Any, ...]:

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator
 
 from broker.auth.acl.rules import EVERYONE, Subject
 from broker.core.state import Core
-from broker.hook.base import LoginHook
 from broker.operations.accounts import Accounts, list_briefly
+from broker.operations.topic_rules import has_python_login
 
 
 def warn_about_login_permissions(core: Core, listener: str, subjects: Collection[Subject]) -> Iterator[str]:
@@ -40,6 +40,6 @@ def _find_sources(core: Core, listener: str, subjects: Collection[Subject]) -> l
         "the HTTP callback": any(
             each.settings.http.url and not each.user_names.issuperset(named) for each in verifiers
         ),
-        "the login function": any(isinstance(each, LoginHook) for each in core.hooks.all),
+        "the login function": has_python_login(core),
     }
     return [source for source, is_possible in found.items() if is_possible]

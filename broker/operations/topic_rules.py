@@ -31,7 +31,18 @@ def read_sources(core: Core, config: Config) -> tuple[RuleSources, Callable[[], 
     paths = dict.fromkeys(acl.file for acl in (config.acl, *config.listener_acls))
     files = {path: known.get(path) or _open(path) for path in paths}
     apply = prepare_all(known[path] for path in paths if path in known)
-    return RuleSources(files, config.acl.file, has_login_rules), apply
+    sources = RuleSources(files, config.acl.file, has_login_rules)
+    if has_python_login(core):
+        sources = sources._replace(has_login_rules=True, are_tentative=sources.are_empty)
+    return sources, apply
+
+
+def has_python_login(core: Core) -> bool:
+    """Return True if a hook may return Permissions. An Authenticator's settings show whether it has rules."""
+    return any(
+        "on_connect" in hook.provides and type(hook).__module__ != "broker.auth.authenticator"
+        for hook in core.hooks.all
+    )
 
 
 def _open(path: str) -> RuleFile | None:

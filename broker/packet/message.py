@@ -14,6 +14,7 @@ from broker.packet.packets import NO_PROPERTIES, Properties, PropertyBlock
 from broker.packet.properties import (
     PropertyBlocks,
     block_size,
+    convert_properties,
     properties_size,
     publish_block,
     text_size,
@@ -24,6 +25,7 @@ from broker.packet.raw import packet_id_bytes as halves
 from broker.packet.raw import topic_size
 from broker.packet.wire import Seen, TopicNames, read_varint, string_bytes, varint_bytes
 from broker.runtime.bounded import BoundedCache
+from broker.runtime.payloads import encode_payload
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -262,7 +264,11 @@ class Message:
         self._ages_at = 0.0
 
     def with_(self, **changes: Any) -> Message:
-        """Return a copy with the given fields replaced. Raise AttributeError for an unknown field."""
+        """Return a copy with the given fields replaced. Raise AttributeError for an unknown field.
+
+        `payload`, `json` and `properties` take the same values as in `Broker.publish`, and `topic` sets
+        `topic_name`.
+        """
         copy = Message(
             self.topic_name,
             self.payload,
@@ -274,7 +280,16 @@ class Message:
         )
         copy.mark = self.mark
         for name, value in changes.items():
-            setattr(copy, name, value)
+            if name == "topic_name" or name == "topic":
+                copy.topic_name = value
+            elif name == "payload":
+                copy.payload = value if isinstance(value, bytes) else encode_payload(value)
+            elif name == "properties":
+                copy.properties = NO_PROPERTIES if value is None else convert_properties(value)
+            elif name != "json":
+                setattr(copy, name, value)
+        if "json" in changes:
+            copy.payload = encode_payload(changes.get("payload", b""), changes["json"])
         return copy
 
     def __reduce__(self) -> tuple[type[Message], tuple[Any, ...]]:

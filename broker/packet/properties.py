@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from enum import IntEnum
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -230,6 +230,18 @@ def travelling(properties: Properties) -> Properties:
     if STAYS_BEHIND.isdisjoint(properties):
         return properties or NO_PROPERTIES
     return {name: value for name, value in properties.items() if name not in STAYS_BEHIND} or NO_PROPERTIES
+
+
+def convert_properties(properties: Properties) -> Properties:
+    """Accept a mapping or an iterator as `user_property`, and text as `correlation_data`."""
+    pairs = properties.get("user_property", ())
+    if not isinstance(pairs, (list, tuple)) and isinstance(pairs, (Mapping, Iterator)):
+        listed = list(pairs.items() if isinstance(pairs, Mapping) else pairs)
+        properties = {**properties, "user_property": listed}
+    correlation = properties.get("correlation_data")
+    if isinstance(correlation, str):
+        properties = {**properties, "correlation_data": correlation.encode()}
+    return properties
 
 
 def publish_block(properties: Properties, raw: bytes | None = None) -> PropertyBlock:

@@ -14,12 +14,12 @@ from typing import Any, Self, cast
 
 from broker.broker import Broker
 from broker.embedding.arguments import check_callable, check_text, to_seconds
-from broker.embedding.payloads import Payload
 from broker.embedding.program import build_message
 from broker.embedding.thread import BrokerThread
 from broker.errors import BrokerError, ReasonCode
 from broker.hook.base import HookBase
 from broker.mqtt.refusal import CONNACK_CODES, DISCONNECT_CODES
+from broker.runtime.payloads import Payload
 from broker.runtime.threads import acquire_in_thread
 from broker.runtime.timing import monotonic, sleep_blocking
 from broker.testing.applications import App

@@ -102,14 +102,15 @@ async def test_will_cannot_ask_for_a_reserved_topic():
         assert await until(lambda: seen) == [None]
 
 
+@pytest.mark.parametrize("hooks", [[], [hook(on_connect=lambda *_: True)]])
 @pytest.mark.parametrize("has_login", [True, False])
 @run_async
-async def test_bridged_message_is_limited_by_the_rules(has_login):
+async def test_bridged_message_is_limited_by_the_rules(has_login, hooks):
     directions = {"ask": "in", "both/#": "both", "out/#": "out"}
     topics = tuple(BridgeTopic(filter=each, direction=directions[each]) for each in directions)
     async with Broker(listen=ANY_PORT) as cloud:
         bridge = Bridge(name="cloud", address=cloud.addresses[0], topics=topics)
-        edge = Broker(Config(bridges=(bridge,)), listen=[])
+        edge = Broker(Config(bridges=(bridge,)), listen=[], hooks=hooks)
         if has_login:
             edge.login(lambda: Permissions())
         seen = record_response_topics(edge)

@@ -29,7 +29,7 @@ from tests.support.peer import Peer, memory_broker, run_async, settle
 from tests.support.wire import turns
 
 RUBBISH_MESSAGES = [
-    lambda message: message.with_(payload="text"),
+    lambda message: Message(message.topic_name, "text"),
     lambda message: message.with_(topic_name="a/#"),
     lambda message: message.with_(topic_name=""),
     lambda message: message.with_(qos=3),

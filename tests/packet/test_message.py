@@ -168,7 +168,7 @@ def test_with_drops_the_caches() -> None:
 
 def test_with_knows_its_fields() -> None:
     with pytest.raises(AttributeError):
-        Message("a").with_(topic="b")
+        Message("a").with_(subject="b")
 
 
 def test_caches_do_not_count_in_comparisons() -> None:

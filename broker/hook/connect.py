@@ -1,0 +1,48 @@
+"""The dispatch of `on_connect`, which also serves `LoginHook` and `@broker.login`."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+
+from broker.errors import MqttError, ReasonCode
+from broker.hook.base import ClientInfo, HookBase, LoginHook, apply_permissions, split_verdict
+from broker.hook.dispatch import Event, HookCaller
+from broker.hook.validation import HookMethod, check_verdict, hook_failure_error
+from broker.packet.packets import Connect
+from broker.runtime.diagnostics import LogLimiter
+from broker.runtime.outages import is_from_dependency
+
+
+class ConnectChain(Event[ClientInfo, Connect]):
+    """Each handler returns a verdict or Permissions. The first refusal raises MqttError."""
+
+    def __init__(self, caller: HookCaller) -> None:
+        super().__init__(caller, HookBase.on_connect)
+        self._outage_log = LogLimiter(logging.getLogger("broker.hook"))
+
+    async def __call__(self, client: ClientInfo, packet: Connect) -> None:
+        for method in self.handlers:
+            try:
+                result = await self._caller.call(method, client, packet)
+                if result is not None and inspect.isawaitable(result):
+                    result = await self._caller.finish(result, self._contexts.select(client))
+            except MqttError:
+                raise
+            except Exception as error:
+                raise self._report_failure(method, error) from error
+            verdict, detail = split_verdict(result)
+            if apply_permissions(client, detail if verdict is True else verdict):
+                result = True
+            check_verdict(method, result)
+
+    def _report_failure(self, method: HookMethod, error: Exception) -> MqttError:
+        """Log *error*, and return a refusal that tells the client whether to try again."""
+        if is_from_dependency(error):
+            text = f"a dependency of the login {method.hook} is unavailable"
+            self._outage_log.log(logging.ERROR, "outage", method.hook, "%s", text, error=error)
+            return MqttError(text, ReasonCode.SERVER_UNAVAILABLE)
+        failure = hook_failure_error(method)
+        if isinstance(error, TimeoutError) and isinstance(self._caller.hooks[method.position], LoginHook):
+            return MqttError(f"the login {method.hook} timed out", ReasonCode.SERVER_BUSY)
+        return failure
