@@ -55,7 +55,7 @@ needs_newer_mosquitto() { ! is_quick && [ ! -x ../build/mosquitto/sbin/mosquitto
 needs_nats() { ! PATH=$PATH:/usr/local/sbin:/usr/sbin has nats-server && [ ! -x ../build/nats/usr/sbin/nats-server ]; }
 needs_newer_nats() { [ "$suite" = --full ] && [ ! -x ../build/nats-trixie/usr/sbin/nats-server ]; }
 needs_newest_nats() { [ "$suite" = --full ] && [ ! -x ../build/nats-sid/usr/sbin/nats-server ]; }
-needs_postgresql() { [ "$suite" = --full ] && ! has initdb && [ ! -x ../build/postgresql/bin/initdb ]; }
+needs_postgresql() { ! is_quick && ! has initdb && [ ! -x ../build/postgresql/bin/initdb ]; }
 needs_newer_python() {
     ! is_quick || return
     ! "$python" -c 'import annotationlib, ssl; ssl.HAS_PSK' 2>/dev/null && [ ! -x ../build/python3.14/bin/python ]

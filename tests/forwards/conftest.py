@@ -3,21 +3,8 @@ import os
 import pytest
 
 from tests.forwards.support import MockWebhook, SqliteFile
-from tests.support.postgresql import run_postgresql
-
-
-@pytest.fixture(scope="module")
-def postgresql_server():
-    with run_postgresql() as server:
-        server.is_sqlite = False
-        server.require_passwords()
-        yield server
-
-
-@pytest.fixture
-def postgresql(postgresql_server):
-    postgresql_server.query("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
-    return postgresql_server
+from tests.support.postgresql import postgresql as postgresql
+from tests.support.postgresql import postgresql_server as postgresql_server
 
 
 @pytest.fixture

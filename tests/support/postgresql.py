@@ -7,6 +7,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+import pytest
+
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
@@ -14,8 +16,10 @@ UNPACKED = Path(__file__).parents[2] / "build/postgresql/bin/initdb"
 
 
 class PostgreSql:
+    is_sqlite = False
+
     def __init__(self, folder):
-        initdb = require_tool(str(UNPACKED), "initdb", install="PostgreSQL, with tests/install.sh --full")
+        initdb = require_tool(str(UNPACKED), "initdb", install="PostgreSQL, with tests/install.sh")
         self._programs = Path(initdb).resolve().parent
         self._folder = folder
         self._user = "nobody" if os.geteuid() == 0 else None  # the server refuses to run as root
@@ -76,3 +80,16 @@ def run_postgresql():
             yield server
         finally:
             server.stop()
+
+
+@pytest.fixture(scope="module")
+def postgresql_server():
+    with run_postgresql() as server:
+        server.require_passwords()
+        yield server
+
+
+@pytest.fixture
+def postgresql(postgresql_server):
+    postgresql_server.query("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+    return postgresql_server

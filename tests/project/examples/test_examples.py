@@ -22,9 +22,12 @@ import trustme
 
 from broker import BackgroundBroker, Broker, Config, HookBase, ReasonCode
 from broker.packet.packets import Publish
+from tests.cable.redis_server import redis as redis
 from tests.spark import jvm
 from tests.spark.brokers import broker_with_dedup, read_all, subscribe
 from tests.support.peer import Peer, memory_broker, run_async
+from tests.support.postgresql import postgresql as postgresql
+from tests.support.postgresql import postgresql_server as postgresql_server
 from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
 
@@ -39,6 +42,8 @@ RUN_HERE = {
     "message_log": "test_message_log",
     "minimal": "test_minimal",
     "mount_points": "test_mount_points",
+    "postgresql_users": "test_postgresql_users",
+    "redis_retained": "test_redis_retained",
     "replay": "test_replay",
     "spark_alarms": "test_spark_alarms",
     "test_with_pytest": "test_in_your_pytest",
@@ -123,6 +128,66 @@ def test_mount_points() -> None:
         run("mosquitto_pub -u alan -P wrong -t lamp -m refused -r -q 1")
         assert run("mosquitto_sub -u ada -P lovelace -t # -v -C 1") == "lamp on\n"
         assert run("mosquitto_sub -u grace -P hopper -t # -v -C 1 -V 5") == "lamp off\n"
+
+
+async def run_mosquitto(broker, command):
+    """Return the exit status and the output of one of mosquitto's clients."""
+    require_tool("mosquitto_pub", install="mosquitto-clients")
+    arguments = [*command.split(), "-h", "127.0.0.1", "-p", broker.addresses[-1].rpartition(":")[2]]
+    result = await asyncio.to_thread(subprocess.run, arguments, capture_output=True, text=True, timeout=60)
+    return result.returncode, result.stdout
+
+
+@run_async
+async def test_postgresql_users(postgresql, monkeypatch) -> None:
+    monkeypatch.setenv("DATABASE_URL", postgresql.url)
+    example = load("postgresql_users")
+    postgresql.query("".join(line for line in example.__doc__.splitlines() if line.endswith(";")))
+    broker = Broker(listen="tcp://127.0.0.1:0")
+    broker.login(example.login)
+    publish = "mosquitto_pub -u ada -P lovelace -m on -r -q 1 -t"
+    read_one = "mosquitto_sub -u ada -P lovelace -t other -t ada/# -v -C 1"
+    async with broker:
+        await broker.publish("other", "hidden", retain=True)
+        for topic_name in ("ada/lamp", "news"):
+            assert await run_mosquitto(broker, f"{publish} {topic_name}") == (0, "")
+        assert await broker.get_retained("news") is None
+        assert await run_mosquitto(broker, read_one) == (0, "ada/lamp on\n")
+        for login in ("", "-u ada -P wrong", "-u o'brien", f"-u ada -P {'x' * 100}"):
+            assert await run_mosquitto(broker, f"mosquitto_pub -t ada/lamp -n {login}") == (5, "")
+        postgresql.query("UPDATE mqtt_users SET publish = NULL, subscribe = '{other}'")
+        postgresql.stop()
+        assert await run_mosquitto(broker, f"{publish} ada/lamp") == (3, "")  # Server unavailable
+        postgresql.start()
+        assert await run_mosquitto(broker, read_one) == (0, "other hidden\n")
+
+
+@run_async
+async def test_redis_retained(redis, monkeypatch) -> None:
+    monkeypatch.setenv("REDIS_URL", redis.url)
+    example = load("redis_retained")
+    properties = {"correlation_data": b"\xff", "user_property": [("hex", "1"), ("hex", "2")]}
+    async with Broker(hooks=[example.RedisRetained()], listen="tcp://127.0.0.1:0") as broker:
+        for options in ("-t lamp -m on", "-t lamps -m on", "-t gone -m on", "-t gone -n"):
+            assert await run_mosquitto(broker, f"mosquitto_pub -r -q 1 {options}") == (0, "")
+        expiring = {**properties, "message_expiry_interval": 600}
+        await broker.publish("hall [ü]/1", b"\0\xff", qos=1, retain=True, properties=expiring)
+        await asyncio.gather(*(broker.publish(f"n/{each // 3}", each, retain=True) for each in range(600)))
+    assert 0 < int(redis.call("TTL", "retained:hall [ü]/1")) <= 600
+    assert redis.call("EXISTS", "retained:gone") == "0"
+    async with Broker(hooks=[example.RedisRetained()], listen=["memory:", "tcp://127.0.0.1:0"]) as broker:
+        assert await run_mosquitto(broker, "mosquitto_sub -t gone -t lamp -v -C 1") == (0, "lamp on\n")
+        assert [each.topic for each in await broker.list_retained("lamp/#")] == ["lamp"]
+        assert sorted(each.json() for each in await broker.list_retained("n/+")) == list(range(2, 600, 3))
+        peer = Peer(broker)
+        await peer.connect()
+        await peer.subscribe("none/#", "hall [ü]/+", qos=2)
+        packet = await peer.expect(Publish)
+        assert (packet.payload, packet.qos, packet.retain) == (b"\0\xff", 1, True)
+        assert {name: packet.properties[name] for name in properties} == properties
+        redis.kill()
+        assert await peer.publish("lamp", b"off", qos=1, retain=True) == 0x83
+        redis.start()
 
 
 def test_channels_rpc() -> None:
