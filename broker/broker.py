@@ -459,9 +459,10 @@ class Broker(Router):
     ) -> LocalSubscription:
         """Subscribe at once, and return an async iterator over the messages. Raise TopicFilterInvalid.
 
-        It starts with the retained messages of the built-in store, unless *retained* is False. A `$share/`
-        filter joins its group. When *maximum* messages are waiting, further ones are dropped. If *maximum* is
-        omitted and the program keeps reading, QoS 1 and 2 messages slow their publishers instead.
+        It starts with the retained messages, unless *retained* is False. Those of a `get_retained` hook
+        arrive once the hook has answered. A `$share/` filter joins its group. When *maximum* messages are
+        waiting, further ones are dropped. If *maximum* is omitted and the program keeps reading, QoS 1 and 2
+        messages slow their publishers instead.
         """
         self._renew_if_spent()
         subscribe = partial(self._locals.open, topic_filter, qos, retained, maximum)
