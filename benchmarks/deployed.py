@@ -90,6 +90,10 @@ SETUPS = {
     ),
     "embedded": Setup("embedded", "embedded"),
     "hook": Setup("embedded, with `async on_publish`", "embedded hook"),
+    "waiting": Setup("embedded, with an `on_publish` that sleeps for 1 ms", "embedded waiting"),
+    "waiting-serve": Setup("that sleeping hook under `serve()`", "embedded waiting serve"),
+    "tenant": Setup("embedded, with hooks for a tenant's prefix", "embedded tenant"),
+    "tenant-serve": Setup("those tenant hooks under `serve()`", "embedded tenant serve"),
     "acl": Setup("passwords and ACL patterns", "acl"),
     "tls": Setup("TLS", "tls"),
     "log": Setup("message log", "log"),
@@ -151,7 +155,7 @@ def pybroker_command(setup: Setup, installed: Build, devices: int) -> str:
     address = "tcp://127.0.0.1:{port}"
     python = [installed.python, *installed.arguments]
     if setup.has("embedded"):
-        return shlex.join([*python, str(peers.HERE / "embedded.py"), address, *["hook"] * setup.has("hook")])
+        return shlex.join([*python, str(peers.HERE / "embedded.py"), address, *setup.features.split()])
     words = [*python, "-m", "broker", "--listen", address]
     settings: dict[str, object] = {"store.path": "{dir}/b.db"}
     if setup.has("tls"):
