@@ -377,7 +377,10 @@ class Broker(Router):
     async def _in_loop(self, work: Callable[..., Coroutine[Any, Any, T]], *args: object) -> T:
         """Return the result of `work(*args)`, which runs in the broker's loop."""
         loop = self._lifecycle.other_loop()
-        return await (work(*args) if loop is None else await_in_loop(loop, work(*args)))
+        if loop is not None:
+            return await await_in_loop(loop, work(*args))
+        self._core.flush_pending()
+        return await work(*args)
 
     async def __aenter__(self) -> Broker:
         await self.start()

@@ -161,7 +161,6 @@ class HandlerService(Service):
         is_stored = core.journal.has_store or core.config.cluster.enabled
         deadline = monotonic() + core.config.capacity.grace_time
         try:
-            core.flush_pending()
             while not is_stored and self._count_waiting() and monotonic() < deadline:
                 await sleep(DRAIN_POLL_SECONDS)
                 for runner in runners:

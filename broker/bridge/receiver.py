@@ -184,7 +184,6 @@ class Receiver:
             message = self._local_message(packet, remote)
             if message is None:
                 return ()
-            context.core.flush_pending()
             result: Receipt | Awaitable[Receipt]
             is_fetched = message.retain and self.fetches.expects(packet)
             if is_fetched and self._differences.is_replaced(message):
@@ -294,7 +293,6 @@ class Receiver:
             is_fetched = self.fetches.take(packet)
             if is_fetched and context.core.retained.has_topic(topic_name):
                 self.fetches.prolong()
-            context.core.flush_pending()
             if not self._differences.wants_own_value(topic_name, remote, is_fetched=is_fetched):
                 return None
             properties = remote.properties

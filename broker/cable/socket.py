@@ -159,7 +159,6 @@ class CableSocket(WebSocket):
             self.disconnect("remote", True)
         if self.closed:
             return
-        hub.core.flush_pending()
         for subscription in tuple(self.subscriptions.values()):
             if subscription in grants:
                 with suppress(MqttError):

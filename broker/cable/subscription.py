@@ -187,7 +187,6 @@ class Subscription:
         """Add a paused feed for each new stream, unless the subscription is closed. Raise MqttError."""
         core = self._hub.core
         socket = self._socket
-        core.flush_pending()
         for name, request in granted.items():
             if name not in self.feeds and not self.closed:
                 if core.router.read_permissions is not None:  # the rules may have changed while a hook waited

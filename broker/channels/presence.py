@@ -49,7 +49,6 @@ class Presence:
             self._publish(role, connection_id, "")
 
     def _publish(self, role: str, connection_id: str, payload: str) -> None:
-        self._core.flush_pending()
         message = Message(f"{PREFIX}/{role_level(role)}/{connection_id}", payload.encode(), retain=True)
         result = self._core.publishing.commit(SYS, message)
         if not isinstance(result, Receipt):

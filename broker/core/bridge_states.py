@@ -14,7 +14,6 @@ NOTE_PREFIX = "$bridge-up/"
 async def publish_bridge_state(core: Core, source: Source, topic_name: str, *, is_connected: bool) -> None:
     """Publish the state, and keep a note for as long as it is 1."""
     message = Message(topic_name, b"1" if is_connected else b"0", 1, core.config.limits.retain_available)
-    core.flush_pending()
     if is_connected:
         core.notes.put(NOTE_PREFIX + topic_name, b"1")
     result = core.publishing.commit(source, message)

@@ -330,7 +330,6 @@ class PublishPipeline:
 
     def distribute(self, source: Source, message: Message) -> Receipt:
         """Distribute a message that a sink has kept until now."""
-        self._flush_pending()
         changes = self._journal.change_count
         receipt = self.distributor.distribute(
             source, message, retain=message.retain and not self._hook_retains

@@ -129,7 +129,6 @@ class MqttServer(Service):
         core = self._core
         loop = asyncio.get_running_loop()
         deadline = loop.time() + core.config.capacity.grace_time
-        core.flush_pending()
         core.router.begin_stop()
         begun = core.slicer.unfinished()
         try:

@@ -309,7 +309,6 @@ class Accounts:
             apply = await asyncio.to_thread(prepare_all, readers)
         except ConfigError as error:
             raise ConfigError(f"{error}; repair that line and reload{outcome}") from None
-        self._core.flush_pending()
         apply()
 
 

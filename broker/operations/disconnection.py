@@ -30,7 +30,6 @@ class Disconnector:
         reason: int = ReasonCode.ADMINISTRATIVE_ACTION,
         server_reference: str | None = None,
     ) -> bool:
-        self._core.flush_pending()
         client = self._core.access.find(client_id)
         if client is None:
             return False
@@ -41,7 +40,6 @@ class Disconnector:
 
     async def disconnect_user(self, user_name: str, delete_sessions: bool) -> int:
         core = self._core
-        core.flush_pending()
         candidates = {*self._server, *core.access.connected_clients()}
         clients = [each for each in candidates if each.user_name == user_name]
         for client in clients:

@@ -118,7 +118,6 @@ class Management:
 
     async def _sessions(self) -> AsyncIterator[Session]:
         """Yield each session that exists now and has not ended when its turn comes."""
-        self._core.flush_pending()
         sessions = self._core.sessions
         async for client_id in _in_steps(tuple(sessions.client_ids())):
             if (session := sessions.get(client_id)) is not None:
@@ -126,13 +125,11 @@ class Management:
 
     def _find_session(self, client_id: str) -> Session | None:
         check_text("client_id", client_id)
-        self._core.flush_pending()
         return self._core.sessions.get(client_id)
 
     # ---- devices, users and bans
 
     async def list_devices(self) -> list[DeviceInfo]:
-        self._core.flush_pending()
         found = [describe_device(self._core, each) async for each in _in_steps(list(device_ids(self._core)))]
         return list(filter(None, found))
 
@@ -149,7 +146,6 @@ class Management:
     async def list_retained(self, topic_filter: str) -> list[Message]:
         check_text("topic_filter", topic_filter)
         check_topic_filter(topic_filter)
-        self._core.flush_pending()
         messages: list[Message] = []
         for index, chunk in enumerate(await self._core.router.find_retained(topic_filter)):
             if index:

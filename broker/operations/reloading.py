@@ -101,7 +101,6 @@ class Reloader:
         self._add_services(resolved)
         changes = await asyncio.to_thread(self._prepare, resolved)
 
-        core.flush_pending()
         core.replace_config(resolved)
         for change in changes:
             change.apply()

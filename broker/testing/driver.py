@@ -234,7 +234,6 @@ class Driver:
     def _busy_runners(self) -> list[Runner]:
         if self._outages:
             return []
-        self.broker._core.flush_pending()
         service = self.broker._service(HandlerService)
         return [each for log_name, each in self._runners().items() if not service.is_idle(each, log_name)]
 

@@ -278,7 +278,6 @@ class AdminService(Service):
         arguments = found.arguments(request, body)
         if not is_read and (transition := self._status.transition()):
             raise HttpError(503, transition)
-        self._core.flush_pending()
         forwarder = self._forwarder
         result = await (forwarder.call(found, handler, arguments) if forwarder else handler(**arguments))
         if not is_read:
