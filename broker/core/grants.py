@@ -87,7 +87,9 @@ class Grants(HookBase):
 
     def may_publish(self, client: ClientInfo, topic_name: str) -> bool:
         if client.restored:  # the answer from before the restart applies too
-            return self._may_be_allowed("write", client.user_name, client.client_id, topic_name)
+            if self.has_login_rules and client.login is None:  # the login may have had rules
+                return True
+            return self._any_listener_allows("write", client.user_name, client.client_id, topic_name)
         return self.of(client).allows("write", client.user_name, client.client_id, topic_name)
 
     def explain_refusal(self, client: ClientInfo, topic_name: str) -> str:
@@ -103,7 +105,7 @@ class Grants(HookBase):
     def may_read(self, grant: Grant | None, user_name: str | None, client_id: str, topic_name: str) -> bool:
         """*grant* is None for a restored session, whose messages are checked again when it resumes."""
         if grant is None:
-            return self._may_be_allowed("read", user_name, client_id, topic_name)
+            return self.has_login_rules or self._any_listener_allows("read", user_name, client_id, topic_name)
         return grant.allows("read", user_name, client_id, topic_name)
 
     def may_join_group(self, client: ClientInfo, group: str, queue: str) -> bool:
@@ -114,12 +116,11 @@ class Grants(HookBase):
         topic_name = move_topic(group, queue)
         return self.of(client).decide("read", client.user_name, client.client_id, topic_name) is not False
 
-    def _may_be_allowed(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool:
-        """Return True if the client could have the permission, on some listener or through its login."""
+    def _any_listener_allows(
+        self, action: Action, user_name: str | None, client_id: str, topic_name: str
+    ) -> bool:
         grants = self._by_listener.values() or [Grant(None, file) for file in self._files.values()]
-        return self.has_login_rules or any(
-            grant.allows(action, user_name, client_id, topic_name) for grant in grants
-        )
+        return any(grant.allows(action, user_name, client_id, topic_name) for grant in grants)
 
     def describe_access(self) -> Iterator[str]:
         if self.has_login_rules:

@@ -50,7 +50,8 @@ def may_request_answer(core: Core, source: Source, response_topic: str) -> bool:
         return source.allows_answer(response_topic)
     info = source.info
     if info is None or info.restored:  # a will whose login and listener are unknown
-        return core.access.permissions is None and not _has_publish_hooks(core)
+        had_no_rules = info is not None and info.login is not None and not core.access.has_publish_rules
+        return (core.access.permissions is None or had_no_rules) and not _has_publish_hooks(core)
     has_rules = core.access.has_publish_rules or (info.login is not None and info.login.rules is not None)
     if not has_rules and _has_publish_hooks(core):
         return _is_harmless(core, source, info, response_topic)

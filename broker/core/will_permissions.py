@@ -9,10 +9,12 @@ from __future__ import annotations
 from broker.core.source import Sender
 from broker.core.state import Core
 from broker.hook.base import ClientInfo
+from broker.hook.login import Login
 from broker.session.session import Session
 
 NOTE_PREFIX = "$will/"
 ALLOWED = b"1"
+ALLOWED_WITHOUT_LOGIN_RULES = b"2"  # so the ACL files can judge the will again
 REFUSED = b"0"
 
 
@@ -31,7 +33,9 @@ def save_will_permission(core: Core, session: Session) -> None:
     elif isinstance(info, ClientInfo) and not info.restored:
         permissions.restored_wills.pop(session.client_id, None)
         source = Sender("will", session.client_id, info)
-        answer = ALLOWED if core.admission.may_publish(source, session.will.message.topic_name) else REFUSED
+        answer = ALLOWED_WITHOUT_LOGIN_RULES if info.login is None or info.login.rules is None else ALLOWED
+        if not core.admission.may_publish(source, session.will.message.topic_name):
+            answer = REFUSED
         if core.notes.get(key) != answer:
             core.notes.put(key, answer)
 
@@ -55,4 +59,7 @@ def restore_will_permissions(core: Core) -> None:
         if permissions is None or owner is None or owner.will is None:
             core.notes.delete(key)  # nothing would keep it up to date
         else:
-            permissions.restored_wills[owner.client_id] = answer == ALLOWED
+            permissions.restored_wills[owner.client_id] = answer != REFUSED
+            info = owner.will_client_info
+            if answer == ALLOWED_WITHOUT_LOGIN_RULES and isinstance(info, ClientInfo) and info.restored:
+                info.login = Login(owner.user_name or "")

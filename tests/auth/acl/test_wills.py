@@ -5,6 +5,7 @@ from contextlib import closing
 
 import pytest
 
+from broker import Permissions
 from broker.packet.packets import Disconnect, Will
 from tests.auth.acl.support import KEEP, leave, login, received, serving
 from tests.hook.made import hook
@@ -45,11 +46,14 @@ async def test_will_needs_write_access(tmp_path, rules, expected):
 
 
 @pytest.mark.parametrize(("rules", "count"), [(WRITE, 1), (READ, 0), (None, 1)])
+@pytest.mark.parametrize("login_hook", ["none", "admits", "grants"])
 @run_async
-async def test_restored_will_follows_the_current_file(tmp_path, rules, count):
-    async with serving(tmp_path, WRITE, store=True) as broker:
+async def test_restored_will_follows_the_current_file(tmp_path, rules, count, login_hook):
+    verdict = Permissions(publish="will", subscribe="#") if login_hook == "grants" else True
+    hooks = [] if login_hook == "none" else [hook(on_connect=lambda client, packet: verdict)]
+    async with serving(tmp_path, WRITE, store=True, hooks=hooks) as broker:
         await login(broker, "ann", will=DELAYED, **KEEP)
-    assert await wills_after_restart(tmp_path, rules) == count
+    assert await wills_after_restart(tmp_path, rules, hooks) == (count or login_hook == "grants")
 
 
 @pytest.mark.parametrize("allowed", [True, False])
