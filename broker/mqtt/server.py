@@ -108,8 +108,8 @@ class MqttServer(Service):
         self.interrupted_sessions.clear()
 
     async def finish_input(self) -> None:
-        """Give the input that waits behind hooks the grace time, while every service still runs."""
-        if not self._core.hooks.has_async_hooks:
+        """Give the input that waits for hooks or other nodes the grace time, before any service stops."""
+        if not (self._core.hooks.has_async_hooks or self._core.config.cluster.enabled):
             return
         grace_time = self._core.config.capacity.grace_time
         busy = [client for client in self if client.read_state and client.phase is Phase.CONNECTED]
