@@ -118,9 +118,13 @@ class HookRetainedStore(Service):
 
     # ---- reading
 
-    async def find(self, topic_filter: str, *, is_subscribed: bool) -> Iterator[list[Retained]]:
+    async def find(
+        self, topic_filter: str, *, is_subscribed: bool, strict: bool = False
+    ) -> Iterator[list[Retained]]:
         """Return the matching messages in chunks. A caller that *is_subscribed* gets newer values live."""
-        return await self._finish_read(self._begin_read(), topic_filter, is_subscribed=is_subscribed)
+        return await self._finish_read(
+            self._begin_read(), topic_filter, is_subscribed=is_subscribed, strict=strict
+        )
 
     def is_current(self, message: Retained) -> bool:
         """Return True if a message from an unfinished iterator has not been replaced or deleted."""
@@ -149,10 +153,10 @@ class HookRetainedStore(Service):
         return read
 
     async def _finish_read(
-        self, read: int, topic_filter: str, *, is_subscribed: bool
+        self, read: int, topic_filter: str, *, is_subscribed: bool, strict: bool = False
     ) -> Iterator[list[Retained]]:
         try:
-            answer = await self._hooks.get_retained(topic_filter)
+            answer = await self._hooks.get_retained(topic_filter, strict=strict)
             stored = [each for each in answer if match(topic_filter, each.topic_name)]
             if is_subscribed:
                 await self._wait_until_routed(stored)

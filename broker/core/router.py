@@ -251,11 +251,11 @@ class MessageRouter:
         else:
             self.retained.put(message, owned=True)
 
-    async def find_retained(self, topic_filter: str) -> Iterator[list[Retained]]:
+    async def find_retained(self, topic_filter: str, *, strict: bool = False) -> Iterator[list[Retained]]:
         """Return the matching, unexpired retained messages in chunks, from a hook or the built-in store."""
         if self.hook_store is None:
             return self.retained.find_in_chunks(topic_filter, self._clock())
-        return await self.hook_store.find(topic_filter, is_subscribed=False)
+        return await self.hook_store.find(topic_filter, is_subscribed=False, strict=strict)
 
     def still_retained(self, messages: list[Retained]) -> list[Retained]:
         """Leave out the messages that were replaced or deleted since they were found.

@@ -390,8 +390,8 @@ class FirstAuthProvider(Event[ClientInfo, str, bytes | None]):
 
 
 class FirstMessageProvider(Event[str]):
-    async def __call__(self, topic_filter: str) -> list[Message]:
-        """Return the messages of the first provider, or no messages if it fails."""
+    async def __call__(self, topic_filter: str, *, strict: bool = False) -> list[Message]:
+        """Return the messages of the first provider. If it fails, return none, or raise with *strict*."""
         if not self.is_handled:
             return []
         provider = self.handlers[0]
@@ -399,7 +399,9 @@ class FirstMessageProvider(Event[str]):
             found = await self._caller.call(provider, topic_filter)
             messages: list[Any] = self._contexts.initial.copy().run(list, found)  # may be a generator
             return [validate_message(provider, message) for message in messages]
-        except Exception:
+        except Exception as error:
+            if strict:
+                raise hook_failure_error(provider) from error
             log_hook_failure(provider)
             return []
 

@@ -750,7 +750,7 @@ class Client:
         if count:
             self.context.warnings.log(
                 logging.WARNING, "cut_off", self.client_id,
-                "client %s: %d received packets were not handled: %s",
+                "client %s: %d packets behind the one in progress were not handled: %s",
                 quote(self.client_id), count, self.close_reason,
             )  # fmt: skip
 

@@ -147,7 +147,7 @@ class Management:
         check_text("topic_filter", topic_filter)
         check_topic_filter(topic_filter)
         messages: list[Message] = []
-        for index, chunk in enumerate(await self._core.router.find_retained(topic_filter)):
+        for index, chunk in enumerate(await self._core.router.find_retained(topic_filter, strict=True)):
             if index:
                 await sleep(0)
             messages += (as_message(each).with_() for each in chunk)

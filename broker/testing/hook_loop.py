@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
@@ -25,6 +26,8 @@ from broker.hook.eager import await_fully
 from broker.runtime.futures import resolve, start_task
 from broker.runtime.threads import call_in_loop, running_loop
 from broker.testing.threads import waking_from_threads
+
+log = logging.getLogger("broker.testing")
 
 BLOCKED_SECONDS = 1.0  # after which the test is taken to block its own loop, as with a blocking MQTT client
 
@@ -161,6 +164,8 @@ class HookLoop:
             self._probe_deadline = self._kit_loop.time() + BLOCKED_SECONDS
             loop.call_soon_threadsafe(call_in_loop, self._kit_loop, resolve, self._probe)
         done, _ = await asyncio.wait([self._probe], timeout=self._probe_deadline - self._kit_loop.time())
+        if not done:
+            log.info("the test blocks its event loop, so a hook runs in another; use asyncio.to_thread")
         return bool(done)
 
 

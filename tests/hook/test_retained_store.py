@@ -6,9 +6,10 @@ import random
 
 import pytest
 
-from broker import HookBase, Message
+from broker import HookBase, Message, MqttError
 from broker.packet.packets import Pingreq, Pingresp, Puback, Publish
 from tests.hook.made import hook
+from tests.hook.made import hook as make_hook
 from tests.support.peer import WAIT, Clock, Peer, memory_broker, run_async
 from tests.support.waiting import until
 
@@ -204,3 +205,14 @@ async def test_half_of_the_pair_is_logged_and_listed(missing, caplog):
         problems = [each.text for service in broker._core.services for each in service.problems()]
     assert problems == [text for text in caplog.messages if f"no hook has {missing}" in text]
     assert len(problems) == (missing is not None)
+
+
+@pytest.mark.parametrize("call", ["list_retained", "get_retained", "delete_retained"])
+@run_async
+async def test_outage_is_not_taken_for_an_empty_store(call):
+    def fail(_):
+        raise ConnectionRefusedError
+
+    async with memory_broker(hooks=[make_hook(get_retained=fail, store_retained=fail)]) as broker:
+        with pytest.raises(MqttError):
+            await getattr(broker, call)("t")
