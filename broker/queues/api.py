@@ -71,7 +71,7 @@ class LogAdministration:
             await self._service.waiting_jobs.update()
 
     def _describe_log(self, log: Log) -> QueueDescription:
-        return describe_log(log, self._service.waiting_jobs.count(log.name))
+        return describe_log(log, self._service.waiting_jobs)
 
     @in_broker_loop
     async def list(self) -> builtins.list[QueueDescription]:

@@ -58,6 +58,7 @@ class Delays:
         """Let the movers look at the time, and start one for each log that has none."""
         self._swept.set()
         self._swept = asyncio.Event()
+        self._waiting_jobs.reservations.expire(self._context.logs.time.now())
         logs = [log for log in self._context.logs.under(DELAYS).values() if log.oldest <= log.newest]
         for log in logs:
             if log.name not in self._movers or self._movers[log.name].done():
@@ -113,6 +114,7 @@ class Delays:
             if remaining > 0:
                 message = delayed(message, due, log_names)
                 log_names = [delay_log_name(remaining)]
+                self._waiting_jobs.reserve(message)
             assignment.consumer.move(assignment, log_names, message)
         await sleep(0)
 

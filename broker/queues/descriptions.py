@@ -9,13 +9,15 @@ from typing import Any
 from broker.queues.names import QUEUE
 from broker.queues.storage import Cursor, Log, Logs, QueueClient
 from broker.queues.storage.handler_cursor import HandlerCursor
+from broker.queues.waiting_jobs import WaitingJobs
 
 
 @dataclass(frozen=True, slots=True)
 class QueueDescription:
     """A queue or stream. It holds the indexes from *oldest* to *newest*, with a total size of *bytes*.
 
-    *waiting* counts a queue's delayed jobs and retries, which get an index when they are due.
+    *waiting* counts a queue's delayed jobs and retries, which get an index when they are due. *bytes*
+    includes them.
     """
 
     name: str
@@ -82,10 +84,12 @@ class ClientDescription:
         }
 
 
-def describe_log(log: Log, waiting: int = 0) -> QueueDescription:
+def describe_log(log: Log, jobs: WaitingJobs | None = None) -> QueueDescription:
     name = log.name.removeprefix(QUEUE)
     defined_at = _moment(log.storage.time.to_unix(log.defined_at))
-    return QueueDescription(name, log.epoch, defined_at, log.newest, log.oldest, log.size, waiting)
+    waiting = jobs.count(log.name) if jobs else 0
+    size = log.size + (jobs.size(log.name) if jobs else 0)
+    return QueueDescription(name, log.epoch, defined_at, log.newest, log.oldest, size, waiting)
 
 
 def describe_client(client: QueueClient, logs: Logs) -> ClientDescription:

@@ -72,7 +72,7 @@ class QueueService(Service):
             self.logs, self.membership, core.config.cluster.enabled, self._apply_handler_rules
         )
         self._provider = QueueProvider(context, self.membership, self.handler_queues, self._prefixes)
-        self._status = StatusTopics(core, self.logs)
+        self._status = StatusTopics(core, self.logs, self.waiting_jobs)
         self._sink = self.make_sink()
         if settings.enabled:
             core.sinks.add(self._sink)
@@ -107,7 +107,7 @@ class QueueService(Service):
     @replaceable
     def make_sink(self) -> LogSink:
         """Return the sink that appends to `logs`."""
-        return LogSink(self.core, self.logs, self.policies, self.has_queues)
+        return LogSink(self.core, self.logs, self.waiting_jobs, self.policies, self.has_queues)
 
     # ---- running
 
@@ -153,6 +153,7 @@ class QueueService(Service):
             return
         await self.logs.enforce_retention()  # messages have aged while the broker was down
         await self.handler_queues.load()
+        await self.waiting_jobs.update()
         for prefix in sorted({QUEUE, STREAM}.difference(self._prefixes)):
             logger.info("%s topics are ordinary topics, because protocol.dollar_topics lists them", prefix)
 

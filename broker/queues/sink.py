@@ -34,6 +34,7 @@ from broker.queues.names import (
 )
 from broker.queues.policy import QueuePolicy
 from broker.queues.storage import Append, Logs
+from broker.queues.waiting_jobs import WaitingJobs
 from broker.runtime.bounded import BoundedCache
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.extension import replaceable
@@ -77,9 +78,17 @@ class LogSink(TopicSink):
 
     retries_release = True
 
-    def __init__(self, core: Core, logs: Logs, policies: Mapping[str, QueuePolicy], has_queues: bool) -> None:
+    def __init__(
+        self,
+        core: Core,
+        logs: Logs,
+        waiting_jobs: WaitingJobs,
+        policies: Mapping[str, QueuePolicy],
+        has_queues: bool,
+    ) -> None:
         self._core = core
         self._logs = logs
+        self._waiting_jobs = waiting_jobs
         self._policies = policies
         self._has_queues = has_queues
         self._configured_rules = [parse_rule(rule) for rule in core.config.queues.rules] if has_queues else []
@@ -193,6 +202,8 @@ class LogSink(TopicSink):
         if names and names[-1].startswith(HANDLER_PREFIXES):
             stored = self._for_handlers(source, stored, names)
         delay = parse_delay(message.properties) if message.topic_name.startswith(QUEUE) else None
+        if not is_accepted:
+            self._waiting_jobs.check_room(names, stored, is_delayed=bool(delay))
         if not delay:
             return names, stored, expect
         if expect is not None or any(name in self._policies for name in names):
@@ -259,6 +270,8 @@ class LogSink(TopicSink):
                 with suppress(MqttError):
                     self._logs.append(names[:1], message)
             return message, UNMATCHED
+        if logs and logs[0].startswith(DELAYS):
+            self._waiting_jobs.reserve(stored)
         if append.is_history:
             journal.change_count = changes  # the pipeline would refuse the message if these changes failed
         if source.origin == "will":
@@ -288,7 +301,7 @@ class LogSink(TopicSink):
     def write_run(self, source: Source, messages: list[Message]) -> tuple[int, list[bytes]] | None:
         topic_name = messages[0].topic_name
         log = self._logs.get(topic_name)
-        if log is None or not topic_name.startswith(QUEUE):
+        if log is None or not topic_name.startswith(QUEUE) or self._waiting_jobs.may_have(topic_name):
             return None
         first = log.staged_newest + 1
         try:

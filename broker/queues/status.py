@@ -11,6 +11,7 @@ from broker.core.state import Core
 from broker.packet.message import Message
 from broker.queues.names import QUEUE
 from broker.queues.storage import Log, Logs, QueueClient
+from broker.queues.waiting_jobs import WaitingJobs
 from broker.runtime.timing import sleep
 from broker.session.session import Session
 from broker.topic.match import match
@@ -28,7 +29,8 @@ STEP_PAUSE_SECONDS = 0.02  # keeps a scan of many documents to a small share of 
 class StatusTopics(FilterProvider):
     """Sends the matching documents to each new subscriber, and changed ones on `refresh`."""
 
-    def __init__(self, core: Core, logs: Logs) -> None:
+    def __init__(self, core: Core, logs: Logs, waiting_jobs: WaitingJobs) -> None:
+        self._waiting_jobs = waiting_jobs
         self._core = core
         self._logs = logs
         self._watchers: set[tuple[Subscriber, str]] = set()
@@ -98,4 +100,4 @@ class StatusTopics(FilterProvider):
             return json.dumps(describe_client(subject, self._logs).to_json()).encode()
         if subject is None or subject.is_provisional:
             return b""
-        return json.dumps(describe_log(subject).to_json()).encode()
+        return json.dumps(describe_log(subject, self._waiting_jobs).to_json()).encode()

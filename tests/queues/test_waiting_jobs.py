@@ -105,7 +105,14 @@ async def test_deleted_jobs_free_their_space_behind_another_queues_job(tmp_path)
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(
     ("start", "expected"),
-    [("oldest", b"123"), ("offset=3", b"32"), ("newest", b"2"), ("new group", b"123"), ("trimmed", b"32")],
+    [
+        ("oldest", b"123"),
+        ("offset=2", b"23"),
+        ("offset=3", b"32"),
+        ("newest", b"2"),
+        ("new group", b"123"),
+        ("trimmed", b"32"),
+    ],
 )
 @run_async
 async def test_replay_gives_each_job_once(tmp_path, start, expected, restarts):
@@ -157,3 +164,47 @@ async def test_last_delivery_becomes_a_dead_letter_without_waiting(tmp_path, pro
             await client.take(0)
         (letter,) = await machine.broker.queues.dead_letters("q")
         assert letter.reason == "maximum_deliveries"
+
+
+async def count_accepted(queues, name, count, **options):
+    """Publish jobs of 100 kB all at once, so that none is committed when the last is checked."""
+    calls = [queues.publish("p", name, bytes(100_000), **options) for _ in range(count)]
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    assert all(isinstance(each, dict | QuotaExceeded) for each in results), results
+    return sum(isinstance(each, dict) for each in results)
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "sweep", "next log", "due", "kill"])
+@pytest.mark.parametrize("delay", [0, 40])
+@pytest.mark.parametrize("limit", [{"maximum_bytes": 1 << 20}, {"maximum_messages": 10}], ids=str)
+@run_async
+async def test_waiting_jobs_count_towards_the_limits_of_their_queue(tmp_path, limit, delay, meanwhile):
+    async with Machine(tmp_path, settings(maximum_total_bytes=8 << 20, **limit)) as machine:
+        async with machine.broker.queues.subscribe("w", "mail", group="mailers"):
+            pass
+        assert await count_accepted(machine.broker.queues, "mail", 6, delay=40) == 6
+        if meanwhile == "kill":
+            await machine.restart_as(True)
+        elif meanwhile != "nothing":
+            await machine.advance({"sweep": 1, "next log": 33, "due": 41}[meanwhile])
+            await sweep_until_sizes(machine, {"mail": (6, 0) if meanwhile == "due" else (0, 6)})
+        queues = machine.broker.queues
+        assert await count_accepted(queues, "mail", 90, delay=delay) == 4
+        assert await count_accepted(queues, "pay", 90, delay=40) == 10
+        assert [each.bytes // 100_000 for each in await queues.list()] == [10, 10]
+        await queues.delete("pay")
+        assert await count_accepted(queues, "pay", 90, delay=40) == 10
+
+
+@run_async
+async def test_queue_that_starts_over_its_limit_keeps_every_waiting_job(tmp_path):
+    async with Machine(tmp_path, settings()) as machine:
+        async with machine.broker.queues.subscribe("w", "mail", group="mailers"):
+            pass
+        assert await count_accepted(machine.broker.queues, "mail", 30, delay=40) == 30
+    async with Machine(tmp_path, settings(maximum_messages=10)) as machine:
+        assert await count_accepted(machine.broker.queues, "mail", 1) == 0
+        await machine.advance(100)
+        await sweep_until_sizes(machine, {"mail": (30, 0)})
+        async with machine.broker.queues.subscribe("w", "mail", group="mailers", in_flight=100) as jobs:
+            assert len(await take(jobs, 30)) == 30

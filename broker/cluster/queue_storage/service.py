@@ -62,7 +62,7 @@ class SharedQueueService(QueueService):
         return SharedMembership(context, self.policies, self._node)
 
     def make_sink(self) -> SharedSink:
-        return SharedSink(self.core, self.logs, self.policies, self.has_queues)
+        return SharedSink(self.core, self.logs, self.waiting_jobs, self.policies, self.has_queues)
 
     async def load(self) -> None:
         directory = self.core.sessions.directory

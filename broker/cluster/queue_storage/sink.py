@@ -19,6 +19,7 @@ from broker.packet.message import Message
 from broker.queues.policy import QueuePolicy
 from broker.queues.sink import LogSink, position_properties
 from broker.queues.storage import Append
+from broker.queues.waiting_jobs import WaitingJobs
 from broker.session.session import Session
 
 MAX_INHERITED_RELEASES = 100_000
@@ -30,9 +31,14 @@ class SharedSink(LogSink):
     retries_release = False
 
     def __init__(
-        self, core: Core, logs: SharedLogs, policies: Mapping[str, QueuePolicy], has_queues: bool
+        self,
+        core: Core,
+        logs: SharedLogs,
+        waiting_jobs: WaitingJobs,
+        policies: Mapping[str, QueuePolicy],
+        has_queues: bool,
     ) -> None:
-        super().__init__(core, logs, policies, has_queues)
+        super().__init__(core, logs, waiting_jobs, policies, has_queues)
         self._inherited: OrderedDict[str, bool] = OrderedDict()  # release IDs
         self.unstored_wills: dict[str, asyncio.Future[None]] = {}  # by ClientID
 

@@ -87,7 +87,7 @@ class QueueRoutes(LogRoutes):
     @route("GET", API + "/queues/{name}", QUEUE_SCHEMA, scope="shared")
     async def get_queue(self, name: str) -> Json:
         """Describe a queue."""
-        return self._with_lags([describe(await self._find(name))])[0]
+        return self._with_lags([describe(await self._find(name), self._service.waiting_jobs)])[0]
 
     @route("DELETE", API + "/queues/{name}", scope="shared")
     async def delete_queue(self, name: str) -> None:

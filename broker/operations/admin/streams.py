@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 
 from broker.operations.admin.openapi import DATE_TIME, INTEGER, STRING, record
 from broker.operations.admin.paging import PAGING, Pager, contains, page_of
@@ -12,6 +13,7 @@ from broker.queues.descriptions import describe_log
 from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
 from broker.queues.storage import Log
+from broker.queues.waiting_jobs import WaitingJobs
 
 LOG_FIELDS = {
     "name": STRING,
@@ -31,8 +33,8 @@ TRIM_FIELDS = (
 TRIM_SCHEMA = record(deleted=INTEGER)
 
 
-def describe(log: Log) -> Json:
-    return describe_log(log).to_json() | {"messages": log.newest + 1 - log.oldest}
+def describe(log: Log, jobs: WaitingJobs | None = None) -> Json:
+    return describe_log(log, jobs).to_json() | {"messages": log.newest + 1 - log.oldest}
 
 
 class LogRoutes:
@@ -54,17 +56,22 @@ class LogRoutes:
     async def _page(self, search: str, order: str, limit: int, cursor: str) -> Json:
         await self._refresh()
         prefix = self._prefix
+        jobs = self._service.waiting_jobs
 
         def names() -> Iterable[str]:
             logs = self._logs.under(prefix)
-            return logs if order == "oldest" else sorted(logs, key=lambda name: -logs[name].size)
+            return (
+                logs
+                if order == "oldest"
+                else sorted(logs, key=lambda name: -logs[name].size - jobs.size(name))
+            )
 
         def select(log_name: str) -> Iterator[Log]:
             log = self._logs.get(log_name)
             if log is not None and not log.is_provisional and contains(search, log_name.removeprefix(prefix)):
                 yield log
 
-        return await self._pager.page(self._kind, names, select, describe, limit, cursor)
+        return await self._pager.page(self._kind, names, select, partial(describe, jobs=jobs), limit, cursor)
 
     async def _find(self, name: str) -> Log:
         is_defined = await self._api.describe(name) is not None  # also validates the name

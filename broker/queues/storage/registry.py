@@ -14,7 +14,7 @@ from broker.queues.storage.deleted_streams import DeletedStreams
 from broker.queues.storage.history import StreamHistory
 from broker.queues.storage.lease import Leases
 from broker.queues.storage.log import Log
-from broker.queues.storage.policy import LogPolicy, check_fits
+from broker.queues.storage.policy import LogPolicy, Retention, check_fits
 from broker.queues.storage.session_states import JournalSessionStates, SessionStates
 from broker.queues.storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, LogStorage
 from broker.runtime.extension import replaceable
@@ -116,6 +116,10 @@ class Logs:
 
     def __iter__(self) -> Iterator[Log]:
         return iter([log for name, log in self._logs.items() if not name.startswith(PRIVATE)])
+
+    def retention_for(self, name: str) -> Retention:
+        """Return the limits of a log, which need not exist."""
+        return self._policy_for(name).retention_for(name)
 
     def under(self, prefix: str) -> Mapping[str, Log]:
         """Return a live view of the logs with the policy that was set for *prefix*."""
