@@ -109,7 +109,9 @@ def import_users(broker: RemoteBroker, args: argparse.Namespace) -> Output:
         if args.replace_passwords:
             advice = "name a new file for the new passwords"
         NewFiles(args.generate.parent).check_free([args.generate.name], advice)
+    warnings = list(sheet.warn_about_passwords(chosen))
     if args.check or not (names or result["rules_added"] or result.get("rules_removed")):
+        result["warnings"] = [*result.get("warnings", ()), *warnings]
         return result, _describe(result, sheet, args.check)
     hashes = _hash_chosen(chosen, args.iterations)
     for name, password in generated.items():
@@ -118,6 +120,7 @@ def import_users(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     earlier_notes = result["notes"]
     result = _apply(broker, request, generated, args.generate)
     result["notes"] = list(dict.fromkeys([*earlier_notes, *result["notes"]]))
+    result["warnings"] = [*result.get("warnings", ()), *warnings]
     lines = _describe(result, sheet, False)
     if generated:
         lines.append(f"the only copy of the generated passwords is in {args.generate}")

@@ -8,7 +8,8 @@ import io
 import os
 import re
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ from broker.runtime.diagnostics import quote
 MAX_USERS = 50_000
 MAX_TITLE_LINES = 30
 MAX_NAMED_ROWS = 50
+MIN_PASSWORD_CHARACTERS = 8  # a shorter one causes a warning
 DELIMITERS = ",;\t|"
 BLANKS = " \t\n\u00a0\u200b\ufeff"
 WORKBOOK_SIGNATURES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
@@ -106,6 +108,24 @@ class UserSheet:
             for line in lines:
                 error.add_note(line)
             raise error
+
+    def warn_about_passwords(self, user_names: Iterable[str]) -> Iterator[str]:
+        """Yield warnings about the passwords of these users, which may stand for a missing value."""
+        rows = sorted(self.rows[name] for name in user_names)
+        counts = Counter(row.password for row in self.rows.values())
+        short = [row for row in rows if len(row.password) < MIN_PASSWORD_CHARACTERS]
+        shared = [row for row in rows if counts[row.password] > 1]
+        for found, fault in (
+            (short, f"has fewer than {MIN_PASSWORD_CHARACTERS} characters"),
+            (shared, "also occurs in another row"),
+        ):
+            if found:
+                numbers = ", ".join(str(row.line_number) for row in found[:MAX_NAMED_ROWS])
+                more = f" and {len(found) - MAX_NAMED_ROWS} more" if len(found) > MAX_NAMED_ROWS else ""
+                yield (
+                    f"{self.path}, line{'s' * (len(found) > 1)} {numbers}{more}: the password {fault}; "
+                    "if it stands for a missing value, correct it and import with --replace-passwords"
+                )
 
     def _check_unknown_columns(self) -> None:
         filters = (rule.partition(" ")[2] for row in self.rows.values() for rule in row.rules)

@@ -41,7 +41,7 @@ CELLS = {  # the harmless ones, and the refused ones
     "Gesperrt": (["nein"], ["x"]),
     "Désactivé": ([""], ["oui"]),
     "Revoked on": ([""], ["1/2/2026"]),
-    "password": (["#Secret!", "#A7K9Q2", "0815"], [*ERRORS, "********", "••••", "—", "?"]),
+    "password": (["#Secret!", "#A7K9Q2X", "08154711"], [*ERRORS, "********", "••••", "—", "?"]),
     "Deny": (["工場/温度", "a/°C"], ["a/x\uff0ca/y", "a/x、a/y", "a/x، b/y", "a/\uff03", "a\uff0fb"]),
     "deny": (["#", "a/%u/+", "a/b%2Fc", "$SYS/#", "$queue/@app/save/a/*"], [*ERRORS, *FOREIGN, "yes", "x"]),
 }
@@ -66,6 +66,17 @@ def test_only_harmless_cells_pass(ctl):
         output = ctl(*IMPORT, status=2)
         assert output.count("\n  line ") == len(refused), output
     assert contents() == before
+
+
+def test_short_and_repeated_passwords_are_imported_with_a_warning(ctl, site):
+    passwords = ["nan", "nan", "<NA>", "\\N", "undefined", "undefined", "TBD", "long and unique", "", ""]
+    write_sheet("password", passwords)
+    for flags in (["--check"], ["--iterations", "1"]):
+        output = ctl(*IMPORT, *flags)
+        assert "warning: in.csv, lines 2, 3, 4, 5, 8: the password has fewer than 8" in output
+        assert "warning: in.csv, lines 2, 3, 6, 7: the password also occurs" in output
+        assert not any(each in output for each in passwords if each)
+    assert can_log_in(site, "u|0", "nan")
 
 
 def test_doubtful_column_needs_a_statement(ctl):
