@@ -77,7 +77,9 @@ class Host(Endpoint):
         self.folder = folder / self.name
         (self.folder / "lib").mkdir(parents=True)
         for language, name in [("text", "nats.conf"), ("toml", "broker.toml")]:
-            text = re.sub(r"(listen.*)10\.0\.0\.1", rf"\g<1>{self.address}", guide_file(language, name))
+            text = re.sub(
+                r"((?:listen|address).*)10\.0\.0\.1", rf"\g<1>{self.address}", guide_file(language, name)
+            )
             text = text.replace("host1", self.name)
             (self.folder / name).write_text(text.replace("PUT YOUR TOKEN HERE", TOKEN))
         script = "mount --bind lib /var/lib && echo mounted && exec sleep infinity"
