@@ -16,14 +16,20 @@ MAX_USER_NAME_BYTES = 65535
 
 def read_passwords(path: str) -> dict[str, PasswordHash]:
     """Return the hashes by user name. Raise ConfigError with the number of the first bad line."""
-    return {user_name: parse_hash(encoded) for user_name, encoded in read_encoded_hashes(path).items()}
+    return {
+        user_name: parse_hash(encoded) for user_name, encoded in parse_hashes(read_lines(path), path).items()
+    }
 
 
-def read_encoded_hashes(path: str, checked: dict[str, str] | None = None) -> dict[str, str]:
+def parse_hashes(lines: Lines, path: str, checked: dict[str, str] | None = None) -> dict[str, str]:
     """Like `read_passwords`, but return the hashes as text. Those that equal the *checked* ones are valid."""
     hashes: dict[str, str] = {}
     checked = checked or {}
-    for number, line in enumerate(in_steps(read_lines(path).items), 1):
+    for number, line in enumerate(in_steps(lines.items), 1):
+        user_name, _, encoded = line.partition(":")
+        if (known := checked.get(user_name)) == encoded and user_name not in hashes:
+            hashes[user_name] = known  # shares the memory
+            continue
         if line.strip(BLANKS).strip()[:1] in ("", "#"):
             continue
         user_name, encoded = _split(line)

@@ -9,12 +9,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from broker.auth.hashes import cost_of, parse_hash
-from broker.auth.password_file import read_encoded_hashes
+from broker.auth.password_file import parse_hashes
 from broker.auth.workers import Workers
 from broker.errors import NotAuthorized
 from broker.hook.login import Login
 from broker.runtime.diagnostics import quote
-from broker.runtime.text_files import in_steps
+from broker.runtime.text_files import digest_text, in_steps, read_lines
 
 MAX_REFUSED_DIGESTS = 100_000
 MAX_CHEAP_ITERATIONS = 1000  # such hashes have a thread of their own
@@ -34,14 +34,18 @@ class Passwords:
         # A keyed digest of each password that has matched, so that reconnecting skips the slow hash.
         self._verified: dict[str, bytes] = {}
         self._refused: set[bytes] = set()  # likewise for wrong ones, which outdated devices keep sending
+        self._file_digest = b""
         self.prepare_reload()()
 
     def prepare_reload(self) -> Callable[[], None]:
-        hashes = read_encoded_hashes(self.path, self.hashes)
+        lines = read_lines(self.path)
+        digest = digest_text("\n".join(lines.items))
+        hashes = self.hashes if digest == self._file_digest else parse_hashes(lines, self.path, self.hashes)
         decoys = list(hashes.values())
         verified = {each: self._verified[each] for each in in_steps(decoys) if each in self._verified}
 
         def apply() -> None:
+            self._file_digest = digest
             self.hashes = hashes
             self._decoys = decoys
             self._verified = verified

@@ -70,7 +70,7 @@ class ChangedLine(NamedTuple):
 
 
 class LoadedFiles(NamedTuple):
-    """The contents in force, by path. Reading a file again replaces its object."""
+    """The contents in force, by path. Reading a changed file replaces its object."""
 
     hashes: dict[str, dict[str, str]]
     rules: dict[str, RuleSet]
@@ -193,7 +193,7 @@ class Accounts:
         return LoadedFiles(hashes, {each.path: each.rule_set for each in self._all_acls})
 
     def versions(self) -> list[object]:
-        """Return objects that are replaced whenever a file is read again."""
+        """Return objects that are replaced whenever a changed file is read."""
         return [*(each.hashes for each in self._readers), *(each.rule_set for each in self._acls)]
 
     def fingerprints(self) -> dict[str, str]:

@@ -114,8 +114,8 @@ def _compare_rules(
     wider = []
     restricted: set[Subject] = set()
     for path in before.rules | after.rules:
-        old = _rules_by_text(before.rules.get(path), skipped)
-        new = _rules_by_text(after.rules.get(path), skipped)
+        old = _changed_rules(before.rules.get(path), after.rules.get(path), skipped)
+        new = _changed_rules(after.rules.get(path), before.rules.get(path), skipped)
         added = [text for text in in_steps(new) if text not in old]
         removed = [text for text in in_steps(old) if text not in new and old[text].access != "deny"]
         if denials := [text for text in in_steps(old) if text not in new and old[text].access == "deny"]:
@@ -134,11 +134,17 @@ def _subject_of(rule: Rule) -> Subject:
     return EVERYONE if rule.is_pattern else rule.user_name
 
 
-def _rules_by_text(rules: RuleSet | None, skipped: Container[Subject]) -> dict[str, Rule]:
+def _changed_rules(
+    rules: RuleSet | None, other: RuleSet | None, skipped: Container[Subject]
+) -> dict[str, Rule]:
+    """Return the rules by their text, except for the subjects that have the same ones in *other*."""
+    if rules is None or rules is other:
+        return {}
     return {
         _text_of(rule): rule
-        for rule in in_steps(() if rules is None else rules.iterate())
-        if _subject_of(rule) not in skipped
+        for subject in rules.changed_subjects(other or RuleSet(()))
+        if subject not in skipped
+        for rule in rules.rules_of(subject)
     }
 
 

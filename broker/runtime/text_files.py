@@ -17,6 +17,7 @@ import stat
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from io import FileIO
+from itertools import chain, islice
 from typing import NamedTuple, TypeVar
 
 from broker.errors import BrokerError, ConfigError
@@ -91,10 +92,21 @@ def is_text(line: str) -> bool:
 
 def in_steps(items: Iterable[T]) -> Iterator[T]:
     """Yield *items*, and let the event loop's thread run in between. It would wait 5 ms for each turn."""
-    for count, item in enumerate(items, 1):
-        if count % LINES_PER_STEP == 0:
-            sleep_blocking(0)
-        yield item
+    return chain.from_iterable(_split_into_steps(iter(items)))
+
+
+def _split_into_steps(items: Iterator[T]) -> Iterator[list[T]]:
+    while len(step := list(islice(items, LINES_PER_STEP))) == LINES_PER_STEP:
+        yield step
+        sleep_blocking(0)
+    yield step
+
+
+def digest_text(text: str) -> bytes:
+    """Return a digest by which a reader can tell that it has parsed this text before."""
+    import hashlib  # slow to import, and a broker without logins does not need it
+
+    return hashlib.sha256(text.encode(errors="surrogatepass")).digest()
 
 
 def read_lines(path: str, kind: str = "") -> Lines:

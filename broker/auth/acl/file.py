@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from broker.auth.acl.rules import EVERYONE, Rule, Subject
+from broker.auth.acl.rules import EVERYONE, Rule, RuleSet, Section, Subject
 from broker.errors import ConfigError, TopicFilterInvalid
 from broker.runtime.diagnostics import quote
-from broker.runtime.text_files import Lines, in_steps, is_text, read_lines
+from broker.runtime.text_files import Lines, digest_text, in_steps, is_text, read_lines
 from broker.topic.name import check_topic_filter
 
 ACCESS_WORDS = ("read", "write", "readwrite", "deny")
@@ -21,33 +22,54 @@ TRAILING_COMMENT = re.compile(r"[ \t]#")
 
 def read_rules(path: str) -> list[Rule]:
     """Return the rules in a file. Raise ConfigError, naming the file and the line."""
-    return list(iterate_rules(path))
+    return RuleReader(path).read().rules
 
 
-def iterate_rules(path: str) -> Iterator[Rule]:
-    """Like `read_rules`, one rule at a time."""
-    user_name = None
-    for number, keyword, rest in _statements(read_lines(path, "ACL file"), path):
-        try:
-            if keyword == "user":
-                user_name = rest
-            elif keyword == "topic":
-                yield Rule(number, False, user_name, *_split_access(rest))
-            else:
-                yield Rule(number, True, None, *_split_access(rest))
-        except ValueError as error:
-            raise ConfigError(f"{path}, line {number}: {error}") from None
+class RuleReader:
+    """Reads one file again and again, and parses only the sections whose text has changed.
 
+    A section begins with a `user` line, so its meaning does not depend on the lines before it.
+    """
 
-def _statements(lines: Lines, path: str) -> Iterator[tuple[int, str, str]]:
-    """Yield the number, the keyword and the rest of each line that is not a comment."""
-    for number, raw_line in enumerate(in_steps(lines.items), 1):
-        line = raw_line.removeprefix("\ufeff").strip(BLANKS)  # joined files have a BOM in the middle
-        if line and not line.startswith("#"):
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._sections: dict[bytes, Section] = {}  # by the digest of their text
+        self._latest = (b"", RuleSet(()))  # with the digest of the file
+
+    def read(self) -> RuleSet:
+        """Raise ConfigError, naming the file and the line."""
+        text = "\n".join(read_lines(self._path, "ACL file").items)
+        digest = digest_text(text)
+        if digest != self._latest[0]:
+            self._latest = (digest, RuleSet(self._read_sections(text)))
+        return self._latest[1]
+
+    def _read_sections(self, text: str) -> Iterator[tuple[int, Section]]:
+        sections = {}
+        skipped = 0
+        for piece in in_steps(text.split("\nuser ")):
+            part = f"user {piece}" if skipped else piece
+            digest = digest_text(part)
+            section = sections[digest] = self._sections.get(digest) or self._parse(part, skipped)
+            yield skipped, section
+            skipped += part.count("\n") + 1
+        self._sections = sections
+
+    def _parse(self, text: str, skipped: int) -> Section:
+        rows: defaultdict[Subject, list[tuple[int, str, str]]] = defaultdict(list)
+        user_name = None
+        for number, line in enumerate(in_steps(text.split("\n")), 1):
             try:
-                yield number, *_split_keyword(line)
+                keyword, rest = _split_keyword(line)
+                if keyword == "user":
+                    user_name = rest
+                elif keyword:
+                    rows[EVERYONE if keyword == "pattern" else user_name].append(
+                        (number, *_split_access(rest))
+                    )
             except ValueError as error:
-                raise ConfigError(f"{path}, line {number}: {error}") from None
+                raise ConfigError(f"{self._path}, line {skipped + number}: {error}") from None
+        return tuple([(subject, tuple(each)) for subject, each in rows.items()])
 
 
 def normalize_rule(rule: str) -> str:
@@ -79,14 +101,27 @@ def rules_by_subject(lines: Lines, path: str) -> defaultdict[Subject, set[str]]:
     return found
 
 
-def _subject_lines(lines: Lines, path: str) -> Iterator[tuple[int, Subject, str]]:
-    """Yield the number, the subject and the normalized rule of each line. A `user` line has an empty rule."""
+def _subject_lines(
+    lines: Lines, path: str, wanted: Container[Subject] | None = None
+) -> Iterator[tuple[int, Subject, str]]:
+    """Yield the number, the subject and the normalized rule of each line. A `user` line has an empty rule.
+
+    The rules of users who are not *wanted* may be left out.
+    """
     user_name = None
-    for number, keyword, rest in _statements(lines, path):
+    is_wanted = True
+    for number, line in enumerate(in_steps(lines.items), 1):
+        if not is_wanted and line.startswith("topic "):
+            continue
+        try:
+            keyword, rest = _split_keyword(line)
+        except ValueError as error:
+            raise ConfigError(f"{path}, line {number}: {error}") from None
         if keyword == "user":
             user_name = rest
+            is_wanted = wanted is None or user_name in wanted
             yield number, user_name, ""
-        else:
+        elif keyword:
             words = SEPARATOR.split(rest, 1)
             rule = " ".join(words) if len(words) > 1 else f"readwrite {rest}"
             yield number, EVERYONE if keyword == "pattern" else user_name, rule
@@ -102,7 +137,7 @@ def edit_rules(lines: Lines, path: str, edits: Mapping[Subject, RuleEdit]) -> di
     removed: dict[Subject, list[str]] = {subject: [] for subject in edits}
     obsolete: set[int] = set()
     last_numbers: dict[Subject, int] = {}  # new rules go after these lines
-    for number, subject, rule in _subject_lines(lines, path):
+    for number, subject, rule in _subject_lines(lines, path, edits):
         if not rule and None not in last_numbers:  # anonymous rules must precede the first user
             last_numbers[None] = _start_of_comment(lines.items, number - 1)
         if subject not in edits:
@@ -140,20 +175,26 @@ def _rewrite(
     lines: Lines, obsolete: set[int], inserted: Mapping[int, list[str]], blocks: list[list[str]]
 ) -> None:
     """Delete lines, insert others after the lines with the given numbers, and append blocks."""
-    items = [*map(lines.new_line, inserted.get(0, ()))]
-    for number, line in enumerate(in_steps(lines.items), 1):
-        if number not in obsolete:
-            items.append(line)
+    items: list[str] = []
+    copied = 0
+    for number in in_steps(sorted({*obsolete, *inserted})):
+        items += lines.items[copied : number - (number in obsolete)]
+        copied = number
         items += map(lines.new_line, inserted.get(number, ()))
         ends_block = number in obsolete and not "".join(lines.items[number : number + 1]).strip()
         if ends_block and items and not items[-1].strip():  # this line only set the deleted ones apart
             items.pop()
+    items += lines.items[copied:]
     for block in blocks:
         items += map(lines.new_line, ["", *block] if items and items[-1].strip() else block)
     lines.items[:] = items
 
 
 def _split_keyword(line: str) -> tuple[str, str]:
+    """Return the keyword and the rest of a line. Both are empty for a comment or a blank line."""
+    line = line.removeprefix("\ufeff").strip(BLANKS)  # joined files have a BOM in the middle
+    if not line or line[0] == "#":
+        return "", ""
     if not is_text(line):
         raise ValueError("the line is not UTF-8 text; save the file as UTF-8")
     keyword, *rest = SEPARATOR.split(line, 1)
@@ -179,4 +220,4 @@ def _split_access(text: str) -> tuple[str, str]:
     except TopicFilterInvalid as error:
         cause = "a comment needs its own line" if TRAILING_COMMENT.search(topic_filter) else error
         raise ValueError(f"invalid topic {quote(topic_filter)}: {cause}") from None
-    return access, topic_filter
+    return sys.intern(access), topic_filter

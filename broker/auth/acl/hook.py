@@ -5,9 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from broker.auth.acl.file import iterate_rules
+from broker.auth.acl.file import RuleReader
 from broker.auth.acl.report import describe_rules, find_mistakes
-from broker.auth.acl.rules import RuleSet
 from broker.hook.base import ClientInfo, HookBase
 from broker.hook.login import Action, join_topic, move_topic
 from broker.runtime.diagnostics import quote
@@ -22,7 +21,8 @@ class AclFile(HookBase):
     def __init__(self, path: str | os.PathLike[str]) -> None:
         """Read the file. Raise ConfigError if it is missing or invalid."""
         self.path = os.path.abspath(os.path.expanduser(path))
-        self.rule_set = RuleSet(iterate_rules(self.path))
+        self._reader = RuleReader(self.path)
+        self.rule_set = self._reader.read()
 
     def is_at(self, path: str) -> bool:
         return self.path == os.path.abspath(os.path.expanduser(path))
@@ -51,7 +51,7 @@ class AclFile(HookBase):
 
     def prepare_reload(self) -> Callable[[], None]:
         """Read the file and return a function that puts its rules in force. Raise ConfigError."""
-        rule_set = RuleSet(iterate_rules(self.path))
+        rule_set = self._reader.read()
 
         def apply() -> None:
             self.rule_set = rule_set

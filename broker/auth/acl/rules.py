@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import Final, Literal, NamedTuple
 
 from broker.hook.login import Action
+from broker.runtime.text_files import in_steps
 from broker.topic.match import match
 from broker.topic.name import has_wildcard
 from broker.topic.tree import WildcardFilters
@@ -35,6 +35,11 @@ class Rule(NamedTuple):
     topic_filter: str
 
 
+# These are plain tuples, which the garbage collector need not visit.
+Rows = tuple[tuple[int, str, str], ...]  # the line within its section, the access word and the filter
+Section = tuple[tuple[Subject, Rows], ...]  # the rules in some consecutive lines of a file
+
+
 class RuleIndex:
     """Finds rules by topic without looking at each one."""
 
@@ -57,26 +62,27 @@ class RuleIndex:
 class RuleSet:
     """The rules of one file. A user's own rules decide first, then the patterns. In each, `deny` wins."""
 
-    def __init__(self, rules: Iterable[Rule]) -> None:
-        # Plain tuples, which the garbage collector need not visit. Each begins with the position of the
-        # same user's previous row.
-        self._rows: list[tuple[int, int, str, str]] = []
-        self._last_rows: dict[str | None, int] = {}
+    def __init__(self, sections: Iterable[tuple[int, Section]]) -> None:
+        """Each section comes with the number of the lines before it."""
+        # The position of the same subject's previous part, the lines before the section, and the rows.
+        self._parts: list[tuple[int, int, Rows]] = []
+        self._last_parts: dict[Subject, int] = {}
         self._indexes: dict[str | None, RuleIndex] = {}  # of the users that have been asked about
-        self._patterns: list[Rule] = []
+        large: set[Subject] = set()
+        for skipped, section in sections:
+            for subject, rows in section:
+                previous = self._last_parts.get(subject, -1)
+                self._last_parts[subject] = len(self._parts)
+                self._parts.append((previous, skipped, rows))
+                if previous >= 0 or len(rows) > MAX_LAZY_RULES:
+                    large.add(subject)
+        self._patterns = self.rules_of(EVERYONE)
         self._pattern_index = RuleIndex()
-        counts: Counter[str | None] = Counter()
-        for rule in rules:
-            if rule.is_pattern:
-                self._patterns.append(rule)
-                self._pattern_index.add(_widen(rule.topic_filter), rule)
-            else:
-                previous = self._last_rows.get(rule.user_name, -1)
-                self._last_rows[rule.user_name] = len(self._rows)
-                self._rows.append((previous, rule.line_number, rule.access, rule.topic_filter))
-                counts[rule.user_name] += 1
-        for user_name in [name for name, count in counts.items() if count > MAX_LAZY_RULES]:
-            self._index_of(user_name)
+        for rule in self._patterns:
+            self._pattern_index.add(_widen(rule.topic_filter), rule)
+        for subject in large:
+            if subject is not EVERYONE and len(self.rules_of(subject)) > MAX_LAZY_RULES:
+                self._index_of(subject)
 
     @property
     def rules(self) -> list[Rule]:
@@ -84,23 +90,32 @@ class RuleSet:
         return sorted(self.iterate())
 
     def iterate(self) -> Iterator[Rule]:
-        yield from self._patterns
-        for user_name in self._last_rows:
-            yield from self.rules_of(user_name)
+        for subject in self._last_parts:
+            yield from self.rules_of(subject)
 
     def user_names(self) -> Iterator[str]:
         """Yield the users that have rules of their own."""
-        return filter(None, self._last_rows)
+        return (each for each in self._last_parts if isinstance(each, str))
 
     def rules_of(self, subject: Subject) -> list[Rule]:
-        if subject is EVERYONE:
-            return list(self._patterns)
-        found = []
-        position = self._last_rows.get(subject, -1)
+        found: list[Rule] = []
+        user_name = None if subject is EVERYONE else subject
+        position = self._last_parts.get(subject, -1)
         while position >= 0:
-            position, line_number, access, topic_filter = self._rows[position]
-            found.append(Rule(line_number, False, subject, access, topic_filter))
+            position, skipped, rows = self._parts[position]
+            for number, access, topic_filter in reversed(rows):
+                found.append(Rule(skipped + number, subject is EVERYONE, user_name, access, topic_filter))
         return found[::-1]
+
+    def changed_subjects(self, other: RuleSet) -> Iterator[Subject]:
+        """Yield those of this set's subjects that may have different rules in *other*."""
+        for subject, own in in_steps(self._last_parts.items()):
+            theirs = other._last_parts.get(subject, -1)
+            while own >= 0 and theirs >= 0 and self._parts[own][2] == other._parts[theirs][2]:
+                own = self._parts[own][0]
+                theirs = other._parts[theirs][0]
+            if own >= 0 or theirs >= 0:
+                yield subject
 
     def _index_of(self, user_name: str | None) -> RuleIndex:
         index = self._indexes.get(user_name)
@@ -123,7 +138,7 @@ class RuleSet:
     ) -> Rule | None:
         """Return the rule that decides. An empty name is anonymous, as in mosquitto."""
         user_name = user_name or None
-        if user_name in self._last_rows and (
+        if user_name in self._last_parts and (
             rule := _decide(action, self._index_of(user_name).find(topic_name))
         ):
             return rule

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from broker.auth.password_file import edit_users, read_encoded_hashes
+from broker.auth.password_file import edit_users, parse_hashes
 from broker.auth.removal_comments import read_decisions, write_decisions
 from broker.config import Config
 from broker.errors import BrokerError, ConfigError
@@ -71,8 +71,8 @@ def _copy_removals(current: str, restored: str, *, has_passwords: bool) -> Itera
 
 def _revoke_passwords(current: str, restored: str) -> Iterator[str]:
     """A user that could only log in with its password is removed without a comment."""
-    old = read_encoded_hashes(restored)
-    new = read_encoded_hashes(current, old)
+    old = parse_hashes(read_lines(restored), restored)
+    new = parse_hashes(read_lines(current), current, old)
     changes = {name: new.get(name) for name in old if new.get(name) != old[name]}
     decisions, _ = read_decisions(read_lines(current))
     is_related = len(changes) < len(old) or not decisions.keys().isdisjoint(old)
