@@ -2,12 +2,14 @@
 #                    its dashboard is on port 9883; HTTP=PORT moves it, and HTTP= leaves it to your settings
 # make demo          publish sample devices to a broker, run the Spark pipeline and print the report's path
 #                    it listens on 127.0.0.1, ports 1883 and 9883; ARGS="--port N --http N" moves them
-# make check         run ruff, mypy, the import contracts, and pyright and mypy on the manual's examples
+# make check         run ruff's lint and format checks, mypy, the import contracts, and pyright and mypy on the manual's examples
 # make test-core     run the tests of the MQTT core; it needs no root and no system package
 # make test          run the checks, the core's tests and the main path of every feature, installing what they need
 # make test-more     run all other short tests; CI runs both targets
 # make test-full     run everything; docs/development/testing.md lists its parts
 # make test-rest     run the parts of test-full that have failed or not run yet
+# make test-previous run the short tests and examples of the previous release against this code
+# make coverage      report the lines that the short tests run, also in build/coverage/index.html
 # make docs          build the manual in build/site
 # make constraints   pin the newest allowed versions in constraints.txt
 # make wheel         build a compiled wheel in dist/; see docs/reference/performance.md
@@ -17,6 +19,7 @@ PYTHON ?= python3
 HTTP ?= 9883
 # Four processes suit two cores, because many tests wait. loadgroup keeps the Spark tests on one JVM.
 PYTEST_ARGS ?= -n 4 --dist loadgroup
+PREVIOUS_RELEASE ?= 046ac704
 VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := build/lowest
@@ -64,7 +67,7 @@ FULL := test test-more test-matrix test-long test-faults test-cluster test-spark
 # The test processes share the modules that pytest has rewritten.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run demo check test-core test-full test-rest $(FULL) test-env-quick test-env test-env-full compiled docs constraints wheel clean
+.PHONY: run demo check test-core test-full test-rest test-previous coverage $(FULL) test-env-quick test-env test-env-full compiled docs constraints wheel clean
 .DEFAULT_GOAL := run
 .NOTPARALLEL:
 
@@ -76,6 +79,7 @@ demo: $(VENV)/.demo
 
 check: $(VENV)/.quick
 	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
 	$(call together,$(BIN)/mypy,$(BIN)/lint-imports --no-cache --no-logo && $(BIN)/python tests/project/types/check_examples.py)
 
 test-core: $(VENV)/.core
@@ -95,6 +99,17 @@ test-full:
 
 test-rest:
 	@MAKE='$(MAKE)' tests/parts.sh $(FULL)
+
+test-previous: test-env
+	$(BIN)/python -m tests.project.previous_release $(PREVIOUS_RELEASE) $(call folders,) $(PYTEST_ARGS)
+
+# Tracing changes the costs that a few tests count, so a failure does not prevent the report.
+coverage: test-env
+	rm -rf build/coverage
+	-$(BIN)/coverage run $(call pytest,)
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage html --quiet --directory build/coverage
+	$(BIN)/coverage report --skip-covered
 
 test-matrix: test-env
 	$(BIN)/python $(call pytest,) --full -m 'not full' -k 'conformance or hypothesis'
