@@ -38,7 +38,7 @@ nav:
           - python/handlers-in-production.md
           - python/hooks.md
           - python/pytest.md
-          - Examples: repository/examples.md
+          - Examples: repository/examples/README.md
       - Running a broker:
           - operations/transports.md
           - operations/security.md

@@ -11,7 +11,7 @@ from tests.support.ports import free_port
 from tests.support.tools import require_tool
 from tests.system.platforms.pythons import NATIVE
 
-SERVER, HOOKED = blocks(ROOT / "README.md", "python")
+HOOKED, SERVER = blocks(ROOT / "README.md", "python")
 _, CLIENTS, _ = blocks(ROOT / "README.md", "sh")
 
 
@@ -55,5 +55,5 @@ def test_hook_greets_a_client_and_stops_quietly(tmp_path):
             assert server.stdout.readline().startswith("starting")
             assert not done.returncode and server.stdout.readline() == "hello, ann\n"
         finally:
-            server.send_signal(signal.SIGINT)
-        assert server.communicate() == ("", "") and server.returncode == 0
+            server.send_signal(signal.SIGTERM)
+        assert server.communicate() == ("", "") and server.returncode == -signal.SIGTERM
