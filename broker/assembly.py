@@ -31,6 +31,7 @@ from broker.core.publishing import PublishPipeline
 from broker.core.rate_limits import TakeoverLimiter
 from broker.core.replies import ReplyTopics
 from broker.core.revocation import check_paged_messages
+from broker.core.rewind_notice import RewindNotice
 from broker.core.router import DropCallback, MessageRouter
 from broker.core.service import Service
 from broker.core.sink import SinkRegistry
@@ -69,6 +70,7 @@ from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
+from broker.store.rewind import read_rewind
 from broker.topic.tree import SubscriptionTree
 from broker.transport.busy_poller import BusyPoller
 from broker.transport.iteration import LoopIteration
@@ -138,7 +140,7 @@ def build_services(core: MqttState) -> list[Service]:
 
         services.append(ChannelService(core))
     services += [SysTopics(core, mqtt_server.backlogs), CertificateWatch(core), Housekeeping(core)]
-    return [*services, Listeners(core, mqtt_server)]
+    return [*services, RewindNotice(core), Listeners(core, mqtt_server)]
 
 
 def add_forward_service(core: Core, config: Config, host: Router) -> None:
@@ -335,9 +337,11 @@ def make_journal(config: Config, clock: Callable[[], float]) -> Journal:
     store: DurableStore | None = None
     fsync_policy = parse_fsync_policy(config.store.fsync, config.store.fsync_for)
     if config.store.path not in ("", ":memory:"):
+        from broker.store.reopening import Risks
         from broker.store.sqlite import SqliteStore
 
-        store = SqliteStore(config.store.path, fsync_policy.lowest, f"pybroker {VERSION}")
+        risks = Risks(not fsync_policy.syncs_always, config.store.delay_retained)
+        store = SqliteStore(config.store.path, fsync_policy.lowest, f"pybroker {VERSION}", risks)
     return Journal(store, fsync_policy, clock, may_postpone=config.limits.queue_full != "refuse")
 
 
@@ -366,6 +370,9 @@ async def open_store(core: Core) -> list[Session]:
     pager.check_permissions = partial(check_paged_messages, core)
     pager.offer_shared = core.router.offer_shared
     journal.start(stored_clock, partial(unix_time, core.store_time))
+    if rewind := await journal.query(read_rewind):
+        core.sessions.directory.rewind = rewind
+        journal.mark_id_used(rewind.last_held_row)
     backlogs = await journal.query(read_totals)
     paged_ids = await journal.query(read_restored_contents) if backlogs else None
     restore = Restore(

@@ -1,15 +1,14 @@
 """Tracks the retained topics whose values may differ between the two ends of a bridge.
 
-A bridge forwards changes, so it cannot repair an end that has gone back in time. A backup therefore marks the
-bridges in its store. After a restore, each of their retained topics is in doubt until a value crosses the
+A bridge forwards changes, so it cannot repair an end that has gone back in time. Opening such a store
+therefore marks its bridges. Each of their retained topics is then in doubt until a value crosses the
 bridge, and the remote value wins. Without that mark, a difference is only listed: either end may be newer.
 A restore of the remote broker puts the same topics in doubt, and also those that this bridge has cleared.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from broker.bridge.context import BridgeContext
@@ -17,6 +16,7 @@ from broker.bridge.deletions import Deletions
 from broker.packet.message import Message, as_message
 from broker.runtime.diagnostics import quote
 from broker.runtime.timing import sleep
+from broker.topic.match import match
 
 RESTORED: Final = b"restored"
 REMOTE_RESTORED: Final = b"remote_restored"
@@ -39,21 +39,24 @@ class Differences:
     def __contains__(self, topic_name: str) -> bool:
         return topic_name in self._causes
 
-    async def load(self) -> None:
-        context = self._context
+    async def load(self, *, is_rewound: bool, delayed_filters: list[str]) -> None:
+        """Doubt all topics after a rewind, or else those whose delayed values a crash may have undone."""
         for key, cause in self._notes.items_with_prefix(self._prefix):
             self._causes[key.removeprefix(self._prefix)] = cause
-        state = json.loads(self._notes.get(context.note_key) or b"{}")
-        if state.pop("copied", False):
-            for topic_name in await self.find_bridged_topics():
-                self._add(topic_name, RESTORED)
-            self.mark_outdated()
+        if is_rewound:
+            await self._doubt_local_values(lambda topic_name: True)
             self._warn_about_unlisted_topics()
-            self._notes.put(context.note_key, json.dumps(state).encode())
+        elif delayed_filters:
+            await self._doubt_local_values(lambda name: any(match(each, name) for each in delayed_filters))
         self._deletions.load()  # only now, because the remote values win over a restored store's deletions
         for topic_name in list(self._causes):
             if not (self._is_bridged(topic_name) and self._is_known(topic_name)):
                 self.settle(topic_name)
+
+    async def _doubt_local_values(self, is_affected: Callable[[str], bool]) -> None:
+        for topic_name in filter(is_affected, await self.find_bridged_topics()):
+            self._add(topic_name, RESTORED)
+        self.mark_outdated()
 
     def _warn_about_unlisted_topics(self) -> None:
         """Name the `out` filters. The bridge never reads them, so it cannot find the topics it has lost."""
@@ -63,7 +66,7 @@ class Differences:
             self._context.warn(
                 "restored",
                 f"the remote broker may retain topics in {', '.join(map(quote, filters))} that are newer "
-                "than this broker's backup; they are missing here until their next message",
+                "than this broker's store; they are missing here until their next message",
             )
 
     async def doubt_remote_values(self) -> None:

@@ -13,7 +13,7 @@ from broker.bridge.backlog import BridgeBacklog
 from broker.bridge.context import RETAIN, BridgeContext, log
 from broker.bridge.dialer import Dialer, load_tls_files
 from broker.bridge.outbox import Outbox
-from broker.bridge.receiver import Receiver
+from broker.bridge.receiver import Receiver, doubt_received
 from broker.bridge.requests import Requests
 from broker.bridge.sender import Sender
 from broker.bridge.set_aside import SetAside
@@ -111,7 +111,7 @@ class Link:
     async def start(self) -> None:
         self.backlog.load()
         self.set_aside.load()
-        await self.differences.load()
+        await self._load_doubts()
         if problem := self.differences.describe_problem():
             log.warning("bridge %s %s", self._settings.name, problem)
         try:
@@ -119,6 +119,19 @@ class Link:
         except BrokerError as error:  # each attempt to connect tries again
             self.context.warn("connection", f"cannot read the backlog: {error}")
         await self._publish_local_state()
+
+    async def _load_doubts(self) -> None:
+        """Act on the marks from `store/reopening.py`. They are removed last, in case of a crash."""
+        context = self.context
+        state = json.loads(self._core.notes.get(context.note_key) or b"{}")
+        is_rewound = state.pop("copied", False)
+        delayed_filters = state.pop("delayed", [])
+        await self.differences.load(is_rewound=is_rewound, delayed_filters=delayed_filters)
+        if is_rewound:
+            self.backlog.progress.doubt_ids()
+            doubt_received(context)
+        if is_rewound or delayed_filters:
+            self._core.notes.put(context.note_key, json.dumps(state).encode())
 
     async def _load_progress(self) -> None:
         if self._is_loaded:
@@ -248,6 +261,7 @@ class Link:
             return
         if known is not None:
             self.context.warn("restored", f"the store of {self.address} was restored or replaced")
+            doubt_received(self.context)
             await self.differences.doubt_remote_values()
             if not self.differences.is_outdated:  # otherwise this end may be the older one
                 self._needs_retained = True

@@ -97,7 +97,7 @@ class Outbox:
 
     def forget_session(self) -> None:
         """Begin each flow again. A broker may have discarded even a released message with its session."""
-        self.progress.abandoned_ids.clear()
+        self.progress.forget_ids()
         for flight in self.progress.flights.values():
             flight.stage = NEW
             flight.is_duplicate = False

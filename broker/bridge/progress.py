@@ -70,6 +70,7 @@ class Progress:
     def __init__(self, context: BridgeContext) -> None:
         self._notes = context.core.notes
         self._key = f"{context.note_key}/progress"
+        self._doubt_key = f"{context.note_key}/doubtful-ids"  # the lowest of them
         self.next_offset = 1
         self.flights: dict[int, Flight] = {}  # by Packet Identifier
         self.passed_over: dict[str, PassedOver] = {}
@@ -100,6 +101,24 @@ class Progress:
         self._flight_count += 1
         flight = self.flights[packet_id] = Flight(record, packet_id, self._flight_count)
         return flight
+
+    def doubt_ids(self) -> None:
+        """After a rewind, the remote broker may hold a forgotten QoS 2 message under any identifier."""
+        self._notes.put(self._doubt_key, b"1")
+
+    def take_doubtful_ids(self, last: int) -> list[int]:
+        """Return the identifiers up to *last* that need a PUBREL, and count them as released."""
+        first = int(self._notes.get(self._doubt_key) or last + 1)
+        if first > last:
+            return []
+        self._notes.put(self._doubt_key, b"%d" % (last + 1))
+        flights = self.flights
+        return [each for each in range(first, last + 1) if each not in flights or flights[each].stage is NEW]
+
+    def forget_ids(self) -> None:
+        """Record that the remote broker holds no identifier, because it has a new session."""
+        self.abandoned_ids.clear()
+        self._notes.delete(self._doubt_key)
 
     def claim(self, record: Record, is_blocked: bool) -> bool:
         """Return True if a record that has just been read must be sent now, and count it as read."""

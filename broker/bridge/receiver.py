@@ -43,6 +43,8 @@ from broker.store.waiters import FutureWaiter
 from broker.topic.name import check_topic_name
 
 MAX_RETRY_DELAY_SECONDS: Final = 1.0
+RECEIVED_NOTES: Final = "/received/"
+IN_DOUBT: Final = b"in doubt "
 BACKLOG_SECONDS: Final = 2.0  # the longest wait for the end of the remote backlog
 BACKLOG_PAUSE_SECONDS: Final = 0.05
 
@@ -87,7 +89,7 @@ class Receiver:
         self._publishing = core.publishing
         self._journal = core.journal
         self._notes = core.notes
-        self._note_prefix = f"{context.note_key}/received/"
+        self._note_prefix = context.note_key + RECEIVED_NOTES
         self._output = GatedOutput(connection, core.journal)
         self._retained_full_since = inf
         connack = connection.connack
@@ -176,7 +178,8 @@ class Receiver:
         if packet.qos == 2:
             note_key = f"{self._note_prefix}{packet.packet_id}"
             digest = _digest(packet)
-            if self._notes.get(note_key) == digest:
+            known = self._notes.get(note_key)
+            if known == digest or (packet.dup and known == IN_DOUBT + digest):
                 return self._waits_for(self._publishing.duplicate_receipt(), None)
         properties = NO_PROPERTIES if packet.block is None else copied(packet.block)
         remote = Message(packet.topic_name, packet.payload, packet.qos, packet.retain, properties)
@@ -301,6 +304,13 @@ class Receiver:
         )
         self._admission.start_expiry(message)
         return message
+
+
+def doubt_received(context: BridgeContext) -> None:
+    """After a rewind of either end, a QoS 2 message without DUP is new, even with a known ID and content."""
+    notes = context.core.notes
+    for key, digest in notes.items_with_prefix(context.note_key + RECEIVED_NOTES):
+        notes.put(key, IN_DOUBT + digest.removeprefix(IN_DOUBT))
 
 
 def _digest(packet: Publish) -> bytes:

@@ -309,6 +309,8 @@ class Sender:
             self._outbox.reject(message, flight, error)
             self._needs_commit = self._needs_commit or not isinstance(error, Obsolete)
             return 0
+        if qos == 2 and flight is not None and flight.stage is NEW:
+            self._packets += map(self._encode_pubrel, self._progress.take_doubtful_ids(flight.packet_id))
         self._packets.append(packet)
         if message.client_id == RETAIN:
             self._retained_at = now

@@ -29,6 +29,7 @@ from broker.cluster.messages import ClusterDistributor
 from broker.cluster.migration import FORMAT, SHARED_USERS_FROM_STATE, Migration
 from broker.cluster.quota import Quota
 from broker.cluster.records import Records, SharedRecords
+from broker.cluster.rewind import LatestRewind
 from broker.cluster.sequencer import POLL_SECONDS, Sequencer
 from broker.cluster.server_versions import describe_unreliable
 from broker.cluster.snapshot import Snapshots
@@ -77,6 +78,7 @@ class Node(ClusterNode):
         self.quota = Quota(core, self.streams, self._snapshots, lambda: len(self.members.live()))
         self.records = Records(self.streams.state)
         self.shared = SharedRecords(self.streams.shared)
+        self.rewind = LatestRewind(self.shared, core.store_time)
         self._commands = Commands(nats, self.settings.prefix)
         self.members = Members(self.shared, nats, self._commands, self._describe)
         self.codec = codec = Codec(core.clock, core.store_time.now)
@@ -142,6 +144,7 @@ class Node(ClusterNode):
     def problems(self) -> Iterator[Problem]:
         if self._version_warning:
             yield Problem(self._version_warning)
+        yield from self.rewind.problems()
 
     def _check_version(self) -> None:
         warning = describe_unreliable(self.nats.server_version, self.nats.url, self.settings.replicas)

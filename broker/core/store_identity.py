@@ -1,6 +1,6 @@
 """Tells a connecting bridge whether this broker still has the store that the bridge last saw.
 
-A backup leaves the identity out, so each restored copy gets a new one.
+A store that has gone back in time gets a new identity (see `store/rewind.py`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ IDENTITY_REQUEST = (IDENTITY_PROPERTY, "?")  # a User Property of CONNECT
 
 
 def identify_store(core: Core) -> list[tuple[str, str]]:
-    """Return the User Properties that answer the request. A broker without a store file has none."""
+    """Return the User Properties that answer the request. A broker that stores nothing has none."""
+    if shared := core.sessions.directory.cluster_identity:
+        return [(IDENTITY_PROPERTY, shared)]
     if not core.journal.has_store:
         return []
     identity = core.notes.get(IDENTITY_NOTE)

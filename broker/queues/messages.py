@@ -142,7 +142,7 @@ def _stamp_of(log: Log, record: Record) -> list[str]:
     """A record of version 0.4.0 has no stamp, so its position identifies it."""
     if stamp := _read_stamp(record.message):
         return stamp
-    return [f"{log.epoch}-{record.offset}", str(log.storage.time.to_unix_ms(record.timestamp_ms)), ""]
+    return [f"{log.stored_epoch}-{record.offset}", str(log.storage.time.to_unix_ms(record.timestamp_ms)), ""]
 
 
 def with_stamp(log: Log, record: Record) -> Message:

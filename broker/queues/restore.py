@@ -34,7 +34,7 @@ async def restore_feed(feed: SessionFeed, stored: RestoredState, logs: Logs, mem
     found = {}
     for number, entry in enumerate(state["subscriptions"]):
         member = feed.members.get(entry["filter"]) or _restore_member(feed, entry, logs, membership)
-        if member is None or member.cursor is None or member.cursor.log.epoch != entry.get("epoch"):
+        if member is None or member.cursor is None or member.cursor.log.stored_epoch != entry.get("epoch"):
             continue
         log = member.cursor.log
         records = await log.fetch(offsets[number])
@@ -59,9 +59,10 @@ def _restore_member(
         member.cursor = membership.registered_cursor(member)
     elif (log := logs.get(member.target.log_name)) is not None:
         member.pin = Reader(log, 1)
-        if log.epoch == entry.get("epoch") and entry["next"] <= log.newest + 1:
-            member.cursor = stream_cursor(log, entry["next"])
-            member.cursor.outstanding.update((int(offset), 1) for offset in entry["outstanding"])
+        if log.stored_epoch == entry.get("epoch"):
+            member.cursor = stream_cursor(log, min(entry["next"], log.newest + 1))
+            offsets = map(int, entry["outstanding"])
+            member.cursor.outstanding.update((offset, 1) for offset in offsets if offset <= log.newest)
         else:
             member.cursor = stream_cursor(log, log.oldest)
     feed.save_member(member)

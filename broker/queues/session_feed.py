@@ -429,7 +429,7 @@ def _describe(member: SessionMember) -> dict[str, object]:
     if member.requested_ack_wait is not None:
         entry["ack_wait"] = member.requested_ack_wait
     if member.cursor is not None:
-        entry["epoch"] = member.cursor.log.epoch
+        entry["epoch"] = member.cursor.log.stored_epoch
         if member.target.is_stream:
             entry["next"] = member.cursor.next_offset
             entry["outstanding"] = list(member.cursor.outstanding)

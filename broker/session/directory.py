@@ -10,9 +10,10 @@ from typing import Any
 from broker.packet.message import Message
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.session.attempts import Attempt
-from broker.session.record import attach_recorder
+from broker.session.record import SessionRecord, attach_recorder
 from broker.session.session import Session
 from broker.store.journal import Journal
+from broker.store.rewind import Rewind
 
 NO_CLAIM = nullcontext()
 
@@ -33,6 +34,7 @@ class SessionDirectory:
 
     def __init__(self, journal: Journal | None = None) -> None:
         self._journal = journal
+        self.rewind: Rewind | None = None  # the latest one of the store file
         # Rebuilds the DeliverySource of a session that has arrived, from the value given to `save_source`.
         self.restore_source: Callable[[Session, bytes], Awaitable[None]] = _do_nothing
         # Prepares the DeliverySource of a session that is about to be attached.
@@ -44,6 +46,11 @@ class SessionDirectory:
     def maximum_packet_size(self) -> int:
         """The size of the largest PUBLISH that the cluster can store."""
         return MAXIMUM_PACKET_SIZE
+
+    @property
+    def cluster_identity(self) -> str:
+        """A text that all nodes share and that changes at each rewind, or "" on a single broker."""
+        return ""
 
     def check_available(self) -> None:
         """Raise MqttError if the node cannot accept clients at the moment."""
@@ -95,6 +102,13 @@ class SessionDirectory:
     def held_id(self, session: Session, packet_id: int) -> str:
         """Return the ID that keeps two nodes from both releasing a QoS 2 message, or "" if none can."""
         return ""
+
+    def is_held_in_doubt(self, session: Session, packet_id: int) -> bool:
+        """Return True if the store has gone back in time since this QoS 2 message was received."""
+        record = session.state_recorder
+        if self.rewind is None or not isinstance(record, SessionRecord):
+            return False
+        return record.held_row_id(packet_id) <= self.rewind.last_held_row
 
     def release_id(self, session: Session, message: Message) -> str:
         """Return the `held_id` of a message that is still held."""

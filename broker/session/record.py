@@ -196,6 +196,9 @@ class SessionRecord:
         self.journal.delete(Table.HELD, self._held_rows.pop(packet_id))
         self.journal.remove_reference(message)
 
+    def held_row_id(self, packet_id: int) -> int:
+        return self._held_rows[packet_id]
+
     def restore_held(self, row_id: int, packet_id: int) -> None:
         self._held_rows[packet_id] = row_id
 

@@ -206,6 +206,7 @@ class FsyncPolicy:
         self._by_filter = by_filter
         self._known: BoundedCache[str, Fsync] = BoundedCache(MAX_CACHED_TOPICS)
         asked = {default, *(level for _, level in by_filter)}
+        self.syncs_always = asked == {Fsync.ALWAYS}
         # The level of commits without a waiter. NEVER could corrupt the file, so all topics must allow it.
         self.lowest = Fsync.NEVER if asked == {Fsync.NEVER} else Fsync.NORMAL
 

@@ -84,7 +84,6 @@ ADDED_IN_FORMAT = {
 }
 
 CHUNK_INDEX = "CREATE INDEX chunk_order ON chunk (log, last_offset, last_position, last_ms)"
-RENEW_EPOCHS = "UPDATE log SET epoch = lower(hex(randomblob(8)))"
 META_TABLE = "CREATE TABLE meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID"
 
 # Triggers keep a total for each session, so that a start need not read the backlogs.

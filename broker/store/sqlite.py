@@ -34,7 +34,8 @@ from broker.store.database import (
 )
 from broker.store.files import create_if_missing, create_scratch, file_identity, sync_folder, take_lock
 from broker.store.headroom import Headroom
-from broker.store.schema import FORMAT, MIGRATIONS, RENEW_EPOCHS, create_statements
+from broker.store.reopening import NO_RISKS, Risks, put_to_use
+from broker.store.schema import FORMAT, MIGRATIONS, create_statements
 from broker.store.statements import TRIM_LOGS, Statement, batch_statements
 from broker.store.validation import LAST_ID
 
@@ -68,8 +69,10 @@ RETAINED_MESSAGES = f"""
 class SqliteStore:
     """A DurableStore that holds the lock on its file from `open` to `close`."""
 
-    def __init__(self, path: str, lowest: Fsync = Fsync.NORMAL, program: str = "") -> None:
-        """*lowest* is the minimum fsync level of any commit. *program* is recorded in the file."""
+    def __init__(
+        self, path: str, lowest: Fsync = Fsync.NORMAL, program: str = "", risks: Risks = NO_RISKS
+    ) -> None:
+        """*lowest* is the minimum fsync level of any commit. The file records *program* and *risks*."""
         self.path = os.path.realpath(path)  # SQLite also puts its WAL beside the target of a link
         self.disk = DiskSpace()
         self._headroom = Headroom(self.path, self.disk)
@@ -77,6 +80,7 @@ class SqliteStore:
         self._measure_at = 0.0
         self._shrink_at = 0.0
         self._program = program
+        self._risks = risks
         self._lowest = lowest
         self._fsync: Fsync | None = None
         self._db: sqlite3.Connection | None = None
@@ -130,11 +134,10 @@ class SqliteStore:
             self._headroom.checkpoint(db)  # so that the following commits reuse the WAL
         self._set_fsync(Fsync.ALWAYS)
         self._migrate(db)
-        boot_id = system.boot_id()
-        self._renew_epochs_after_power_loss(db, boot_id)
-        db.execute(
-            "REPLACE INTO meta VALUES ('clean', 0), ('program', ?), ('boot', ?)", (self._program, boot_id)
-        )
+        db.execute("BEGIN IMMEDIATE")
+        put_to_use(db, self._risks)
+        db.execute("REPLACE INTO meta VALUES ('program', ?)", (self._program,))
+        db.execute("COMMIT")
         self._headroom.checkpoint(db)
         if not vacuum.can_shrink(db):
             vacuum.convert(db, self.path)
@@ -221,19 +224,6 @@ class SqliteStore:
                 db.execute(statement)
             db.execute(f"PRAGMA user_version = {version}")
             db.execute("COMMIT")
-
-    def _renew_epochs_after_power_loss(self, db: sqlite3.Connection, boot_id: str) -> None:
-        """Give a new epoch to each log that may have lost committed records, whose offsets will be reused."""
-        previous = read_meta(db)
-        if previous.get("clean") == 1 or previous.get("boot") == boot_id:
-            return
-        if count := db.execute(f"{RENEW_EPOCHS} WHERE NOT synced").rowcount:
-            log.warning(
-                "%s: the machine restarted while the store was open; %d queues or streams with store.fsync "
-                "below 'always' have a new epoch, and their consumers restart at the oldest message",
-                self.path,
-                count,
-            )
 
     # ---- reading
 

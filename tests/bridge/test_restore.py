@@ -15,18 +15,22 @@ from tests.bridge.test_admin import ctl as ctl
 from tests.bridge.test_admin import problems
 from tests.operations.admin.support import Site
 from tests.support.waiting import wait_until
+from tests.system.rewind.sites import copy_as_crashed
 
 RULES = [topic(f"{each}/#", each, remote_prefix="r/") for each in ("both", "in", "out")]
 
 
 @pytest.fixture
 def start(site, tmp_path):
-    def start(port, store, **settings):
+    def start(port, store, delay_retained=(), **settings):
         bridge = Bridge(
             name="up", address=f"127.0.0.1:{port}", topics=tuple(RULES), retry_delay=0.05, **settings
         )
         config = Config(
-            listen=(), store=Store(path=tmp_path / store), http=Http(listen="0"), bridges=(bridge,)
+            listen=(),
+            store=Store(path=tmp_path / store, delay_retained=delay_retained),
+            http=Http(listen="0"),
+            bridges=(bridge,),
         )
         edge = Site(site.thread, config, ())
         site.stack.callback(edge.close)
@@ -101,6 +105,22 @@ def test_remote_value_wins_after_a_restore(site, start, tmp_path, kind, settings
     retain(edge, {"both/deleted": "again"})
     assert count_received("2") == before + 1  # no echo
     assert problems(edge) == []
+
+
+def test_crash_is_a_restore_for_delayed_values(site, start, tmp_path):
+    port = start_remote(site, "pybroker")
+    edge = start(port, "db", delay_retained=("+/delayed",))
+    retain(edge, {"both/delayed": "old", "out/delayed": "old", "out/prompt": "old"})
+    stop(edge)
+    edge = start(port, "db", delay_retained=("+/delayed",))
+    assert listed(edge) == []
+    copy_as_crashed(tmp_path / "db", tmp_path / "crashed", has_rebooted=False)
+    retain(edge, {"both/delayed": "new", "out/delayed": "new"})
+    stop(edge)
+
+    edge = start(port, "crashed")  # the settings from before the crash count
+    wait_until(lambda: values_of(edge)["both/delayed"] == "new")
+    assert listed(edge) == ["out/delayed"]
 
 
 def test_own_values_return_after_a_lost_store(site, start):

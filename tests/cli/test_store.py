@@ -21,7 +21,6 @@ from tests.store.contents import (
     FIXED,
     as_found,
     found_in,
-    found_in_salvaged,
     random_rows,
     write_fixed,
     write_store,
@@ -104,10 +103,9 @@ def test_store_salvage(capsys: pytest.CaptureFixture[str], store: Path, tmp_path
     new = tmp_path / "new.db"
     assert main(["store", "salvage", str(store), str(new)]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert "new epoch" in lines[-2]
-    assert lines[:-2] == [f"{table.name.lower()}: {len(rows)} rows copied" for table, rows in FIXED.items()]
+    assert lines[:-1] == [f"{table.name.lower()}: {len(rows)} rows copied" for table, rows in FIXED.items()]
     assert lines[-1].startswith(f"to use {new}: move {store}, {store}-wal and")
-    assert found_in_salvaged(new) == as_found(FIXED)
+    assert found_in(new) == as_found(FIXED)
 
 
 def test_store_salvage_with_damage(capsys: pytest.CaptureFixture[str], store: Path, tmp_path: Path) -> None:

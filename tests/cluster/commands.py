@@ -148,9 +148,9 @@ async def _populate_cable(node):
         return {"sid": client.sid, "last": last}
 
 
-def check(node, facts):
-    """Consume the data of `populate`."""
-    asyncio.run(_check_cable(node, facts))
+def check(node, facts, *, is_restored=False):
+    """Consume the data of `populate`. After a restore, the logs have new epochs."""
+    asyncio.run(_check_cable(node, facts, is_restored))
     publisher = node.connect("publisher")
     publisher.publish("work", "new", 1)
     publisher.publish("backlog/new", "new", 1)
@@ -181,14 +181,15 @@ def check(node, facts):
     assert (resent[sent], resent[once]) == ((wire.PUBLISH, b"sent"), (wire.PUBLISH, b"once"))
     resume(node, "sender").release(9)
     receive(receiver, payload="held")
-    _check_queues(node, publisher, facts)
+    _check_queues(node, publisher, facts, is_restored)
 
 
-def _check_queues(node, publisher, facts):
+def _check_queues(node, publisher, facts, is_restored):
     billing = resume(node, "billing")
     for offset in (1, 3):
         packet, properties = receive(billing, payload=str(offset), packet_id=facts["job_ids"][offset - 1])
-        assert (properties["offset"], properties["epoch"]) == (str(offset), facts["epoch"])
+        assert properties["offset"] == str(offset)
+        assert (properties["epoch"] != facts["epoch"]) == is_restored
         assert 2000 < packet.properties["message_expiry_interval"] <= 3000
     billing.disconnect()
     publisher.publish("$queue/jobs", "4", 1)
@@ -202,9 +203,10 @@ def _check_queues(node, publisher, facts):
     receive(resume(node, "timer"), payload="soon")
 
 
-async def _check_cable(node, facts):
+async def _check_cable(node, facts, is_restored):
     async with serving(node) as (server,):
         client = await server.connect(f"sid={facts['sid']}")
         assert client.first["restored_ids"] == [pubsub()]
         client.send("history", history=after(facts["last"]))
-        assert await client.take(3) == [2, 3, "confirm_history"]
+        expected = ["reject_history"] if is_restored else [2, 3, "confirm_history"]
+        assert await client.take(len(expected)) == expected

@@ -64,7 +64,7 @@ def test_backup_is_restored_into_another_account(cluster, make_cluster, folder):
     target = make_cluster(nats_config=ACCOUNT)
     assert "restored the backup of" in run(target, "restore", folder, log_bytes="64MiB")
     run(target, "backup", folder.with_name("second"))
-    check(start_node(target, log_bytes="64MiB"), facts)
+    check(start_node(target, log_bytes="64MiB"), facts, is_restored=True)
 
 
 @pytest.mark.full
@@ -91,7 +91,7 @@ def test_backup_is_restored_on_other_servers(make_cluster, folder, source, targe
     run(cluster, "restore", folder)
     if target[0] > 1:
         kill_leaders(cluster)
-    check(start_node(cluster, join_timeout=WAIT_SECONDS), facts)
+    check(start_node(cluster, join_timeout=WAIT_SECONDS), facts, is_restored=True)
 
 
 @pytest.mark.full

@@ -38,7 +38,7 @@ def test_data_of_every_kind_is_saved_while_its_node_runs(make_cluster, tmp_path,
     run(target, "backup", tmp_path / "stopped")  # the restored streams can be saved in turn
     target = make(make_cluster, 1, version)
     run(target, "restore", tmp_path / "stopped")
-    check(start_node(target), facts)
+    check(start_node(target), facts, is_restored=True)
 
 
 def read_until_end(client, topic_name, publisher):

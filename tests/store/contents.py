@@ -166,16 +166,6 @@ def found_in(path: Path) -> Found:
         return {(name, row[0]): row for name in tables for row in db.execute(f"SELECT * FROM {name}")}
 
 
-def found_in_salvaged(path: Path) -> Found:
-    """Like `found_in`, for a salvage of the fixed store: check that the epoch is new, and undo that."""
-    found = found_in(path)
-    if row := found.get(("log", 90)):
-        epoch = FIXED[Table.LOG][90].values[1]
-        assert row[2] != epoch
-        found["log", 90] = (*row[:2], epoch, *row[3:])
-    return found
-
-
 def as_found(rows: Any) -> Found:
     """What `found_in` gives for a store that has *rows*."""
     return {

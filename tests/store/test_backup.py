@@ -1,7 +1,6 @@
 """Back up a store in use, and shrink its WAL afterwards."""
 
 import asyncio
-import json
 import os
 import sqlite3
 from contextlib import closing
@@ -37,19 +36,6 @@ async def test_backup_under_load_is_complete_and_private(tmp_path):
     assert main(["store", "verify", copy]) == 0
     async with Broker(listen=[], store=copy) as restored, asyncio.timeout(60):
         assert (await anext(aiter(restored.subscribe("last")))).payload == b"before the backup"
-
-
-def test_backup_renews_epochs_and_keeps_positions(tmp_path):
-    store, copy = tmp_path / "broker.db", tmp_path / "copy.db"
-    write_fixed(store)
-    positions = "SELECT log.epoch, acked FROM cursor JOIN log USING (epoch) ORDER BY cursor.id"
-    epoch, acked = query(store, positions)[0]
-    state = json.dumps({"subscriptions": [{"epoch": epoch}]}, separators=(",", ":"))
-    query(store, f"UPDATE session_state SET value = CAST('{state}' AS BLOB)")
-    assert main(["store", "backup", str(store), str(copy)]) == 0
-    new_epoch, new_acked = query(copy, positions)[0]
-    assert new_epoch != epoch and new_acked == acked
-    assert query(copy, "SELECT value FROM session_state")[0] == (state.replace(epoch, new_epoch).encode(),)
 
 
 @pytest.mark.parametrize(

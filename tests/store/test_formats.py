@@ -25,7 +25,6 @@ from tests.store.contents import (
     as_found,
     fixed_of,
     found_in,
-    found_in_salvaged,
     write_fixed,
 )
 from tests.support.peer import Peer, memory_broker, run_async
@@ -73,8 +72,8 @@ def test_read_only_commands_do_not_migrate_the_file(old: Path, tmp_path: Path) -
     assert len(dumped) == sum(map(len, rows.values()))
     done = repair.salvage(str(old), str(new))
     assert done.lost == []
-    assert len(done.notes) == len(rows[Table.LOG]), "only the new epoch"
-    assert found_in_salvaged(new) == as_found(rows)
+    assert done.notes == []
+    assert found_in(new) == as_found(rows)
     assert old.read_bytes() == before
 
 
@@ -235,9 +234,11 @@ def test_kill_during_a_migration_leaves_the_store_unchanged(
     store.open()
     store.close()
     monkeypatch.undo()
-    assert len(snapshots) == len(STEPS) + 3  # and BEGIN, PRAGMA user_version, COMMIT
-    assert [version_of(path) for path in snapshots] == [FORMAT] * (len(STEPS) + 2) + [NEXT]
-    for path in snapshots[:-1]:
+    before_commit = len(STEPS) + 2  # with BEGIN and PRAGMA user_version
+    versions = [version_of(path) for path in snapshots]
+    assert versions[:before_commit] == [FORMAT] * before_commit
+    assert set(versions[before_commit:]) == {NEXT}
+    for path in snapshots[:before_commit]:
         assert found_in(path) == as_found(FIXED)
 
 

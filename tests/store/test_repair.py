@@ -27,7 +27,6 @@ from tests.store.contents import (
     as_found,
     change,
     found_in,
-    found_in_salvaged,
     random_rows,
     snapshot,
     spoil,
@@ -293,7 +292,7 @@ def test_a_will_that_is_lost_does_not_take_the_session_along(fixed: Path, new: P
     expected = as_found(FIXED)
     del expected["message", 20], expected["message", 21], expected["session", 3]
     expected["session", 2] = (*expected["session", 2][:8], None, 0, None)
-    assert found_in_salvaged(new) == expected
+    assert found_in(new) == expected
 
 
 @pytest.mark.parametrize(
@@ -339,7 +338,7 @@ def test_number_of_reported_problems_is_bounded(tmp_path: Path) -> None:
 def test_a_dump_has_everything(fixed: Path) -> None:
     lines = [json.loads(line) for line in dump(str(fixed))]
     noted = {line["key"]: line["value"] for line in lines if line["table"] == "meta"}
-    assert noted.keys() == {"created", "clean", "program", "time", "wall"}
+    assert noted.keys() == {"created", "clean", "program", "risks", "time", "wall"}
     assert (noted["time"], noted["wall"], noted["clean"]) == (*NOTED, 1)
     found = {}
     for line in lines[len(noted) :]:
@@ -420,7 +419,7 @@ def test_compacted_store_can_be_salvaged_without_page_1(tmp_path: Path, new: Pat
     expected = found_in(path)
     spoil(path, 1, random.Random(3))
     salvage(str(path), str(new))
-    assert found_in_salvaged(new) == expected
+    assert found_in(new) == expected
 
 
 def test_a_store_that_was_not_closed_is_compacted_with_its_wal(fixed: Path, tmp_path: Path) -> None:

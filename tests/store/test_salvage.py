@@ -26,7 +26,6 @@ from tests.store.contents import (
     as_found,
     change,
     found_in,
-    found_in_salvaged,
     random_rows,
     snapshot,
     spoil,
@@ -41,8 +40,8 @@ def test_a_good_store_is_copied(fixed: Path, new: Path) -> None:
     done = salvage(str(fixed), str(new))
     assert done.copied == {table.name.lower(): len(rows) for table, rows in FIXED.items()}
     assert done.lost == []
-    assert done.notes == ["1 logs have a new epoch: consumers restart at the oldest record"]
-    assert found_in_salvaged(new) == as_found(FIXED)
+    assert done.notes == []
+    assert found_in(new) == as_found(FIXED)
     assert stat.S_IMODE(new.stat().st_mode) == 0o600
     assert {file.name for file in new.parent.glob("new*")} == {"new.db"}
     store = SqliteStore(str(new))
@@ -334,10 +333,10 @@ def test_lost_clock_is_reported_and_reset(fixed: Path, new: Path) -> None:
     spoil(fixed, 3, random.Random(1))
     done = salvage(str(fixed), str(new))
     assert [line for line in done.lost if "clock" in line] == done.lost != []
+    assert found_in(new) == as_found(FIXED)
     store = SqliteStore(str(new))
     assert store.open() is None
     store.close()
-    assert found_in_salvaged(new) == as_found(FIXED)
 
 
 @pytest.mark.parametrize("seed", range(25))

@@ -128,9 +128,12 @@ def test_format_document_gives_the_version_and_application_id() -> None:
 def test_format_document_lists_the_meta_keys() -> None:
     keys = {key for row in tables_in(DOCUMENT)["meta"] for key in re.findall(r"`(\w+)`", row[0])}
     folder = Path(schema.__file__).parent
-    program = (folder / "sqlite.py").read_text() + (folder / "statements.py").read_text()
+    program = "".join((folder / name).read_text() for name in ("sqlite.py", "statements.py", "reopening.py"))
     program += (folder.parent / "operations/migration" / "stored_data.py").read_text()
-    assert keys == {"created", "program", "clean", "time", "wall", "probe", "boot", "imported"}
+    assert keys == {
+        *("created", "program", "clean", "time", "wall", "probe", "imported"),
+        *("boot", "risks", "copy", "rewind"),
+    }
     assert all(f"'{key}'" in program or f'"{key}"' in program for key in keys)
 
 

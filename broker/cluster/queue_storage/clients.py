@@ -106,7 +106,7 @@ class SharedClients(QueueClients):
 
     def _cursor_snapshot(self, name: str, log_name: str, stored: CursorRecord | None) -> Cursor | None:
         log = self._logs.get(log_name)
-        if log is None or stored is None or log.epoch != stored.epoch:
+        if log is None or stored is None or log.stored_epoch != stored.epoch:
             return None
         kind = HandlerCursor if handler_filter(log_name) else Cursor
         cursor = kind(0, name, log, stored.next_offset, lambda _: None)
@@ -206,7 +206,7 @@ class SharedClients(QueueClients):
             return
         for log_name, cursor in active.cursors.items():
             stored = record.cursors.get(log_name)
-            if stored is not None and stored.epoch == cursor.log.epoch:
+            if stored is not None and stored.epoch == cursor.log.stored_epoch:
                 cursor.read(stored)
 
     def _end(self, name: str) -> None:
@@ -320,7 +320,7 @@ class SharedClients(QueueClients):
 
     async def delete_cursors(self, log: Log) -> None:
         def delete(record: ClientRecord) -> None:
-            if log.name in record.cursors and record.cursors[log.name].epoch == log.epoch:
+            if log.name in record.cursors and record.cursors[log.name].epoch == log.stored_epoch:
                 del record.cursors[log.name]
 
         for name in [name for name, log_names in self._log_names.items() if log.name in log_names]:

@@ -20,11 +20,13 @@ class SharedLog(Log):
         storage: LogStorage,
         row_id: int,
         block: Block,
+        epoch: str,
         policy: LogPolicy,
         compact: Callable[[SharedLog], Awaitable[None]],
     ) -> None:
         super().__init__(storage, row_id, block.name, policy)
-        self.epoch = block.epoch
+        self.epoch = epoch
+        self.stored_epoch = block.epoch
         self.defined_at = block.defined_at
         self._restore_lost(block.start)
         self.sequence = 0  # of the last block
@@ -43,7 +45,7 @@ class SharedLog(Log):
     def next_block(self) -> Block:
         """Return a block without records that continues this log."""
         start = max(LogPoint(self.oldest, self._start_position, self._start_ms), self.stored_start)
-        return Block(self.name, self.epoch, self.defined_at, start, self._end())
+        return Block(self.name, self.stored_epoch, self.defined_at, start, self._end())
 
     def apply(self, block: Block, records: list[Record], sequence: int) -> None:
         self.sequence = sequence

@@ -287,11 +287,11 @@ class SharedMembership(Membership):
 
 def _place_cursor(record: ClientRecord, log: Log, options: ReadOptions) -> CursorRecord:
     known = record.cursors.get(log.name)
-    if known is not None and known.epoch == log.epoch and options.seek is None:
+    if known is not None and known.epoch == log.stored_epoch and options.seek is None:
         return known
     start = max(1, start_offset(log, options.seek or options.start or OLDEST))
     turns = known.turns if known else []
-    record.cursors[log.name] = CursorRecord(log.epoch, start - 1, start, new_generation(start), turns)
+    record.cursors[log.name] = CursorRecord(log.stored_epoch, start - 1, start, new_generation(start), turns)
     return record.cursors[log.name]
 
 

@@ -85,7 +85,8 @@ class SharedLogs(Logs):
         with suppress(ValueError):  # `_apply` reports it
             block = decode_block(stored.data)
             log = self.get(block.name)
-            if log is not None and (stored.sequence < log.sequence or block.epoch != log.epoch):
+            epoch = self._node.rewind.epoch_of(block.epoch)
+            if log is not None and (stored.sequence < log.sequence or epoch != log.epoch):
                 self._forget(log)
         await self._apply(stored)
 
@@ -140,7 +141,7 @@ class SharedLogs(Logs):
         log = self.get(block.name)
         if log is not None and stored.sequence <= log.sequence:
             return
-        if log is not None and (block.is_deleted or block.epoch != log.epoch):
+        if log is not None and (block.is_deleted or block.epoch != log.stored_epoch):
             self._forget(log)
             log = None
         if block.is_deleted:
@@ -154,8 +155,9 @@ class SharedLogs(Logs):
                 self.appender.note_releases(block.name, block.releases)
 
     def _add_mirror(self, block: Block) -> SharedLog:
+        epoch = self._node.rewind.epoch_of(block.epoch)
         log = SharedLog(
-            self._storage, next(self._row_ids), block, self._policy_for(block.name), self._compact
+            self._storage, next(self._row_ids), block, epoch, self._policy_for(block.name), self._compact
         )
         self._storage.logs[log.row_id] = log
         self._add(log)

@@ -78,7 +78,7 @@ class SharedStorage(LogStorage):
             last = await stream.last(self.subject(log.name))
         with suppress(ValueError):  # the mirror has reported that block
             block = None if last is None else decode_block(last.data)
-            if block is not None and block.epoch == log.epoch and not block.is_deleted:
+            if block is not None and block.epoch == log.stored_epoch and not block.is_deleted:
                 self._note_hole(log, max(start, block.start.offset), found[0].offset if found else end)
         return found
 
@@ -134,7 +134,7 @@ class SharedStorage(LogStorage):
         sequence = sequence or await self.locate(log, point)
         block_sequence = 0  # of the block before
         while following := await self._next_block(log, sequence, log.sequence):
-            if block_sequence > following[1].previous and following[1].epoch == log.epoch:
+            if block_sequence > following[1].previous and following[1].epoch == log.stored_epoch:
                 self.note_divergence(log, following[0])
             self.check_intact(log)
             sequence, block = following
@@ -159,7 +159,7 @@ class SharedStorage(LogStorage):
                 high = middle - 1
                 continue
             sequence, block = following
-            if block.epoch == log.epoch and block.reaches(point):
+            if block.epoch == log.stored_epoch and block.reaches(point):
                 found = sequence
                 high = min(middle - 1, block.previous)
             else:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 from broker.cluster.entries import position_of
 from broker.cluster.quota import Quota
+from broker.cluster.rewind import LatestRewind, new_held_id
 from broker.cluster.sessions.format import (
     FIRST_QUEUED_KEY,
     POSITION_KEY_PREFIX,
@@ -58,6 +59,7 @@ class Saver(Protocol):
     dirty: set[Recorder]  # to be compared with their records at the next checkpoint
     payloads: Payloads
     quota: Quota
+    rewind: LatestRewind
 
     @property
     def core(self) -> MqttState: ...
@@ -306,7 +308,7 @@ class Recorder:
 
     def add_held(self, packet_id: int, message: Message) -> None:
         if self.is_persistent:
-            unique_id = self.held_ids[packet_id] = secrets.token_hex(12)
+            unique_id = self.held_ids[packet_id] = new_held_id(self._saver.rewind.id)
             self._change(Kind.HELD, f"{packet_id} {unique_id}", message)
 
     def delete_held(self, packet_id: int, message: Message) -> None:

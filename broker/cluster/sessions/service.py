@@ -213,6 +213,15 @@ class ClusterSessions(Service, SessionDirectory):
         unique_id = recorder.held_ids.get(packet_id) if isinstance(recorder, Recorder) else None
         return f"q2-{unique_id}" if unique_id else ""
 
+    @property
+    def cluster_identity(self) -> str:
+        return self._writer.rewind.id or "cluster"
+
+    def is_held_in_doubt(self, session: Session, packet_id: int) -> bool:
+        recorder = session.recorder
+        unique_id = recorder.held_ids.get(packet_id) if isinstance(recorder, Recorder) else None
+        return unique_id is not None and self._writer.rewind.is_in_doubt(unique_id)
+
     def release_id(self, session: Session, message: Message) -> str:
         for packet_id, held in session.inflight.held.items():  # clients release the oldest first
             if held is message:

@@ -46,6 +46,7 @@ class RecordWriter:
         self._node = node
         self._flush_source = flush_source
         self.quota = node.quota
+        self.rewind = node.rewind
         self.batches = Batches(core.journal)
         self.payloads = Payloads(node, self._payloads_being_saved)
         self.damaged = DamagedSessions(node)

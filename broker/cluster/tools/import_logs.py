@@ -1,13 +1,13 @@
 """Converts the queues and streams of a store to blocks, and their consumers to records.
 
-Offsets and epochs stay as they are, so clients continue from the positions that they know.
+Offsets and epochs stay as they are, so clients continue from the positions that they know. For a
+store that has gone back in time, the nodes derive new epochs (see `cluster/rewind.py`).
 """
 
 from __future__ import annotations
 
 import json
 import math
-import secrets
 import struct
 from collections.abc import Iterator
 from dataclasses import replace
@@ -59,14 +59,12 @@ class LogImport:
 
     async def copy_log(self, row_id: int, row: Row) -> None:
         name, epoch, defined_at, _, oldest, newest, start_position, end_position = row.values[:8]
-        oldest_ms, last_ms, is_synced = row.values[8:]
+        oldest_ms, last_ms = row.values[8:10]
         target = self._target
         if name.startswith(PRIVATE):
             if oldest <= newest:
                 target.lose(f"{newest + 1 - oldest} messages in {quote(name[1:])}: a node runs no bridges")
             return
-        if self._store.may_lack_commits and not is_synced:  # as when a broker opens the store
-            epoch = secrets.token_hex(8)
         self._logs[name] = (epoch, oldest, newest)
         stream = target.streams.logs
         subject = stream.subject(name_hash(name))

@@ -12,6 +12,7 @@ from operator import itemgetter
 from broker.cluster import groups
 from broker.cluster.entries import HEADER_BYTES
 from broker.cluster.node import PACKET_ALLOWANCE_BYTES
+from broker.cluster.rewind import new_held_id
 from broker.cluster.sessions.format import (
     PROGRESS,
     RECORD_KIND,
@@ -83,8 +84,8 @@ class SessionImport:
             changes += await self._add_subscription(head, subscription)
         if state := store.session_state(client_id):
             changes += encode_change(Kind.SOURCE, "", json.dumps(state, separators=(",", ":")).encode())
-        for _, held in store.rows_of(Table.HELD, row_id):
-            changes += self._add_held(head, held)
+        for held_row_id, held in store.rows_of(Table.HELD, row_id):
+            changes += self._add_held(head, held_row_id, held)
             await self._write_pages(head, changes)
         await self._add_backlog(head, row_id, changes)
         await self._write_pages(head, changes, is_last=True)
@@ -126,12 +127,14 @@ class SessionImport:
         target.counts["subscriptions"] += 1
         return encode_change(Kind.SUBSCRIPTION, topic_filter, encode_subscription(subscription))
 
-    def _add_held(self, head: Head, row: Row) -> bytes:
+    def _add_held(self, head: Head, row_id: int, row: Row) -> bytes:
         _, packet_id, message_id = row.values
         message = self._store.message(message_id)
         if not _fits_log(self._target, message, f"a QoS 2 message from {quote(head.client_id)}"):
             return b""
-        return encode_change(Kind.HELD, f"{packet_id} {secrets.token_hex(12)}", encode_message(message, 0))
+        earlier = self._store.earlier_rewind  # the nodes do not know its ID, so its messages stay in doubt
+        held_id = new_held_id(earlier.id if earlier and row_id <= earlier.last_held_row else "")
+        return encode_change(Kind.HELD, f"{packet_id} {held_id}", encode_message(message, 0))
 
     # ---- backlogs
 

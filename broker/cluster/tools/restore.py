@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from broker.cluster import rewind
 from broker.cluster.connection import RETRY_SECONDS
 from broker.cluster.errors import ClusterError, NoAnswer, NoResponders
+from broker.cluster.records import Records
 from broker.cluster.streams import Stream
 from broker.cluster.tools import archive
 from broker.cluster.tools.backup import contents
@@ -19,6 +22,7 @@ from broker.cluster.tools.progress import Progress, format_size
 from broker.cluster.tools.resize import MAX_LOG_FILL
 from broker.config.cluster import Cluster
 from broker.runtime.timing import monotonic, sleep
+from broker.store.rewind import Cause, new_rewind
 
 CHUNK_BYTES = 128 << 10
 UNPACK_BYTES_PER_SECOND = 1 << 20  # a server answers the last chunk only when it has opened the stream
@@ -46,6 +50,8 @@ async def restore(settings: Cluster, folder: Path, progress: Progress) -> str:
         with archive.translate_file_errors(folder):
             fill = _restore_snapshots if has_snapshots else restore_streams
             await fill(cluster, folder, manifest, configs)
+        record = rewind.encode_record(new_rewind(Cause.BACKUP, manifest.created), time.time())
+        await Records(streams.shared).put(rewind.KIND, rewind.NAME, record)
         await filling.finish()
     summary = f"restored the backup of {manifest.created}"
     log_bytes = configs[streams.log]["max_bytes"]

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 
 from broker.cable.sessions import NOTES_OWNER as CABLE_NOTES
-from broker.cluster import bans, members
+from broker.cluster import bans, members, rewind
 from broker.cluster.cable import sessions as cable_sessions
 from broker.cluster.capacity import Capacity
 from broker.cluster.entries import Codec
@@ -161,6 +161,9 @@ async def _copy(store: StoreReader, target: Target) -> SessionImport:
     await target.retain(_retained_entries(store, target))
     await _copy_rows(store.rows(Table.LOG), logs.copy_log)
     await _copy_rows(store.rows(Table.QUEUE_CLIENT), logs.copy_client)
+    if store.rewind is not None:
+        record = rewind.encode_record(store.rewind, time.time())
+        await target.put(target.streams.shared, rewind.KIND, rewind.NAME, record)
     # The nodes look for sessions to adopt when they see a node that has stopped.
     node = {"name": "import", "clients": 0, "started_at": time.time(), "checkpoint": 0, "lease": 0}
     value = json.dumps(node | {"stopped": True}).encode()

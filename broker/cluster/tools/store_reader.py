@@ -21,7 +21,9 @@ from broker.runtime.store_time import NOTE_KEY, STEP_SECONDS, decode_note
 from broker.session.runs import decode_publishes, publishers_of
 from broker.store.base import Row, Table
 from broker.store.database import check_format, damaged_error, read_meta, read_rows, run_check, tables_in
+from broker.store.reopening import detect_rewind
 from broker.store.repair.snapshot import open_read_only, require_file
+from broker.store.rewind import decode_rewind
 from broker.store.rows import message_of
 from broker.store.schema import COLUMNS, column_names
 from broker.store.validation import find_row_problem, is_valid_time
@@ -68,8 +70,8 @@ class StoreReader:
         if is_valid_time(meta.get("time")) and is_valid_time(meta.get("wall")):
             self.clock_offset = meta["time"] - min(meta["wall"], time.time())
             recorded_lead = meta["wall"] - meta["time"]
-        # The machine may have lost commits that were not synced.
-        self.may_lack_commits = meta.get("clean") != 1 and meta.get("boot") != system.boot_id()
+        self.rewind = detect_rewind(db)  # the one that the import amounts to
+        self.earlier_rewind = decode_rewind(meta.get("rewind", ""))
         self._index_owners()
         note = next((row.blobs[0] for _, row in self.rows_of(Table.NOTE, NOTE_KEY)), None)
         shift, _ = decode_note(note, recorded_lead)

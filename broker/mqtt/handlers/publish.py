@@ -76,7 +76,9 @@ def handle_publish(core: MqttState, client: Client, packet: Publish) -> Awaitabl
     if qos and not session.inflight.is_shared_empty:
         packet_id = packet.packet_id
         unreleased = client.optional.inbound_qos2_ids
-        if packet_id in session.inflight.held:
+        if packet_id in session.inflight.held and (
+            _repeats_held(session, packet, topic_name) or not free_doubtful_id(core, session, packet_id)
+        ):
             _answer_reused_id(core, client, packet)
             return None
         if unreleased and len(unreleased) >= limits.receive_maximum and client.version is Version.MQTT_5:
@@ -268,6 +270,28 @@ def _send_pubrec(client: Client, packet_id: int, receipt: Receipt) -> None:
         optional.inbound_qos2_ids = set()
     optional.inbound_qos2_ids.add(packet_id)
     acknowledge(client, PUBREC, packet_id, receipt)
+
+
+def _repeats_held(session: Session, packet: Publish, topic_name: str) -> bool:
+    """Return True if *packet* is a retransmission of the message that is held under its identifier."""
+    held = session.inflight.held[packet.packet_id]
+    if packet.qos != 2 or not packet.dup or topic_name != held.topic_name or packet.payload != held.payload:
+        return False
+    return all(
+        packet.properties.get(name) == held.properties.get(name)
+        for name in ("correlation_data", "user_property")
+    )
+
+
+def free_doubtful_id(core: MqttState, session: Session, packet_id: int) -> bool:
+    """Discard a held message from before a rewind. Return False, and keep the message, if it is newer.
+
+    A client that uses the identifier again has finished that exchange in the time that the store has lost.
+    """
+    if not core.sessions.directory.is_held_in_doubt(session, packet_id):
+        return False
+    session.release_held(packet_id)
+    return True
 
 
 def _answer_reused_id(core: MqttState, client: Client, packet: Publish) -> None:

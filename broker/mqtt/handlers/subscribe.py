@@ -22,7 +22,7 @@ from broker.errors import (
 )
 from broker.hook.validation import future_error
 from broker.mqtt.client import Client
-from broker.mqtt.handlers.publish import check_user_properties, identifier_in_use_error
+from broker.mqtt.handlers.publish import check_user_properties, free_doubtful_id, identifier_in_use_error
 from broker.mqtt.retained_feed import INITIAL_RETAINED_COST, RetainedFeed
 from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
@@ -205,7 +205,7 @@ def _packet_refusal(
     core: MqttState, client: Client, session: Session, packet_id: int, filter_count: int
 ) -> MqttError | None:
     """Return the error that refuses every filter of a SUBSCRIBE or UNSUBSCRIBE, if any."""
-    if packet_id in session.inflight.held:
+    if packet_id in session.inflight.held and not free_doubtful_id(core, session, packet_id):
         return identifier_in_use_error(client, packet_id)
     maximum = core.config.limits.maximum_filters
     if filter_count > maximum:

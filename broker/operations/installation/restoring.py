@@ -47,7 +47,7 @@ def restore_backup(
                 shutil.copyfileobj(archive.extractfile(member) or io.BytesIO(), file)
         for name in outputs:
             files.make_folder(folder / (name if name == config.message_log.path else os.path.dirname(name)))
-        if config.bridges and (store := store_file(config)) in names:
+        if (store := store_file(config)) in names:
             mark_as_copy(f"{folder}/{store}")
         warnings = [] if all_users else repeat_removals(config, members, folder, replaced)
         warnings += _give_to_user(files, folder, config.user)

@@ -59,6 +59,7 @@ class Log:
         self.retention = policy.retention_for(name)
         self.fsync = storage.journal.fsync_policy.level_for(name)
         self.epoch = os.urandom(8).hex()
+        self.stored_epoch = self.epoch  # in stored positions; it differs only in a restored cluster
         self.defined_at = storage.time.now()
         self.used_at = self.defined_at  # when it was last seen with a record, reader or cursor
         self.oldest = 1
@@ -702,6 +703,7 @@ class Log:
             self.last_ms,
             synced,
         ) = row.values
+        self.stored_epoch = self.epoch
         self._staged_position = self._end_position
         self._restore_lost(LogPoint(self.oldest, self._start_position, self._oldest_ms))
         self.used_at = abs(used_at)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import sqlite3
 from collections import Counter
@@ -13,6 +14,7 @@ from broker.errors import StoreError
 from broker.store.base import Row, Table
 from broker.store.database import newer_format_error, translate_errors
 from broker.store.files import take_lock
+from broker.store.reopening import mark_copy
 from broker.store.repair.btree import BELOW_MIN_ROW_ID, MAX_ROW_ID, TableTree
 from broker.store.repair.cells import (
     INDEX_INTERIOR,
@@ -27,11 +29,11 @@ from broker.store.repair.new_file import create_database
 from broker.store.repair.pages import BadPage, PageFile
 from broker.store.repair.rules import MISSING_RECORDS, RULES
 from broker.store.repair.snapshot import require_file
+from broker.store.rewind import Cause
 from broker.store.schema import (
     APPLICATION_ID,
     COLUMNS,
     FORMAT,
-    RENEW_EPOCHS,
     column_names,
     create_statements,
     tables_of,
@@ -118,8 +120,9 @@ class Salvager:
                 self._copy_table(table, roots[table.sql_name])
         has_gaps = any(tree.gaps for tree in self._trees.values())
         self._report_gaps(self._search_unreachable_pages() if has_gaps else 0)
+        self._limit_cursors()
         self._apply_rules()
-        self._finish_logs()
+        self._report_missing_records()
         db.execute("COMMIT")
         for table in Table:
             (count,) = db.execute(f"SELECT count(*) FROM {table.sql_name}").fetchone()
@@ -169,7 +172,7 @@ class Salvager:
                 self._target.execute("REPLACE INTO meta VALUES (?, ?)", (key, float(meta[key])))
             elif problems and key == "time":
                 self._result.lost.append(f"meta: the store clock ({problems[0]})")
-        self._target.execute("REPLACE INTO meta VALUES ('clean', 1)")
+        mark_copy(self._target, Cause.SALVAGE)  # the last commits can vanish without a trace, as with the WAL
 
     def _copy_table(self, table: Table, root: int) -> None:
         tree = TableTree(self._pages, self._used_pages, root, 1 + len(column_names(table)))
@@ -251,6 +254,22 @@ class Salvager:
         if frames := self._pages.uncommitted_frames:
             notes.append(f"ignored {frames} uncommitted pages at the end of the WAL")
 
+    def _limit_cursors(self) -> None:
+        """Keep the cursors whose pages are newer than those of their logs, up to each log's end."""
+        query = """
+            SELECT cursor.id, acked, outstanding, max(newest) FROM cursor
+            JOIN log ON name = log_name AND log.epoch = cursor.epoch GROUP BY cursor.id
+        """
+        for row_id, acked, outstanding, newest in self._target.execute(query).fetchall():
+            with contextlib.suppress(ValueError, TypeError):  # damaged lanes
+                limited, entries = _limit_cursor(json.loads(outstanding), acked, newest)
+                values = (limited, json.dumps(entries, separators=(",", ":")), row_id)
+                self._target.execute("UPDATE cursor SET acked = ?, outstanding = ? WHERE id = ?", values)
+                if limited < acked:
+                    self._result.lost.append(
+                        f"cursor {row_id}: moved back, because it is past the end of its log"
+                    )
+
     def _apply_rules(self) -> None:
         """Remove duplicates and the rows that depend on lost ones."""
         for rule in RULES:
@@ -260,11 +279,28 @@ class Salvager:
                 action = "changed" if rule.update else "dropped"
                 self._result.lost.append(f"{name}: {count} rows {action} because each {rule.problem}")
 
-    def _finish_logs(self) -> None:
+    def _report_missing_records(self) -> None:
         for name, missing in self._target.execute(MISSING_RECORDS):
             self._result.lost.append(f"log {name!r}: {missing:.0f} records")
-        # The last commits can vanish without a trace, for example with the WAL, so no epoch is kept.
-        if count := self._target.execute(RENEW_EPOCHS).rowcount:
-            self._result.notes.append(
-                f"{count} logs have a new epoch: consumers restart at the oldest record"
-            )
+
+
+def _limit_cursor(entries: list[Any], acked: int, newest: int) -> tuple[int, list[Any]]:
+    """Return a cursor's `acked` and `outstanding` without the offsets above *newest*."""
+    lanes = entries.pop() if entries and isinstance(entries[-1], dict) else {}
+    outstanding = {offset: count for offset, count in entries if offset <= newest}
+    above = [offset for offset in lanes.get("above", ()) if offset <= newest]
+    acked = min(acked, newest)
+    while outstanding.pop(acked, None):
+        above.append(acked)
+        acked -= 1
+    if "next" in lanes:
+        lanes["next"] = min(lanes["next"], newest + 1)
+        lanes["above"] = sorted(above)
+        lanes["parked"] = [
+            (key, first, min(last, newest), min(records, newest + 1 - first))
+            for key, first, last, records in lanes.get("parked", ())
+            if first <= newest
+        ]
+    if "crashes" in lanes:
+        lanes["crashes"] = [(offset, count) for offset, count in lanes["crashes"] if offset <= newest]
+    return acked, [*outstanding.items(), lanes] if lanes else list(outstanding.items())
