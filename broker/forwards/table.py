@@ -129,35 +129,32 @@ class Table(Destination):
 
     def _insert_or_look_again(self, batch: list[Values]) -> None:
         now = monotonic()
-        while True:  # all inserts share one line, because a traceback identifies a recurring error
-            plan = self._plan
-            is_fresh = False
-            if plan is None or now - self._planned_at >= SHAPE_SECONDS:
-                plan = None
-                self._planned_at = now
-                self._open.forget()
-            if (
-                plan is None
-                or self._choose_kinds(plan.pending, batch)
-                or self._open.needs_change(plan.shape, batch)
-            ):
-                self._plan = None
-                shape = self._open.settle(self._find_or_create(batch), batch)
-                plan = self._plan = self._make_plan(shape, batch)
-                is_fresh = True
-                if not plan.key:
-                    self._warn_once(self._describe_repeats())
+        plan = self._plan
+        if plan is not None and now - self._planned_at < SHAPE_SECONDS:
+            if self._choose_kinds(plan.pending, batch) or self._open.needs_change(plan.shape, batch):
+                self._insert(self._renew_plan(batch), batch)
+                return
             try:
                 self._insert(plan, batch)
                 return
             except Unavailable as error:
-                if is_fresh or isinstance(error, TimedOut):
+                if isinstance(error, TimedOut):
                     raise
             except (Reject, DestinationRefused):
-                if is_fresh or now - self._refused_at < REFUSAL_SECONDS:
+                if now - self._refused_at < REFUSAL_SECONDS:
                     raise
                 self._refused_at = now
-            self._plan = None
+        self._planned_at = now
+        self._open.forget()
+        self._insert(self._renew_plan(batch), batch)
+
+    def _renew_plan(self, batch: list[Values]) -> Plan:
+        self._plan = None
+        shape = self._open.settle(self._find_or_create(batch), batch)
+        self._plan = self._make_plan(shape, batch)
+        if not self._plan.key:
+            self._warn_once(self._describe_repeats())
+        return self._plan
 
     def _insert(self, plan: Plan, batch: list[Values]) -> None:
         for writer in plan.writers:
