@@ -23,11 +23,14 @@ from spark.interval import trigger_seconds
 from spark.page.file import check_replaceable
 from spark.pipeline import IDLE_SECONDS, SUFFIXES, Pipeline
 from spark.session import IS_BRIEF, carried_out
+from spark.storage import list_files
 
 FOLLOWED_PERIOD = "7d"  # of the report, so that its cost does not grow for ever
 COMPACTION_SECONDS = 1800
 FULL_COMPACTION_SECONDS = 86_400  # in between, compaction looks only at the last two days
-REPORT_PAUSE_FACTOR = 4  # a report is followed by a pause of so many times its duration
+SMALL_LOG_BYTES = 1 << 20
+REPORT_TRIGGERS = 10  # facts, traffic tables and the report wait for so many times --trigger
+REPORT_PAUSE_FACTOR = 4  # an update or a report is followed by a pause of so many times its duration
 RETRY_SECONDS = 900  # of failures in a row, before a supervisor must take over
 
 
@@ -66,11 +69,20 @@ def run(options: argparse.Namespace, given: SparkSession | None = None) -> int:
     with ExitStack() as stack:
         stack.callback(IS_BRIEF.reset, IS_BRIEF.set(sys.stdout.isatty()))
         with terminal.without_startup_messages() if IS_BRIEF.get() else nullcontext():
-            pipeline = stack.enter_context(command.opened("spark", options, given))
+            pipeline = stack.enter_context(
+                command.opened("spark", options, given, is_short=_is_short(options))
+            )
         if not options.follow:
             return runner.run_once(pipeline)
         with pipeline.ending.listening():
             return runner.follow(pipeline)
+
+
+def _is_short(options: argparse.Namespace) -> bool:
+    """--redo reads the tables, which can hold far more than the log still has."""
+    if options.follow or options.redo or not isinstance(options.log, Path):
+        return False
+    return sum(list_files(options.log).values()) <= SMALL_LOG_BYTES
 
 
 class Runner:
@@ -86,7 +98,8 @@ class Runner:
         self._period_start()
         self._must_redo: bool = options.redo
         self._reported: object = None  # the state of the tables in the last report
-        self._compaction_due = self._full_compaction_due = self._report_due = self._began
+        self._updated: object = None  # the same at the last update of the sensor tables
+        self._compaction_due = self._full_compaction_due = self._report_due = self._update_due = self._began
 
     def say(self, text: str) -> None:
         print(f"[{time.monotonic() - self._began:4.0f} s] {text}", file=sys.stderr, flush=True)
@@ -136,7 +149,21 @@ class Runner:
         self._decode(pipeline)
         if not pipeline.ending and time.monotonic() >= self._compaction_due:
             self._compact(pipeline)
-        return self._report_changes(pipeline) if time.monotonic() >= self._report_due else DONE
+        if time.monotonic() >= self._report_due:
+            return self._report_changes(pipeline)
+        if time.monotonic() >= self._update_due:
+            self._update_readings(pipeline)
+        return DONE
+
+    def _update_readings(self, pipeline: Pipeline) -> None:
+        state = pipeline.marks()
+        if state != self._updated:
+            began = time.monotonic()
+            pipeline.update_readings()
+            if IS_BRIEF.get():
+                self.say("updated the sensor tables")
+            self._update_due = time.monotonic() + REPORT_PAUSE_FACTOR * (time.monotonic() - began)
+            self._updated = state
 
     def _report_changes(self, pipeline: Pipeline) -> int:
         state = pipeline.marks()
@@ -147,9 +174,11 @@ class Runner:
                 self._conclude(pipeline, result | {"doubts": []})  # the pipeline prints each new doubt
             elif IS_BRIEF.get() and self._is_sensors_only:
                 self.say("updated the sensor tables")
+            pause = REPORT_TRIGGERS * self._pause
             if self._reported is not None:  # the first report pays for a cold JVM and the backlog
-                self._report_due = time.monotonic() + REPORT_PAUSE_FACTOR * (time.monotonic() - began)
-            self._reported = state
+                pause = max(pause, REPORT_PAUSE_FACTOR * (time.monotonic() - began))
+            self._report_due = time.monotonic() + pause
+            self._reported = self._updated = state
         return DONE
 
     def _ingest(self, pipeline: Pipeline) -> None:

@@ -55,7 +55,12 @@ def add_rule_options(parser: argparse.ArgumentParser) -> None:
 
 @contextmanager
 def opened(
-    name: str, options: argparse.Namespace, given: SparkSession | None, needs_tables: bool = False
+    name: str,
+    options: argparse.Namespace,
+    given: SparkSession | None,
+    needs_tables: bool = False,
+    *,
+    is_short: bool = False,
 ) -> Iterator[Pipeline]:
     """Check what can be checked without Java, then yield the pipeline. Raise Refused."""
     chosen = vars(options)
@@ -74,7 +79,7 @@ def opened(
     if needs_tables and isinstance(out, Path) and not out.is_dir():
         raise Refused(f"--out {out}: there is no such folder; spark.ingest makes it", UNREADABLE)
     with ExitStack() as stack:
-        session = given or stack.enter_context(job_session(name, options.master, conf))
+        session = given or stack.enter_context(job_session(name, options.master, conf, is_short=is_short))
         if isinstance(chosen.get("log"), HadoopPath):
             _check_log(options.log)
         settings = {key: chosen.get(key) for key in ("database", "table", "zone", "compat", "max_records")}

@@ -174,7 +174,7 @@ def run(options: argparse.Namespace) -> int:
             return 0
         print(f"Dashboard: http://{HOST}:{http}")
         print(f"Publish a value, then reload the report: mosquitto_pub -p {port} -t plant/oven -m 121.5\n")
-        return run_pipeline([*flags, "--follow", "--trigger=5 seconds"])
+        return run_pipeline([*flags, "--follow", "--trigger=1 second"])
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -31,7 +31,7 @@ __all__ = ["Decoded", "decode", "read_log", "readings", "summarize"]
 
 KEPT_COLUMNS = ("node", "epoch", "offset", "client_id", "date", "hour")
 MESSAGE_COLUMNS = ("topic", "payload", "received_at", "retain", "size")
-RESERVED_COLUMNS = {*MESSAGE_COLUMNS, *RESULTS, *POINT.names, "value"}
+RESERVED_COLUMNS = {*MESSAGE_COLUMNS, *RESULTS, *POINT.names, "value", "record_checksum"}
 
 
 def read_log(session: SparkSession, log: str | Path, kind: str = "messages", **options: object) -> DataFrame:
@@ -125,7 +125,7 @@ def summarize(
         if clock or watermark:
             raise ValueError("these points are already readings: pass clock and watermark to readings()")
         # Readings that the caller has stored or selected may lack these columns.
-        later = {"meter": "string", "tags": "map<string,string>", "topic": "string"}
+        later = {"meter": "string", "max_per_hour": "double", "tags": "map<string,string>", "topic": "string"}
         absent = (
             f"cast(NULL AS {kind}) AS {name}" for name, kind in later.items() if name not in points.columns
         )
@@ -137,6 +137,7 @@ def summarize(
         rows = readings(points, clock=clock)
     if rows.isStreaming:
         return values.intervals(rows, SERIES, interval).selectExpr("*", "sum / count AS mean")
+    choose_worker_python(rows.sparkSession)
     rows = with_interval(rows.where("used AND number IS NOT NULL"), interval)
     result = intervals.with_increase(intervals.by_interval(rows))
     statistics = ("count", "sum", "min", "max", "first", "last", "event_time", "mean")

@@ -28,7 +28,7 @@ from spark.gold.tables import GOLD_TABLES
 from spark.hours import HOUR_FORMAT, hour_key, period_keys, time_ago
 from spark.page.document import document
 from spark.page.file import check_replaceable, write_report
-from spark.page.text import doubts, outcomes, text
+from spark.page.text import outcomes, text, warnings
 from spark.schema import KINDS
 from spark.session import (
     ENDED_TOO,
@@ -40,7 +40,6 @@ from spark.session import (
     tuned_for,
     worker_advice,
 )
-from spark.silver.doubts import QUIET_KINDS
 from spark.silver.job import Decoder, fingerprints
 from spark.silver.rules import DEFAULT, Rule, check_filter, load_rules
 from spark.silver.tables import Silver, decode_progress
@@ -118,6 +117,7 @@ class Pipeline:
         self._decoder: Decoder | None = None
         self._compared: set[str] = set()
         self._said: dict[str, object] = {}
+        self._unreported_hours: set[str] = set()
         self._is_opened = False
         load_rules(self._rule_file, zone)
 
@@ -207,6 +207,11 @@ class Pipeline:
         with self.step(), self.lake.job("decode"):
             self._current_decoder().redo([rules] if isinstance(rules, str) else rules, *period)
 
+    def update_readings(self) -> None:
+        """Update the sensor tables, and leave facts and doubts to the next `update_sensors` or `report`."""
+        with self.step(), self.lake.locked(DERIVED):
+            self._unreported_hours |= Sensors(self.lake, Silver(self.lake)).refresh()
+
     def update_sensors(self) -> dict[str, Any]:
         """Update the sensor tables, such as `gold/latest`, without the traffic tables and the report.
 
@@ -214,10 +219,11 @@ class Pipeline:
         """
         with self.step(), self.lake.locked(DERIVED):
             sensors = Sensors(self.lake, Silver(self.lake))
-            hours = sensors.refresh()
+            hours = sensors.refresh() | self._unreported_hours
             facts = Facts(self.lake, sensors)
             facts.refresh()
             result = sensor_summary(sensors, hours, facts.doubts(hours))
+        self._unreported_hours.clear()
         self._tell_of_readings(result)
         return result
 
@@ -253,6 +259,7 @@ class Pipeline:
         spent = f"{len(gold.computed)} hours computed in {time.monotonic() - began:.1f} s"
         if not (IS_BRIEF.get() and gold.ok):
             print(f"{spent}, audit {'OK' if gold.ok else 'FAILED'}", file=sys.stderr, flush=True)
+        self._unreported_hours.clear()
         self._tell_of_readings(report)
         return report
 
@@ -377,10 +384,9 @@ class Pipeline:
             return
         if report["readings"]["points"] and not IS_BRIEF.get():
             self._say("readings", outcomes(report["readings"]))
-        if serious := [each for each in report["doubts"] if each["kind"] not in QUIET_KINDS]:
-            self._say(
-                "doubts", doubts(serious), [(each["topics"], each["kind"], each["rule"]) for each in serious]
-            )
+        if found := report["doubts"]:
+            serious = [(each["topics"], each["kind"], each["rule"]) for each in found if each["warning"]]
+            self._say("doubts", warnings(found), serious)
 
     def _say(self, subject: str, message: str, content: object = None) -> None:
         """Print *message*, unless it or its *content* is the last thing said about *subject*."""

@@ -67,6 +67,13 @@ JAVA_OPTIONS = (
     "-XX:Tier4MinInvocationThreshold=6000 -XX:Tier4CompileThreshold=150000 "
     "-XX:MaxInlineLevel=6 -XX:FreqInlineSize=100 -XX:InlineSmallCode=500"
 )
+# A short run ends before the optimizing compiler pays off at all. Large tasks take twice as long with these.
+SHORT_RUN_FLAGS = (
+    "-XX:TieredStopAtLevel=1",
+    "-XX:ReservedCodeCacheSize=256m",  # the previous flag lowers the default to 48 MB, which Spark fills
+    "-XX:+UseSerialGC",
+    "-XX:MetaspaceSize=256m",  # avoids full collections while classes load
+)
 # Through any of these the user may have chosen another collector, and with two the JVM does not start.
 JAVA_VARIABLES = (
     *("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS"),
@@ -86,17 +93,20 @@ FEW_ROWS = 5_000
 IS_BRIEF = ContextVar("is_brief", default=False)
 
 
-def build(app: str, master: str | None = None, conf: Mapping[str, str] | None = None) -> SparkSession:
+def build(
+    app: str, master: str | None = None, conf: Mapping[str, str] | None = None, *, is_short: bool = False
+) -> SparkSession:
     """Return a new session, or the one that this process has. Raise Refused if Java is missing.
 
     *master* and *conf* take precedence, then spark-submit and spark-defaults.conf, then SETTINGS and LOCAL.
+    *is_short* tunes a new local JVM for a single run over few records.
     """
     conf = conf or {}
     if uses_connect(conf):
         return connect(master, conf)
     needs_java()
     prepare_workers()
-    theirs = submitted(master, conf)
+    theirs = submitted(master, conf, is_short=is_short)
     builder = SparkSession.builder
     if theirs.get("spark.app.name", "pyspark-shell") == "pyspark-shell":
         builder = builder.appName(app)
@@ -109,13 +119,15 @@ def build(app: str, master: str | None = None, conf: Mapping[str, str] | None = 
 
 
 @contextmanager
-def job_session(app: str, master: str | None, conf: Mapping[str, str]) -> Iterator[SparkSession]:
+def job_session(
+    app: str, master: str | None, conf: Mapping[str, str], *, is_short: bool = False
+) -> Iterator[SparkSession]:
     """Yield the session that this process has, and leave it as it was; or build one, and stop it."""
     if session := running_session():
         with temporary_settings(session, conf):
             yield session
         return
-    session = build(app, master, conf)
+    session = build(app, master, conf, is_short=is_short)
     try:
         yield session
     finally:
@@ -166,14 +178,16 @@ def parallelism(session: SparkSession) -> int:
         return min(int(partitions), MAX_ASSUMED_CORES) if partitions.isdecimal() else MAX_ASSUMED_CORES
 
 
-def submitted(master: str | None, conf: Mapping[str, str]) -> dict[str, str]:
+def submitted(master: str | None, conf: Mapping[str, str], *, is_short: bool = False) -> dict[str, str]:
     """Return the settings of the running session or JVM. Start the JVM unless spark-submit has."""
     if active := SparkSession.getActiveSession():
         return settings_of(active)
     # LOCAL has to wait, because PYSPARK_SUBMIT_ARGS may name another master.
     launch = {key: value for key, value in settings(master, conf).items() if key not in LOCAL}
     if not any(map(os.environ.get, JAVA_VARIABLES)) and "spark.driver.defaultJavaOptions" not in conf:
-        launch.setdefault("spark.driver.extraJavaOptions", JAVA_OPTIONS)
+        is_local = launch["spark.master"].partition("[")[0] == "local"
+        options = " ".join(SHORT_RUN_FLAGS) if is_short and is_local else JAVA_OPTIONS
+        launch.setdefault("spark.driver.extraJavaOptions", options)
     SparkContext._ensure_initialized(conf=SparkConf(loadDefaults=False).setAll(list(launch.items())))
     return dict(SparkConf().getAll())
 

@@ -13,8 +13,7 @@ from pyspark.sql import DataFrame
 
 from spark.gold.summary import moment
 from spark.page import numbers
-from spark.page.text import balance, doubts, outcomes
-from spark.silver.doubts import QUIET_KINDS
+from spark.page.text import balance, outcomes, warnings
 from spark.silver.suggestions import shortened
 
 LISTED_SERIES = 12
@@ -84,5 +83,4 @@ def conclusion(latest: DataFrame, result: Mapping[str, Any]) -> str:
         counts.append(outcomes(result["readings"]))
     if not result.get("ok", True):
         counts.append("The audit FAILED: the report says what is missing.")
-    serious = doubts([each for each in result["doubts"] if each["kind"] not in QUIET_KINDS])
-    return "\n\n".join(filter(None, ("\n".join(counts), latest_values(latest), serious)))
+    return "\n\n".join(filter(None, ("\n".join(counts), latest_values(latest), warnings(result["doubts"]))))

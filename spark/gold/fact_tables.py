@@ -10,7 +10,7 @@ _SUMMARY = (
     "min_number double, max_number double, min_arrival bigint, max_arrival bigint, min_time bigint, "
     "max_time bigint, min_text string, max_text string, tags array<string>, units array<string>, "
     "texts array<string>, hashes array<bigint>, first_hash bigint, last_hash bigint, "
-    "sample array<bigint>, edges array<double>, travel array<double>, "
+    "recent array<double>, "
     "newest struct<time:bigint,points:bigint,low:double,high:double,since:bigint,until:bigint>, "
     "start struct<node:string,epoch:bigint,offset:bigint,arrival:bigint,number:double>"
 )

@@ -23,7 +23,7 @@ from spark.gold import fields
 from spark.gold.additions import sharing
 from spark.gold.fact_tables import FACT_TABLES
 from spark.gold.readings import SERIES, classify
-from spark.gold.sensors import SETTINGS, Sensors
+from spark.gold.sensors import LAYOUT, SETTINGS, Sensors
 from spark.gold.tables import DAYS_AT_ONCE, write_partitions
 from spark.hours import HOUR_FORMAT, by_days, days_of, moved
 from spark.progress import Progress, before, between
@@ -80,6 +80,7 @@ class Facts:
         days = days_of(self._hours)
         state = {
             "revision": [
+                LAYOUT,
                 decoded.id,
                 *map(decoded.notes.get, ("redone", "redo")),
                 deletions(self._lake, "messages").mark,
@@ -99,6 +100,8 @@ class Facts:
         appends = appends and all(notes.get(name) == state[name] for name in ("revision", "unfinished"))
         if not appends:
             notes.pop("examples", None)  # their messages may have been deleted
+            for name in FACT_TABLES:
+                self.table(name).add_defined_columns()
         notes["unfinished"] = sorted(changed)
         self._progress.save()
         is_touched = ALL_TOPICS
@@ -204,8 +207,8 @@ class Facts:
             return []
         since, until = (f"timestamp'{hour}:00:00Z'" for hour in (min(hours), moved(max(hours), 1)))
         doubtful = facts.where(f"findings IS NOT NULL AND last >= {since} AND first < {until}")
-        is_quiet = F.col("findings").startswith('[["words"')
-        ranked = doubtful.orderBy(is_quiet, "topic", "rule").limit(MAX_TOPICS)
+        has_warning = F.col("findings").contains("true]")  # the last field of a Finding
+        ranked = doubtful.orderBy(~has_warning, "topic", "rule").limit(MAX_TOPICS)
         # Topics with the same fields and proposals share the message on which the proposals are tried.
         places: dict[str, str] = {}
         topics = []

@@ -7,10 +7,7 @@ Texts and whole numbers are *labels*, because they could name a sensor. A summar
 changes from one message to the next. It also keeps the smallest hashes of the labels, whose density gives the
 number of distinct ones (a K-minimum-values sketch). A hash is kept twice if its label came more than once.
 
-`sample` has the numbers of the messages with the smallest hashes. All fields of a sensor choose the same
-messages, so the fields can be compared. `travel` sums the differences between numbers that are 1, 2, ...
-messages apart. It leaves out the travel of `edges`, the first and last numbers, which a merge joins anew.
-`newest` describes the numbers that state the newest time.
+`recent` has the last numbers to arrive. `newest` describes the numbers that state the newest time.
 """
 
 from __future__ import annotations
@@ -20,9 +17,10 @@ from collections.abc import Mapping, Sequence
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from spark.gold.glitches import HUGE_STEPS
 from spark.gold.readings import SERIES, classify, with_sql
-from spark.silver.facts import CURVE_STEPS, EXACT_LABELS, MAX_PERIOD, NUMBER_BITS, NUMBER_SCALE
-from spark.silver.marks import QUALITY_TAG, RECORD_TAG
+from spark.silver.facts import EXACT_LABELS, RECENT_NUMBERS
+from spark.silver.marks import QUALITY_TAG
 from spark.silver.suggestions import MAX_TEMPLATE_CHARACTERS
 from spark.silver.times import CURRENT_SECONDS, MAX_AHEAD_SECONDS
 
@@ -78,23 +76,11 @@ def _bounded(rows: DataFrame) -> DataFrame:
     )
 
 
-def _travel(numbers: str, distance: str) -> str:
-    steps = f"transform({numbers}, (each, i) -> abs(each - get({numbers}, i - {distance})))"
-    return f"aggregate({steps}, 0D, (total, step) -> total + coalesce(step, 0D))"
-
-
-def _with_course(rows: DataFrame, earlier_travel: str) -> DataFrame:
-    """Reduce `course`, the numbers in order, to `edges` and `travel`. Reduce `moments` to `newest`."""
-    rows = with_sql(
-        rows,
-        edges=f"filter(course, (each, i) -> i < {MAX_PERIOD} OR i >= size(course) - {MAX_PERIOD})",
-        moments="filter(moments, each -> each.time = max_time)",
-    )
-    travel = f"{earlier_travel} + {_travel('course', 'apart')} - {_travel('edges', 'apart')}"
+def _with_course(rows: DataFrame) -> DataFrame:
+    """Reduce `course`, the numbers in order, to `recent`. Reduce `moments` to `newest`."""
     return with_sql(
-        rows,
-        sample=f"slice(sort_array(sample), 1, {KEPT_HASHES})",
-        travel=f"transform(sequence(1, {MAX_PERIOD}), apart -> {travel})",
+        with_sql(rows, moments="filter(moments, each -> each.time = max_time)"),
+        recent=f"slice(course, greatest(size(course) - {RECENT_NUMBERS}, 0) + 1, {RECENT_NUMBERS})",
         newest="struct(max_time AS time, aggregate(moments.points, 0L, (a, b) -> a + b) AS points, "
         "array_min(moments.low) AS low, array_max(moments.high) AS high, "
         "array_min(moments.since) AS since, array_max(moments.until) AS until)",
@@ -105,10 +91,7 @@ def summarize(points: DataFrame) -> DataFrame:
     """Return summaries of *points*, by day, series and block of offsets."""
     is_label = f"number IS NULL OR number = rint(number) OR number > {CURRENT_SECONDS[0]}"  # or a time
     entry = f"shiftleft(offset % {BLOCK_OFFSETS}, {HASH_BITS}) | (xxhash64(number, text) & {HASH_MASK})"
-    has_tags = f"size(tags) > 1 OR NOT map_contains_key(tags, '{RECORD_TAG}')"
     is_reading = "used AND number IS NOT NULL"
-    packed = f"pmod(bigint(asinh(number) * {NUMBER_SCALE}) + {1 << NUMBER_BITS - 1}, {1 << NUMBER_BITS})"
-    sampled = f"shiftleft(xxhash64(offset, epoch, node), {NUMBER_BITS}) | {packed}"
     reading = f"struct(offset, {RANGES['time']} AS time, number, {RANGES['arrival']} AS arrival)"
     moment = (
         "struct(each.time, 1L AS points, each.number AS low, each.number AS high, "
@@ -119,11 +102,10 @@ def summarize(points: DataFrame) -> DataFrame:
         **{f"{end}_{name}": f"{end}({sql})" for name, sql in RANGES.items() for end in ("min", "max")},
         "topic": "min(topic)",
         "start": "min(struct(offset, unix_seconds(received_at) AS arrival, number))",
-        "tags": f"flatten(collect_set(if({has_tags}, map_keys(tags), NULL)))",
+        "tags": "flatten(collect_set(map_keys(tags)))",
         "units": "collect_set(try_element_at(tags, 'unit'))",
         "texts": f"collect_set(if(used, left(text, {MAX_TEMPLATE_CHARACTERS}), NULL))",
         "entries": f"sort_array(collect_list(if({is_label}, {entry}, NULL)))",
-        "sample": f"collect_list(if({is_reading}, {sampled}, NULL))",
         "readings": f"sort_array(collect_list(if({is_reading}, {reading}, NULL)))",
     }
     rows = with_sql(classify(points), block=f"offset DIV {BLOCK_OFFSETS}")
@@ -142,7 +124,7 @@ def summarize(points: DataFrame) -> DataFrame:
         moments=f"transform(filter(readings, each -> each.time = max_time), each -> {moment})",
         start="struct(node, epoch, start.offset, start.arrival, start.number)",
     )
-    return _with_course(_bounded(rows), "0D").drop("entries", "readings", "epoch", "block")
+    return _with_course(_bounded(rows)).drop("entries", "readings", "epoch", "block")
 
 
 def of_repeats(quality: DataFrame) -> DataFrame:
@@ -158,9 +140,7 @@ def merge(summaries: DataFrame, *keys: str) -> DataFrame:
     measures = TOTALS | {
         "topic": "min(topic)",
         "ends": ends,
-        "sample": "flatten(collect_list(sample))",
-        "course": "flatten(sort_array(collect_list(struct(start, edges))).edges)",
-        "travel": f"array({', '.join(f'sum(travel[{index}])' for index in range(MAX_PERIOD))})",
+        "course": "flatten(sort_array(collect_list(struct(start, recent))).recent)",
         "moments": "collect_list(newest)",
     }
     rows = _aggregate(summaries, (*keys, *SERIES), measures)
@@ -170,26 +150,25 @@ def merge(summaries: DataFrame, *keys: str) -> DataFrame:
         first_hash="get(ends, 0).first_hash",
         last_hash="try_element_at(ends, -1).last_hash",
     )
-    return _with_course(_bounded(rows), "travel[apart - 1]").drop("ends")
+    return _with_course(_bounded(rows)).drop("ends")
 
 
 def by_topic(summaries: DataFrame, latest: DataFrame) -> DataFrame:
     """Return `rule`, `topic`, `repeats` and `keys`, each of which has the fields of `silver.facts.Key`."""
     of_meters = ("number", "meter", "assumed_resets", "ignored_readings", "doubtful_step", "usual_step")
     rows = merge(summaries).join(latest.select(*SERIES, *of_meters), list(SERIES), "left")
-    mean_step = f"(travel[apart - 1] + {_travel('edges', 'apart')}) / greatest(numbers - apart, 1)"
-    rows = with_sql(rows, mean_steps=f"transform(sequence(1, {MAX_PERIOD}), apart -> {mean_step})")
-    is_jumping = f"{CURVE_STEPS} * mean_steps[0] > max_number - min_number AND min_number < max_number"
-    # Python needs few of the samples, and receives text much faster than lists.
-    jumps = "struct(numbers, series, mean_steps, to_json(sample) AS sample)"
+    strides = "transform(firsts, (each, i) -> coalesce(abs(each - get(firsts, i - 1)), 0D))"
+    travel = f"aggregate({strides}, 0D, (total, stride) -> total + stride)"
     starts = "array(sort_array(collect_list(start)).number)"
     is_stuck = "by_device > 0 AND newest.low < newest.high"
     is_lasting = f"newest.until - newest.since > {MAX_AHEAD_SECONDS}"
     has_risen = "number = max_number AND number > start.number AND start.number > 0"
     # The zeros of a declared total are in no figure.
     has_dip = "ignored_readings > 0 AND 2 * min_number < start.number AND (meter IS NULL OR min_number != 0)"
-    is_clear = f"2 * min_number < doubtful_step OR {has_risen}"
-    step = f"struct({is_clear} AS is_clear, doubtful_step AS size, usual_step AS usual, series)"
+    # A meter stands at its highest number, unless it sleeps.
+    is_asleep = f"number = 0 AND doubtful_step > {HUGE_STEPS} * usual_step"
+    is_meter = f"(meter IS NOT NULL OR number IS NULL OR number = max_number OR {is_asleep})"
+    step = f"struct({is_meter} AS is_meter, doubtful_step AS size, series)"
     measures = TOTALS | {
         "series": "max(series)",
         "series_count": "count(*)",
@@ -199,14 +178,12 @@ def by_topic(summaries: DataFrame, latest: DataFrame) -> DataFrame:
         "varies": "count_if(min_number < max_number) > 0",
         "stuck": f"max(if({is_stuck} AND ({is_lasting} OR 2 * newest.points > numbers), newest.points, 0))",
         "has_stood_still": f"count_if({is_stuck} AND {is_lasting}) > 0",
-        "jumps": f"max(if({is_jumping}, {jumps}, NULL))",
-        "travel_of_starts": f"transform({starts}, firsts -> {_travel('firsts', '1')})[0]",
+        "recent": "to_json(max(struct(numbers, series, recent)).recent)",  # text reaches Python faster
+        "travel_of_starts": f"transform({starts}, firsts -> {travel})[0]",
         "units": "flatten(collect_set(if(size(units) > 1, units, NULL)))",
         "assumed_resets": "coalesce(sum(assumed_resets), 0)",
         "ignored_readings": "coalesce(sum(ignored_readings), 0)",
         "dips": f"sum(if(assumed_resets = 0 AND {has_risen} AND {has_dip}, ignored_readings, 0))",
-        "doubtful_series": "count(doubtful_step)",
-        "falling_series": "count_if(assumed_resets > 0 AND meter IS NULL)",
         "step": f"max(if(doubtful_step IS NULL, NULL, {step}))",
     }
     keys = _bounded(_aggregate(rows, ("rule", "topic", "field"), measures))

@@ -5,7 +5,9 @@ from __future__ import annotations
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.gold import meters
+from spark.gold.glitches import RESET_FRACTION
+from spark.gold.meter_columns import IS_GAUGE, ends, head, is_calm, steps_column, tail
+from spark.gold.meters import CONTEXT, Steps
 from spark.gold.readings import INTERVAL_KEY, MAY_BE_LATEST, SERIES, arrival_order, with_sql
 from spark.gold.traffic import DEAD_AFTER, MIN_SILENCE_SECONDS
 from spark.gold.values import IS_MEASUREMENT
@@ -19,10 +21,29 @@ USUAL_SHARE = 0.75  # of the pauses are no longer than the usual gap
 NEWEST = ("number", "text", "topic", "tags")  # the columns that come from the last reading
 LINKS = "struct(previous_value, hash_before, hash_after)"  # all that depends on other intervals or days
 # What an update needs of an interval that it computes again.
-STORED_STEPS = meters.struct_of(
-    **{name: name for name in meters.NO_STEPS} | {"ignored_readings": "ignored_readings - zeros"}
+STORED_STEPS = ", ".join(
+    f"{name} - zeros AS {name}" if name == "ignored_readings" else name for name in Steps._fields
 )
-STORED = f"struct(numbers, meter, carried, {LINKS} AS links, {STORED_STEPS} AS steps)"
+STORED = f"struct(numbers, meter, max_per_hour, carried, {LINKS} AS links, struct({STORED_STEPS}) AS steps)"
+# Aggregates that give the evidence about a meter: of a day from its intervals, and of a series from its days.
+SUMS = ("assumed_resets", "ignored_readings", "steady_increase", "small_falls", "excess_rise")
+MAXIMA = ("assumed", "partial_reset", "unexpected_fall", "largest_excess", "usual_step")
+TYPICAL_STEPS = "sort_array(collect_list(typical_step))"
+EVIDENCE = (
+    *(f"sum({name}) AS {name}" for name in SUMS),
+    *(f"max({name}) AS {name}" for name in MAXIMA),
+    f"get({TYPICAL_STEPS}, int((count(typical_step) - 1) / 2)) AS typical_step",
+)
+# The step that puts the increase of a series in doubt. A series that also has many small falls is no meter.
+# If a partial reset was a dip, the jump back is the largest increase, so the typical step is the yardstick.
+# Other assumed steps must dwarf the largest increase: a kettle's daily counter often leaps from near zero.
+DOUBT = f"""CASE
+    WHEN {IS_GAUGE} THEN NULL
+    WHEN unexpected_fall.step > 0 THEN unexpected_fall
+    WHEN excess_rise > 0 THEN largest_excess
+    WHEN small_falls >= {RESET_FRACTION} * steady_increase THEN NULL
+    WHEN usual_step < {RESET_FRACTION} * assumed.step THEN assumed
+    WHEN typical_step < {RESET_FRACTION} * partial_reset.step THEN partial_reset END"""
 # `area` is the integral from the first number to the end of the interval. `lead_seconds` precede that number.
 MEAN_BY_TIME = """coalesce(
     (area + previous_value * lead_seconds) / (area_seconds + lead_seconds), area / area_seconds)"""
@@ -44,7 +65,7 @@ def by_interval(readings: DataFrame) -> DataFrame:
         "max(time) AS last",
         "count_if(used) AS readings",
         "count_if(used AND number = 0 AND _number IS NULL) AS zeros",
-        f"max(struct({order}, text, topic, meter, map_entries(tags) AS tags)) AS _newest",
+        f"max(struct({order}, text, topic, meter, max_per_hour, map_entries(tags) AS tags)) AS _newest",
         # A list cannot spill to disk, so it must not hold texts or tags, which can be of any size.
         f"sort_array(collect_list(if(_number IS NULL, NULL, struct({order})))) AS _numbers",
     )
@@ -56,7 +77,7 @@ def by_interval(readings: DataFrame) -> DataFrame:
     areas = f"transform(_timed, (r, k) -> r.number * ({held}))"
     rows = with_sql(
         rows,
-        **{name: f"_newest.{name}" for name in ("number", "text", "topic", "meter")},
+        **{name: f"_newest.{name}" for name in ("number", "text", "topic", "meter", "max_per_hour")},
         tags="map_from_entries(_newest.tags)",
         event_time="_start",
         first_value="get(_timed, 0).number",
@@ -65,7 +86,7 @@ def by_interval(readings: DataFrame) -> DataFrame:
         area_seconds="(unix_micros(_end) - get(_timed, 0).micros) / 1e6",
         lead_seconds="(get(_timed, 0).micros - unix_micros(_start)) / 1e6",
     )
-    needed = f"if({meters.is_calm('_timed')}, {meters.ends('_timed')}, _timed)"
+    needed = f"if(max_per_hour IS NULL AND {is_calm('_timed')}, {ends('_timed')}, _timed)"
     timed = "struct(r.number AS number, unix_seconds(timestamp_micros(r.micros)) AS second)"
     return _without_helpers(with_sql(rows, numbers=f"transform({needed}, r -> {timed})"))
 
@@ -77,43 +98,39 @@ def _without_helpers(rows: DataFrame) -> DataFrame:
 def _with_neighbours(rows: DataFrame) -> DataFrame:
     """Give intervals or days the numbers `_before` and `_after` them, and a hash of each that matters."""
     in_order = f"{OF_SERIES}, size(numbers) > 0 ORDER BY last"
-    earlier = f"OVER ({in_order} ROWS BETWEEN {meters.CONTEXT} PRECEDING AND 1 PRECEDING)"
-    later = f"OVER ({in_order} ROWS BETWEEN 1 FOLLOWING AND {meters.CONTEXT} FOLLOWING)"
+    earlier = f"OVER ({in_order} ROWS BETWEEN {CONTEXT} PRECEDING AND 1 PRECEDING)"
+    later = f"OVER ({in_order} ROWS BETWEEN 1 FOLLOWING AND {CONTEXT} FOLLOWING)"
     rows = with_sql(
         rows,
-        _before=meters.tail(f"flatten(collect_list({meters.tail('numbers')}) {earlier})"),
-        _after=meters.head(f"flatten(collect_list({meters.head('numbers')}) {later})"),
+        _before=tail(f"flatten(collect_list({tail('numbers')}) {earlier})"),
+        _after=head(f"flatten(collect_list({head('numbers')}) {later})"),
     )
-    rows = with_sql(rows, _end=f"concat({meters.tail('concat(_before, numbers)')}, _after)")
+    rows = with_sql(rows, _end=f"concat({tail('concat(_before, numbers)')}, _after)")
     return with_sql(
         rows,
         hash_before="if(size(numbers) > 0, xxhash64(_before), NULL)",
-        hash_after=f"if(size(numbers) > 0 AND NOT {meters.is_calm('_end')}, xxhash64(_after), NULL)",
+        hash_after=f"if(size(numbers) > 0 AND NOT {is_calm('_end')}, xxhash64(_after), NULL)",
     )
 
 
 def with_increase(intervals: DataFrame, other_days: DataFrame | None = None) -> DataFrame:
     """Add `increase` and `mean_by_time`. *other_days* has `by_day` of the days that *intervals* lacks."""
-    return _with_results(with_sql(_with_context(intervals, other_days), _steps=_steps()))
+    return _with_results(_with_context(intervals, other_days).withColumn("_steps", steps_column()))
 
 
 def _with_context(intervals: DataFrame, other_days: DataFrame | None) -> DataFrame:
     if other_days is not None:
         intervals = intervals.unionByName(other_days.select(*SERIES, "last", "last_value", "numbers"), True)
     rows = _with_neighbours(with_sql(intervals, previous_value=PREVIOUS_VALUE))
-    return with_sql(rows.where("event_time IS NOT NULL"), _all="concat(_before, numbers, _after)")
+    return rows.where("event_time IS NOT NULL")
 
 
-def _steps() -> str:
-    return f"""CASE
-        WHEN {meters.IS_GAUGE} OR count + zeros = 0 THEN {meters.struct_of(increase="double(NULL)")}
-        WHEN count = 0 THEN {meters.struct_of()}
-        ELSE {meters.steps("_all", "size(_before)", "size(_before) + size(numbers) - 1")} END"""
-
-
-def _with_results(rows: DataFrame, **others: str) -> DataFrame:
-    columns = {name: f"_steps.{name}" for name in meters.NO_STEPS}
-    columns |= {"ignored_readings": "_steps.ignored_readings + zeros", "mean_by_time": MEAN_BY_TIME}
+def _with_results(rows: DataFrame, increase: str = "_steps.increase", **others: str) -> DataFrame:
+    columns = {name: f"_steps.{name}" for name in Steps._fields} | {
+        "increase": f"if({IS_GAUGE} OR count + zeros = 0, NULL, {increase})",
+        "ignored_readings": "_steps.ignored_readings + zeros",
+        "mean_by_time": MEAN_BY_TIME,
+    }
     return _without_helpers(with_sql(rows, **columns | others))
 
 
@@ -142,12 +159,15 @@ def updated(
     is_linked = f"_old.links <=> {LINKS}"
     if is_outdated is None:
         rows = rows.where(f"_is_new OR NOT {is_linked}")
-    is_same = f"count > 0 AND _old.numbers = numbers AND _old.meter <=> meter AND {is_linked}"
-    is_plain = "_old.carried IS NULL AND _old.steps.assumed_resets IS NOT NULL"  # 0.5.0 did not count them
-    rows = with_sql(rows, _steps=f"if({is_same} AND {is_plain}, _old.steps, {_steps()})")
+    has_same_rule = "_old.meter <=> meter AND _old.max_per_hour <=> max_per_hour"
+    is_same = f"count > 0 AND _old.numbers <=> numbers AND {has_same_rule} AND {is_linked}"
+    is_plain = "_old.carried IS NULL AND _old.steps.excess_rise IS NOT NULL"  # null up to 0.6.0
+    rows = with_sql(rows, _is_known=f"{is_same} AND {is_plain}")
+    rows = rows.withColumn("_steps", steps_column("NOT _is_known"))
+    rows = with_sql(rows, _steps="if(_is_known, _old.steps, _steps)")
     carried = "if(_old.links.hash_before = hash_before, _old.carried, NULL)"
     if keeps_increases:
-        is_first = f"size(_before) < {meters.CONTEXT} AND _old.numbers = numbers"
+        is_first = f"size(_before) < {CONTEXT} AND _old.numbers = numbers"
         carried = f"if({is_first}, nullif(_old.steps.increase - _steps.increase, 0), {carried})"
     return _with_results(
         rows,
@@ -155,6 +175,10 @@ def updated(
         increase=f"_steps.increase + coalesce({carried}, 0)",
         date="date_from_unix_date(int(floor(unix_seconds(event_time) / 86400)))",
     )
+
+
+def _dated(step: str, *, is_fall: bool) -> str:
+    return f"struct({step} AS step, event_time AS time, {is_fall} AS is_fall)"
 
 
 def by_day(intervals: DataFrame) -> DataFrame:
@@ -165,24 +189,25 @@ def by_day(intervals: DataFrame) -> DataFrame:
         "max(last) AS last",
         "min_by(previous_value, last) AS previous_value",
         "max_by(last_value, if(last_value IS NULL, NULL, last)) AS last_value",
-        f"flatten(sort_array(collect_list(struct(last, {meters.ends('numbers')} AS ends))).ends) AS numbers",
+        f"flatten(sort_array(collect_list(struct(last, {ends('numbers')} AS ends))).ends) AS numbers",
         "min_by(hash_before, if(count > 0, last, NULL)) AS hash_before",
         "max_by(hash_after, if(count > 0, last, NULL)) AS hash_after",
         *(f"max_by({name}, last) AS {name}" for name in NEWEST),
         "max_by(meter, struct(last_value IS NOT NULL, last)) AS meter",
-        *meters.EVIDENCE,
+        *EVIDENCE,
         f"slice(sort_array(collect_list(struct(last, pause)), false).pause, 1, {PAUSES_PER_DAY}) AS pauses",
     )
     rows = with_sql(
         intervals,
         pause=_pause(f"{OF_SERIES}, date"),
-        assumed=f"struct(assumed_step AS step, event_time AS time, {meters.IS_TOTAL} AS is_fall)",
+        assumed=_dated("assumed_step", is_fall=False),
+        partial_reset=_dated("partial_reset", is_fall=False),
+        unexpected_fall=_dated("unexpected_fall", is_fall=True),
+        largest_excess=_dated("excess_rise", is_fall=False),
         usual_step="steady_increase",
     )
     days = rows.groupBy(*SERIES, F.col("date").alias("day")).agg(*map(F.expr, measures))
-    return with_sql(
-        days, date="trunc(day, 'month')", pauses="array_compact(pauses)", numbers=meters.ends("numbers")
-    )
+    return with_sql(days, date="trunc(day, 'month')", pauses="array_compact(pauses)", numbers=ends("numbers"))
 
 
 def unlinked_days(days: DataFrame) -> DataFrame:
@@ -204,7 +229,7 @@ def latest(days: DataFrame) -> DataFrame:
         "max(last) AS time",
         *(f"max_by({name}, last) AS {name}" for name in NEWEST),
         "max_by(meter, struct(last_value IS NOT NULL, last)) AS meter",
-        *meters.EVIDENCE,
+        *EVIDENCE,
         "sum(readings) AS readings",
         "double(max(last)) - double(min(first)) AS span",
         f"sort_array(array_compact(flatten(collect_list({recent})))) AS pauses",
@@ -219,7 +244,8 @@ def latest(days: DataFrame) -> DataFrame:
     sensors = with_sql(
         sensors,
         silent_after=silent_after,
-        doubtful_step=f"if({meters.IS_DOUBTFUL}, assumed.step, NULL)",
-        doubtful_at=f"if({meters.IS_DOUBTFUL}, assumed.time, NULL)",
+        doubtful_step=f"({DOUBT}).step",
+        doubtful_at=f"({DOUBT}).time",
     )
-    return sensors.drop("span", "pauses", "assumed", "steady_increase", "small_falls")
+    evidence = {*SUMS, *MAXIMA, "typical_step"} - {"assumed_resets", "ignored_readings", "usual_step"}
+    return sensors.drop("span", "pauses", *evidence)

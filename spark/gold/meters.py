@@ -1,202 +1,131 @@
-"""SQL for the increase of a meter, over arrays of `struct<number, second>` in the order of their time.
+"""The increase of a meter, from its numbers in the order of their time. This module needs no Spark.
 
-The column `meter` has the kind that a rule has declared:
+| Declared as | Ignored            | A far fall      | A small fall    |
+| ----------- | ------------------ | --------------- | --------------- |
+| nothing     | glitches           | a reset to zero | a negative step |
+| total       | zeros and glitches | adds nothing    | a negative step |
+| counter     | nothing            | a reset to zero | a negative step |
 
-| `meter` | Ignored                 | A far fall      | A small fall    |
-| ------- | ----------------------- | --------------- | --------------- |
-| total   | zeros and lone outliers | adds nothing    | adds nothing    |
-| counter | nothing                 | a reset to zero | a negative step |
-| null    | glitches                | a reset to zero | a negative step |
-
-A gauge has no increase. A *glitch* is a run of a few numbers far from the one before, after which the meter
-goes on from where it was. A daily counter can look the same, so the run must also be brief, or huge compared
-with the steps around it. Each number is judged by a fixed count of its neighbours, so the cost is linear, and
-a late reading changes only the increases near it.
+A total with `max_per_hour` needs no guess: a faster step adds nothing, and every other step counts.
 
 A step is *assumed* if it is right only for a meter that has really started again: a reset, or a rise from
-near zero. The assumed step of a total is a far fall, which counts as consumption if the total jumps back.
+near zero.
 """
 
 from __future__ import annotations
 
-RESET_FRACTION = 0.1  # a smaller fall is rounding, a correction, or a reading out of order
-MAX_GLITCH_NUMBERS = 5
-BRIEF_SECONDS = 1200  # from the first number of a run to the one after it
-HUGE_STEPS = 100
-REACH = MAX_GLITCH_NUMBERS + 1  # the neighbours on each side that judge a number
+from bisect import bisect_left
+from collections.abc import Sequence
+from itertools import pairwise
+from statistics import median_low
+from typing import NamedTuple
+
+import numpy as np
+
+from spark.gold.glitches import REACH, RESET_FRACTION, Flags, Numbers, falls_far, find_glitches
+
 CONTEXT = 2 * REACH  # an increase may start before a glitch, at a number that must be judged too
-IS_TOTAL = "meter <=> 'total'"
-IS_GAUGE = "meter <=> 'gauge'"
-# The fields that `steps` returns, and their values if there is no step.
-NO_STEPS = {
-    "increase": "0D",
-    "assumed_resets": "0L",
-    "ignored_readings": "0L",
-    "assumed_step": "double(NULL)",  # the largest
-    "steady_increase": "0D",  # without the assumed steps
-    "small_falls": "0D",  # their sum
-}
-# Aggregates that give the evidence of a day from its intervals, and of a series from its days.
-EVIDENCE = (
-    *(
-        f"sum({name}) AS {name}"
-        for name in ("assumed_resets", "ignored_readings", "steady_increase", "small_falls")
-    ),
-    "max(assumed) AS assumed",
-    "max(usual_step) AS usual_step",
-)
-# A series that falls about as much as it rises is no meter, so its increase needs no warning.
-IS_DOUBTFUL = f"""CASE
-    WHEN {IS_GAUGE} THEN false
-    WHEN assumed.is_fall THEN usual_step >= {1 - RESET_FRACTION} * assumed.step
-    ELSE usual_step < {RESET_FRACTION} * assumed.step
-        AND small_falls < {RESET_FRACTION} * steady_increase END"""
 
 
-def head(numbers: str) -> str:
-    return f"slice({numbers}, 1, {CONTEXT})"
+class Interval(NamedTuple):
+    numbers: Numbers  # with up to CONTEXT neighbours on each side
+    seconds: Numbers
+    own: range  # the indexes that are no neighbours
+    kind: str | None = None
+    max_per_hour: float | None = None
 
 
-def tail(numbers: str) -> str:
-    return f"reverse({head(f'reverse({numbers})')})"
+class Steps(NamedTuple):
+    """The result for one interval. The fields after the counts are evidence for `intervals.DOUBT`."""
+
+    increase: float = 0.0
+    assumed_resets: int = 0
+    ignored_readings: int = 0
+    steady_increase: float = 0.0  # without the assumed steps
+    small_falls: float = 0.0  # their sum
+    typical_step: float | None = None  # the median of the steady rises
+    assumed_step: float | None = None  # the largest
+    partial_reset: float | None = None  # the largest number after a reset that did not come near zero
+    unexpected_fall: float | None = None  # the largest far fall that the declared kind does not explain
+    excess_rise: float = 0.0  # the steps that were too fast, less what the rate allows in their time
 
 
-def ends(numbers: str) -> str:
-    """Return SQL for as much of *numbers* as the increases before and after them depend on."""
-    return f"if(size({numbers}) > {2 * CONTEXT}, concat({head(numbers)}, {tail(numbers)}), {numbers})"
+def steps(intervals: Sequence[Interval]) -> list[Steps]:
+    """Sum up the steps into each interval's own numbers. Searching many intervals at once is faster."""
+    cleaned = [_without_zeros(each) if each.kind == "total" else each for each in intervals]
+    glitches = find_glitches([each.numbers for each in cleaned], [each.seconds for each in cleaned])
+    results = []
+    for given, interval, is_glitch in zip(intervals, cleaned, glitches, strict=True):
+        if interval.max_per_hour:
+            result = _steps_within_rate(interval, interval.max_per_hour)
+        else:
+            result = _guessed_steps(interval, is_glitch)
+        if zeros := len(given.own) - len(interval.own):
+            result = result._replace(ignored_readings=result.ignored_readings + zeros)
+        results.append(result)
+    return results
 
 
-def is_calm(numbers: str) -> str:
-    """Return SQL for a quick test that no number is ignored, and that each step is a plain difference."""
-    numbers = f"({numbers}).number"
-    least, most = f"array_min({numbers})", f"array_max({numbers})"
-    is_level = f"{most} - {least} <= {RESET_FRACTION} * least(abs({least}), abs({most}))"
-    is_rising = f"{least} >= {RESET_FRACTION} * {most} AND {numbers} = sort_array({numbers})"
-    return f"({IS_GAUGE} OR {is_level} AND NOT {IS_TOTAL} OR {is_rising})"
+def _without_zeros(interval: Interval) -> Interval:
+    kept = np.flatnonzero(interval.numbers)
+    own = range(*kept.searchsorted([interval.own.start, interval.own.stop]))
+    return interval._replace(numbers=interval.numbers[kept], seconds=interval.seconds[kept], own=own)
 
 
-def steps(numbers: str, first: str, last: str) -> str:
-    """Return SQL for a struct that sums up the steps into the indexes *first* to *last* of *numbers*."""
-    # The search is the costly part, so go further back only if the number before *first* is a glitch.
-    near = f"sequence({first} - {REACH}, {last} - 1)"
-    far = f"sequence(least({first} - {REACH} - 1, 0), {first} - {REACH} - 1)"
-    is_needed = f"meter IS NULL AND (starts[0] = {first} - {REACH} OR array_contains(found, {first} - 1))"
-    search = f"(found, starts) -> if({is_needed}, concat(found, {_glitches(numbers)}), found)"
-    glitches = f"aggregate(array({near}, {far}), CAST(array() AS array<int>), {search})"
-    kept = f"array_except(sequence(0, {last}), {glitches})"
-    cases = f"""CASE
-        WHEN {is_calm(numbers)} THEN {_calm_steps(first, last)}
-        WHEN {IS_TOTAL} THEN {_total_steps(first, last)}
-        ELSE {_let("kept", kept, _counter_steps(first, last))} END"""
-    return _let("v", f"{numbers}.number", cases)
-
-
-def struct_of(**fields: str) -> str:
-    """Return SQL for a result of `steps`."""
-    return f"struct({', '.join(f'{sql} AS {name}' for name, sql in (NO_STEPS | fields).items())})"
-
-
-def _let(name: str, value: str, body: str) -> str:
-    return f"transform(array({value}), {name} -> {body})[0]"
-
-
-def _sum(items: str, term: str) -> str:
-    return f"aggregate({items}, 0D, (total, each) -> total + {term})"
-
-
-def _falls_far(earlier: str, later: str) -> str:
-    return f"{earlier} - {later} > {RESET_FRACTION} * abs({earlier})"
-
-
-def _calm_steps(first: str, last: str) -> str:
-    increase = f"v[{last}] - v[greatest({first} - 1, 0)]"
-    falls = _sum(f"sequence({first}, {last})", "greatest(get(v, each - 1) - v[each], 0D)")
-    return struct_of(increase=increase, steady_increase=increase, small_falls=falls)
-
-
-def _total_steps(first: str, last: str) -> str:
-    """The numbers have zeros only where they were decoded before the total was declared."""
-    before, after = "get(v, k - 1)", "get(v, k + 1)"
-    is_outlier = f"{before} != 0 AND {before} <= {after} AND (own < {before} OR own > {after})"
-    levels = f"transform(v, (own, k) -> CASE WHEN {is_outlier} THEN {before} WHEN own != 0 THEN own END)"
-    old, new = "get(levels, each - 1)", "levels[each]"
-    indexes = f"sequence({first}, {last})"
-    increase = _sum(indexes, f"greatest({new} - {old}, 0D)")
-    far_fall = f"if({_falls_far(old, new)}, {old} - {new}, NULL)"
-    result = struct_of(
-        increase=increase,
-        steady_increase=increase,
-        ignored_readings=f"bigint(size(filter({indexes}, each -> {new} != v[each])))",
-        assumed_step=f"array_max(transform({indexes}, each -> {far_fall}))",
+def _steps_within_rate(interval: Interval, max_per_hour: float) -> Steps:
+    numbers: list[float] = interval.numbers.tolist()
+    seconds: list[float] = interval.seconds.tolist()
+    increase = 0.0
+    excesses = []
+    for index in range(max(interval.own.start, 1), interval.own.stop):
+        step = numbers[index] - numbers[index - 1]
+        elapsed = seconds[index] - seconds[index - 1] + 1  # the times lack their fractions of a second
+        limit = max_per_hour * elapsed / 3600
+        if abs(step) <= limit:
+            increase += step
+        else:
+            excesses.append(step - limit)
+    return Steps(
+        increase, ignored_readings=len(excesses), steady_increase=increase, excess_rise=sum(excesses)
     )
-    return _let("levels", levels, result)
 
 
-def _counter_steps(first: str, last: str) -> str:
-    """`kept` has the indexes of `v` that are no glitches."""
-    old, new = "done.number", "v[k]"
-    is_reset = f"{_falls_far(old, new)} AND {new} >= 0"  # a net meter can go on below zero
-
-    def done(**changes: str) -> str:
-        fields = {name: f"done.{name}" for name in NO_STEPS} | {
-            "ignored_readings": "done.ignored_readings - 1"
-        }
-        return struct_of(**fields | changes, number=new)
-
-    def assumed(step: str, **changes: str) -> str:
-        largest = f"greatest(done.assumed_step, {step})"
-        return done(increase=f"done.increase + {step}", assumed_step=largest, **changes)
-
-    step = f"({new} - coalesce({old}, {new}))"
-    steady = done(
-        increase=f"done.increase + {step}",
-        steady_increase=f"done.steady_increase + {step}",
-        small_falls=f"done.small_falls - least({step}, 0D)",
+def _guessed_steps(interval: Interval, is_glitch: Flags) -> Steps:
+    numbers: list[float] = interval.numbers.tolist()
+    own = interval.own
+    kind = interval.kind
+    kept = range(own.stop) if kind == "counter" else np.flatnonzero(~is_glitch[: own.stop]).tolist()
+    first = bisect_left(kept, own.start)
+    steady, resets, rises_from_zero, partial_resets, unexpected_falls = [], [], [], [], []
+    for earlier, later in pairwise(kept[max(first - 1, 0) :]):
+        old = numbers[earlier]
+        new = numbers[later]
+        if _is_near_zero(old, new):
+            rises_from_zero.append(new - old)
+        elif new < 0 or not falls_far(old, new):  # a net meter can go on below zero
+            steady.append(new - old)
+        elif kind == "total":
+            unexpected_falls.append(old - new)
+        else:
+            resets.append(new)
+            if not _is_near_zero(new, old):
+                partial_resets.append(new)
+            if kind == "counter" and earlier > 0 and falls_far(numbers[earlier - 1], old):
+                unexpected_falls.append(old - new)  # the counter may be running backwards
+    assumed = resets + rises_from_zero
+    rises = [step for step in steady if step > 0]
+    return Steps(
+        increase=sum(steady) + sum(assumed),
+        assumed_resets=0 if kind else len(resets),
+        ignored_readings=len(own) - len(kept[first:]),
+        steady_increase=sum(steady),
+        small_falls=sum(-step for step in steady if step < 0),
+        typical_step=median_low(rises) if rises else None,
+        assumed_step=max(assumed, default=None),
+        partial_reset=max(partial_resets, default=None),
+        unexpected_fall=max(unexpected_falls, default=None),
     )
-    add = f"""CASE
-        WHEN {is_reset} THEN {assumed(new, assumed_resets="done.assumed_resets + if(meter IS NULL, 1L, 0L)")}
-        WHEN abs({old}) < {RESET_FRACTION} * {new} THEN {assumed(step)}
-        ELSE {steady} END"""
-    previous = f"v[array_max(filter(kept, k -> k < {first}))]"
-    start = struct_of(ignored_readings=f"{last} + 1L - {first}", number=previous)
-    result = struct_of(**{name: f"done.{name}" for name in NO_STEPS})
-    return f"aggregate(filter(kept, k -> k >= {first}), {start}, (done, k) -> {add}, done -> {result})"
 
 
-def _glitches(numbers: str) -> str:
-    """Return SQL for the indexes of the glitches that follow one of the indexes `starts`.
-
-    `v` has the plain numbers. A run lies between the indexes `a` and `b`, and the cheapest tests come first.
-    """
-    old, new, first, last = "v[a]", "v[b]", "v[a + 1]", "v[b - 1]"
-    inside = "sequence(a + 1, b - 1)"
-    change = f"abs({new} - {old})"
-    before, after = f"abs({old} - get(v, a - 1))", f"abs(get(v, b + 1) - {new})"
-    huge = f"{HUGE_STEPS} * greatest({change}, least({before}, {after}))"
-    is_mixed = f"exists({inside}, r -> if({first} > {old}, v[r] < {old}, v[r] > {old}))"
-    is_brief = f"{numbers}[b].second - {numbers}[a + 1].second <= {BRIEF_SECONDS}"
-
-    def is_beyond(distance: str) -> str:
-        return f"forall({inside}, r -> abs(v[r] - {old}) > {distance})"
-
-    is_dip_or_spike = (
-        f"({_falls_far(old, first)} OR {_falls_far(last, new)}) AND "
-        + is_beyond(f"{last} - {first}")  # after a real reset, the meter climbs back in small steps
-    )
-    conditions = (
-        f"NOT {_falls_far(old, new)}",
-        f"abs({first} - {old}) > {change}",
-        is_beyond(f"greatest({change}, {RESET_FRACTION} * abs({old}))"),
-        f"({is_brief} OR {is_beyond(huge)})",
-        f"if({is_mixed}, exists({inside}, r -> v[r] - {old} > {huge}), {is_dip_or_spike})",
-    )
-    ends = f"filter(sequence(a + 2, least(a + {REACH}, size(v) - 1)), b -> {' AND '.join(conditions)})"
-    # Between two glitches, the good numbers look like a glitch too. The other neighbours decide which are.
-    neighbours = f"sequence(greatest(i - {REACH}, 0), least(i + {REACH}, size(v) - 1))"
-    vote = f"if(j BETWEEN a AND b, 0D, sign(abs(v[j] - v[i]) - abs(v[j] - {old})))"
-    is_confirmed = f"v[i] = 0 OR aggregate({neighbours}, 0D, (votes, j) -> votes + {vote}) >= 0"
-    indexes = f"flatten(transform({ends}, b -> filter({inside}, i -> {is_confirmed})))"
-    # A rise from zero and back is one cycle of a meter that is reset often.
-    leaves = f"{old} != 0 AND abs({first} - {old}) > {RESET_FRACTION} * abs({old})"
-    starts = f"filter(starts, a -> if(a BETWEEN 0 AND size(v) - 3, {leaves}, false))"
-    return f"flatten(transform({starts}, a -> {indexes}))"
+def _is_near_zero(number: float, level: float) -> bool:
+    return abs(number) < RESET_FRACTION * level

@@ -17,6 +17,7 @@ from spark.silver.marks import (
     MARK_TAGS,
     METER_TAG,
     QUALITY_TAG,
+    RATE_TAG,
     RECORD_TAG,
     REPEATS_TAG,
     UNREAD_TIME_TAG,
@@ -29,7 +30,8 @@ SERIES_HASH = "xxhash64(rule, series, field)"
 REPEAT_KEY = ("time", *SERIES, "number", "text")
 INTERVAL = "10 minutes"
 INTERVAL_KEY = ("_key", *SERIES, "_start", "_end")  # see `with_interval`
-USERS_TAGS = f"map_filter(tags, (name, value) -> name NOT IN {(SERIES_TAG, *MARK_TAGS)})"
+ALL_TAGS = "if(record IS NULL, tags, coalesce(tags, map()))"  # the same with and without RECORD_TAG
+USERS_TAGS = f"map_filter({ALL_TAGS}, (name, value) -> name NOT IN {(SERIES_TAG, *MARK_TAGS)})"
 ARRIVAL = ("date", "hour", "received_at", "node", "epoch", "offset")
 TRUSTED_SECONDS = (-2_208_988_800, 4_102_444_800)  # 1900 to 2100, even for a clock that the rule trusts
 LAG_SECONDS = "unix_seconds(received_at) - unix_seconds(event_time)"
@@ -70,6 +72,7 @@ def with_sql(rows: DataFrame, **columns: str) -> DataFrame:
 
 def classify(points: DataFrame, clock: str | None = None) -> DataFrame:
     """Add all that one point says about itself. *clock* applies where the rule trusts none."""
+    checksum = "hex(record_checksum)" if "record_checksum" in points.columns else "NULL"
     rows = with_sql(
         points,
         series=f"coalesce({_tag(SERIES_TAG)}, topic)",
@@ -77,7 +80,8 @@ def classify(points: DataFrame, clock: str | None = None) -> DataFrame:
         clock=f"coalesce({_tag(CLOCK_TAG)}, '{clock}')" if clock else _tag(CLOCK_TAG),
         unread_time=_tag(UNREAD_TIME_TAG),
         meter=_tag(METER_TAG),
-        record=_tag(RECORD_TAG),
+        max_per_hour=f"try_cast({_tag(RATE_TAG)} AS double)",
+        record=f"coalesce({checksum}, {_tag(RECORD_TAG)})",
         keeps_repeats=f"{_tag(REPEATS_TAG)} IS NOT NULL",
     )
     return with_sql(

@@ -37,7 +37,7 @@ from spark.tables.guest import cached
 from spark.tables.lake import Lake
 
 BY_ARRIVAL = ("readings", "quality", "values")
-LAYOUT = 2  # a new number makes the next update add the missing columns, and compute all hours again
+LAYOUT = 3  # a new number makes the next update add the missing columns, and compute all hours again
 BULK_POINTS = 100_000  # more new points are appended only to hours that already have as many
 CHECKSUM = "sum(hash(offset, rule, series, field, event_time, number, text))"
 SETTINGS = {
@@ -45,12 +45,13 @@ SETTINGS = {
     "spark.sql.adaptive.enabled": "false",
     "spark.sql.broadcastTimeout": "-1",  # a broadcast may have to wait for the work of a whole batch
     "spark.sql.constraintPropagation.enabled": "false",  # costly to plan, and these queries gain no filter
-    # The JVM does not compile a longer method, such as the one that Spark would generate for a meter.
+    # The JVM does not compile a longer method.
     "spark.sql.codegen.hugeMethodLimit": "8000",
     # In a user's own session, 100 batches stay in memory while a cache spills. See `session.SETTINGS`.
     "spark.sql.inMemoryColumnarStorage.batchSize": "1000",
     # Spark limits this buffer by rows, and each text may be a camera's picture.
     "spark.sql.parquet.columnarReaderBatchSize": "32",
+    "spark.sql.execution.arrow.maxRecordsPerBatch": "1000",  # a row has all numbers of an interval
     # The rows are already sorted by their groups. This operator would sort them again.
     "spark.sql.execution.useObjectHashAggregateExec": "false",
 }

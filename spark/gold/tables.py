@@ -65,11 +65,12 @@ _NUMBERS = "numbers array<struct<number:double,second:bigint>>, hash_before bigi
 _SOURCE = "topic string, tags map<string,string>, meter string"
 _GUESSES = "assumed_resets bigint, ignored_readings bigint"
 _EVIDENCE = f"{_GUESSES}, steady_increase double, small_falls double"
+_STEP = "struct<step:double,time:timestamp,is_fall:boolean>"
 _SENSORS_HOURLY = {
     "readings": f"{_SERIES}, time timestamp, time_source string, {_VALUE}, quality string, repeated boolean, "
     "used boolean, topic string, received_at timestamp, event_time timestamp, clock string, "
     "unread_time string, node string, epoch bigint, offset bigint, tags map<string,string>, meter string, "
-    "record string, keeps_repeats boolean",
+    "record string, keeps_repeats boolean, max_per_hour double",
     "quality": "rule string, topic string, "
     + _typed("bigint", "used repeated bad commands by_arrival implausible unreadable numbers shift")
     + ", sample struct<replaced:boolean,arrival:bigint,stated:bigint,unread_time:string>, unjudged string, "
@@ -81,10 +82,12 @@ _SENSORS_DAILY = {
     "intervals": f"{_INTERVAL}, "
     + _typed("double", "mean first_value last_value increase previous_value carried")
     + f", readings bigint, {_VALUE}, {_NUMBERS}, {_SOURCE}, {_EVIDENCE}, zeros bigint, "
-    + _typed("double", "assumed_step mean_by_time area area_seconds lead_seconds"),
+    + _typed("double", "assumed_step mean_by_time area area_seconds lead_seconds")
+    + f", {_typed('double', 'max_per_hour typical_step partial_reset unexpected_fall excess_rise')}",
     "sensor_days": f"{_SERIES}, day date, readings bigint, first timestamp, last timestamp, "
     f"previous_value double, last_value double, {_VALUE}, pauses array<double>, {_NUMBERS}, "
-    f"{_SOURCE}, {_EVIDENCE}, assumed struct<step:double,time:timestamp,is_fall:boolean>, usual_step double",
+    f"{_SOURCE}, {_EVIDENCE}, assumed {_STEP}, usual_step double, typical_step double, excess_rise double, "
+    + _typed(_STEP, "partial_reset unexpected_fall largest_excess"),
 }
 _LATEST = (
     f"{_SERIES}, time timestamp, {_VALUE}, readings bigint, usual_gap double, silent_after timestamp, "

@@ -8,14 +8,13 @@ from functools import reduce
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.gold.meters import IS_TOTAL
 from spark.gold.readings import INTERVAL as INTERVAL
 from spark.gold.readings import INTERVAL_KEY
 
 HOUR = ("date", "hour")
 INTERVAL_SECONDS = 600
 INTERVAL_NUMBER = f"floor(unix_seconds(time) / {INTERVAL_SECONDS})"
-IS_MEASUREMENT = f"used AND number IS NOT NULL AND NOT ({IS_TOTAL} AND number = 0)"
+IS_MEASUREMENT = "used AND number IS NOT NULL AND NOT (meter <=> 'total' AND number = 0)"
 TOTALS = ("count(number) AS count", "sum(number) AS sum", "min(number) AS min", "max(number) AS max")
 STATISTICS = (*TOTALS, "min(time) AS first", "max(time) AS last")
 OUTCOMES = ("decoded", "quarantined", "unmatched")

@@ -49,6 +49,14 @@ def doubts(found: Sequence[dict[str, Any]]) -> str:
     return "\n\n".join([f"# Check these topics. {DOUBT_ADVICE}", *parts]) if parts else ""
 
 
+def warnings(found: Sequence[dict[str, Any]]) -> str:
+    """Return what a run prints: the doubts that are warnings, and the number of the others."""
+    parts = [doubts([each for each in found if each["warning"]])]
+    if others := sum(each["topic_count"] for each in found if not each["warning"]):
+        parts.append(f"# The report lists {others:,} lesser doubt{'s' * (others > 1)}.")
+    return "\n\n".join(filter(None, parts))
+
+
 def rules_of(doubt: dict[str, Any]) -> str:
     """Return the rule of a doubt. A rule that only the user can confirm is a comment, so pasting is safe."""
     lines = doubt.get("possible_rule", "").splitlines()

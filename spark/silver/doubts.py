@@ -15,10 +15,10 @@ from spark.silver.rules import DEFAULT, read_rules
 from spark.silver.suggestions import Settings, printable, quoted, shortened, toml_lines
 from spark.silver.trials import Example, apply
 
-QUIET_KINDS = ("unclear", "words")  # only the report lists these
-KINDS = ("rule", "meter", "mixed", "split", "time", "quality", "text", *QUIET_KINDS)
+KINDS = ("rule", "meter", "mixed", "split", "time", "quality", "text", "unclear", "words")
 SPARKPLUG = 'format = "sparkplug"'
 MAX_ADVICE_PER_KIND = 12
+MAX_QUIET_ADVICE_PER_KIND = 100
 MAX_LISTED_TOPICS = 20
 # Messages that differ only in these parts have the same cause.
 EXAMPLES = re.compile(r'"[^"]*"|\([^)]*\)|\d+ (?:values|messages)|[,.] ?')
@@ -31,6 +31,7 @@ class Doubt(NamedTuple):
     sample: str
     settings: str  # the TOML lines of a rule without its name and filter; empty if none is known to help
     possible: str = ""  # the same for a rule that only the user can confirm
+    is_warning: bool = True  # otherwise only the report lists the doubt
 
 
 def doubts_of(topic: str, rule: RuleFacts, findings: Sequence[Finding], example: Example) -> list[Doubt]:
@@ -55,15 +56,9 @@ def doubts_of(topic: str, rule: RuleFacts, findings: Sequence[Finding], example:
         message = finding.message
         if possible and settings != rule.settings:
             message += " Only one rule reads a topic: to use this one, take the topic out of its other rule."
+        rules = (certain, _lines(possible or {}))
         doubts.append(
-            Doubt(
-                topic,
-                finding.kind,
-                message,
-                shortened(finding.sample),
-                certain,
-                _lines(possible or {}),
-            )
+            Doubt(topic, finding.kind, message, shortened(finding.sample), *rules, finding.is_warning)
         )
     return doubts
 
@@ -111,23 +106,28 @@ def _built_in_parts() -> set[str]:
 
 
 def advice(doubts: Sequence[Doubt]) -> list[dict[str, Any]]:
-    """Merge doubts of equal cause and settings, and give each group a rule. Larger groups come first."""
-    groups: dict[tuple[str, ...], list[Doubt]] = {}
+    """Merge doubts of equal cause and settings, and give each group a rule. Warnings come first."""
+    groups: dict[tuple[object, ...], list[Doubt]] = {}
     for doubt in sorted(_one_for_each_rule(doubts)):
         cause = EXAMPLES.sub("", doubt.message)
-        groups.setdefault((doubt.kind, cause, doubt.settings, doubt.possible), []).append(doubt)
+        groups.setdefault((doubt.kind, cause, doubt.settings, doubt.possible, doubt.is_warning), []).append(
+            doubt
+        )
     ranked = sorted(groups.values(), key=lambda group: (not group[0].settings, -len(group)))
     return [
         _advice_for(group)
+        for is_warning, limit in ((True, MAX_ADVICE_PER_KIND), (False, MAX_QUIET_ADVICE_PER_KIND))
         for kind in KINDS
-        for group in [each for each in ranked if each[0].kind == kind][:MAX_ADVICE_PER_KIND]
+        for group in [each for each in ranked if (each[0].kind, each[0].is_warning) == (kind, is_warning)][
+            :limit
+        ]
     ]
 
 
 def _one_for_each_rule(doubts: Sequence[Doubt]) -> list[Doubt]:
     """Join the doubts that one rule of one topic addresses, so that the rule is suggested once."""
     joined: dict[tuple[str, str], Doubt] = {}
-    for doubt in sorted(doubts):
+    for doubt in sorted(doubts, key=lambda each: (not each.is_warning, each)):
         key = (doubt.topic, doubt.settings or doubt.possible or doubt.kind)
         if earlier := joined.get(key):
             message = f"{earlier.message} {doubt.message}"
@@ -145,6 +145,7 @@ def _advice_for(group: Sequence[Doubt]) -> dict[str, Any]:
     spans_topics = "\nseries = " in rule and SPARKPLUG not in rule
     return {
         "kind": first.kind,
+        "warning": first.is_warning,
         "topics": [printable(topic) for topic in topics[:MAX_LISTED_TOPICS]],
         "topic_count": len(topics),
         "message": printable(first.message),

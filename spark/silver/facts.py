@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC
@@ -21,11 +19,8 @@ from spark.silver.trials import are_quantities
 
 MAX_LISTED_KEYS = 200
 EXACT_LABELS = 256  # more distinct labels are estimated, with a standard error of 6 %
-MAX_PERIOD = 4  # of sensors that take turns without a name
+RECENT_NUMBERS = 32
 CURVE_STEPS = 8  # a curve needs more mean steps than these to cross its range
-# A sampled number shares a bigint with its message's hash. As a scaled asinh, it keeps seven digits.
-NUMBER_BITS = 32
-NUMBER_SCALE = 1 << 26
 ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d")
 INDEX = re.compile(r"\[\d+\]")
 
@@ -90,14 +85,12 @@ class Key(NamedTuple):
     varies: bool = False  # the number, within a series
     stuck: int = 0  # the points of a series that has different numbers at its newest time
     has_stood_still: bool = False  # such points kept arriving for minutes
-    jumps: Mapping[str, Any] | None = None  # of the longest series that is no curve: mean_steps and sample
+    recent: str = "[]"  # the last numbers of the longest series, in JSON
     travel_of_starts: float = 0  # the sum of the steps from each series' first number to the next series'
     assumed_resets: int = 0
     ignored_readings: int = 0
     dips: int = 0  # the ignored readings of series that otherwise rise
-    doubtful_series: int = 0  # those with an implausibly large assumed step
-    falling_series: int = 0  # the undeclared ones with an assumed reset
-    step: Mapping[str, Any] | None = None  # the largest doubtful one: is_clear, size, usual and series
+    step: Mapping[str, Any] | None = None  # the largest doubtful step: is_meter, size and series
     start: Mapping[str, Any] | None = None  # the first message: node, epoch, offset and arrival
 
     @property
@@ -115,12 +108,6 @@ class Key(NamedTuple):
         return sorted(texts) or [
             f"{each:.15g}" for each in (self.min_number, self.max_number) if each is not None
         ]
-
-    def sample(self) -> dict[int, float]:
-        """Return numbers of the series in `jumps`, by the hash of their message."""
-        span = 1 << NUMBER_BITS
-        entries = json.loads(self.jumps["sample"]) if self.jumps else []
-        return {each // span: math.sinh((each % span - span // 2) / NUMBER_SCALE) for each in entries}
 
     @property
     def is_one_curve(self) -> bool:
@@ -325,7 +312,9 @@ class Topic:
             elif setting in ("payload_tags", "series"):
                 is_matched = name in self.tags or (name == "topic" if setting == "series" else has_object)
             else:
-                is_matched = path in fields or (setting == "meters" and f"{path}[0]" in fields)
+                is_matched = path in fields or (
+                    setting in ("meters", "max_per_hour") and f"{path}[0]" in fields
+                )
             if not is_matched:
                 yield f"{setting}: {path}"
 
@@ -345,6 +334,6 @@ def paths_of(settings: Settings) -> Iterator[tuple[str, str, str]]:
     tags = settings.get("payload_tags", ())
     for name in tags:
         yield "payload_tags", name, tags[name] if isinstance(tags, dict) else name
-    for setting, kind in (("faults", dict), ("meters", dict), ("numbers", list), ("series", list)):
-        if isinstance(settings.get(setting), kind):
+    for setting in ("faults", "meters", "max_per_hour", "numbers", "series"):
+        if isinstance(settings.get(setting), list if setting in ("numbers", "series") else dict):
             yield from ((setting, name, name) for name in settings[setting])

@@ -2,18 +2,21 @@
 
 A finding is *certain* if the data shows that its proposal is right. Where only the user can know, as with a
 number that could be a meter or a motor's speed, the rule is offered as a possibility.
+
+A run prints the *warnings*: certain findings, names of sensors that share a series, and doubts about the
+increase of a meter. Only the report lists the other findings.
 """
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC
-from itertools import pairwise
-from statistics import fmean
 from typing import Any, NamedTuple
 
 from spark.silver.facts import EXACT_LABELS, INDEX, Key, Topic
+from spark.silver.marks import by_field, declared
 from spark.silver.shapes import VALUE_KEY, words
 from spark.silver.suggestions import Settings, quoted
 from spark.silver.times import MAX_AHEAD_SECONDS, MAX_ZONE_SECONDS, parse_time
@@ -22,6 +25,8 @@ from spark.silver.trials import NO_NUMBER, advise_on_text
 MAX_ADDED_TAGS = 3
 MIN_PATTERN_MESSAGES = 10  # fewer messages show a pattern by chance
 MIN_RUN_MESSAGES = 5  # to call a clock stuck, or a series a meter
+MAX_PERIOD = 4  # of sensors that take turns without a name
+RHYTHM_FACTOR = 10  # the steps between such sensors are this much larger than those of each sensor
 SERIAL = re.compile(r"[-+\d.:TZ ]+|[\da-f-]{32,36}")  # a count, a time or a UUID
 
 
@@ -33,6 +38,7 @@ class Finding(NamedTuple):
     proposal: Settings | None = None
     is_certain: bool = False
     place: Sequence[Any] | None = None  # of a message to try the proposal on
+    is_warning: bool = False
 
 
 def findings_of(topic: Topic) -> list[Finding]:
@@ -47,9 +53,8 @@ def _about(
     sample = f"{key.field} = {', '.join(dict.fromkeys(key.examples[:3]))}"
     needs_trial = proposal and proposal.keys() & {"add_names", "use_time"}
     place = [key.start[name] for name in ("node", "epoch", "offset", "arrival")] if key.start else None
-    return Finding(
-        kind, f"{quoted(key.field)} {message}", sample, proposal, is_certain, place if needs_trial else None
-    )
+    message = f"{quoted(key.field)} {message}"
+    return Finding(kind, message, sample, proposal, is_certain, place if needs_trial else None, is_certain)
 
 
 def _is_guessed(topic: Topic) -> bool:
@@ -73,11 +78,10 @@ def _text(topic: Topic) -> Iterator[Finding]:
         and 2 * first.numbers < first.points
     ):
         if any(text.startswith("{") for text in first.texts):
-            yield _about(
-                first, "text", 'is JSON that was kept as text. With fallback = "json", --redo reads it.'
-            )
+            message = 'is JSON that was kept as text. With fallback = "json", --redo reads it.'
+            yield _about(first, "text", message)._replace(is_warning=True)
         elif "numbers" not in topic.settings and (found := advise_on_text(first.examples)):
-            yield Finding(*found, is_certain=True)
+            yield Finding(*found, is_certain=True, is_warning=NO_NUMBER not in found)
     elif unread := topic.unread_numbers:
         # An object that wraps other objects with numbers is an envelope, and describes the transport.
         parents = {key.parent for key in topic.numeric}
@@ -97,9 +101,10 @@ def _sparkplug(topic: Topic) -> Iterator[Finding]:
         if "series" not in topic.settings:
             join = {"tags": ["", "group", "type", "edge", "device"], "series": ["group", "edge"]}
             message += " The rule and one --redo join them under a new name, such as group=plant edge=line1."
-            yield Finding("split", message, topic.keys[0].field, join, is_certain=True)
+            yield Finding("split", message, topic.keys[0].field, join, is_certain=True, is_warning=True)
         elif "topic" not in topic.settings["series"]:
-            yield Finding("split", f"{message} --redo joins the earlier messages.", topic.keys[0].field)
+            message += " --redo joins the earlier messages."
+            yield Finding("split", message, topic.keys[0].field, is_warning=True)
 
 
 def _address(topic: Topic) -> Iterator[Finding]:
@@ -156,12 +161,16 @@ def _levels(topic: Topic) -> Iterator[Finding]:
     """Look for a series that jumps between levels in a fixed rhythm, which no status explains."""
     states = {key.distinct_labels for key in topic.unused_keys if key.is_status}
     for key in _readings(topic.numeric):
-        if not key.jumps or key.jumps["numbers"] < 2 * MIN_PATTERN_MESSAGES or topic.is_declared(key):
+        numbers = json.loads(key.recent)
+        if len(numbers) < 2 * MIN_PATTERN_MESSAGES or topic.is_declared(key):
             continue
-        steps = key.jumps["mean_steps"]
-        for period, step in enumerate(steps, 1):
-            is_rhythm = 10 * step < steps[0] and all(period % count for count in states)
-            if is_rhythm and len(set(key.sample().values())) > 2 * period:
+        travels = [
+            sum(abs(numbers[i] - numbers[i - period]) for i in range(MAX_PERIOD, len(numbers)))
+            for period in range(1, MAX_PERIOD + 1)
+        ]
+        for period, travel in enumerate(travels, 1):
+            is_rhythm = RHYTHM_FACTOR * travel < travels[0] and all(period % count for count in states)
+            if is_rhythm and len(set(numbers)) > 2 * period:
                 message = "jumps between levels in turn. If several sensors send it, give each its own topic."
                 yield _about(key, "mixed", message)
                 return
@@ -195,7 +204,8 @@ def _units(topic: Topic) -> Iterator[Finding]:
     for key in topic.changed_units[:MAX_ADDED_TAGS]:
         units = ", ".join(map(quoted, (key.unit_names or key.examples)[:3]))
         if key.unit_names:
-            yield _about(key, "mixed", f"has several units ({units}) in one series. They are not converted.")
+            message = f"has several units ({units}) in one series. They are not converted."
+            yield _about(key, "mixed", message)._replace(is_warning=True)
         else:
             message = f"changed ({units}), but the numbers beside it are one series, and are not converted."
             is_certain = "unit" in key.words and len(topic.numeric) == 1
@@ -208,41 +218,13 @@ def _is_returning(key: Key) -> bool:
     return 2 * key.repeated_share >= 1 and 2 * runs >= 3 * key.distinct_in_series
 
 
-def _takes_turns(key: Key) -> bool:
-    """Return True if nearly all labels return, but follow themselves less often than readings would."""
-    stays = key.labels - key.changes - key.series_count
-    by_chance = key.series_count * key.labels / key.distinct_in_series
-    return key.repeated_share > 0.9 and MIN_PATTERN_MESSAGES * stays < by_chance
-
-
-def _explains(key: Key, reading: Key) -> bool:
-    """Return True if *reading* hardly moves under one label, but jumps with the next label and message.
-
-    Related readings, such as watts and amperes, do not jump from one label to the next higher one.
-    """
-    if not (key.jumps and reading.jumps):
-        return False
-    numbers = reading.sample()
-    rows = sorted((label, message) for message, label in key.sample().items() if message in numbers)
-    within: list[float] = []
-    across: list[float] = []
-    for (label, message), (next_label, next_message) in pairwise(rows):
-        (within if label == next_label else across).append(abs(numbers[next_message] - numbers[message]))
-    if len(within) < MIN_RUN_MESSAGES or not across:
-        return False
-    # With no movement at all, the two fields may be one reading in two units.
-    return 0 < 4 * fmean(within) < min(fmean(across), float(reading.jumps["mean_steps"][0]))
-
-
 def _may_be_name(topic: Topic, key: Key) -> bool:
     """Judge a key whose words say nothing. A reading must vary beside all of its labels."""
     is_index = (key.min_number or 0) >= 0 and key.max_number != 1 and not VALUE_KEY.fullmatch(key.words)
     if key.numbers and not is_index:
         return False
     return any(
-        not key.numbers or _takes_turns(key) or _explains(key, each)
-        for each in _readings(topic.numbers_beside(key))
-        if each.varies and each.points >= 0.9 * key.points
+        each.varies and each.points >= 0.9 * key.points for each in _readings(topic.numbers_beside(key))
     )
 
 
@@ -271,6 +253,7 @@ def _names(topic: Topic) -> Iterator[Finding]:
             (likely if _is_returning(key) else unclear).append(key)
         elif is_frequent and _may_be_name(topic, key):
             possible.append(key)
+    possible.sort(key=lambda key: (not key.is_text, -key.changes))
     if not (keys := (certain or likely or possible or unclear)[:MAX_ADDED_TAGS]):
         return
     key = keys[0]
@@ -284,7 +267,8 @@ def _names(topic: Topic) -> Iterator[Finding]:
         message += " If it names a sensor, several sensors are mixed."
     kind = "mixed" if certain or likely or possible else "unclear"
     names = [each.field for each in keys if each.parent == key.parent] if certain else [key.field]
-    yield _about(key, kind, message, {"add_names": names}, is_certain=is_certain)
+    finding = _about(key, kind, message, {"add_names": names}, is_certain=is_certain)
+    yield finding._replace(is_warning=bool(certain or likely))
 
 
 def _repeats(topic: Topic) -> Iterator[Finding]:
@@ -299,7 +283,8 @@ def _repeats(topic: Topic) -> Iterator[Finding]:
         )
         # The rule would also discard the good times of other sensors, or from before the clock stopped.
         is_certain = is_lasting and key.series_count == 1 and key.min_time == key.max_time
-        yield _about(key, "time", message, {"clock": "arrival"}, is_certain=is_certain)
+        finding = _about(key, "time", message, {"clock": "arrival"}, is_certain=is_certain)
+        yield finding._replace(is_warning=is_lasting)
     elif "repeats" not in topic.settings and topic.repeats >= max(
         MIN_PATTERN_MESSAGES, topic.points / MIN_RUN_MESSAGES
     ):
@@ -310,40 +295,42 @@ def _repeats(topic: Topic) -> Iterator[Finding]:
         yield _about(key, "time", "", {"repeats": "keep"})._replace(message=message)
 
 
-def _is_chance(key: Key) -> bool:
-    """Among many thermometers, a few look like meters. Those neither fall by half nor rise to a new peak."""
-    is_clear = key.dips or (key.step and key.step["is_clear"])
-    return not is_clear and key.falling_series > 2 * key.doubtful_series
-
-
 def _without_dip(topic: Topic, key: Key) -> Settings | None:
     """Propose the lowest number as a fault value, unless it could be another sensor's true reading."""
     faults = topic.settings.get("faults", {})
-    if key.step or key.series_count > 1 or not key.min_number or not isinstance(faults, dict):
+    if key.series_count > 1 or not key.min_number or not isinstance(faults, dict):
         return None
     return {"faults": faults | {key.field: list(dict.fromkeys([*faults.get(key.field, ()), key.min_number]))}}
 
 
+def _meter_advice(settings: Settings, field: str) -> tuple[str, Settings | None]:
+    """Only the user knows a kind or a rate, so a proposal has a word in its place that no rule accepts."""
+    kinds = by_field(settings.get("meters", {}))
+    rates = by_field(settings.get("max_per_hour", {}))
+    if declared(rates, field):
+        return "Check that max_per_hour is high enough, list false values in faults, and run --redo.", None
+    if declared(kinds, field) == "total":
+        advice = 'Set max_per_hour: replace "RATE" by the most that the meter can count in an hour.'
+        return advice, {"max_per_hour": rates | {field: "RATE"}}
+    if declared(kinds, field):
+        return 'List false values in faults. Declare a counter that runs backwards as a "gauge".', None
+    advice = 'Declare its KIND: a "total" (with max_per_hour), a "counter" that resets, or a "gauge".'
+    return advice, {"meters": kinds | {field: "KIND"}}
+
+
 def _meters(topic: Topic) -> Iterator[Finding]:
-    meters = topic.settings.get("meters", {})
-    keys = [key for key in topic.numeric if key.step or 0 < MIN_RUN_MESSAGES * key.dips <= key.points]
-    for key in sorted(keys, key=_is_chance)[:MAX_ADDED_TAGS]:
-        if key.step:
-            message = (
-                f"has an increase that rests on an assumed step ({key.step['size']:.10g} in"
-                f" {quoted(key.step['series'])}; usually up to {key.step['usual'] or 0:.10g} in ten minutes)."
-            )
-        else:
-            message = (
-                "rises like a meter, but falls for single readings. The increase ignores them, but they"
-                " lower the minimum and the mean."
-            )
-        if isinstance(meters, str) or topic.is_declared(key):
-            message += " List false values in faults. If the rule has changed, run --redo once."
-            yield _about(key, "meter", message, _without_dip(topic, key))
-        else:
-            message += (
-                ' Declare it as "total", as a "counter" that resets, or as a "gauge" if it is no meter.'
-            )
-            totals = {each.field: "total" for each in keys if _is_chance(each) == _is_chance(key)}
-            yield _about(key, "unclear" if _is_chance(key) else "meter", message, {"meters": totals | meters})
+    doubtful = [(key, key.step) for key in topic.numeric if key.step]
+    doubtful = ([(key, step) for key, step in doubtful if step["is_meter"]] or doubtful)[:MAX_ADDED_TAGS]
+    proposal: Settings = {}  # only one rule can read the topic, so all findings share this one
+    for key, step in doubtful:
+        advice, keys = _meter_advice(topic.settings | proposal, key.field)
+        proposal.update(keys or {})
+        message = (
+            f"has a step that may distort its increase ({step['size']:.10g} in {quoted(step['series'])})."
+        )
+        finding = _about(key, "meter" if step["is_meter"] else "unclear", f"{message} {advice}", proposal)
+        yield finding._replace(is_warning=step["is_meter"])
+    dipping = [key for key in topic.numeric if 0 < MIN_RUN_MESSAGES * key.dips <= key.points]
+    for key in [] if doubtful else dipping[:MAX_ADDED_TAGS]:
+        message = "has dips that its increase ignores, but they lower the minimum and the mean."
+        yield _about(key, "meter", f"{message} List false values in faults.", _without_dip(topic, key))

@@ -17,7 +17,6 @@ from spark.log.workers import settle_in
 from spark.schema import quoted
 from spark.session import parallelism
 from spark.silver.ddl import VOID, Type, read_ddl, write_type
-from spark.silver.marks import RECORD_TAG
 from spark.silver.messages import MessageDecoder, check_rules, result_schema
 from spark.silver.rules import Rule, filter_pattern
 from spark.silver.values import (
@@ -109,12 +108,16 @@ class Decoded:
 
     @property
     def points(self) -> DataFrame:
-        """One row per value, with `field`, `number`, `text`, `event_time`, `tags` and `rule`."""
+        """One row per value, with `field`, `number`, `text`, `event_time`, `tags` and `rule`.
+
+        `record_checksum` tells a repeat from another message with the same time and value.
+        """
         groups = self.rows.selectExpr(*self._kept, "rule", "explode(groups) AS groups")
-        marked = f"map_concat(coalesce(groups.tags, map()), map('{RECORD_TAG}', hex(groups.record)))"
-        tags = f"if(groups.record IS NULL, groups.tags, {marked}) AS tags"
-        groups = groups.selectExpr(*self._kept, "rule", "groups.event_time", tags, "groups.points")
-        return groups.selectExpr(*self._kept, "rule", "event_time", "tags", "inline(points)")
+        shared = ("groups.event_time", "groups.tags", "groups.record AS record_checksum")
+        groups = groups.selectExpr(*self._kept, "rule", *shared, "groups.points")
+        return groups.selectExpr(
+            *self._kept, "rule", "event_time", "tags", "inline(points)", "record_checksum"
+        )
 
     def table(self, rule: str) -> DataFrame:
         """Return one row per message that *rule* decoded, with `value`, `extra`, `event_time` and `tags`.

@@ -90,6 +90,7 @@ class Decoder:
             self._silver = Silver(self._lake)
             self._progress = progress = self._silver.progress
             self._lake.check_format(self._silver.points)
+            self._silver.points.add_defined_columns()
             self._keep_series_names()
             progress.notes["filters"] = {rule.name: rule.filters for rule in self._rules}
             progress.notes["built_in"] = [rule.name for rule in self._rules if rule.is_built_in]

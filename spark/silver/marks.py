@@ -6,9 +6,10 @@ A mark is a tag with a reserved name, so it needs no column and is never part of
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterator, Mapping
 from datetime import UTC
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from spark.silver.paths import Path, lookup, parse_path
 from spark.silver.points import Points, Tags
@@ -18,9 +19,10 @@ QUALITY_TAG = "_quality"  # good, bad or fault
 CLOCK_TAG = "_clock"  # the clock that the rule trusts
 UNREAD_TIME_TAG = "_unread_time"  # path=text of a time that could not be read
 METER_TAG = "_meter"  # one of METER_KINDS, as the rule declares it
+RATE_TAG = "_max_per_hour"  # of a total
 REPEATS_TAG = "_repeats"  # "keep" if equal readings with one time are separate events
-RECORD_TAG = "_record"  # a checksum of the record that gave the point its time
-MARK_TAGS = (QUALITY_TAG, CLOCK_TAG, UNREAD_TIME_TAG, METER_TAG, REPEATS_TAG, RECORD_TAG)
+RECORD_TAG = "_record"  # only in points of 0.6.0, in the place of the column record_checksum
+MARK_TAGS = (QUALITY_TAG, CLOCK_TAG, UNREAD_TIME_TAG, METER_TAG, RATE_TAG, REPEATS_TAG, RECORD_TAG)
 METER_KINDS = ("total", "counter", "gauge")
 CLOCKS = ("device", "arrival")
 GOOD: Tags = ((QUALITY_TAG, "good"),)
@@ -33,6 +35,8 @@ FIRST_UNCERTAIN_CODE = 0x4000_0000  # the top two bits of an OPC UA StatusCode a
 
 Faults = tuple[tuple[str | None, float | str], ...]  # a field, or None for all fields, and a value
 Meters = tuple[tuple[str | None, str], ...]  # a field, or None for all fields, and its kind
+Rates = tuple[tuple[str | None, float], ...]  # a field, or None for all totals, and its highest rate
+T = TypeVar("T")
 
 
 class Quality(NamedTuple):
@@ -54,7 +58,7 @@ def _normalized(quality: object) -> str:
 
 
 def mark_settings(table: Mapping[str, Any], has_fields: bool) -> dict[str, Any]:
-    """Read the keys `quality`, `faults`, `meters`, `repeats` and `clock` of a rule. Raise ValueError."""
+    """Read the keys of a rule that mark points. Raise ValueError."""
     found: dict[str, Any] = {}
     if "clock" in table:
         if table["clock"] not in CLOCKS:
@@ -69,22 +73,48 @@ def mark_settings(table: Mapping[str, Any], has_fields: bool) -> dict[str, Any]:
             case _:
                 raise ValueError('quality is a table such as { path = "q", good = [192] }')
     if "faults" in table:
-        by_field = table["faults"] if isinstance(table["faults"], dict) else {None: table["faults"]}
-        if not all(map(_is_value_list, by_field.values())):
+        faults = by_field(table["faults"])
+        if not all(map(_is_value_list, faults.values())):
             raise ValueError('faults is a list of values, or a table such as { "probe.t" = [-127, 85] }')
-        found["faults"] = tuple((field, value) for field, values in by_field.items() for value in values)
+        found["faults"] = tuple((field, value) for field, values in faults.items() for value in values)
     if "meters" in table:
-        kinds = table["meters"] if isinstance(table["meters"], dict) else {None: table["meters"]}
+        kinds = by_field(table["meters"])
         if not all(kind in METER_KINDS for kind in kinds.values()):
             raise ValueError(
                 'meters is "total", "counter" or "gauge", or a table such as { "ENERGY.Total" = "total" }'
             )
         found["meters"] = tuple(kinds.items())
+    if "max_per_hour" in table:
+        found["max_per_hour"] = _rates(table["max_per_hour"], dict(found.get("meters", ())))
     if "repeats" in table:
         if table["repeats"] not in ("keep", "drop"):
             raise ValueError(f'repeats must be "keep" or "drop", not {table["repeats"]!r}')
         found["keeps_repeats"] = table["repeats"] == "keep"
     return found
+
+
+def by_field(setting: Any) -> dict[str | None, Any]:
+    """Return a setting as a table of fields, in which None stands for all fields."""
+    return setting if isinstance(setting, dict) else {None: setting}
+
+
+def declared(table: Mapping[str | None, T], field: str) -> T | None:
+    """Return the entry of *table* that applies to *field*. The name `Total` also covers `Total[0]`."""
+    name = field.rpartition("[")[0] if field.endswith("]") and field not in table else field
+    return table.get(name) or table.get(None)
+
+
+def _rates(setting: object, kinds: Mapping[str | None, str]) -> Rates:
+    rates = by_field(setting)
+    for field, rate in rates.items():
+        if type(rate) not in (int, float) or not 0 < rate <= sys.float_info.max:
+            raise ValueError(
+                f"max_per_hour is a number above 0, or a table such as {{ energy = 30 }}, not {rate!r}"
+            )
+        if "total" not in (kinds.values() if field is None else [declared(kinds, field)]):
+            name = "a field" if field is None else repr(field)
+            raise ValueError(f'max_per_hour applies to totals: declare {name} as "total" in meters')
+    return tuple((field, float(rate)) for field, rate in rates.items())
 
 
 def _is_value_list(raw: object) -> bool:
@@ -103,14 +133,17 @@ def mark_faults(points: Points, faults: Faults) -> None:
     )
 
 
-def mark_meters(points: Points, meters: Meters) -> None:
-    """Mark the declared fields of the current message. The name `Total` also covers `Total[0]`."""
+def mark_meters(points: Points, meters: Meters, max_per_hour: Rates) -> None:
+    """Mark the declared fields of the current message."""
     kinds = dict(meters)
+    rates = dict(max_per_hour)
     changes: dict[int, tuple[None, Tags]] = {}
     for index, field in enumerate(points.fields[points.message_start :], points.message_start):
-        name = field.rpartition("[")[0] if field.endswith("]") and field not in kinds else field
-        if kind := kinds.get(name) or kinds.get(None):
-            changes[index] = (None, ((METER_TAG, kind),))
+        if kind := declared(kinds, field):
+            tags: Tags = ((METER_TAG, kind),)
+            if kind == "total" and (rate := declared(rates, field)):
+                tags += ((RATE_TAG, repr(rate)),)
+            changes[index] = (None, tags)
     points.regroup(changes)
 
 

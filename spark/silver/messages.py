@@ -287,7 +287,7 @@ def refine_points(points: Points, rule: Rule, payload: bytes) -> None:
     if rule.faults:
         mark_faults(points, rule.faults)
     if rule.meters:
-        mark_meters(points, rule.meters)
+        mark_meters(points, rule.meters, rule.max_per_hour)
 
 
 def is_removal(rule: Rule, payload: bytes | None, retain: pa.Scalar, is_truncated: bool) -> bool:

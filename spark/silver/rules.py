@@ -12,7 +12,7 @@ from typing import Any
 
 from spark.errors import UNREADABLE, Refused
 from spark.silver.layout import SERIES_TAG, Layout, describe, fingerprint_repr, layout_of
-from spark.silver.marks import CLOCK_TAG, REPEATS_TAG, Faults, Meters, Quality, mark_settings
+from spark.silver.marks import CLOCK_TAG, REPEATS_TAG, Faults, Meters, Quality, Rates, mark_settings
 from spark.silver.paths import parse_path
 from spark.silver.times import check_pattern, configured_zone
 
@@ -31,7 +31,7 @@ ZONE = re.compile(r"[+-]\d\d:\d\d|[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+)*")
 RESERVED = {"points"}
 KEYS = {"name", "filter", "format", "schema", "event_time", "tags", "max_bytes", "fallback", "timeout"}
 KEYS |= {"records", "payload_tags", "series", "compression", "encoding", "numbers", "switches"}
-KEYS |= {"quality", "faults", "clock", "meters", "repeats"}
+KEYS |= {"quality", "faults", "clock", "meters", "max_per_hour", "repeats"}
 KEYS.update(*FORMAT_KEYS.values())
 MAX_TIMEOUT_SECONDS = 3600
 DEFAULT = Path(__file__).parent.parent / "schemas.toml"
@@ -81,6 +81,7 @@ class Rule:
     faults: Faults = field(default=(), repr=False)
     clock: str | None = field(default=None, repr=False)  # None: the device's, where that is plausible
     meters: Meters = field(default=(), repr=False)
+    max_per_hour: Rates = field(default=(), repr=False)
     keeps_repeats: bool = field(default=False, repr=False)
     is_built_in: bool = field(default=False, compare=False)
     table: dict[str, Any] = field(default_factory=dict, compare=False)  # as in the file

@@ -25,7 +25,8 @@ HOUR = "date date, hour int"
 POINTS_TABLE = Definition(
     "silver/points",
     "received_at timestamp, event_time timestamp, topic string, tags map<string,string>, field string, "
-    f"number double, text string, rule string, node string, epoch bigint, offset bigint, {HOUR}",
+    "number double, text string, rule string, node string, epoch bigint, offset bigint, "
+    f"record_checksum bigint, {HOUR}",
 )
 QUARANTINE_TABLE = Definition(
     "quarantine/payloads",

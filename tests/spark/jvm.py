@@ -17,13 +17,6 @@ from tests.support.tools import require_tool
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
-FLAGS = (
-    "-XX:TieredStopAtLevel=1",
-    "-XX:ReservedCodeCacheSize=256m",  # the previous flag lowers the default to 48 MB, which Spark fills
-    "-XX:+UseSerialGC",
-    "-XX:MetaspaceSize=256m",  # avoids full collections while classes load
-)
-
 # The classes that a job loads, ready to be mapped into memory, which halves the time that it takes to start.
 # `python -m tests.spark.class_archive` writes the file. The JVM ignores one that is missing or does not fit.
 CLASS_ARCHIVE = Path(__file__).parents[2] / "build" / "spark-classes.jsa"
@@ -71,11 +64,14 @@ def require_java() -> None:
 
 def environment(folder: Path, *flags: str) -> dict[str, str]:
     """Return environment variables for a process that starts Spark. Helper files go into *folder*."""
+    from spark.session import SHORT_RUN_FLAGS
+
     require_java()
     if CLASS_ARCHIVE.exists():
         flags = (f"-XX:SharedArchiveFile={CLASS_ARCHIVE}", QUIET_ARCHIVE, *flags)
+    options = " ".join([*SHORT_RUN_FLAGS, *flags])
     return {
-        "PYSPARK_SUBMIT_ARGS": f"--driver-java-options '{' '.join([*FLAGS, *flags])}' pyspark-shell",
+        "PYSPARK_SUBMIT_ARGS": f"--driver-java-options '{options}' pyspark-shell",
         "PYSPARK_PYTHON": str(worker_python(folder / "worker")),
         "SPARK_LOCAL_IP": "127.0.0.1",
         "AWS_EC2_METADATA_DISABLED": "true",

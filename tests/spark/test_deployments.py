@@ -14,6 +14,7 @@ import pyspark
 import pytest
 
 from broker.message_log.line import MessageRecord
+from spark.session import SHORT_RUN_FLAGS
 from spark.tools.logfiles import write_log
 from spark.tools.samples import Options, messages
 from tests.message_log.files import write_segments
@@ -50,7 +51,7 @@ class Deployment:
         self.log = str(folder / "log")
         self.out = str(folder / "out")
         self.environment = jvm.environment(folder) | {
-            "JAVA_TOOL_OPTIONS": " ".join(jvm.FLAGS),
+            "JAVA_TOOL_OPTIONS": " ".join(SHORT_RUN_FLAGS),
             "SPARK_HOME": str(SPARK_HOME),
             "SPARK_LOCAL_DIRS": str(folder),
             "TZ": "Asia/Kolkata",
@@ -99,6 +100,7 @@ class Deployment:
         assert results["exit_code"] == 0, job.out.read_text()[-4000:] + job.errors.read_text()[-4000:]
         assert (results["logged"], results.get("queued", 10)) == (20, 10)
         assert results["points"] == [*range(20)]
+        assert results["increases"] == {"zigbee2mqtt/plug": 3, "plain": 3}
         report = (self.folder / "jobs" / "report.html").read_text()
         assert "zigbee2mqtt/a" in report and "22:13" in report
         return results

@@ -118,7 +118,7 @@ def test_the_notebook_takes_the_log_of_a_real_broker_into_sql(spark, tmp_path, m
             payload = json.dumps({"temperature": temperature})
             publish.single("plant/oven", payload, qos=1, hostname="127.0.0.1", port=port)
         names = {}
-        notebook, functions, stream = blocks(ROOT / "docs" / "analytics/spark.md", "python")[:3]
+        notebook, functions, stream, silver = blocks(ROOT / "docs" / "analytics/spark.md", "python")[:4]
         exec(notebook, names)
         assert re.search(r"plant/oven\|temperature\| +121.5\|", capfd.readouterr().out)
         exec(functions, names)
@@ -126,6 +126,8 @@ def test_the_notebook_takes_the_log_of_a_real_broker_into_sql(spark, tmp_path, m
         exec(stream.replace('"points"', repr(str(tmp_path / "points"))), names)
         names["save"](names["messages"], 0)
         assert spark.read.parquet(str(tmp_path / "points")).count() == 2
+        exec(silver, names)
+        assert re.search(r"plant/oven\|temperature\| +122.0\|", capfd.readouterr().out)
 
 
 @pytest.mark.full

@@ -17,7 +17,7 @@ from spark.page.text import doubts as printed
 from spark.silver.rules import rules_of
 from spark.silver.tables import decode_progress
 from spark.tools import samples
-from tests.spark import jvm
+from tests.spark import healthy, jvm
 from tests.spark.decoding import NOON, RULE, SECOND, decoded, sparkplug
 from tests.spark.lake import Lake, is_killed
 
@@ -174,16 +174,16 @@ NAMED = {
     "numbered messages": ("If it names", lambda n: {"id": n, "t": noise(n)}),
     "pieces": ('repeats = "keep"', lambda n: {"ts": T + n // 3, "pieces": 1}),
     "stuck": ("stands still", lambda n: {"ts": T, "v": 20 + n % 2}),
-    "inverter": ('value = "total"', lambda n: 0 if 10 < n < 20 else 8000 + n),
+    "inverter": ('value = "KIND"', lambda n: 0 if 10 < n < 20 else 8000 + n),
     "stuck later": ("stands still", lambda n: {"ts": T + min(n, 9), "v": 20 + n % 2}),
     "levels": ("between levels", two),
     "random turns": ('payload_tags = ["hive"]', lambda n: hive(n, 3)),
-    "one inverter": ('v = "total"', lambda n: among_thermometers(n, [8000, 8001, *[0] * 6, 8002, 8003])),
+    "one inverter": ('v = "KIND"', lambda n: among_thermometers(n, [8000, 8001, *[0] * 6, 8002, 8003])),
     "one draught": (
-        'v = "total"',
+        'v = "KIND"',
         lambda n: among_thermometers(n, [20, 20.1, 20.2, 20.3, 20.4, 20.5, 17, 17.1, 17.2, 17.3]),
     ),
-    "dip": ('value = "total"', lambda n: 0.42 if n == 9 else 8000 + n),
+    "dip": ("value = [0.42]", lambda n: 0.42 if n == 9 else 8000 + n),
     "tele/gas/SENSOR": ("lower the minimum", lambda n: {"Gas": {"m3": 0 if n == 9 else 5000 + n}}),
     "tele/probes/SENSOR": (
         "DS18B20-1.Id",
@@ -293,13 +293,36 @@ def test_pasting_changes_nothing_that_only_the_user_can_judge(survey, name):
     assert NAMED[name][0] in text and tomllib.loads(text) == {}
 
 
-def test_ordinary_data_raises_no_doubt(survey):
-    assert survey[1].keys() - MISREAD.keys() - NAMED.keys() == {
-        "nested",
-        "random fleet",
-        "two rules",
-        "stopped",
+def test_ordinary_data_raises_no_warning(survey):
+    others = {"nested", "random fleet", "two rules", "stopped", *MISREAD, *NAMED}
+    ordinary = {topic: found for topic, found in survey[1].items() if topic not in others}
+    assert others <= survey[1].keys()
+    assert not any(doubt["warning"] for found in ordinary.values() for doubt in found)
+    # These have a whole number that could name sensors.
+    assert {topic.split("/")[-1] for topic in ordinary} <= {
+        "radio",
+        "two scales",
+        "related readings",
+        "whole readings",
     }
+
+
+def test_certain_doubts_named_fleets_and_meters_are_warnings(survey):
+    certain = [name for name, (kind, *_) in MISREAD.items() if not kind.endswith("?")]
+    for name in (*certain, "nested label", "tele/probes/SENSOR", "inverter", "senml", "stopped"):
+        assert any(doubt["warning"] for doubt in survey[1][name]), name
+
+
+def test_healthy_topics_print_at_most_two_warnings(spark, tmp_path, capsys):
+    lake = Lake(spark, tmp_path)
+    healthy.publish(lake)
+    found = lake.decode().update_sensors()["doubts"]
+    warned = [topic for each in found if each["warning"] for topic in each["topics"]]
+    others = [topic for each in found if not each["warning"] for topic in each["topics"]]
+    text = capsys.readouterr().err
+    assert len(warned) <= 2
+    assert {topic for topic in healthy.HEALTHY if topic in text} <= set(warned)
+    assert f"The report lists {len(others)} lesser doubts" in text
 
 
 def test_falling_neighbours_hide_no_inverter(survey):
@@ -427,14 +450,12 @@ def test_updates_of_single_topics_give_the_facts_of_one_run(spark, tmp_path, tab
     assert facts(lake) == facts(whole)
 
 
-def test_merged_summaries_have_the_steps_of_the_whole_series(spark, survey):
+def test_merged_summaries_have_the_last_numbers_of_the_whole_series(spark, survey):
     pipeline = survey[0].pipeline()
     points = pipeline.table("silver/points").where("topic = 'levels'")
     in_blocks = points.withColumn("offset", points["offset"] * (fields.BLOCK_OFFSETS // 13))
     [row] = fields.by_topic(fields.summarize(in_blocks), pipeline.table("gold/latest")).collect()
-    numbers = pd.Series(map(two, range(40)))
-    expected = [numbers.diff(apart).abs().mean() for apart in (1, 2, 3, 4)]
-    assert row["keys"][0].jumps.mean_steps == pytest.approx(expected)
+    assert json.loads(row["keys"][0].recent) == [two(n) for n in range(8, 40)]
 
 
 @FULL
@@ -559,4 +580,4 @@ def test_sample_devices_raise_no_false_alarm(spark, tmp_path):
             samples.Options(messages=6000, devices=60, broken=0, late=0, future=0, changes_at=3000)
         )
     )
-    assert printed(lake.decode().update_sensors()["doubts"]) == ""
+    assert [each for each in lake.decode().update_sensors()["doubts"] if each["warning"]] == []

@@ -40,6 +40,7 @@ def test_follow_ingests_reloads_rules_retries_compacts_and_reports(
 ):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(command, "REPORT_PAUSE_FACTOR", 0)
+    monkeypatch.setattr(command, "REPORT_TRIGGERS", 0)
     lake = Lake(spark, tmp_path, layout)
     rules = tmp_path / "rules.toml"
 
@@ -83,23 +84,25 @@ def test_follow_ingests_reloads_rules_retries_compacts_and_reports(
 
 @pytest.mark.full
 @pytest.mark.parametrize("more", [[], ["--sensors-only"]])
-def test_follow_does_not_wait_after_its_first_report_and_reports_at_the_end(
-    spark, tmp_path, monkeypatch, more
+def test_follow_updates_the_sensor_tables_at_once_and_the_rest_when_it_stops(
+    spark, tmp_path, monkeypatch, capsys, more
 ):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(command, "REPORT_PAUSE_FACTOR", 10_000)
     lake = Lake(spark, tmp_path)
 
     def steps():
-        for topic in "bc":
-            lake.publish((topic, "1"))
+        for topic, payload, at in (("b", "1,5", NOON), ("c", "1", NOON + 7_200_000_000)):
+            lake.publish((topic, payload), at=at)
             yield False
             assert len(lake.rows("gold/latest")) == 2
+            assert (len(lake.rows("gold/facts")), len(lake.rows("gold/topics"))) == (1, 0 if more else 1)
 
     lake.publish(("a", "1"))
     monkeypatch.setattr("spark.pipeline.Ending", lambda: Script(steps()))
-    assert command.main(["--log=log", "--out=out", "--format=json", "--follow", *more]) == 0
-    assert len(lake.rows("gold/latest")) == 3
+    assert command.main(["--log=log", "--out=out", "--format=json", "--last=99999d", "--follow", *more]) == 0
+    assert len(lake.rows("gold/latest")) == len(lake.rows("gold/facts")) == 3
+    assert "# b: " in capsys.readouterr().err
     assert (tmp_path / "report.json").exists() == (not more)
 
 

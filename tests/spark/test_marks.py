@@ -45,6 +45,8 @@ def test_bad_points_are_marked(keys, payload, left_out):
         {"clock": "mine"},
         {"repeats": True},
         *({"meters": each} for each in ("sum", ["a"], {"a": {"b": "total"}})),
+        *({"max_per_hour": each, "meters": "total"} for each in (0, -1, True, "3", [3], 1e999, {"a": {}})),
+        *({"max_per_hour": each, "meters": {"a": "counter"}} for each in (3, {"a": 3}, {"b": 3})),
         *({"quality": each} for each in ("q", {"path": "q"}, {"path": "q", "good": []})),
         *({"faults": each} for each in (-127, {"a": {"b": [1]}})),
         *({"event_time": {"path": "t", "pattern": each}} for each in ("dd.MM.yyyy", "%H:%M", "%d%d", 5)),
@@ -85,6 +87,13 @@ def test_records_in_a_list_of_lists(records, payload):
 def test_known_devices_declare_their_meters():
     [row] = decode([("tele/a/SENSOR", {"ENERGY": {"Total": 3, "Today": [1, 2], "Power": 9}})])
     assert [each["tags"].get("_meter") for each in points_of(row)] == ["total", "counter", "counter", None]
+
+
+@pytest.mark.parametrize(("rates", "of_b"), [(3, "3.0"), ({"a": 3}, None)])
+def test_a_rate_marks_only_totals(rates, of_b):
+    rule = RULE | {"meters": {"a": "total", "b": "total", "c": "counter"}, "max_per_hour": rates}
+    [row] = decode([("t", {"a": [1], "b": 1, "c": 1})], rule)
+    assert [each["tags"].get("_max_per_hour") for each in points_of(row)] == ["3.0", of_b, None]
 
 
 def test_a_record_keeps_its_checksum_in_another_message():

@@ -3,6 +3,7 @@
 import pandas as pd
 import pytest
 
+from spark.errors import Refused
 from spark.session import ROOT
 from tests.project.manual import blocks
 from tests.spark.decoding import NOON, SECOND
@@ -12,16 +13,26 @@ NOW = NOON // SECOND
 NIGHT = (8000, 8001, *[0] * 6, 8001, 8002)
 BOOT = (0, 5000.1, 5000.2)
 SAVED = (10.9, 11.0, 9.2, 9.3)
+DIP = (900, 901, *[601] * 15, 902, 903)
 CASES = [  # the kind and the readings; the increase, assumed resets, ignored readings, and the doubtful step
     ("total", NIGHT, 2, 0, 6, None),
     ("total", (8000, 8001, *[0] * 80, 8003), 3, 0, 80, None),
     ("total", BOOT, 0.1, 0, 1, None),
-    ("total", SAVED, 0.2, 0, 0, None),
+    ("total", SAVED, 0.2, 0, 0, 1.8),
     ("total", (0, 0), 0, 0, 2, None),
     ("total", (5000, 5001, 0.42, 5002), 2, 0, 1, None),
     ("total", (18, 19, 550, 20), 2, 0, 1, None),
-    ("total", (5000, 5001, 3, 4, 5), 3, 0, 0, None),
-    ("total", (5000, 5001, 3, 4, 5002), 5000, 0, 0, 4998),
+    ("total", (5000, 5001, 3, 4, 5), 3, 0, 0, 4998),
+    ("total", (5000, 5001, 3, 4, 5002), 2, 0, 2, None),
+    ("total", (900, 901, 850, 850, 902, 903), 3, 0, 0, None),
+    ("total", (0.42, 5000, 5001), 5000.58, 0, 0, 4999.58),
+    ("total", DIP, 303, 0, 0, 300),
+    ("rated", DIP, 2, 0, 2, None),
+    ("rated", (5000, 5001, 0, *range(3, 11), 9), 7, 0, 2, None),
+    ("unknown", DIP, 904, 1, 0, 601),
+    ("unknown", (*DIP, 903, 903, *(4 + each for each in DIP)), 1813, 2, 0, 605),
+    ("counter", (0.5, 0.4, 0.3, 0.2, 0.1), 1, 0, 0, 0.1),
+    ("counter", (0, 1, 2, 3, 4, 100, 101, 200, 0), 200, 0, 0, None),  # a kettle
     ("counter", (18, 20, 0, 20, 22, 3), 27, 0, 0, None),
     ("counter", (500, 503, 502, 504), 4, 0, 0, None),
     ("gauge", NIGHT, None, 0, 0, None),
@@ -56,8 +67,10 @@ def lake(shared_session, tmp_path_factory):
         *(("numbered", {"ts": NOW, "pieces": 1, "seq": seq}) for seq in (1, 2, 3, 2)),
         *((topic, {"ts": NOW, "pieces": 1}) for topic in ("kept", "equal") * 3),
         *(("total/house", {"ts": NOW - n * 86_400, "energy": 900 - n * n}) for n in range(3)),
+        *(("rated/coarse", {"ts": NOW - 600 + n, "kwh": 900 + n // 30}) for n in range(60)),
     )
     declared = [rule(kind, meters=kind) for kind in ("total", "counter", "gauge")]
+    declared.append(rule("rated", meters="total", max_per_hour=60))
     lake.decode(*declared, rule("kept", repeats="keep"), rule("others", filter="#")).update_sensors()
     return lake
 
@@ -76,6 +89,31 @@ def test_each_kind_follows_its_rule_and_large_guesses_are_named(lake):
             assert [*found, latest[name]["doubtful_step"]] == pytest.approx(expected), (name, levels)
             assert [latest[name]["assumed_resets"], latest[name]["ignored_readings"]] == found[1:]
     assert intervals["mean"].min()["total/0/60"] == 8001
+
+
+def test_a_total_that_loses_rises_to_its_rate_is_named(lake):
+    [row] = (row for row in lake.rows("gold/latest") if row["field"] == "kwh")
+    assert row["ignored_readings"] == 1 and row["doubtful_step"] > 0.9
+
+
+@pytest.mark.full
+def test_the_advice_leads_to_the_right_increase_and_chooses_nothing(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    lake.publish(*(("solar", {"ts": NOW - 3000 + 120 * n, "a": v, "b": v}) for n, v in enumerate(DIP)))
+    pipeline = lake.decode()
+    path = tmp_path / "pasted.toml"
+    for blank, answer in (('"KIND"', '"total"'), ('"RATE"', "30")):
+        [doubt] = pipeline.update_sensors()["doubts"]
+        assert doubt["warning"] and not doubt["rule"]
+        path.write_text(doubt["possible_rule"])
+        with pytest.raises(Refused, match=r"(meters|max_per_hour) is "):
+            lake.pipeline(rules=path)
+        path.write_text(doubt["possible_rule"].replace(blank, answer))
+        pipeline = lake.pipeline(rules=path)
+        pipeline.redo()
+    assert pipeline.update_sensors()["doubts"] == []
+    sums = pd.DataFrame(lake.rows("gold/intervals")).groupby("field").increase.sum()
+    assert dict(sums) == {"a": 2, "b": 2}
 
 
 def test_only_equal_messages_are_repeats(lake):

@@ -127,22 +127,15 @@ def steps(kind, levels, times):
     """Yield each number's step, whether that is an assumed reset, and whether the number is ignored."""
     previous = None
     for index, level in enumerate(levels):
-        if kind == "total":
-            old, new = (
-                (levels[index - 1], levels[index + 1]) if 0 < index < len(levels) - 1 else (level, level)
-            )
-            is_outlier = old <= new and not old <= level <= new
-            kept = old if is_outlier else level
-            yield max(kept - (previous or kept), 0), False, is_outlier
-            previous = kept
-        elif kind == "gauge":
+        if kind == "gauge":
             yield float("nan"), False, False
         elif kind != "counter" and is_glitch(levels, times, index):
             yield 0, False, True
         else:
             previous = level if previous is None else previous
             is_reset = falls_far(previous, level) and level >= 0
-            yield level if is_reset else level - previous, is_reset and kind != "counter", False
+            restart = 0 if kind == "total" else level
+            yield restart if is_reset else level - previous, is_reset and kind not in KINDS, False
             previous = level
 
 

@@ -138,3 +138,25 @@ def test_sensor_tables_gain_their_columns_and_keep_the_step_from_a_deleted_day(
     names = ("topic", "count", "increase", "assumed_resets", "mean_by_time")
     found = [[row[name] for name in names] for row in lake.rows("gold/intervals") if row["field"] == "kwh"]
     assert sorted(found) == [["meter", 1, 7, 0, 107], ["meter", 2, 6, 0, 111]]
+
+
+@pytest.mark.parametrize("layout", ["parquet", pytest.param("delta", marks=FULL)])
+def test_totals_are_corrected_and_checksums_leave_the_tags(spark, tmp_path, layout):
+    def total(field, column):
+        return sum(row[column] for row in lake.rows("gold/intervals") if row["field"] == field)
+
+    def tags():
+        return [str(row["tags"]) for row in lake.rows("silver/points") if row["field"] == "pieces"]
+
+    extract("meters-0.6.0", tmp_path)
+    (tmp_path / layout).rename(tmp_path / "out")
+    lake = Lake(spark, tmp_path)
+    assert total("energy", "increase") == 54
+    events = (("line", {"ts": NOON // SECOND, "pieces": 1, "seq": seq}) for seq in (1, 2, 3))
+    lake.publish(*events, at=NOON + 900 * SECOND, node="n2")
+    pipeline = lake.decode(adopts_rules=True)
+    pipeline.update_sensors()
+    assert (total("energy", "increase"), total("pieces", "sum")) == (3, 3)
+    assert sum("_record" in each for each in tags()) == 1
+    pipeline.redo()
+    assert tags() == ["None"] * 4

@@ -12,7 +12,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from spark import __main__ as command
-from spark.frames import decode, read_log
+from spark.frames import decode, read_log, summarize
 from spark.live import register as register_mqtt
 from spark.pipeline import Pipeline
 from spark.session import build, settings_of
@@ -22,7 +22,13 @@ if __name__ == "__main__":
     kind, port, log, out = sys.argv[1:]
     spark = build("test") if kind == "build" else SparkSession.builder.getOrCreate()
     folders = spark.range(0, 2, 1, 2).select(F.udf(lambda _: os.getcwd(), useArrow=False)("id"))
+    meters = spark.sql(
+        "SELECT topic, to_json(struct(energy)) AS payload, timestamp_seconds(240 * n) AS received_at"
+        " FROM posexplode(array(900, 901, 850, 850, 902, 0, 9000, 903)) AS levels(n, energy),"
+        " VALUES ('zigbee2mqtt/plug'), ('plain') AS topics(topic)"
+    )
     results = {
+        "increases": dict(summarize(decode(meters).points).groupBy("series").sum("increase").collect()),
         "logged": decode(read_log(spark, log)).points.count(),
         "folders": [row[0] for row in folders.collect()],
         "version": spark.version,

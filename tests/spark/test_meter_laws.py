@@ -1,0 +1,135 @@
+"""The laws of a total, on generated meters whose true levels are known. These tests need no JVM."""
+
+import random
+from itertools import accumulate, pairwise
+
+import numpy as np
+import pytest
+
+from spark.gold.meters import CONTEXT, Interval, steps
+
+GAP_SECONDS = 120
+MAX_STEP = 1
+MAX_PER_HOUR = MAX_STEP * 3600 / GAP_SECONDS
+SEEDS = range(200)
+FAULTS = {  # the false reading, from the true level, the first level of the series, and the reading's index
+    "flicker": lambda level, first, n: level - n // 2 % 2 / 64,
+    "stale": lambda level, first, n: first,
+    "shallow dip": lambda level, first, n: level - first / 16,
+    "dip": lambda level, first, n: level - first / 4,
+    "deep dip": lambda level, first, n: level - first + 0.5,
+    "spike": lambda level, first, n: level + 65_536,
+    "night": lambda level, first, n: 0,
+}
+EACH_AND_ALL = pytest.mark.parametrize("faults", [*([name] for name in FAULTS), list(FAULTS)], ids="+".join)
+
+
+def meter(seed, faults, count=3):
+    """Return true levels, readings with *count* faults, and the indexes of true readings between them."""
+    rng = random.Random(seed)
+    first = rng.choice([4, 64, 900, 50_000])
+    rises = rng.choice([[0], [0, 0, 0, 0.25], [0.25, 0.5, 0.875]])
+    levels = list(accumulate(rng.choices(rises, k=400), initial=first))
+    readings = levels[: rng.randint(1, 9)]
+    marks = [0]
+    for _ in range(count):
+        fault = FAULTS[rng.choice(faults)]
+        for _ in range(rng.choice([1, 2, 5, 6, rng.randint(1, 100)])):
+            readings.append(fault(levels[len(readings)], first, len(readings)))
+        readings += levels[len(readings) : len(readings) + rng.randint(6, 15)]
+        marks.append(len(readings) - 1)
+    return levels, readings, marks
+
+
+def results(readings, kind=None, max_per_hour=None, cuts=()):
+    """Cut the series before these indexes, and give each part only the neighbours that the tables keep."""
+    usable = [n for n, number in enumerate(readings) if number or kind != "total"]
+    parts = []
+    for start, stop in pairwise([0, *cuts, len(readings)]):
+        before = [n for n in usable if n < start][-CONTEXT:]
+        indexes = np.array([*before, *range(start, stop), *[n for n in usable if n >= stop][:CONTEXT]])
+        own = range(len(before), len(before) + stop - start)
+        parts.append(
+            Interval(np.array(readings, float)[indexes], indexes * GAP_SECONDS, own, kind, max_per_hour)
+        )
+    return steps(parts)
+
+
+def increase(*arguments):
+    return sum(each.increase for each in results(*arguments))
+
+
+@EACH_AND_ALL
+def test_increases_add_up_between_true_readings_or_the_total_is_named(faults):
+    silent = 0
+    for seed in SEEDS:
+        levels, readings, marks = meter(seed, faults)
+        parts = results(readings, "total", cuts=[mark + 1 for mark in marks[1:-1]])
+        if not any(each.unexpected_fall for each in parts):
+            silent += 1
+            assert [each.increase for each in parts] == [levels[b] - levels[a] for a, b in pairwise(marks)]
+    is_harmless = faults in (["flicker"], ["shallow dip"], ["night"])
+    assert silent >= (len(SEEDS) if is_harmless else 20)
+
+
+@EACH_AND_ALL
+def test_declaring_a_total_spoils_no_right_result(faults):
+    right = 0
+    for seed in SEEDS:
+        levels, readings, marks = meter(seed, faults)
+        if increase(readings) == levels[marks[-1]] - levels[0]:
+            right += 1
+            assert increase(readings, "total") == increase(readings), readings
+    assert right >= 20
+
+
+def test_faults_without_a_true_reading_between_them_never_spoil_a_total_silently():
+    for seed in SEEDS:
+        rng = random.Random(seed)
+        levels, _, _ = meter(seed, [], count=0)
+        readings = levels[:20]
+        for n in range(5, rng.randint(7, 15)):
+            readings[n] = rng.choice([*FAULTS.values()])(levels[n], levels[0], n)
+        [result] = results(readings, "total")
+        assert result.increase == readings[-1] - readings[0] or result.unexpected_fall, readings
+
+
+@pytest.mark.parametrize("rule", [(None, None), ("counter", None), ("total", None), ("total", MAX_PER_HOUR)])
+def test_any_cuts_give_the_result_of_the_whole_series(rule):
+    for seed in SEEDS:
+        _, readings, _ = meter(seed, list(FAULTS))
+        [whole] = results(readings, *rule)
+        parts = results(readings, *rule, sorted(random.Random(seed).sample(range(1, len(readings)), 15)))
+        for name in ("increase", "assumed_resets", "ignored_readings"):
+            assert sum(getattr(each, name) for each in parts) == getattr(whole, name)
+        assert max(each.unexpected_fall or 0 for each in parts) == (whole.unexpected_fall or 0)
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_with_a_rate_a_fault_costs_at_most_two_steps_or_the_total_is_named(fault):
+    for seed in SEEDS:
+        levels, readings, marks = meter(seed, [fault], count=1)
+        [result] = results(readings, "total", MAX_PER_HOUR)
+        error = abs(result.increase - (levels[marks[-1]] - levels[0]))
+        # The consumption behind a value that stands still arrives in one step, which is too fast.
+        assert error <= 2 * MAX_STEP or (fault == "stale" and result.excess_rise > 0), readings
+
+
+@pytest.mark.parametrize("max_per_hour", [None, MAX_PER_HOUR])
+def test_an_exchanged_meter_goes_on_counting(max_per_hour):
+    assert increase([5000, 5001, *range(3, 50)], "total", max_per_hour) == 47
+
+
+@pytest.mark.parametrize("kind", [None, "total"])
+@pytest.mark.parametrize(
+    ("readings", "expected"),
+    [
+        ([14.2, 14.2, 14.21, 14.21] * 10, 0.01),
+        ([900, 901, 850, 850, 902, 903], 3),
+        ([92.4, 92.4, 92.8, 68258.2, 68258.2, 92.8, 93.2, 93.2], 0.8),
+        ([100, 100.1, 97, 97, 100.2, 100.3], 0.3),
+        ([1, 2, 1e308, -1e308, 3], 2),
+    ],
+)
+def test_false_values_are_no_consumption(readings, expected, kind):
+    assert increase(readings, kind) == pytest.approx(expected)
