@@ -93,7 +93,10 @@ class DeviceRecords(Service):
         last = self._devices.history.last_departure(client_id)
         if client := core.access.find(client_id):
             visit = client.describe_visit()
-            return Departure(visit, core.clock(), "server", CRASH_REASON, last.connections + 1 if last else 1)
+            first_at = last.first_connected_at if last else visit.connected_at
+            return Departure(
+                visit, core.clock(), "server", CRASH_REASON, last.connections + 1 if last else 1, first_at
+            )
         if last and last.is_brief and core.sessions.get(client_id) is None:
             return last if any(each.of(client_id) for each in self._denials) else None
         return last
@@ -101,20 +104,21 @@ class DeviceRecords(Service):
     def _encode(self, client_id: str, departure: Departure) -> str:
         visit = departure.visit
         names = [text and text[:MAX_TEXT_CHARACTERS] for text in (client_id, visit.user_name, visit.address)]
-        times = [
-            round(each + self._offset) for each in (visit.connected_at, visit.active_at, departure.left_at)
-        ]
+        moments = (visit.connected_at, visit.active_at, departure.left_at, departure.first_connected_at)
+        times = [round(each + self._offset) for each in moments]
         found = (each.of(client_id) for each in self._denials)
         denials = [each and [round(each.time + self._offset), *each[1:]] for each in found]
-        return json.dumps([*names, times, visit.received, visit.sent, *departure[2:], denials])
+        return json.dumps([*names, times, visit.received, visit.sent, *departure[2:5], denials])
 
     def _restore(self, row: list[Any]) -> None:
         client_id, user_name, address, times, received, sent, ended_by, reason, connections, denials = row
         now = self._core.clock()
-        connected_at, active_at, left_at = (min(now, each - self._offset) for each in times)
+        if len(times) == 3:  # store format 5 lacks the first connection
+            times.append(times[0] if connections == 1 else 0)
+        connected_at, active_at, left_at, first_at = (min(now, each - self._offset) for each in times)
         reason = reason.replace("is shutting down", "was stopped")
         visit = Visit(user_name, address, connected_at, active_at, received, sent)
-        self._devices.history.record(client_id, visit, left_at, ended_by, reason, connections)
+        self._devices.history.record(client_id, visit, left_at, ended_by, reason, connections, first_at)
         for table, denial in zip(self._denials, denials, strict=True):
             if denial:
                 table.by_client[client_id] = Denial(denial[0] - self._offset, *denial[1:])

@@ -34,6 +34,7 @@ class Departure(NamedTuple):
     ended_by: str  # "client", "server" or "network"
     reason: str
     connections: int  # that have ended, including this one
+    first_connected_at: float
 
     @property
     def is_brief(self) -> bool:
@@ -52,15 +53,25 @@ class DeviceHistory:
         self._visitors: OrderedDict[str, tuple[Any, ...]] = OrderedDict()
 
     def record(
-        self, client_id: str, visit: Visit, now: float, ended_by: str, reason: str, connections: int = 1
+        self,
+        client_id: str,
+        visit: Visit,
+        now: float,
+        ended_by: str,
+        reason: str,
+        connections: int = 1,
+        first_connected_at: float | None = None,
     ) -> None:
         client_id = client_id[:MAX_TEXT_CHARACTERS]
         previous = self._regulars.pop(client_id, None) or self._visitors.pop(client_id, None)
         connections += previous[3] if previous else 0
+        if first_connected_at is None:
+            first_connected_at = previous[4] if previous else visit.connected_at
         is_regular = connections > 1 or now - visit.connected_at >= REGULAR_SECONDS
         table = self._regulars if is_regular else self._visitors
         user_name = visit.user_name and visit.user_name[:MAX_TEXT_CHARACTERS]
-        table[client_id] = (now, ended_by, reason[:MAX_TEXT_CHARACTERS], connections, user_name, *visit[1:])
+        reason = reason[:MAX_TEXT_CHARACTERS]
+        table[client_id] = (now, ended_by, reason, connections, first_connected_at, user_name, *visit[1:])
         if len(table) > (MAX_REGULAR if is_regular else MAX_VISITORS):
             table.popitem(last=False)
 
@@ -71,7 +82,7 @@ class DeviceHistory:
     def last_departure(self, client_id: str) -> Departure | None:
         client_id = client_id[:MAX_TEXT_CHARACTERS]
         row = self._regulars.get(client_id) or self._visitors.get(client_id)
-        return None if row is None else Departure(Visit(*row[4:]), *row[:4])
+        return None if row is None else Departure(Visit(*row[5:]), *row[:5])
 
     def client_ids(self) -> Iterator[str]:
         """Yield the regulars and then the others, each with the most recent first."""

@@ -7,17 +7,42 @@ from collections.abc import AsyncIterator, Callable
 from fnmatch import fnmatchcase
 from math import inf
 
+from broker.core.devices import Departure
 from broker.core.state import Core
 from broker.operations.device_info import DeviceInfo, device_ids, is_denied, last_visit, state_of
 from broker.runtime.timing import sleep
+from broker.transport.base import host_of
 
 GROUPS = ("all", "attention", "online", "offline", "refused", "denied")
 STATE_RANKS = {"refused": 1, "offline": 2, "online": 3, None: 4}
 DEVICES_PER_STEP = 250
 
 
-def groups_of(core: Core, client_id: str) -> list[str]:
-    """Return the `GROUPS` of a device. A tool that has connected once and left needs no attention."""
+# The newest ClientID and the time of its first connection, by User Name and host.
+Newcomers = dict[tuple[str | None, str], tuple[float, str]]
+
+
+async def find_newcomers(core: Core) -> Newcomers:
+    """Find the programs that may have returned under a new ClientID, as Home Assistant does at each start."""
+    found: Newcomers = {}
+    async for client_id in each_device(core):
+        visit = last_visit(core, client_id)
+        departure = core.access.devices.history.last_departure(client_id)
+        if visit and visit.user_name and not (departure and departure.is_brief and departure.visit == visit):
+            arrival = (departure.first_connected_at if departure else visit.connected_at, client_id)
+            key = (visit.user_name, host_of(visit.address))
+            found[key] = max(arrival, found.get(key, arrival))
+    return found
+
+
+def _has_returned(client_id: str, departure: Departure, newcomers: Newcomers) -> bool:
+    key = (departure.visit.user_name, host_of(departure.visit.address))
+    arrived_at, newcomer = newcomers.get(key, (-inf, ""))
+    return newcomer != client_id and arrived_at >= departure.left_at
+
+
+def groups_of(core: Core, client_id: str, newcomers: Newcomers) -> list[str]:
+    """Return the `GROUPS` of a device. A one-off tool and a program's former ClientID need no attention."""
     state = state_of(core, client_id)
     if state is None:
         return []
@@ -26,7 +51,9 @@ def groups_of(core: Core, client_id: str) -> list[str]:
     is_well = state == "online"
     if state == "offline" and core.sessions.get(client_id) is None:
         departure = core.access.devices.history.last_departure(client_id)
-        is_well = departure is not None and departure.is_brief
+        is_well = departure is not None and (
+            departure.is_brief or _has_returned(client_id, departure, newcomers)
+        )
     return ["all", state] if is_well else ["all", state, "attention"]
 
 
@@ -83,8 +110,9 @@ async def each_device(core: Core) -> AsyncIterator[str]:
 
 async def count_devices(core: Core) -> dict[str, int]:
     counts = dict.fromkeys(GROUPS, 0)
+    newcomers = await find_newcomers(core)
     async for client_id in each_device(core):
-        for group in groups_of(core, client_id):
+        for group in groups_of(core, client_id, newcomers):
             counts[group] += 1
     return counts
 

@@ -19,8 +19,10 @@ from broker.operations.device_search import (
     DEVICES_PER_STEP,
     GROUPS,
     ORDERS,
+    Newcomers,
     count_devices,
     each_device,
+    find_newcomers,
     groups_of,
     is_named,
     silent_seconds,
@@ -100,15 +102,18 @@ class DeviceRoutes:
         self, search: str, state: str, limit: int, cursor: str, silent_for: int = 0, order: str = "none"
     ) -> Json:
         """List the clients that are connected, have left or were refused. Times are Unix seconds."""
-        select = partial(self._select, search, state, silent_for)
+        newcomers = await find_newcomers(self._core) if state == "attention" else {}
+        select = partial(self._select, search, state, silent_for, newcomers)
         keys: Callable[[], Iterable[str]] = partial(device_ids, self._core)
         if order != "none":
             keys = (await sort_devices(self._core, order)).copy
         return await self._pager.page("devices", keys, select, self._describe, limit, cursor)
 
-    def _select(self, search: str, group: str, silent_for: int, client_id: str) -> list[DeviceInfo]:
+    def _select(
+        self, search: str, group: str, silent_for: int, newcomers: Newcomers, client_id: str
+    ) -> list[DeviceInfo]:
         core = self._core
-        if group not in groups_of(core, client_id):
+        if group not in groups_of(core, client_id, newcomers):
             return []
         if silent_for and silent_seconds(core, client_id) < silent_for:
             return []
@@ -165,7 +170,7 @@ class DeviceRoutes:
         """Return True if the device matches. An unknown last activity is no reason to delete a session."""
         return any(
             is_named(device, name or "*") and not (silent_for and device.active_at is None)
-            for device in self._select("", "all", silent_for, client_id)
+            for device in self._select("", "all", silent_for, {}, client_id)
         )
 
     def _check_time_to_return(self, silent_for: int) -> None:

@@ -54,12 +54,16 @@ function describeState(device) {
   ];
 }
 
+function showUserOnPhone({ user_name: name, client_id: id }) {
+  return name && name !== id && html("div", { class: "narrow muted" }, name);
+}
+
 const KINDS = {
   devices: {
     path: "devices",
     emptyText: "There is no such device.",
     columns: [
-      ["Client ID", link, "wrap"],
+      ["Client ID", device => [link(device), showUserOnPhone(device)], "wrap"],
       ["User", device => device.user_name, "optional"],
       ["State", describeState, "wrap reason"],
       ["Last active", device => ago(device, "active_at"), "optional"],
