@@ -58,6 +58,9 @@ password_file = "passwords"
 [acl]
 file = "rules.acl"
 
+[protocol]
+overlap = "per_identifier"   # Node-RED on MQTT 5 needs this where its filters overlap
+
 [store]
 path = "{store}"
 

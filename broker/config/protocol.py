@@ -51,8 +51,9 @@ class Protocol(Section):
     deliver nothing, or close the connection."""
     shared_subscriptions_3x: bool = True
     """Let 3.x clients use `$share/` subscriptions."""
-    overlap: Literal["merge", "per_subscription"] = "merge"
-    """Whether a client with overlapping subscriptions gets one copy of a message or one per subscription."""
+    overlap: Literal["merge", "per_subscription", "per_identifier"] = "merge"
+    """Whether a client with overlapping subscriptions gets one copy of a message, one per subscription, or
+    one per Subscription Identifier. Node-RED on MQTT 5 needs `per_identifier`."""
     validate_payload_format: bool = False
     """Check that payloads marked as UTF-8 are valid UTF-8."""
     refused_publish_3x: Literal["acknowledge", "close"] = "acknowledge"

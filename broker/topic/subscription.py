@@ -159,22 +159,22 @@ class Subscriber(Protocol):
         """Return this group member's `shared.MemberReadiness` for *message*, without side effects."""
 
 
-def merge(subscriptions: Iterable[Subscription]) -> Subscription:
+def merge(subscriptions: Iterable[Subscription], identifiers: tuple[int, ...] = ()) -> Subscription:
     """Merge one subscriber's subscriptions that match the same message [MQTT5 3.3.4].
 
-    The result has the highest QoS and all identifiers. It has Retain As Published or No Local if any part
-    does. With No Local, its `own` merges the parts that lack it.
+    The result has the highest QoS, and *identifiers* or else those of all parts. It has Retain As Published
+    or No Local if any part does. With No Local, its `own` merges the parts that lack it.
     """
     parts = sorted(subscriptions, key=_ORDER)
     if not any(part.no_local for part in parts):
-        return _merge(parts, Subscription)
-    merged = _merge(parts, MergedSubscription)
+        return _merge(parts, Subscription, identifiers)
+    merged = _merge(parts, MergedSubscription, identifiers)
     others = [part for part in parts if not part.no_local]
-    merged.remaining = _merge(others, Subscription) if others else None
+    merged.remaining = _merge(others, Subscription, identifiers) if others else None
     return merged
 
 
-def _merge(parts: list[Subscription], kind: type[M]) -> M:
+def _merge(parts: list[Subscription], kind: type[M], identifiers: tuple[int, ...]) -> M:
     first = parts[0]
     merged = kind(
         first.topic_filter,
@@ -182,7 +182,7 @@ def _merge(parts: list[Subscription], kind: type[M]) -> M:
         any(part.no_local for part in parts),
         any(part.retain_as_published for part in parts),
         first.retain_handling,
-        tuple(chain.from_iterable(part.identifiers for part in parts)),
+        identifiers or tuple(chain.from_iterable(part.identifiers for part in parts)),
     )
     merged.subscriber = first.subscriber
     return merged

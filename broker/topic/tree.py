@@ -47,12 +47,12 @@ class SubscriptionTree(Generic[S]):
 
     def __init__(
         self,
-        overlap: Literal["merge", "per_subscription"] = "merge",
+        overlap: Literal["merge", "per_subscription", "per_identifier"] = "merge",
         max_cached_routes: int = MAX_CACHED_ROUTES,
         should_cache: Callable[[str], bool] = lambda topic_name: True,
         shares_routes: bool = False,
     ) -> None:
-        """*overlap* selects one copy per subscriber, or one per matching subscription [MQTT5 3.3.4].
+        """*overlap* selects one copy per subscriber, subscription or Subscription Identifier [MQTT5 3.3.4].
 
         *should_cache* decides whether to keep a Route that serves one name, which wastes memory if the name
         is used once. With *shares_routes*, `match` may return a Route that `is_common`.
@@ -65,7 +65,8 @@ class SubscriptionTree(Generic[S]):
         # Called with the filter and 1 or -1 when a subscription that is not shared begins or ends.
         self.on_filter_change: Callable[[str, int], None] | None = None
         self._lock = Lock()
-        self._merges = overlap == "merge"
+        self._merges = overlap != "per_subscription"
+        self._is_per_identifier = overlap == "per_identifier"
         self._max_cached_routes = max_cached_routes
         self._should_cache = should_cache
         self.shares_routes = shares_routes
@@ -302,7 +303,7 @@ class SubscriptionTree(Generic[S]):
                 found.append((entry,))
         size = sum(map(len, found)) + len(groups)
         if self._merges and len(found) > 1:
-            found = [_merge_overlaps(found)]
+            found = [_merge_overlaps(found, per_identifier=self._is_per_identifier)]
         return Route(tuple(chain.from_iterable(found)), tuple(groups), size)
 
 
@@ -332,16 +333,19 @@ class _SubscriptionSet(Generic[S]):
         return True
 
 
-def _merge_overlaps(found: Iterable[Iterable[Subscription]]) -> Collection[Subscription]:
-    """Return one subscription for each subscriber in *found*."""
-    merged: dict[Subscriber, Subscription] = {}
-    overlaps: dict[Subscriber, list[Subscription]] = {}
-    for subscription in chain.from_iterable(found):
-        first = merged.setdefault(subscription.subscriber, subscription)
-        if first is not subscription:
-            overlaps.setdefault(subscription.subscriber, [first]).append(subscription)
-    for subscriber, subscriptions in overlaps.items():
-        merged[subscriber] = merge(subscriptions)
+def _merge_overlaps(
+    found: Iterable[Iterable[Subscription]], *, per_identifier: bool
+) -> Collection[Subscription]:
+    """Return one subscription for each subscriber in *found*, or for each of its Subscription Identifiers."""
+    merged: dict[object, Subscription] = {}
+    overlaps: dict[object, list[Subscription]] = {}
+    for each in chain.from_iterable(found):
+        key: object = (each.subscriber, each.identifiers) if per_identifier else each.subscriber
+        first = merged.setdefault(key, each)
+        if first is not each:
+            overlaps.setdefault(key, [first]).append(each)
+    for key, subscriptions in overlaps.items():
+        merged[key] = merge(subscriptions, subscriptions[0].identifiers if per_identifier else ())
     return merged.values()
 
 

@@ -109,6 +109,7 @@ class Explainer:
             return
         matching = [each for each in session.subscriptions.values() if self._selects(each, topic_name)]
         yield from _describe_matches(matching) if matching else [_no_match(session, topic_name)]
+        yield from self._check_overlap(matching)
         yield from self._check_permission(session, topic_name)
         sources = {self._log_name(each) or topic_name for each in matching}
         if not any(self._core.router.may_receive(session, each) for each in sources):
@@ -142,6 +143,15 @@ class Explainer:
         if any(log_name == QUEUE + queue and match(each, topic_name) for each, queue in self._rules):
             return True
         return match(log_name or split_share(subscription.topic_filter)[1], topic_name)
+
+    def _check_overlap(self, matching: list[Subscription]) -> Iterator[Finding]:
+        count = sum(
+            len(each.identifiers) for each in matching if not (each.share_name or self._log_name(each))
+        )
+        if count > 1 and self._core.config.protocol.overlap == "merge":
+            text = f"It gets one copy with {count} Subscription Identifiers, which Node-RED would ignore."
+            advice = 'For a copy with each identifier, set protocol.overlap = "per_identifier" and restart.'
+            yield Finding("warning", "overlap", text, advice)
 
     def _check_permission(self, session: Session, topic_name: str) -> Iterator[Finding]:
         core = self._core
