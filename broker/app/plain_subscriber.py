@@ -13,7 +13,7 @@ from broker.outgoing.mqtt import OutgoingConnection
 from broker.packet.packets import SubscribeRequest
 from broker.queues.handlers.reports import WINDOW_PLACES
 from broker.queues.names import GROUP
-from broker.queues.remote_links import NO_RETAINED, Job, Server, Subscriber
+from broker.queues.remote_links import NO_RETAINED, Job, JobSubscriber, Server
 from broker.runtime.diagnostics import LogLimiter, quote
 
 log = logging.getLogger("broker.handlers")
@@ -37,7 +37,7 @@ CLASH = (
 )
 
 
-class PlainSubscriber(Subscriber):
+class PlainSubscriber(JobSubscriber):
     """Its session keeps the subscription and the unanswered messages."""
 
     def __init__(self, server: Server, client_id: str, name: str, group: str, origin: str) -> None:
@@ -139,7 +139,4 @@ class PlainSubscriber(Subscriber):
         """Any position in the message is its publisher's, and does not identify it."""
 
     async def _unsubscribe(self, topic_filters: list[str]) -> None:
-        pass
-
-    async def _give_back_waiting_jobs(self) -> None:
         pass

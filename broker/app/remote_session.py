@@ -23,7 +23,7 @@ from broker.queues.handlers.names import HANDLER_GROUP, SERVER_PROPERTY, SHARED,
 from broker.queues.handlers.reports import REPORT_OPTION, WINDOW_PLACES, WorkerReport
 from broker.queues.names import GROUP
 from broker.queues.remote import ACKNOWLEDGE, MESSAGES_PER_TURN
-from broker.queues.remote_links import UNSTARTED, Answer, Job, Server, Subscriber
+from broker.queues.remote_links import UNSTARTED, Answer, Job, JobSubscriber, Server
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import resolve
 from broker.runtime.threads import await_in_loop
@@ -32,7 +32,7 @@ from broker.runtime.timing import monotonic, sleep
 log = logging.getLogger("broker.handlers")
 
 
-class QueueSubscriber(Subscriber):
+class QueueSubscriber(JobSubscriber):
     """Reads a handler's queue. Its messages stay with this worker while it is busy, to keep their order."""
 
     async def has_queues(self, log_name: str) -> bool:
@@ -54,12 +54,9 @@ class QueueSubscriber(Subscriber):
             with suppress(ConnectionEnded):
                 await self._subscribe(list(self._filters), [(REPORT_OPTION, text)])
 
-    async def _give_back_waiting_jobs(self) -> None:
-        pass
-
 
 class RemoteDelivery(Delivery):
-    def __init__(self, job: Job, subscriber: Subscriber, fields: Mapping[str, str]) -> None:
+    def __init__(self, job: Job, subscriber: JobSubscriber, fields: Mapping[str, str]) -> None:
         packet = job.packet
         message = Message(packet.topic_name, packet.payload, packet.qos, packet.retain, packet.properties)
         super().__init__(message, fields)
@@ -90,6 +87,8 @@ class RemoteDelivery(Delivery):
 
 class PlainDelivery(RemoteDelivery):
     """To another broker, any answer means that the message is finished."""
+
+    can_be_dead_letter = False
 
     @property
     def has_predecessors(self) -> bool:
@@ -133,7 +132,7 @@ class RemoteSession:
         self._name = name
         self._topic_filter = topic_filter
         self._log_name = handler_log_name(SHARED, name, topic_filter)
-        self._subscriber: Subscriber | None = None
+        self._subscriber: JobSubscriber | None = None
         self._cleanup = ExitStack()
         self._warnings = LogLimiter(log)
 

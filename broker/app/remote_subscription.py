@@ -53,9 +53,6 @@ class LiveSubscriber(Subscriber):
         super()._fail(error)
         self._owner.end(error)
 
-    async def _give_back_waiting_jobs(self) -> None:
-        pass
-
 
 class RemoteSubscription(LocalSubscription):
     """Has a connection of its own in *loop*, so that overlapping filters and retained messages stay apart."""

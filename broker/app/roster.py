@@ -106,6 +106,3 @@ class Roster(Subscriber):
             self._has_echo = True
         elif self._has_echo:
             self.is_displaced = True
-
-    async def _give_back_waiting_jobs(self) -> None:
-        pass

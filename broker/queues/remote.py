@@ -21,7 +21,7 @@ from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Properties, Publish
 from broker.queues.arguments import build_job, check_client_name, check_group, queue_log_names
 from broker.queues.names import DELAY_PROPERTY, QUEUE, format_seconds, parse_in_flight, parse_start
-from broker.queues.remote_links import Answer, Job, JobPublisher, Server, Subscriber
+from broker.queues.remote_links import Answer, Job, JobPublisher, Server, SharingSubscriber
 from broker.runtime.futures import resolve
 from broker.runtime.threads import await_in_loop
 from broker.runtime.timing import monotonic
@@ -148,7 +148,7 @@ class RemoteQueues:
         lasting = [("ack-wait", format_seconds("ack_wait", ack_wait or 0))]
         if parse_in_flight(in_flight) is not None:
             lasting.append(("in-flight", str(in_flight)))
-        subscriber = Subscriber(self._server, _unique_id(client) if group else client, lasting)
+        subscriber = SharingSubscriber(self._server, _unique_id(client) if group else client, lasting)
         first = _position_pairs(start, seek) + ([] if epoch is None else [("epoch", epoch)])
         return RemoteSession(self, subscriber, f"$share/{group}/" if group else "", queues, first)
 
@@ -182,7 +182,7 @@ class RemoteSession:
     def __init__(
         self,
         owner: RemoteQueues,
-        subscriber: Subscriber,
+        subscriber: SharingSubscriber,
         prefix: str,
         queues: str | Iterable[str],
         first_options: list[tuple[str, str]],

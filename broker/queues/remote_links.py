@@ -7,6 +7,7 @@ import logging
 import random
 import ssl
 import threading
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -196,8 +197,8 @@ class Job:
         self.key = (self.fields.get("queue", packet.topic_name), self.fields.get("epoch", ""), offset)
 
 
-class Subscriber:
-    """Keeps a subscription alive. Only the methods for the program's thread are thread-safe."""
+class Subscriber(ABC):
+    """Keeps a subscription alive across connections. A subclass receives the messages."""
 
     def __init__(self, server: Server, client_id: str, options: Pairs) -> None:
         self.client_id = client_id
@@ -208,16 +209,136 @@ class Subscriber:
         self._task: asyncio.Task[None] | None = None
         self._connection: OutgoingConnection | None = None
         self._is_connected = asyncio.Event()
-        self._is_paused = False  # unsubscribed until the program asks for a job
+        self._failure: BaseException | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
+    async def add(self, topic_filters: list[str], options: Pairs) -> None:
+        """Subscribe, with *options* for this time only. Raise MqttError."""
+        self._start()
+        if topic_filters:
+            await self._when_connected(lambda connection: self._subscribe(topic_filters, options))
+            self._filters.update(dict.fromkeys(topic_filters))
+
+    def _start(self) -> None:
+        if self._task is None:
+            self._loop = asyncio.get_running_loop()
+            self._task = start_task(self._run())
+
+    async def _when_connected(self, work: Callable[[OutgoingConnection], Awaitable[T]]) -> T:
+        """Return the result of *work*, which begins again if its connection ends."""
+        self._start()
+        while True:
+            await self._is_connected.wait()
+            if self._failure is not None:
+                raise self._failure
+            assert self._connection is not None
+            with suppress(ConnectionEnded):
+                return await work(self._connection)
+            await sleep(FIRST_RETRY_SECONDS)
+
+    async def remove(self, topic_filters: list[str]) -> None:
+        for topic_filter in topic_filters:
+            self._filters.pop(topic_filter, None)
+        await self._unsubscribe(topic_filters)
+
+    async def close(self) -> None:
+        await cancel_and_wait([*self._tasks, *filter(None, [self._task])])
+        if self._connection is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await self._unsubscribe(list(self._filters))
+            await self._connection.close()
+        self._fail(StopAsyncIteration())
+
+    def _make_request(self, topic_filter: str) -> SubscribeRequest:
+        return SubscribeRequest(topic_filter, 1, retain_handling=NO_RETAINED)
+
+    async def _subscribe(self, topic_filters: list[str], options: Pairs) -> None:
+        assert self._connection is not None
+        requests = map(self._make_request, topic_filters)
+        suback = await self._connection.subscribe(requests, {"user_property": self._options + options})
+        for topic_filter, code in zip(topic_filters, suback.reason_codes, strict=True):
+            if code >= ReasonCode.UNSPECIFIED_ERROR:
+                raise error_for(code, suback.properties, f"the subscription to {topic_filter!r}")
+
+    async def _unsubscribe(self, topic_filters: list[str]) -> None:
+        if self._connection is not None and topic_filters:
+            with suppress(ConnectionEnded):
+                await self._connection.unsubscribe(topic_filters)
+
+    # ---- the connection
+
+    async def _connect(self) -> OutgoingConnection:
+        return await self._server.connect(self.client_id)
+
+    async def _run(self) -> None:
+        try:
+            while True:
+                connection = self._connection = await self._connect()
+                try:
+                    await self._serve(connection)
+                except (ConnectionEnded, MqttError) as error:
+                    self._check_recoverable(error)
+                    log.warning("the subscription of %r is interrupted: %s", self.client_id, error)
+                self._forget_connection(connection)
+                await sleep(random.uniform(1, 5) * FIRST_RETRY_SECONDS)
+        except Exception as error:
+            if self._connection is not None:
+                self._connection.abort()
+            self._fail(error)
+
+    def _check_recoverable(self, error: ConnectionEnded | MqttError) -> None:
+        if isinstance(error, MqttError) and error.reason in LASTING_REFUSALS:
+            raise error
+        if isinstance(error, ConnectionEnded) and error.reason_code == ReasonCode.SESSION_TAKEN_OVER:
+            raise LeaseLost(f"another connection has taken over client {self.client_id!r:.100}")
+
+    async def _serve(self, connection: OutgoingConnection) -> None:
+        receiving = self._spawn(self._receive)  # the broker may send jobs before its SUBACK
+        try:
+            if self._filters:
+                await self._subscribe(list(self._filters), [])
+            self._is_connected.set()
+            raise await connection.wait_ended()
+        finally:
+            self._is_connected.clear()
+            await cancel_and_wait([receiving])
+
+    def _spawn(self, work: Callable[[], Any]) -> asyncio.Task[None]:
+        task = start_task(work())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _receive(self) -> None:
+        connection = self._connection
+        assert connection is not None
+        with suppress(ConnectionEnded):
+            while True:
+                self._accept(connection, await connection.receive())
+
+    @abstractmethod
+    def _accept(self, connection: OutgoingConnection, packets: Sequence[Any]) -> None: ...
+
+    def _forget_connection(self, connection: OutgoingConnection) -> None:
+        connection.abort()
+
+    def _fail(self, error: BaseException) -> None:
+        self._failure = error
+        self._is_connected.set()
+
+
+class JobSubscriber(Subscriber):
+    """Keeps an inbox of jobs. Only the methods for the program's thread are thread-safe."""
+
+    def __init__(self, server: Server, client_id: str, options: Pairs) -> None:
+        super().__init__(server, client_id, options)
         self._lock = threading.Lock()  # guards the rest
         self._inbox: deque[Job] = deque()
         self._taken: dict[Job, None] = {}  # until their answers have been sent
         self._answered: list[Job] = []
         self._interrupted: dict[tuple[str, str, int], Job] = {}  # taken on connections that have ended
         self._waiters: list[Callable[[], object]] = []
-        self._failure: BaseException | None = None
         self._taken_at = 0.0
 
     # ---- for the program's thread
@@ -240,8 +361,6 @@ class Subscriber:
             if self._inbox or self._failure is not None:
                 return False
             self._waiters.append(callback)
-            if self._is_paused:
-                self._call_soon(self._spawn, self._resume)
             return True
 
     def answer(self, job: Job, answer: Answer) -> bool:
@@ -274,35 +393,6 @@ class Subscriber:
 
     # ---- requests
 
-    async def add(self, topic_filters: list[str], options: Pairs) -> None:
-        """Subscribe, with *options* for this time only. Raise MqttError."""
-        self._start()
-        if topic_filters:
-            await self._when_connected(lambda connection: self._subscribe(topic_filters, options))
-            self._filters.update(dict.fromkeys(topic_filters))
-
-    def _start(self) -> None:
-        if self._task is None:
-            self._loop = asyncio.get_running_loop()
-            self._task = start_task(self._run())
-
-    async def _when_connected(self, work: Callable[[OutgoingConnection], Awaitable[T]]) -> T:
-        """Return the result of *work*, which begins again if its connection ends."""
-        self._start()
-        while True:
-            await self._is_connected.wait()
-            if self._failure is not None:
-                raise self._failure
-            assert self._connection is not None
-            with suppress(ConnectionEnded):
-                return await work(self._connection)
-            await sleep(FIRST_RETRY_SECONDS)
-
-    async def remove(self, topic_filters: list[str]) -> None:
-        for topic_filter in topic_filters:
-            self._filters.pop(topic_filter, None)
-        await self._unsubscribe(topic_filters)
-
     async def renew(self, job: Job) -> bool:
         """Subscribe again, which restarts `ack-wait` and stores the cursor. Return False if too late."""
         self._send_answers()
@@ -321,25 +411,8 @@ class Subscriber:
             self._connection.flush()
 
     async def close(self) -> None:
-        await cancel_and_wait([*self._tasks, *filter(None, [self._task])])
-        if self._connection is not None:
-            self._send_answers()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(1):
-                    await self._unsubscribe(list(self._filters))
-            await self._connection.close()
-        self._fail(StopAsyncIteration())
-
-    def _make_request(self, topic_filter: str) -> SubscribeRequest:
-        return SubscribeRequest(topic_filter, 1, retain_handling=NO_RETAINED)
-
-    async def _subscribe(self, topic_filters: list[str], options: Pairs) -> None:
-        assert self._connection is not None
-        requests = map(self._make_request, topic_filters)
-        suback = await self._connection.subscribe(requests, {"user_property": self._options + options})
-        for topic_filter, code in zip(topic_filters, suback.reason_codes, strict=True):
-            if code >= ReasonCode.UNSPECIFIED_ERROR:
-                raise error_for(code, suback.properties, f"the subscription to {topic_filter!r}")
+        self._send_answers()
+        await super().close()
 
     async def _unsubscribe(self, topic_filters: list[str]) -> None:
         """Stop the deliveries, and give back the jobs that the program has not seen."""
@@ -372,57 +445,6 @@ class Subscriber:
 
     # ---- the connection
 
-    async def _connect(self) -> OutgoingConnection:
-        return await self._server.connect(self.client_id)
-
-    async def _run(self) -> None:
-        try:
-            while True:
-                connection = self._connection = await self._connect()
-                try:
-                    await self._serve(connection)
-                except (ConnectionEnded, MqttError) as error:
-                    self._check_recoverable(error)
-                    log.warning("the subscription of %r is interrupted: %s", self.client_id, error)
-                self._forget_connection(connection)
-                await sleep(random.uniform(1, 5) * FIRST_RETRY_SECONDS)
-        except Exception as error:
-            if self._connection is not None:
-                self._connection.abort()
-            self._fail(error)
-
-    def _check_recoverable(self, error: ConnectionEnded | MqttError) -> None:
-        if isinstance(error, MqttError) and error.reason in LASTING_REFUSALS:
-            raise error
-        if isinstance(error, ConnectionEnded) and error.reason_code == ReasonCode.SESSION_TAKEN_OVER:
-            raise LeaseLost(f"another connection has taken over client {self.client_id!r:.100}")
-
-    async def _serve(self, connection: OutgoingConnection) -> None:
-        self._is_paused = False
-        receiving = self._spawn(self._receive)  # the broker may send jobs before its SUBACK
-        watching = self._spawn(self._give_back_waiting_jobs)
-        try:
-            if self._filters:
-                await self._subscribe(list(self._filters), [])
-            self._is_connected.set()
-            raise await connection.wait_ended()
-        finally:
-            self._is_connected.clear()
-            await cancel_and_wait([receiving, watching])
-
-    def _spawn(self, work: Callable[[], Any]) -> asyncio.Task[None]:
-        task = start_task(work())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
-
-    async def _receive(self) -> None:
-        connection = self._connection
-        assert connection is not None
-        with suppress(ConnectionEnded):
-            while True:
-                self._accept(connection, await connection.receive())
-
     def _accept(self, connection: OutgoingConnection, packets: Sequence[Any]) -> None:
         jobs = []
         for packet in packets:
@@ -451,7 +473,7 @@ class Subscriber:
         return True
 
     def _forget_connection(self, connection: OutgoingConnection) -> None:
-        connection.abort()
+        super()._forget_connection(connection)
         with self._lock:
             self._inbox.clear()
             for job in self._taken:
@@ -463,6 +485,39 @@ class Subscriber:
             self._interrupted[job.key] = job
         if len(self._interrupted) > MAX_REMEMBERED_JOBS:
             del self._interrupted[next(iter(self._interrupted))]
+
+    def _fail(self, error: BaseException) -> None:
+        with self._lock:
+            super()._fail(error)
+        self.wake_waiters()
+
+    def wake_waiters(self) -> None:
+        with self._lock:
+            waiters = self._waiters
+            self._waiters = []
+        for callback in waiters:
+            with suppress(RuntimeError):  # the program's event loop has been closed
+                callback()
+
+
+class SharingSubscriber(JobSubscriber):
+    """Leaves its waiting jobs to the rest of its group while the program is busy."""
+
+    _is_paused = False  # unsubscribed until the program asks for a job
+
+    def wait_for_job(self, callback: Callable[[], object]) -> bool:
+        is_waiting = super().wait_for_job(callback)
+        if is_waiting and self._is_paused:
+            self._call_soon(self._spawn, self._resume)
+        return is_waiting
+
+    async def _serve(self, connection: OutgoingConnection) -> None:
+        self._is_paused = False
+        watching = self._spawn(self._give_back_waiting_jobs)
+        try:
+            await super()._serve(connection)
+        finally:
+            await cancel_and_wait([watching])
 
     async def _give_back_waiting_jobs(self) -> None:
         """During a long job, leave the group for a while, so that no other job waits behind it."""
@@ -487,17 +542,3 @@ class Subscriber:
                 await self._subscribe(list(self._filters), [])
             except (ConnectionEnded, MqttError) as error:
                 connection.abort(str(error))
-
-    def _fail(self, error: BaseException) -> None:
-        with self._lock:
-            self._failure = error
-        self._is_connected.set()
-        self.wake_waiters()
-
-    def wake_waiters(self) -> None:
-        with self._lock:
-            waiters = self._waiters
-            self._waiters = []
-        for callback in waiters:
-            with suppress(RuntimeError):  # the program's event loop has been closed
-                callback()
