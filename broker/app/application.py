@@ -79,6 +79,7 @@ class Router:
         *,
         name: str | None = None,
         concurrency: int = DEFAULT_CONCURRENCY,
+        on_failure: Literal["wait", "dead_letter", "auto"] = "auto",
         attempts: int = DEFAULT_ATTEMPTS,
         order_by: str | Sequence[str] | Literal[False] | None = None,
         timeout: float | None = None,
@@ -97,8 +98,9 @@ class Router:
                 gets them in the parameters of those names. Its other parameter gets the payload.
             name: Identifies the handler's waiting messages across restarts. The default is the function's.
             concurrency: How many calls run at once, by default 8. Each topic is handled in order.
-            attempts: How often a message is tried before it becomes a dead letter, even in an outage. By
-                default it is tried 8 times, and the calls during an outage do not count.
+            on_failure: "wait" retries a failed message until it succeeds, while its topic waits.
+                "dead_letter" gives the message up after *attempts* calls. "auto" guesses the cause.
+            attempts: The calls before a message becomes a dead letter, by default 8. Implies "dead_letter".
             order_by: The name of a level, or several. Topics that agree in them are handled in order.
                 "sender" stands for the client ID, unless a level has that name. False keeps no order.
             timeout: The seconds after which a call fails. A coroutine is cancelled, but a thread runs on.
@@ -116,7 +118,7 @@ class Router:
         pattern = TopicPattern(topic)
         order = pattern.order(order_by)
         options = Options(
-            name, concurrency, attempts, order, timeout, batch, overflow, keep_expired, batch_wait
+            name, concurrency, attempts, order, timeout, batch, overflow, keep_expired, batch_wait, on_failure
         )
 
         def register(function: F) -> F:

@@ -5,30 +5,27 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
 from typing import Any, NamedTuple
 
 from broker.app.application import Application
-from broker.app.blame import Verdict
 from broker.app.conversion import InvalidValue
-from broker.app.failures import describe_error
 from broker.app.handler import Handler
 from broker.app.loops import MAX_HOPS, count_hops, current_call
 from broker.app.middleware import SKIPPED, Around, Call
+from broker.app.policy import Failure
 from broker.app.reporter import Reporter
 from broker.app.schedule import Item, Schedule
 from broker.app.sessions import Delivery, WorkerLink
 from broker.app.threads import HandlerThreads
 from broker.app.timers import Timers
 from broker.app.turns import Lane
-from broker.errors import DestinationRefused, Reject, Unavailable
+from broker.errors import Reject, Unavailable
 from broker.packet.message import Message
-from broker.queues.handlers.reports import WorkerReport, printable
+from broker.queues.handlers.reports import WorkerReport
 from broker.runtime.diagnostics import LogLimiter, quote
-from broker.runtime.outages import is_from_dependency, unwrap_group
+from broker.runtime.outages import unwrap_group
 from broker.runtime.payloads import encode_result
 from broker.runtime.timing import monotonic
 
@@ -36,9 +33,6 @@ log = logging.getLogger("broker.handlers")
 
 MAX_HANGING_CALLS = 100
 MAX_HANGING_THREADS_PER_LANE = 3
-FAILING = "fails on several topics and succeeds on none, so it keeps its messages until it works again"
-LOOK_AHEAD_MESSAGES = 10
-LOOK_AHEAD_SECONDS = 1.0  # an outage could end between slower calls, and good messages would get the blame
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,10 +55,6 @@ class Entry(NamedTuple):
     arguments: dict[str, Any]
 
 
-def _has_cause(error: BaseException) -> bool:
-    return error.__cause__ is not None or not (error.__context__ is None or error.__suppress_context__)
-
-
 class Calls:
     """*is_ending* tells the runner's cancellation from a CancelledError of the handler's own."""
 
@@ -80,12 +70,12 @@ class Calls:
         self._handler = handler
         self._host = host
         self._schedule = schedule
+        self._policy = schedule.policy
         self._reporter = reporter
         self._timers = timers
         self._is_ending = is_ending
         self._warnings = LogLimiter(log)
-        self._worked_at = 0.0  # when the latest call that succeeded began
-        self.problem = ""  # why messages were last held up
+        self.worked_at = 0.0  # when the latest call that succeeded began
         self.threads = HandlerThreads(f"handler-{handler.name}")
 
     async def handle(self, items: list[Item], is_probe: bool) -> None:
@@ -96,16 +86,19 @@ class Calls:
             if lane in blocked:
                 continue
             try:
-                entries.append(self._prepare(lane, delivery))
+                entries.append(self.prepare(lane, delivery))
             except Exception as error:
-                if lane.deliveries[0] is delivery:  # otherwise it has its turn after those before it
-                    await self._refuse(lane, error)
-                if lane.deliveries and (lane.has_failed or (entries and entries[-1].lane is lane)):
+                if lane.deliveries[0] is not delivery:  # it has its turn after those before it
+                    blocked.add(lane)
+                    continue
+                following = lane.deliveries[1] if len(lane.deliveries) > 1 else None
+                await self._refuse(lane, error)
+                if not lane.deliveries or lane.deliveries[0] is not following:
                     blocked.add(lane)
         if entries:
             await self._attempt(entries, is_probe)
 
-    def _prepare(self, lane: Lane, delivery: Delivery) -> Entry:
+    def prepare(self, lane: Lane, delivery: Delivery) -> Entry:
         if count_hops(delivery.message) >= MAX_HOPS:
             raise Reject(f"a loop: handlers have published {MAX_HOPS} messages in a row to their own topics")
         return Entry(lane, delivery, self._handler.arguments(delivery.message))
@@ -113,64 +106,16 @@ class Calls:
     async def _attempt(self, entries: list[Entry], is_probe: bool) -> None:
         schedule = self._schedule
         started_at = monotonic()
-        result, error = await self._try_call(entries)
+        result, error = await self.try_call(entries)
         if error is None:
             if is_probe and result is not SKIPPED:
                 schedule.outage.end()
-            await self._finish(entries, result)
+            await self.finish(entries, result)
             return
         lanes = list(dict.fromkeys(entry.lane for entry in entries))
-        excuse = schedule.blame.find_excuse(error)
-        schedule.regroup(lanes, len(entries), is_outage=excuse is not None)
-        if len(entries) == 1:
-            self._fail(lanes[0], schedule.blame.judge(lanes[0], error), error)
-            if schedule.outage.should_look_ahead(lanes[0]):
-                await self._look_ahead(lanes[0], error, started_at + LOOK_AHEAD_SECONDS)
-            return
-        may_be_too_large = excuse is Verdict.OUTAGE or isinstance(error, TimeoutError)
-        if may_be_too_large and schedule.batch.record_outage(len(entries), error):
-            text = "handler %s could not finish a batch of %d messages, and continues with smaller ones"
-            self._warnings.log(logging.WARNING, "size", "", text, self._handler.name, len(entries))
-        if excuse is None:
-            self._report_failed_batch(len(entries), error)
-            return
-        for lane in lanes:
-            schedule.blame.record_failure(lane)
-            self._fail(lane, excuse, error)
+        await self._policy.handle_failure(self, Failure(lanes, len(entries), error, started_at))
 
-    async def _look_ahead(self, lane: Lane, first_error: BaseException, deadline: float) -> None:
-        """Try the messages behind a failed one. If one succeeds, those before it are dead letters.
-
-        Otherwise a bad message at the front of every lane would look like a failing handler for ever.
-        """
-        errors: list[BaseException | None] = [first_error]  # None for a message that was skipped
-        for delivery in list(islice(lane.deliveries, 1, 1 + LOOK_AHEAD_MESSAGES)):
-            latest = errors[-1]
-            is_outage = latest is not None and (
-                isinstance(latest, TimeoutError) or is_from_dependency(latest)
-            )
-            if is_outage or monotonic() > deadline or delivery.crashes or delivery.is_outdated:
-                return
-            try:
-                entries = [self._prepare(lane, delivery)]
-            except Exception as unfit:
-                errors.append(unfit)
-                continue
-            result, error = await self._try_call(entries)
-            if error is None and result is not SKIPPED:
-                self._schedule.blame.shared.blame_data(lane)
-                if not self._schedule.outage.is_suspended:
-                    self._schedule.outage.end()
-                for each in errors:
-                    if each is None:
-                        self._skip(lane)
-                    else:
-                        self._fail(lane, Verdict.GIVE_UP, each)
-                await self._finish(entries, result)
-                return
-            errors.append(error)
-
-    async def _try_call(self, entries: list[Entry]) -> tuple[Any, BaseException | None]:
+    async def try_call(self, entries: list[Entry]) -> tuple[Any, BaseException | None]:
         try:
             return await self._call(entries), None
         except (KeyboardInterrupt, GeneratorExit):
@@ -194,7 +139,7 @@ class Calls:
             if self.threads.abandoned:
                 self._check_hanging_threads(label)
             result = await self._run(partial(handler.function.call, arguments), messages, label)
-            self._worked_at = max(self._worked_at, started_at)
+            self.worked_at = max(self.worked_at, started_at)
             return result
         finally:
             if current_call.get() is not None:  # otherwise the garbage collector is closing this coroutine
@@ -236,10 +181,10 @@ class Calls:
 
     # ---- outcomes
 
-    async def _finish(self, entries: list[Entry], result: Any) -> None:
+    async def finish(self, entries: list[Entry], result: Any) -> None:
         if result is SKIPPED:
             for entry in entries:
-                self._skip(entry.lane)
+                self.skip(entry.lane)
             return
         if result is not None and not self._handler.options.batch:
             await self._answer(entries[0].delivery.message, result)
@@ -247,23 +192,16 @@ class Calls:
             entry.delivery.ack()
         self._schedule.record_success([entry.lane for entry in entries])
 
-    def _skip(self, lane: Lane) -> None:
+    def skip(self, lane: Lane) -> None:
         """Finish the lane's first message. That is no success, because the function has not run."""
         lane.deliveries[0].ack()
         self._schedule.remove_first(lane)
 
     async def _refuse(self, lane: Lane, error: Exception) -> None:
         """Judge a lane's first message, for which the function cannot be called."""
-        if not isinstance(error, InvalidValue):
-            self._fail(lane, self._schedule.blame.judge(lane, error), error)
-            return
-        if not lane.has_failed and self._handler.middleware() and await self._show_unfit(lane, error):
-            return
-        verdict = self._schedule.unfit.judge(lane, error)
-        if verdict is Verdict.GIVE_UP or self._has_later_fit(lane):
-            self._fail(lane, Verdict.GIVE_UP, error)
-        else:
-            self._report(lane, verdict, error)
+        is_new = not lane.has_failed and self._handler.middleware()
+        if not (is_new and isinstance(error, InvalidValue) and await self._show_unfit(lane, error)):
+            await self._policy.handle_unfit(self, lane, error)
 
     async def _show_unfit(self, lane: Lane, error: InvalidValue) -> bool:
         """Raise *error* in the middleware. Return True if that has skipped or rejected the message.
@@ -280,103 +218,15 @@ class Calls:
                 partial(self._handler.function.run, refuse), [delivery.message], (None, None)
             )
         except Reject as rejection:
-            self._fail(lane, Verdict.GIVE_UP, rejection)
+            self._policy.give_up(lane, rejection)
             return True
         except (Exception, SystemExit, asyncio.CancelledError) as raised:
             if self._is_ending() and isinstance(raised, asyncio.CancelledError):
                 raise
             return False
         if result is SKIPPED:
-            self._skip(lane)
+            self.skip(lane)
         return result is SKIPPED
-
-    def _has_later_fit(self, lane: Lane) -> bool:
-        """Return True if the lane's next or newest payload shows that the annotations can be met."""
-        for index in {1, len(lane.deliveries) - 1} - {0, len(lane.deliveries)}:
-            with suppress(Exception):
-                self._handler.arguments(lane.deliveries[index].message)
-                return True
-        return False
-
-    def _report_failed_batch(self, count: int, error: BaseException) -> None:
-        """Both halves may succeed, and nothing else would then show the error."""
-        if not isinstance(error, Reject | DestinationRefused):
-            name = self._handler.name
-            text = "handler %s failed on a batch of %d messages, which is tried in halves"
-            self._warnings.log(logging.WARNING, "batch", "", text, name, count, error=error)
-            self._host.on_failure(f"handler {name}", error)
-
-    def _fail(self, lane: Lane, verdict: Verdict, error: BaseException) -> None:
-        """Carry out the verdict on the lane's first message."""
-        if verdict is not Verdict.GIVE_UP:
-            self._schedule.postpone(lane, verdict, error)
-            if not (lane.is_stalled and self._give_up_for_room(lane, error)):
-                self._report(lane, verdict, error)
-            return
-        self._report(lane, verdict, error)
-        self._schedule.blame.record_dead_letter(lane, error)
-        lane.deliveries[0].reject(describe_error(error), is_malformed=isinstance(error, InvalidValue))
-        self._schedule.remove_first(lane)
-
-    def _report(self, lane: Lane, verdict: Verdict, error: BaseException) -> None:
-        name = self._handler.name
-        topic = quote(lane.deliveries[0].message.topic_name)
-        may_retry = verdict is not Verdict.GIVE_UP
-        is_held = verdict in (Verdict.OUTAGE, Verdict.UNPROVEN)
-        is_failing = verdict is Verdict.UNPROVEN and self._schedule.blame.is_handler_failing
-        if is_held:
-            state = FAILING if is_failing else "keeps its messages until an outage ends"
-            self.problem = f"handler {name} {state}: {describe_error(error)}"
-        if isinstance(error, DestinationRefused):
-            text = "%s keeps the message on %s: %s" if may_retry else "%s has a dead letter on %s: %s"
-            self._warnings.log(logging.WARNING, text, "", text, name, topic, printable(str(error)))
-            return
-        is_unfit = isinstance(error, InvalidValue)
-        if not isinstance(error, Reject | Unavailable):
-            self._host.on_failure(f"handler {name} for {topic}" if is_unfit else f"handler {name}", error)
-        if is_failing:
-            cause = None if is_unfit else error
-            self._warnings.log(logging.ERROR, "failing", "", "%s", self.problem, error=cause)
-        elif isinstance(error, InvalidValue):
-            self._log_unfit(topic, error, is_held)
-        elif isinstance(error, Reject):
-            text = "handler %s rejected the message on %s, which is a dead letter: %s"
-            self._warnings.log(logging.WARNING, "rejected", topic, text, name, topic, printable(str(error)))
-        elif isinstance(error, Unavailable) and not _has_cause(error):
-            text = "handler %s keeps the message on %s until the end of the outage: %s"
-            self._warnings.log(logging.ERROR, "outage", "", text, name, topic, printable(str(error)))
-        elif is_held:
-            text = "handler %s failed on the message on %s, which waits for the end of the outage"
-            self._warnings.log(logging.ERROR, "outage", "", text, name, topic, error=error)
-        else:
-            self._warnings.log(
-                logging.ERROR, may_retry, topic,
-                "handler %s failed on the message on %s (attempt %d of %d); %s",
-                name, topic, max(1, lane.attempts), self._handler.options.attempts,
-                "it is tried again" if may_retry else "it is a dead letter", error=error,
-            )  # fmt: skip
-
-    def _log_unfit(self, topic: str, error: InvalidValue, is_held: bool) -> None:
-        if not is_held:
-            text = "the message on %s does not fit handler %s, and is a dead letter: %s"
-        elif self._schedule.unfit.is_patient:
-            text = "the message on %s is kept for now, because none has fitted handler %s since its start: %s"
-        else:
-            return
-        self._warnings.log(logging.WARNING, text, (topic, error.path), text, topic, self._handler.name, error)
-
-    def _give_up_for_room(self, lane: Lane, error: BaseException) -> bool:
-        """Reject a message that endangers all queues, if others succeeded between its failures."""
-        delivery = lane.deliveries[0]
-        if not (delivery.failed_at < self._worked_at and delivery.endangers_queues):
-            delivery.failed_at = monotonic()
-            return False
-        reason = "it kept failing while many later messages succeeded, and the queues are half full"
-        delivery.reject(printable(f"{reason}: {describe_error(error)}"), is_malformed=False)
-        self._schedule.remove_first(lane)
-        if lane.deliveries:  # or a topic that always fails would advance by only one message for each probe
-            lane.deliveries[0].failed_at = delivery.failed_at
-        return True
 
     async def _answer(self, request: Message, result: Any) -> None:
         """Publish the result. A failure is only reported, because the handler has done its work."""

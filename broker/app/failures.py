@@ -1,30 +1,18 @@
-"""Describe and compare the exceptions of handlers."""
+"""Describe and log the failures of a handler."""
 
 from __future__ import annotations
 
-import os
+import logging
 import traceback
+from collections.abc import Callable
 
 from broker.app.conversion import InvalidValue
+from broker.app.turns import Lane
+from broker.errors import DestinationRefused, Reject, Unavailable
 from broker.queues.handlers.reports import printable
-from broker.runtime.outages import MESSAGE_NAMES, is_from_dependency, is_named
+from broker.runtime.diagnostics import LogLimiter, quote
 
-MESSAGE_TYPES = (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, AssertionError)
-OWN_FOLDER = os.path.dirname(__file__) + os.sep
-
-
-def is_unrecognized(error: BaseException) -> bool:
-    """Return True if *error* hints neither at bad data nor at a dependency."""
-    is_from_data = isinstance(error, MESSAGE_TYPES) or is_named(error, MESSAGE_NAMES)
-    return not (is_from_data or is_from_dependency(error))
-
-
-def identify_error(error: BaseException) -> object:
-    """Return what the repeats of an error have in common. Its text may contain the message's values."""
-    if isinstance(error, InvalidValue):
-        return error.path
-    places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
-    return type(error), hash(tuple(place for place in places if not place[0].startswith(OWN_FOLDER)))
+log = logging.getLogger("broker.handlers")
 
 
 def describe_error(error: BaseException) -> str:
@@ -32,3 +20,101 @@ def describe_error(error: BaseException) -> str:
         return printable(f"invalid message: {error}")
     text = "".join(traceback.format_exception_only(error)).removeprefix("broker.errors.")
     return printable(" ".join(text.split()))
+
+
+def quote_topic(lane: Lane) -> str:
+    return quote(lane.deliveries[0].message.topic_name)
+
+
+def _has_cause(error: BaseException) -> bool:
+    return error.__cause__ is not None or not (error.__context__ is None or error.__suppress_context__)
+
+
+def _as_suffix(error: BaseException) -> str:
+    text = printable(str(error)).strip()
+    return f": {text}" if text else ""
+
+
+class FailureLog:
+    """The methods that take a lane report its first message. *observer* is told of unintended errors."""
+
+    def __init__(self, name: str, observer: Callable[[str, BaseException], None]) -> None:
+        self._name = name
+        self._observer = observer
+        self._warnings = LogLimiter(log)
+
+    def notify(self, lane: Lane, error: BaseException) -> None:
+        if isinstance(error, InvalidValue):
+            self._observer(f"handler {self._name} for {quote_topic(lane)}", error)
+        elif not isinstance(error, Reject | Unavailable | DestinationRefused):
+            self._observer(f"handler {self._name}", error)
+
+    def report_batch(self, count: int, error: BaseException) -> None:
+        """Both halves may succeed, and nothing else would then show the error."""
+        if not isinstance(error, Reject | DestinationRefused):
+            text = "handler %s failed on a batch of %d messages, which is tried in halves"
+            self._warnings.log(logging.WARNING, "batch", "", text, self._name, count, error=error)
+            self._observer(f"handler {self._name}", error)
+
+    def report_smaller_batches(self, count: int) -> None:
+        text = "handler %s could not finish a batch of %d messages, and continues with smaller ones"
+        self._warnings.log(logging.WARNING, "size", "", text, self._name, count)
+
+    def report_dead_letter(self, lane: Lane, error: BaseException, attempts: int) -> None:
+        topic = quote_topic(lane)
+        if isinstance(error, DestinationRefused):
+            self._report_refusal(lane, error, "%s has a dead letter on %s%s")
+        elif isinstance(error, InvalidValue):
+            self.report_unfit(
+                lane, error, "the message on %s does not fit handler %s, and is a dead letter: %s"
+            )
+        elif isinstance(error, Reject):
+            text = "handler %s rejected the message on %s, which is a dead letter%s"
+            self._warnings.log(logging.WARNING, "rejected", topic, text, self._name, topic, _as_suffix(error))
+        else:
+            self._report_attempt(lane, error, attempts, "it is a dead letter")
+
+    def report_retry(self, lane: Lane, error: BaseException, attempts: int) -> None:
+        if isinstance(error, DestinationRefused):
+            self._report_refusal(lane, error)
+        else:
+            self._report_attempt(lane, error, attempts, "it is tried again")
+
+    def report_outage(self, lane: Lane, error: BaseException) -> None:
+        topic = quote_topic(lane)
+        self.notify(lane, error)
+        if isinstance(error, DestinationRefused):
+            self._report_refusal(lane, error)
+        elif isinstance(error, Unavailable) and not _has_cause(error):
+            text = "handler %s keeps the message on %s until the end of the outage%s"
+            self._warnings.log(logging.ERROR, "outage", "", text, self._name, topic, _as_suffix(error))
+        else:
+            text = "handler %s failed on the message on %s, which waits for the end of the outage"
+            self._warnings.log(logging.ERROR, "outage", "", text, self._name, topic, error=error)
+
+    def report_problem(self, lane: Lane, error: BaseException, problem: str) -> None:
+        """Log a problem that many lanes may share."""
+        self.notify(lane, error)
+        if isinstance(error, DestinationRefused):
+            self._report_refusal(lane, error)
+        else:
+            cause = None if isinstance(error, InvalidValue) else error
+            self._warnings.log(logging.ERROR, "failing", "", "%s", problem, error=cause)
+
+    def report_unfit(self, lane: Lane, error: InvalidValue, text: str) -> None:
+        """*text* has places for the topic, the handler and the error."""
+        topic = quote_topic(lane)
+        self.notify(lane, error)
+        self._warnings.log(logging.WARNING, text, (topic, error.path), text, topic, self._name, error)
+
+    def _report_refusal(
+        self, lane: Lane, error: BaseException, text: str = "%s keeps the message on %s%s"
+    ) -> None:
+        self._warnings.log(logging.WARNING, text, "", text, self._name, quote_topic(lane), _as_suffix(error))
+
+    def _report_attempt(self, lane: Lane, error: BaseException, attempts: int, result: str) -> None:
+        topic = quote_topic(lane)
+        self.notify(lane, error)
+        text = "handler %s failed on the message on %s (attempt %d of %d); %s"
+        values = (self._name, topic, max(1, lane.attempts), attempts, result)
+        self._warnings.log(logging.ERROR, result, topic, text, *values, error=error)

@@ -14,6 +14,7 @@ from typing import Any, Literal
 from broker.app.conversion import InvalidValue, is_scalar, item_type, level_converter, payload_converter
 from broker.app.functions import EMPTY, UserFunction
 from broker.app.middleware import Middleware
+from broker.config.schema import Default
 from broker.embedding.arguments import check_text
 from broker.errors import Reject, TopicFilterInvalid
 from broker.packet.message import Message
@@ -92,6 +93,7 @@ class Options:
     overflow: str
     keep_expired: bool
     batch_wait: float
+    on_failure: str
 
     def __post_init__(self) -> None:
         for option in ("concurrency", "attempts", "batch"):
@@ -109,6 +111,17 @@ class Options:
             raise ValueError(f"batch_wait must be 0 or more seconds, got {self.batch_wait!r}")
         if self.overflow not in ("reject", "drop_oldest"):
             raise ValueError(f'overflow must be "reject" or "drop_oldest", got {self.overflow!r}')
+        if self.on_failure not in ("wait", "dead_letter", "auto"):
+            raise ValueError(f'on_failure must be "wait", "dead_letter" or "auto", got {self.on_failure!r}')
+        if self.on_failure == "wait" and not isinstance(self.attempts, Default):
+            raise ValueError(
+                'on_failure="wait" retries without a limit; remove attempts, or use "dead_letter"'
+            )
+
+    @property
+    def policy(self) -> str:
+        """A stated number of attempts leaves nothing to infer."""
+        return self.on_failure if isinstance(self.attempts, Default) else "dead_letter"
 
 
 def _are_similar(first: str, second: str) -> bool:
@@ -150,7 +163,16 @@ class Handler:
         drops_oldest = options.overflow == "drop_oldest"
         batch = options.batch or 0
         wait_ms = round(1000 * options.batch_wait) if batch > 1 else 0
-        return WorkerReport(order, batch, drops_oldest, origin, filters, options.keep_expired, wait_ms)
+        return WorkerReport(
+            order,
+            batch,
+            drops_oldest,
+            origin,
+            filters,
+            options.keep_expired,
+            wait_ms,
+            takes_recalls=options.policy == "wait",
+        )
 
     def _annotation(self, name: str, default: Any) -> Any:
         """Return the type that a parameter needs for each message."""

@@ -1,8 +1,8 @@
-"""Keep the lanes that wait for a dependency or for a fix, and choose which of them is tried next.
+"""Keep the lanes that wait for a dependency, and choose which of them is tried next.
 
 Stalled lanes share one timer, which lets one of them *probe*. If that succeeds, all are ready again. The
 success of another lane shows that the handler works, but not that a dependency is back, because the call may
-not have used it. So it frees the unproven lanes, and earns the others only an extra probe.
+not have used it. So it earns the stalled lanes only an extra probe.
 """
 
 from __future__ import annotations
@@ -15,15 +15,12 @@ from broker.app.turns import Lane, Turns
 
 RECENT_SECONDS = 60.0  # lanes that begin to fail this close together probably have the same cause
 OVERDUE_SECONDS = 30.0  # the least time between two extra probes of one lane
-LOOK_AHEAD_PROBES = 5  # half a minute
 PROBE = "probe"
 EXTRA_PROBE = "extra probe"
 
 
 class Outage:
     """*delay* returns the seconds before the probe with a given number.
-
-    *is_shared* says whether a lane's error is that of most lanes, so that a dependency may be down.
 
     Attributes:
         is_suspended: True after `Unavailable`, while only probes start.
@@ -35,15 +32,12 @@ class Outage:
         timers: Timers,
         delay: Callable[[int], float],
         on_ready: Callable[[], None],
-        is_shared: Callable[[Lane], bool],
     ) -> None:
         self._ready = ready
         self._timers = timers
         self._delay = delay
         self._on_ready = on_ready
-        self._is_shared = is_shared
         self._stalled: dict[Lane, None] = {}
-        self._unproven: dict[Lane, None] = {}  # a part of those
         self._probing: set[Lane] = set()  # until their calls have ended
         self._extra_probe: Lane | None = None
         self.probes = 0
@@ -54,22 +48,13 @@ class Outage:
     def is_confirmed(self) -> bool:
         return bool(self._stalled or self._probing) and (self.probes > 0 or self.is_suspended)
 
-    def should_look_ahead(self, lane: Lane) -> bool:
-        """Return True if the messages behind a failed probe should be tried too.
-
-        If a dependency seems to be down, spare it these calls, except at the 5th, 10th, 20th probe and so on.
-        """
-        rounds, rest = divmod(self.probes, LOOK_AHEAD_PROBES)
-        if self._is_shared(lane):
-            return lane.is_stalled and not rest and rounds.bit_count() == 1
-        return lane.is_stalled and rounds > 0
+    def __contains__(self, lane: Lane) -> bool:
+        return lane in self._stalled
 
     def release(self, lane: Lane) -> None:
         """Note that the lane's call has ended, and keep the lane if it is stalled."""
         if lane.is_stalled:
             self._stalled[lane] = None
-            if lane.is_unproven:
-                self._unproven[lane] = None
         if lane is self._extra_probe:
             self._extra_probe = None
         self._probing.discard(lane)
@@ -83,8 +68,6 @@ class Outage:
             return
         if lane.is_stalled:
             self.end()
-        if self._unproven and not self._is_shared(next(iter(self._unproven))):
-            self._free(list(self._unproven))
         if self._stalled and EXTRA_PROBE not in self._timers:
             self._timers.start(EXTRA_PROBE, self._delay(1), self._probe_overdue)
 
@@ -100,20 +83,19 @@ class Outage:
             self._probe()
 
     def end(self) -> None:
-        self._free(list(self._stalled))
+        self.free(list(self._stalled))
         self.is_suspended = False
         self.probes = 0
         self._timers.cancel(PROBE)
         self._timers.cancel(EXTRA_PROBE)
 
-    def _free(self, lanes: list[Lane]) -> None:
+    def free(self, lanes: list[Lane]) -> None:
         for lane in lanes:
             lane.is_stalled = False  # so that its success does not wake the lanes that stall again
             self._make_ready(lane)
 
     def _make_ready(self, lane: Lane) -> None:
         del self._stalled[lane]
-        self._unproven.pop(lane, None)
         self._ready.add(lane)
 
     def _plan_probe(self) -> None:

@@ -70,7 +70,7 @@ class Reporter:
         report.running = list(self._running)[-MAX_ANNOUNCED_OFFSETS:]
         if self.session is None or (report == self._sent and not (is_durable or report.problem)):
             return
-        self.pending = replace(self.options, problem=report.problem)
+        self.pending = replace(self.options, problem=report.problem, waiting_offset=report.waiting_offset)
         self._sent = replace(self.pending, running=report.running)
         with suppress(BrokerError, TimeoutError):
             async with asyncio.timeout(patience):

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextvars import copy_context
 from dataclasses import dataclass, replace
+from functools import partial
 
+from broker.app.automatic.policy import AutomaticPolicy
 from broker.app.calls import MAX_HANGING_CALLS, Calls, Host
+from broker.app.failures import FailureLog
 from broker.app.handler import Handler
+from broker.app.policy import DeadLetterPolicy, FailurePolicy, Holdup, WaitPolicy
 from broker.app.reporter import Reporter
 from broker.app.schedule import Item, Schedule
 from broker.app.timers import Timers
@@ -25,6 +30,11 @@ RESUBSCRIBE_SECONDS = 2.0
 HANGING_SECONDS = 60.0
 LAST_REPORT_SECONDS = 1.0
 COLLECT = "collect"
+POLICIES: dict[str, Callable[[Handler, FailureLog, Schedule], FailurePolicy]] = {
+    "wait": WaitPolicy,
+    "dead_letter": DeadLetterPolicy,
+    "auto": AutomaticPolicy,
+}
 
 
 @dataclass(eq=False, slots=True)
@@ -56,7 +66,9 @@ class Runner:
         self._context = copy_context()  # each call gets a copy, so none sees what another has set
         self._warnings = LogLimiter(log)
         self.timers = Timers(host.clock)
-        self.schedule = Schedule(handler, self.timers, self._start_calls)
+        failures = FailureLog(handler.name, host.on_failure)
+        create_policy = partial(POLICIES[handler.options.policy], handler, failures)
+        self.schedule = Schedule(handler, self.timers, self._start_calls, create_policy)
         self._reporter = Reporter(host.describe(handler), suspects)
         self._calls = Calls(handler, host, self.schedule, self._reporter, self.timers, self._is_ending)
         self._running: dict[Running, asyncio.Task[None]] = {}
@@ -75,7 +87,7 @@ class Runner:
     @property
     def is_busy(self) -> bool:
         """False if every message that has been read is finished, or waits for a retry."""
-        return bool(self._running) or self.schedule.has_ready or self.schedule.unfit.is_deciding
+        return bool(self._running) or self.schedule.has_ready or self.schedule.policy.is_deciding
 
     def resume(self) -> None:
         self._is_paused = False
@@ -122,8 +134,6 @@ class Runner:
                 await session.open(replace(self._reporter.options))
                 resolve(self.subscribed)
                 while deliveries := await session.receive():
-                    if not self.last_call_at and not self.schedule.size:
-                        self.schedule.unfit.is_redeployed = all(each.has_predecessors for each in deliveries)
                     for delivery in deliveries:
                         self.schedule.add(delivery)
                     self._has_work.set()
@@ -209,9 +219,9 @@ class Runner:
                     logging.WARNING, "hanging", running.items[0][0].name, "%s", self._describe(running)
                 )
         problem = self._describe(next(iter(self._hanging))) if self._hanging else ""
-        if self.schedule.is_held_up:
-            problem = self._calls.problem
-        self._reporter.pending.problem = problem
+        holdup = self.schedule.policy.find_holdup() or Holdup(problem)
+        self._reporter.pending.problem = holdup.problem
+        self._reporter.pending.waiting_offset = holdup.offset
         if self._hanging:
             self._start_calls()
         await self._reporter.send()

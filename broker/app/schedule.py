@@ -1,10 +1,10 @@
-"""Decide which messages a handler gets next. `Blame` says what a failure means. This module does no I/O.
+"""Decide which messages a handler gets next. Its `FailurePolicy` says what a failure means.
 
 Messages wait in lanes, and lanes take turns. Each lane is in one state:
 
     ready     it waits for a free call
     running   its first messages are in a call
-    resting   its first message has failed, and waits for its own timer
+    resting   its first message has failed, and waits until the policy wakes it
     stalled   it waits for the end of an `Outage`, and uses no attempt
 
 A failed batch is not repeated at once. Its lanes are put into smaller groups, and wait for their `Turns`.
@@ -13,23 +13,24 @@ A failed batch is not repeated at once. Its lanes are put into smaller groups, a
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from itertools import islice
-from math import inf
+from typing import TYPE_CHECKING
 
 from broker.app.batch_size import BatchSize
-from broker.app.blame import Blame, Verdict
 from broker.app.handler import Handler
 from broker.app.outage import Outage
 from broker.app.sessions import Delivery
 from broker.app.timers import Timers
 from broker.app.turns import STALLED, Half, Lane, Turns
-from broker.app.unfit import UnfitLanes
 from broker.errors import Unavailable
 from broker.queues.storage.lanes import UNORDERED, lane_name
-from broker.runtime.backoff import MAX_GROWTH_STEPS, Backoff
+from broker.runtime.backoff import Backoff
+
+if TYPE_CHECKING:
+    from broker.app.policy import FailurePolicy
 
 RETRY_DELAYS = Backoff(first=1.0, maximum=30.0)
+WAKE = "wake"
 
 Item = tuple[Lane, Delivery]
 
@@ -37,28 +38,27 @@ Item = tuple[Lane, Delivery]
 class Schedule:
     """*on_ready* is called when a timer has made `take` worth calling."""
 
-    def __init__(self, handler: Handler, timers: Timers, on_ready: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        handler: Handler,
+        timers: Timers,
+        on_ready: Callable[[], None],
+        create_policy: Callable[[Schedule], FailurePolicy],
+    ) -> None:
         options = self._options = handler.options
-        self._timers = timers
+        self.timers = timers
         self._on_ready = on_ready
         self.size = 0  # of all lanes
         self._lanes: dict[str, Lane] = {}
         self._ready = Turns()
-        self.blame = Blame(options.attempts, timers.clock)
-        self.outage = Outage(
-            self._ready, timers, RETRY_DELAYS.full_delay, on_ready, self.blame.shared.is_outage
-        )
-        self.unfit = UnfitLanes(self.blame, timers, handler.has_one_lane)
+        self.retry_delay = RETRY_DELAYS.full_delay
+        self.outage = Outage(self._ready, timers, self.retry_delay, on_ready)
         self.batch = BatchSize(options.batch or 1)
+        self.policy = create_policy(self)
 
     @property
     def has_ready(self) -> bool:
         return bool(self._ready) and (self.outage.may_probe or not self.outage.is_suspended)
-
-    @property
-    def is_held_up(self) -> bool:
-        """True if messages wait for a dependency or for a fix."""
-        return self.outage.is_confirmed or (bool(self.unfit.lanes) and self.blame.is_handler_failing)
 
     def can_fill(self, count: int) -> bool:
         """Return True if waiting would not make the next call larger."""
@@ -74,16 +74,27 @@ class Schedule:
         order = self._options.order
         name = str(delivery.message.id) if order == (UNORDERED,) else lane_name(delivery.message, order)
         lane = self._lanes.get(name)
+        if delivery.is_recall:
+            self._recall(lane, delivery.offset)
+            delivery.ack()
+            return
+        is_new = lane is None
         if lane is None:
             lane = self._lanes[name] = Lane(name)
-            if self.blame.is_broken(name):
-                lane.isolate(1)
-            self._ready.add(lane)
         lane.deliveries.append(delivery)
         self.size += 1
-        self.unfit.record_arrival(lane)
-        if lane.is_unproven and len(lane.deliveries) == 2:
-            lane.tried_alone_at = -inf  # it probes next, because the new message may succeed
+        self.policy.record_arrival(lane, is_new)
+        if is_new:
+            self._ready.add(lane)
+
+    def _recall(self, lane: Lane | None, offset: int) -> None:
+        """Have a message rejected at its next turn. A call that is running may still succeed."""
+        if lane is not None:
+            for delivery in lane.deliveries:
+                if delivery.offset == offset:
+                    delivery.is_recalled = True
+                    self.policy.record_recall(lane)
+                    return
 
     def take(self) -> list[Item]:
         """Return the messages of the next call, if any. Pass each of their lanes to `release` afterwards.
@@ -95,7 +106,7 @@ class Schedule:
             return items
         group = self._ready.start_turn()
         while len(items) < self.batch.limit and (lane := next(iter(self._ready.lanes(group)), None)):
-            while lane.deliveries and lane.deliveries[0].discard_if_outdated():
+            while lane.deliveries and lane.deliveries[0].discard_if_unwanted():
                 self.remove_first(lane)
             if not lane.deliveries:
                 self._ready.remove(lane, group)
@@ -114,7 +125,7 @@ class Schedule:
             room = self.batch.limit - len(items)
             items.append((lane, first))
             for delivery in islice(lane.deliveries, 1, min(room, lane.limit or room)):
-                if delivery.crashes != first.crashes or delivery.is_outdated:
+                if delivery.crashes != first.crashes or delivery.is_outdated or delivery.is_recalled:
                     break
                 items.append((lane, delivery))
         return items
@@ -123,17 +134,16 @@ class Schedule:
         """Give a running lane its next state."""
         if not lane.deliveries:
             del self._lanes[lane.name]
-        elif lane.is_resting:
-            seconds = RETRY_DELAYS.full_delay(lane.attempts or MAX_GROWTH_STEPS)  # an unfit one uses none
-            self._timers.start(lane, seconds, partial(self._wake, lane))
-        elif not lane.is_stalled:
+        elif not (lane.is_resting or lane.is_stalled):
             self._ready.add(lane)
         self.outage.release(lane)
+        self.policy.release(lane)
 
-    def _wake(self, lane: Lane) -> None:
+    def wake(self, lane: Lane) -> None:
+        """End the rest of a lane that has been released."""
         lane.is_resting = False
         self._ready.add(lane)
-        self._on_ready()
+        self.timers.start(WAKE, 0, self._on_ready)  # the caller may be in the middle of `take`
 
     # ---- outcomes
 
@@ -142,13 +152,11 @@ class Schedule:
         self.size -= 1
         if lane.has_failed or lane.attempts:
             lane.forget_failures()
-            self.blame.shared.forget(lane)
-            self.unfit.lanes.pop(lane, None)
+            self.policy.forget(lane)
 
     def record_success(self, lanes: list[Lane]) -> None:
         """Remove the messages of a call that has succeeded. *lanes* has the lane of each."""
-        self.blame.record_success(lanes)
-        self.unfit.record_success()
+        self.policy.record_success(lanes)
         self.outage.record_success(lanes[0])
         self.batch.record_success(len(lanes))
         for lane in lanes:
@@ -165,7 +173,7 @@ class Schedule:
         """
         first = lanes[0]
         if len(lanes) == 1:
-            first.tried_alone_at = self._timers.clock()
+            first.tried_alone_at = self.timers.clock()
         if is_outage and (not first.has_failed or first.is_stalled):
             for lane in lanes:
                 lane.group = lane.group or STALLED
@@ -176,13 +184,19 @@ class Schedule:
             for index, lane in enumerate(lanes):
                 lane.group = halves[2 * index // len(lanes)]
 
-    def postpone(self, lane: Lane, verdict: Verdict, error: BaseException) -> None:
-        """Let the lane's first message wait for its next call."""
-        self.unfit.lanes.pop(lane, None)
-        lane.is_resting = verdict is Verdict.RETRY
-        lane.is_stalled = not lane.is_resting
-        lane.is_unproven = verdict is Verdict.UNPROVEN
-        if lane.is_resting:
-            lane.isolate(1)
-        elif isinstance(error, Unavailable) and error.stops_all:
+    def rest(self, lane: Lane) -> None:
+        """Let the lane's first message wait for a retry, in a call of its own."""
+        lane.is_resting = True
+        lane.is_stalled = False
+        lane.isolate(1)
+
+    def stall(self, lane: Lane, error: BaseException) -> None:
+        """Let the lane wait for the end of an outage."""
+        lane.is_resting = False
+        lane.is_stalled = True
+        if isinstance(error, Unavailable) and error.stops_all:
             self.outage.suspend(error.retry_after)
+
+    def reject_first(self, lane: Lane, error: str, is_malformed: bool) -> None:
+        lane.deliveries[0].reject(error, is_malformed)
+        self.remove_first(lane)

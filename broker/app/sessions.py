@@ -11,7 +11,7 @@ from typing import Protocol
 
 from broker.embedding.program import AddedProperty
 from broker.packet.message import Arrival, Message
-from broker.queues.handlers.reports import WorkerReport
+from broker.queues.handlers.reports import RECALL, WorkerReport
 
 PRIVATE_FIELDS = frozenset({"sender-qos", "sender-retain", "may-share"})
 
@@ -35,6 +35,8 @@ def _as_published(message: Message, fields: Mapping[str, str]) -> Message:
 class Delivery(ABC):
     """A message that waits for an answer. *fields* are the broker's User Properties."""
 
+    can_be_dead_letter = True  # otherwise `reject` discards it
+
     def __init__(self, message: Message, fields: Mapping[str, str]) -> None:
         if fields:
             message = _as_published(message, fields)
@@ -44,6 +46,9 @@ class Delivery(ABC):
         self.crashes = int(fields.get("crashes", 0))
         self.is_last_chance = self.crashes > 0 and "may-share" not in fields  # so it needs a call of its own
         self.was_announced = False  # as a suspect, in a batch
+        self.is_recall = RECALL in fields  # only asks the worker to reject the message with this offset
+        self.is_recalled = False
+        self.error = ""  # of its latest call, for the dead letter after a recall
         identity = fields.get("message-id")
         if identity is None:
             identity = f"{fields['epoch']}-{self.offset}" if self.offset else os.urandom(12).hex()
@@ -72,6 +77,12 @@ class Delivery(ABC):
     @abstractmethod
     def discard_if_outdated(self) -> bool:
         """Return True, and forget the message, if it is outdated."""
+
+    def discard_if_unwanted(self) -> bool:
+        """Return True, and settle the message, if it is recalled or outdated."""
+        if self.is_recalled:
+            self.reject(self.error or "rejected by an operator", is_malformed=False)
+        return self.is_recalled or self.discard_if_outdated()
 
     @abstractmethod
     def ack(self) -> None: ...

@@ -30,21 +30,20 @@ class Lane:
     attempts: int = 0
     is_resting: bool = False
     is_stalled: bool = False
-    is_unproven: bool = False  # stalled only because no other call succeeds
-    successes_before: int = 0  # the handler's count when it first failed
-    successes_at_failure: int | None = None  # the same for its latest failure
+    has_failed: bool = False
     failing_since: float = 0.0
     tried_alone_at: float = -inf
 
-    @property
-    def has_failed(self) -> bool:
-        return self.successes_at_failure is not None
+    def record_failure(self, now: float) -> None:
+        if not self.has_failed:
+            self.has_failed = True
+            self.failing_since = now
 
     def forget_failures(self) -> None:
-        self.successes_at_failure = None
+        self.has_failed = False
         self.attempts = 0
         self.tried_alone_at = -inf
-        self.is_stalled = self.is_resting = self.is_unproven = False
+        self.is_stalled = self.is_resting = False
 
     def isolate(self, limit: int | None) -> None:
         self.group = self

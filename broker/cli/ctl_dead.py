@@ -23,6 +23,7 @@ def add_actions(add_action: AddAction, table: Table) -> None:
     add("queue", metavar="NAME", help="the forward, handler or queue that they came from")
     add("--consumer", metavar="NAME", default="", help="only those of this client or $share/GROUP")
     add("--retry", metavar="INDEX|all", type=index_or_all, help="give back to the consumer that failed")
+    add("--reject", metavar="INDEX", type=int, help="give up the message for which a handler's topic waits")
     add("--delete", action="store_true", help="delete all of them")
     add("--limit", metavar="N", type=index_or_all, default=0, help="list only this many")
     add = add_action(
@@ -48,7 +49,21 @@ def _count_letters(count: int) -> str:
     return "1 dead letter" if count == 1 else f"{count} dead letters"
 
 
+def _reject(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    if args.retry is not None or args.delete or args.consumer or args.limit:
+        raise BrokerError("--reject takes no --retry, --delete, --consumer or --limit")
+    path = f"/handler-rejections/{quote(args.queue, safe='', errors='surrogateescape')}"
+    result = broker.call("POST", path, {"index": args.reject})
+    if result["rejected"]:
+        return result, [f"moved message {args.reject} to the dead letters of {args.queue}"]
+    return result, [
+        f"the handler is busy; message {args.reject} becomes a dead letter instead of being retried"
+    ]
+
+
 def _dead(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    if args.reject is not None:
+        return _reject(broker, args)
     path = f"/dead-letters/{quote(args.queue, safe='', errors='surrogateescape')}"
     if args.delete:
         if args.retry is not None or args.consumer or args.limit:

@@ -37,7 +37,7 @@ class Command(BaseModel):
     on: bool
 
 
-@broker.on("{tenant}/{device}/reading")
+@broker.on("{tenant}/{device}/reading", on_failure="dead_letter")  # one tenant's junk must not pile up
 def save(tenant: str, device: str, reading: Reading) -> None:
     """A message can come again after a crash, so the device's number makes the row unique."""
     row = (tenant, device, reading.number, reading.value)

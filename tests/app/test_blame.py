@@ -156,22 +156,33 @@ def test_bad_messages_on_many_topics_are_dead_letters_while_another_works(app, m
     assert dead_letters(mqtt) == [bad] * 6
 
 
-def test_another_error_on_a_topic_with_a_recurring_one_is_retried(app, mqtt):
-    limits = {"a": 1}
+@pytest.mark.parametrize("others_work", [False, True])
+def test_dead_letter_leaves_its_topic_some_retries(app, mqtt, others_work):
     stored = []
+    flaky = list(range(0, 200, 10)) * 2
 
     @app.on("d/{device}")
-    def save(device: str, reading: dict):
-        number = reading["n"]
-        stored.append(number * limits[device])
+    async def save(device: str, number: int):
+        if device == "a":
+            if number < 0 or (number in flaky and not flaky.remove(number)):
+                raise RuntimeError("the API has answered 422 or 504")
+            stored.append(number)
 
-    publish(mqtt, [("a", {}), ("a", {"n": 1}), ("a", {})])
-    mqtt.clock.advance(92)
-    limits.clear()
-    publish(mqtt, [("a", {"n": 2})])
-    limits["a"] = 1
-    mqtt.clock.advance(31)
-    assert (dead_letters(mqtt), stored) == ([{}, {}], [1, 2])
+    publish(mqtt, [("a", -1)])
+    publish(mqtt, [("b", 0)] * others_work + [("a", number) for number in range(200)])
+    mqtt.clock.advance(120)
+    assert (dead_letters(mqtt), stored) == ([-1], list(range(200)))
+
+
+def test_different_errors_of_a_topic_share_one_long_series_of_retries(app, mqtt):
+    @app.on("d/+")
+    async def save(reading: dict):
+        return 1 / float(reading["n"])
+
+    bad = [{"n": 0}, {"n": None}, {}, {"n": "err"}]
+    publish(mqtt, [("a", reading) for each in bad for reading in (each, {"n": 1})])
+    mqtt.clock.advance(95)
+    assert dead_letters(mqtt) == bad
 
 
 @pytest.mark.parametrize("others_work", [False, True])

@@ -125,7 +125,7 @@ async def test_broken_topic_does_not_pile_up_while_others_work(form, is_alone):
             await until(lambda: "healthy" in calls)
         released.set()
         await dead_letters(broker, 5)
-    assert calls.count("broken") == (40 if is_alone else 12)
+    assert calls.count("broken") == (40 if is_alone else 8 + 3 + 1 + 1 + 1)
 
 
 @FORMS

@@ -9,10 +9,15 @@ import tempfile
 import types
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Annotated
 
 import pytest
+from pydantic import BeforeValidator
 
 from broker import Message, RemoteBroker
+from broker.app import schedule
+from broker.app.automatic import unfit
+from broker.runtime.backoff import Backoff
 from tests.support.peer import run_async
 from tests.support.ports import free_port
 from tests.support.releases import ROOT
@@ -193,3 +198,46 @@ async def test_workers_that_spell_one_address_differently_get_separate_ids(mosqu
             await until(lambda: caplog.text.count("uses a shared subscription") == 2)
             await mosquitto.publish(range(20))
             await until(lambda: len(first) == len(second) == 10)
+
+
+@pytest.mark.parametrize("policy", ["auto", "wait"])
+@pytest.mark.parametrize("mistake", ["annotation", "body"])
+@pytest.mark.parametrize("topics", [1, 2])
+@run_async
+async def test_backlog_outlasts_a_handler_that_never_succeeds(
+    mosquitto, monkeypatch, caplog, topics, mistake, policy
+):
+    monkeypatch.setattr(schedule, "RETRY_DELAYS", Backoff(0.001, 0.002))
+    monkeypatch.setattr(unfit, "DEPLOY_SECONDS", 0.001)
+    failures = []
+
+    def fail(value):
+        failures.append(value)
+        raise ValueError
+
+    model = Annotated[int, BeforeValidator(fail)] if mistake == "annotation" else int
+    bad = RemoteBroker(mosquitto.url)
+
+    @bad.on("d/+", on_failure=policy)
+    async def save(value: model):
+        fail(value)
+
+    seen = []
+    async with mosquitto.worker(seen):
+        pass
+    await mosquitto.publish([number % topics for number in range(30)])
+    async with bad:
+        await until(lambda: len(failures) >= (200 if policy == "auto" else 20) or "discarded" in caplog.text)
+    assert "discarded" not in caplog.text
+    async with mosquitto.worker(seen):
+        await until(lambda: len(seen) == 30)
+
+
+@run_async
+async def test_first_success_discards_the_junk_before_it(mosquitto, caplog):
+    seen = []
+    async with mosquitto.worker(seen) as remote:
+        for payload in ["junk"] * 15 + [1, 2]:
+            await remote.publish("d/a", payload, qos=1)
+        await until(lambda: seen == [1, 2])
+    assert caplog.text.count("discarded the message") == 15

@@ -13,7 +13,7 @@ import pytest
 from pydantic import BeforeValidator
 
 from broker import Broker, Capacity, Config, Message, Reject, RemoteBroker, Router, Unavailable
-from broker.app import remote, schedule
+from broker.app import schedule
 from broker.app.application import DEFAULT_ATTEMPTS
 from broker.queues.handlers import consumer as handler_consumer
 from broker.runtime.backoff import Backoff
@@ -110,7 +110,7 @@ class Machine:
         )
         if self.is_remote:
             await self.broker.start()
-            self.app = RemoteBroker(self.broker.addresses[0])
+            self.app = RemoteBroker(self.broker.addresses[0], grace_time=0.02)
         self.app.include(router)
         await self.app.start()
 
@@ -284,7 +284,6 @@ async def test_nothing_is_lost_order_holds_and_healthy_devices_progress(
     seed, is_remote, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(schedule, "RETRY_DELAYS", Backoff(0.001, 0.002))
-    monkeypatch.setattr(remote, "GRACE_SECONDS", 0.02)
     monkeypatch.setattr(handler_consumer, "LANE_PLACES", LANE_PLACES)
     machine = Machine(seed, is_remote, tmp_path / "db")
     steps = [machine.publish] * 24 + [machine.check_progress] * 10 + [machine.rename, machine.deploy_mistake]

@@ -93,6 +93,29 @@ async def test_messages_behind_a_waiting_hook_are_acknowledged():
         await device.expect(Disconnect)
 
 
+@pytest.mark.parametrize("batch", [1, 100])
+@pytest.mark.parametrize("has_store", [False, True])
+@run_async
+async def test_messages_acknowledged_during_a_stop_reach_their_handler(has_store, batch, tmp_path):
+    gate = Gate("on_publish")
+    handled = []
+    broker = Broker(hooks=gate, listen="memory:", store=tmp_path / "db" if has_store else None)
+
+    @broker.on("t", batch=batch)
+    def save(numbers: list[int]):
+        handled.extend(numbers)
+
+    async with broker:
+        _, device = await connect_pair(broker)
+        device.send(*(Publish("t", b"%d" % each, 1, packet_id=each) for each in range(1, 6)))
+        await gate.open_during_stop(broker)
+        acknowledged = [(await device.expect(Puback)).packet_id for _ in range(5)]
+    if has_store:
+        async with broker:
+            await until(lambda: 5 in handled)
+    assert handled == acknowledged
+
+
 @pytest.mark.parametrize("event", ["on_connected", "on_disconnect"])
 @run_async
 async def test_stop_counts_the_hooks_that_it_cuts_off(event, caplog):

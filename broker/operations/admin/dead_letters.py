@@ -9,6 +9,7 @@ from broker.operations.admin.routing import API, Field, Json, route
 from broker.queues.api import Queues
 from broker.queues.dead_letters import DeadLetter
 from broker.queues.names import INTEGER as DIGITS
+from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
 from broker.transport.http11 import HttpError
 
@@ -42,6 +43,7 @@ def _describe(letter: DeadLetter) -> Json:
 class DeadLetterRoutes:
     def __init__(self, service: QueueService) -> None:
         self._queues = Queues(service)
+        self._service = service
 
     async def _check_exists(self, name: str) -> None:
         self._queues._check()
@@ -78,3 +80,19 @@ class DeadLetterRoutes:
         """Delete all dead letters of a queue or handler."""
         await self._check_exists(name)
         return {"deleted": await self._queues.delete_dead_letters(name)}
+
+    @route(
+        "POST",
+        API + "/handler-rejections/{name}",
+        record(rejected=BOOLEAN),
+        Field("index", "The message's index, from the problem list.", 0),
+        scope="owner",
+    )
+    async def reject_waiting_message(self, name: str, index: int) -> Json:
+        """Make a dead letter of a message that a handler with `on_failure="wait"` keeps retrying.
+
+        `rejected` is false if the worker is busy. It then rejects the message instead of the next retry.
+        """
+        self._queues._check(writing=True)
+        queue = await self._queues._find_queue(name, only_handlers=True)
+        return {"rejected": await self._service.handler_queues.reject(QUEUE + queue, index)}

@@ -18,7 +18,7 @@ from broker.packet.message import Message
 from broker.queues.consumer import MAX_SKIPS_PER_TAKE, Assignment, BaseConsumer, ConsumerContext, Member
 from broker.queues.handlers.held_room import count_held_bytes, holds_much
 from broker.queues.handlers.lane_window import Lane, LaneWindow
-from broker.queues.handlers.reports import LANE_PLACES, HandlerCounts, WorkerReport
+from broker.queues.handlers.reports import LANE_PLACES, RECALL, HandlerCounts, WorkerReport
 from broker.queues.messages import handler_message, with_stamp
 from broker.queues.names import QUEUE, dead_log_name
 from broker.queues.policy import QueuePolicy
@@ -37,6 +37,7 @@ class HandlerConsumer(BaseConsumer):
         self.workers: list[Member] = []  # the members that can take messages
         self._turns: defaultdict[Member, OrderedDict[Lane, None]] = defaultdict(OrderedDict)
         self._running: dict[Member, set[int]] = {}
+        self._recalls: dict[Member, dict[int, Assignment]] = {}  # not sent yet, by offset
         self._counts = context.handler_counts.setdefault(self.log.name, HandlerCounts())
         self.suspect_waiting()
 
@@ -68,6 +69,7 @@ class HandlerConsumer(BaseConsumer):
         self._update_workers()
 
     def remove(self, member: Member) -> None:
+        self._recalls.pop(member, None)
         running = self._running.pop(member, set())
         if self._core.router.is_stopping:  # the calls have not crashed their worker
             for offset in running & member.assigned.keys():
@@ -142,6 +144,8 @@ class HandlerConsumer(BaseConsumer):
         if member.is_draining or not member.may_read(self.log.name):
             self._update_workers()
             return None
+        if recalls := self._recalls.get(member):
+            return self._build_recall(member, recalls.popitem()[1])
         turns = self._turns[member]
         for _ in range(MAX_SKIPS_PER_TAKE):
             if not turns or self.room(member) <= 0:
@@ -194,6 +198,27 @@ class HandlerConsumer(BaseConsumer):
             if not lane.held:
                 self._offer(lane)
 
+    # ---- recalling
+
+    def recall(self, offset: int) -> Assignment | None:
+        """Ask the worker to reject a message. Return None if no worker that takes recalls holds it.
+
+        A worker with `on_failure="wait"` would otherwise retry its own copy for ever.
+        """
+        assignment = self._assigned.get(offset)
+        if assignment is None or not (assignment.member.report and assignment.member.report.takes_recalls):
+            return None
+        self._recalls.setdefault(assignment.member, {})[offset] = assignment
+        assignment.member.wake(assignment.member)
+        return assignment
+
+    def _build_recall(self, member: Member, recalled: Assignment) -> Assignment:
+        """Return a delivery without a payload. It belongs to no generation, so its answer settles nothing."""
+        record = recalled.record
+        empty = without_expiry(record.message).with_(topic_name=recalled.message.topic_name, payload=b"")
+        message = handler_message(self.log, record._replace(message=empty), member.qos, [(RECALL, "true")])
+        return Assignment(self, member, record, message, redelivered=0, dropped=None, generation=-1)
+
     # ---- settling
 
     def dead_letter(self, assignment: Assignment, reason: str) -> None:
@@ -222,6 +247,7 @@ class HandlerConsumer(BaseConsumer):
         if oldest != self._known_oldest:
             self._known_oldest = oldest
             for offset in [each for each in self._assigned if each < oldest]:
+                self.recall(offset)
                 self._unassign(offset)
                 self.cursor.ack(self.lease, offset)
             self._backlog.refresh()

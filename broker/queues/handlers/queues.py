@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shlex
 from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
 from itertools import islice
 from typing import Any
@@ -27,6 +28,7 @@ from broker.queues.membership import Membership
 from broker.queues.names import GROUP, QUEUE, dead_log_name
 from broker.queues.storage import Log, Logs
 from broker.queues.storage.handler_cursor import HandlerCursor
+from broker.runtime.timing import monotonic, sleep
 
 logger = logging.getLogger("broker.queues")
 
@@ -35,6 +37,8 @@ STUCK_SECONDS = 60.0  # a queue with waiting messages and no progress for this l
 WARNING_SHARE = 0.5  # of a queue's size limit
 DEPLOY_SECONDS = 3600.0  # the longest that the old and new workers of a deploy run together
 REMIND_SECONDS = 3600.0
+RECALL_SECONDS = 1.5  # for the worker's answer
+RECALL_POLL_SECONDS = 0.02
 MAX_SUCCESSORS = 100  # a client names them, and each moved message is compared with all
 
 
@@ -141,10 +145,32 @@ class HandlerQueues:
         skipped = self.forward_logs(forwards)
         names = [name for name in self._existing if name not in skipped]
         yield from (Problem(text, "queues") for name, text in self._problems.items() if name not in skipped)
-        members = (member for name in names for member in self._membership.members_of(name))
-        texts = {member.report.problem for member in members if member.report and member.report.problem}
+        texts = {text for name in names for text in self._describe_workers(name)}
         yield from (Problem(text, "queues") for text in sorted(texts))
         yield from (Problem(text, "queues") for text in map(self.dead_letters.describe, names) if text)
+
+    def _reports(self, log_name: str) -> list[WorkerReport]:
+        return [each.report for each in self._membership.members_of(log_name) if each.report]
+
+    def _describe_workers(self, log_name: str) -> Iterator[str]:
+        for report in self._reports(log_name):
+            if report.waiting_offset:
+                queue = shlex.quote(log_name.removeprefix(QUEUE))
+                command = f"pybroker ctl dead {queue} --reject {report.waiting_offset}"
+                yield f"{report.problem}; fix the cause, or make that message a dead letter with `{command}`"
+            elif report.problem:
+                yield report.problem
+
+    async def reject(self, log_name: str, offset: int) -> bool:
+        """Have a worker reject a message. Return False if it has not done so yet. Raise NotFound."""
+        for member in self._membership.members_of(log_name):
+            if isinstance(member.consumer, HandlerConsumer) and (held := member.consumer.recall(offset)):
+                deadline = monotonic() + RECALL_SECONDS
+                while held.is_current and monotonic() < deadline:
+                    await sleep(RECALL_POLL_SECONDS)
+                return bool(held.error)
+        queue = log_name.removeprefix(QUEUE)
+        raise NotFound(f'no running handler with on_failure="wait" holds message {offset} of {queue!r}')
 
     # ---- moving backlogs
 
@@ -299,7 +325,9 @@ class HandlerQueues:
         known, since = self._progress.get(log.name, (-1, now))
         if settled != known or not waiting:
             self._progress[log.name] = (settled, now)
-        elif now - since >= STUCK_SECONDS:
+        elif now - since >= STUCK_SECONDS and not any(
+            each.waiting_offset for each in self._reports(log.name)
+        ):
             advice = (
                 "No worker is attached, so start one. If the handler was renamed, use `pybroker ctl move`; "
                 "if it was removed, delete the queue"

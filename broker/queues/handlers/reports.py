@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 REPORT_OPTION = "handler"
+RECALL = "recall"  # marks a delivery that asks the worker to reject a message which it holds
 WINDOW_PLACES = 10_000  # the messages of one handler that are in memory
 LANE_PLACES = 64  # those of one lane, unless batches need more
 MAX_TEXT_CHARACTERS = 500
@@ -31,8 +32,10 @@ class WorkerReport:
     filters: list[str] = field(default_factory=list)  # of the program's handlers with this name
     keeps_expired: bool = False
     batch_wait_ms: int = 0  # how long the worker collects messages before a call
+    takes_recalls: bool = False
     running: list[int] = field(default_factory=list)  # the offsets to blame if the worker ends now
     problem: str = ""
+    waiting_offset: int = 0  # of the message that the problem names
     # Since the previous report:
     calls: int = 0
     failures: int = 0
@@ -48,7 +51,7 @@ class WorkerReport:
             given = json.loads(text)
             report = cls(**{name: given[name] for name in vars(cls()) if name in given})
             numbers: list[Any] = [report.batch, report.calls, report.failures, report.microseconds]
-            numbers.append(report.batch_wait_ms)
+            numbers += [report.batch_wait_ms, report.waiting_offset]
             numbers = numbers + report.running + ([] if report.order is None else report.order)
             texts = [report.origin, report.problem] + report.filters  # noqa: RUF005
         except (TypeError, RecursionError) as error:

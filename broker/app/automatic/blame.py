@@ -11,23 +11,24 @@ from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
-from broker.app.failures import identify_error
-from broker.app.shared_errors import SharedErrors
+from broker.app.automatic.shared_errors import SharedErrors
+from broker.app.conversion import InvalidValue
 from broker.app.turns import Lane
-from broker.config.schema import Default
-from broker.errors import DestinationSuspected, Reject, Unavailable
+from broker.errors import DestinationSuspected, Reject
 from broker.queues.handlers.reports import WINDOW_PLACES
 from broker.runtime.outages import is_from_dependency
 
 SEVERAL_LANES = 3
 WORKING_SECONDS = 120.0  # a success shows for this long that the handler works; it outlasts all retries
-RECURRING_SECONDS = 3600.0  # for which a lane remembers the error of its dead letter
+RECURRING_SECONDS = 3600.0  # for which a lane remembers its dead letter
+BRIEF_ATTEMPTS = 3
 
 
 class Verdict(Enum):
     OUTAGE = auto()  # the message waits until a probe succeeds
     UNPROVEN = auto()  # nothing shows that the handler works, so the message waits until any call succeeds
     RETRY = auto()  # the message has used an attempt
+    BRIEF_RETRY = auto()  # the same in a lane with a recent dead letter, which must not fall behind
     GIVE_UP = auto()
 
 
@@ -36,18 +37,24 @@ class DeadError(NamedTuple):
     seen_at: float
 
 
+def _dead_error_key(lane: Lane, error: BaseException) -> tuple[str, object]:
+    """All failed calls of a lane count as one error. Each field that does not fit counts as another."""
+    return lane.name, error.path if isinstance(error, InvalidValue) else None
+
+
 class Blame:
     """The evidence about one handler, since its start."""
 
-    def __init__(self, attempts: int, clock: Callable[[], float]) -> None:
+    def __init__(self, attempts: int, shared: SharedErrors, clock: Callable[[], float]) -> None:
         self._attempts = attempts
-        self._has_stated_attempts = not isinstance(attempts, Default)
         self._clock = clock
-        self.shared = SharedErrors()
+        self._shared = shared
         self.successes = 0
         self._worked_at = -inf
         self._failing: set[str] = set()  # some of the lanes that have failed since the latest success
-        self._broken: set[str] = set()
+        self._broken: dict[str, int] = {}  # by lane: the dead letters of failed calls since its last success
+        self._successes_before: dict[Lane, int] = {}  # the count when the lane's message first failed
+        self._successes_at_failure: dict[Lane, int] = {}  # the same for its latest failure
         self._dead_errors: dict[tuple[str, object], DeadError] = {}  # by lane and error, oldest first
 
     @property
@@ -58,18 +65,28 @@ class Blame:
         """Return True if the lane's latest message became a dead letter, so its next could fail a batch."""
         return lane_name in self._broken
 
+    def must_keep(self, lane: Lane) -> bool:
+        """Return True if giving up would destroy a message, while nothing shows that the handler works."""
+        return not (self.successes or lane.deliveries[0].can_be_dead_letter)
+
+    def forget(self, lane: Lane) -> None:
+        self._successes_before.pop(lane, None)
+        self._successes_at_failure.pop(lane, None)
+        self._shared.forget(lane)
+
     def record_success(self, lanes: list[Lane]) -> None:
         if self._broken:
-            self._broken.difference_update(lane.name for lane in lanes)
-        self.shared.record_success(lanes)
+            for lane in lanes:
+                self._broken.pop(lane.name, None)
+        self._shared.record_success(lanes)
         self.successes += 1
         self._worked_at = self._clock()
         self._failing.clear()
 
     def find_excuse(self, error: BaseException) -> Verdict | None:
         """Return why the messages of a failed call should wait, or None if one of them may be bad."""
-        if self._has_stated_attempts or isinstance(error, Reject):
-            return Verdict.OUTAGE if isinstance(error, Unavailable) else None
+        if isinstance(error, Reject):
+            return None
         if is_from_dependency(error):
             return Verdict.OUTAGE
         return Verdict.UNPROVEN if self.is_handler_failing or isinstance(error, TimeoutError) else None
@@ -78,32 +95,44 @@ class Blame:
         """Judge a failed call that had only the lane's first message."""
         if isinstance(error, Reject):
             return Verdict.GIVE_UP
-        self.shared.record_failure(lane, error)
-        if self.shared.is_outage(lane) and not self._has_stated_attempts:
+        self._shared.record_failure(lane, error)
+        if self._shared.is_outage(lane):
             return Verdict.OUTAGE if self.record_failure(lane) else Verdict.UNPROVEN
         is_recurring = self._is_recurring(lane, error)
-        have_others_worked = is_recurring or self.record_failure(lane)
+        may_be_outage = isinstance(error, TimeoutError | DestinationSuspected)
+        have_others_worked = (is_recurring and not may_be_outage) or self.record_failure(lane)
         excuse = self.find_excuse(error)
         if isinstance(error, DestinationSuspected):
             excuse = Verdict.UNPROVEN
         if excuse is Verdict.OUTAGE or (excuse and not have_others_worked):
             return excuse
         lane.attempts += 1
-        return Verdict.GIVE_UP if is_recurring or lane.attempts >= self._attempts else Verdict.RETRY
+        if is_recurring:
+            is_always_bad = self._broken.get(lane.name, 0) > 1
+            return (
+                Verdict.GIVE_UP if is_always_bad or lane.attempts >= BRIEF_ATTEMPTS else Verdict.BRIEF_RETRY
+            )
+        if lane.attempts < self._attempts:
+            return Verdict.RETRY
+        return Verdict.UNPROVEN if self.must_keep(lane) else Verdict.GIVE_UP
 
     def judge_unfit(self, lane: Lane, error: BaseException, may_wait: bool) -> Verdict:
         """Judge a payload that does not fit the annotations. A retry cannot help, but evidence may come."""
-        if self._has_stated_attempts or self._is_recurring(lane, error) or self.record_failure(lane):
+        if self._is_recurring(lane, error) or self.record_failure(lane):
             return Verdict.GIVE_UP
-        return Verdict.UNPROVEN if may_wait or self.is_handler_failing else Verdict.GIVE_UP
+        return (
+            Verdict.UNPROVEN
+            if may_wait or self.is_handler_failing or self.must_keep(lane)
+            else Verdict.GIVE_UP
+        )
 
     def record_failure(self, lane: Lane) -> bool:
         """Return True if a call has succeeded since the previous failure of the lane's first message."""
-        previous = lane.successes_at_failure
-        lane.successes_at_failure = self.successes
+        previous = self._successes_at_failure.get(lane)
+        self._successes_at_failure[lane] = self.successes
+        lane.record_failure(self._clock())
         if previous is None:
-            lane.successes_before = self.successes
-            lane.failing_since = self._clock()
+            self._successes_before[lane] = self.successes
         elif previous < self.successes:
             return True
         if not self.is_handler_failing:
@@ -111,21 +140,21 @@ class Blame:
         return False
 
     def record_dead_letter(self, lane: Lane, error: BaseException) -> None:
-        if self._has_stated_attempts or isinstance(error, Reject):
+        if isinstance(error, Reject):
             return
-        key = (lane.name, identify_error(error))
+        key = _dead_error_key(lane, error)
         known = self._dead_errors.pop(key, None)
-        successes = lane.successes_before if known is None else known.successes
+        successes = self._successes_before.get(lane, 0) if known is None else known.successes
         self._dead_errors[key] = DeadError(successes, self._clock())
-        self._broken.add(lane.name)
+        self._broken[lane.name] = self._broken.get(lane.name, 0) + (not isinstance(error, InvalidValue))
         if len(self._dead_errors) > WINDOW_PLACES:
             oldest = next(iter(self._dead_errors))
             del self._dead_errors[oldest]
-            self._broken.discard(oldest[0])
+            self._broken.pop(oldest[0], None)
 
     def _is_recurring(self, lane: Lane, error: BaseException) -> bool:
-        """Return True if retries have not cured this error in this lane, and the handler works otherwise."""
-        known = self._dead_errors.get((lane.name, identify_error(error)))
+        """Return True if the lane has had such a dead letter recently, and the handler works otherwise."""
+        known = self._dead_errors.get(_dead_error_key(lane, error))
         if known is None or known.successes == self.successes or is_from_dependency(error):
             return False
         now = self._clock()

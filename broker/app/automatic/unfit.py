@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.app.blame import SEVERAL_LANES, Blame, Verdict
+from broker.app.automatic.blame import SEVERAL_LANES, Blame, Verdict
 from broker.app.timers import Timers
 from broker.app.turns import Lane
 
@@ -52,6 +52,8 @@ class UnfitLanes:
         return verdict
 
     def record_arrival(self, lane: Lane) -> None:
+        if not self._known_lanes:
+            self.is_redeployed = lane.deliveries[0].has_predecessors
         if len(self._known_lanes) < SEVERAL_LANES:
             self._known_lanes.add(lane.name)
         if lane in self.lanes:

@@ -1,0 +1,1 @@
+"""The policy "auto", which infers the cause of a failure. Its rules are frozen: add no further inference."""

@@ -1,0 +1,180 @@
+"""What a handler does after a failure: the interface, and the policies that a programmer can state."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import OrderedDict
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from broker.app.conversion import InvalidValue
+from broker.app.failures import FailureLog, describe_error, quote_topic
+from broker.app.handler import Handler
+from broker.app.paced_retries import PacedRetries
+from broker.app.schedule import Schedule
+from broker.app.turns import Lane
+from broker.errors import Reject, Unavailable
+
+if TYPE_CHECKING:
+    from broker.app.calls import Calls
+
+
+class Failure(NamedTuple):
+    """A call that has raised an exception, or has timed out."""
+
+    lanes: list[Lane]
+    message_count: int
+    error: BaseException
+    started_at: float  # in real time
+
+
+class Holdup(NamedTuple):
+    problem: str
+    offset: int = 0  # of the message that an operator can reject
+
+
+class FailurePolicy(ABC):
+    """Decides whether a failed message rests, stalls or becomes a dead letter."""
+
+    def __init__(self, handler: Handler, log: FailureLog, schedule: Schedule) -> None:
+        self._handler = handler
+        self._log = log
+        self._schedule = schedule
+        self._timers = schedule.timers
+        self._problem = ""  # why a lane was last stalled
+
+    @abstractmethod
+    async def handle_failure(self, calls: Calls, failure: Failure) -> None: ...
+
+    @abstractmethod
+    async def handle_unfit(self, calls: Calls, lane: Lane, error: Exception) -> None:
+        """Decide about the lane's first message, for which the function cannot be called."""
+
+    def give_up(self, lane: Lane, error: BaseException) -> None:
+        """Make the lane's first message a dead letter."""
+        self._log.report_dead_letter(lane, error, self._handler.options.attempts)
+        self._schedule.reject_first(lane, describe_error(error), is_malformed=isinstance(error, InvalidValue))
+
+    def find_holdup(self) -> Holdup | None:
+        """Return the entry for the problem list, if messages wait for a dependency or for a fix."""
+        return Holdup(self._problem) if self._schedule.outage.is_confirmed else None
+
+    @property
+    def is_deciding(self) -> bool:
+        """True if a decision is about to come without a further message or retry."""
+        return False
+
+    # ---- events of the schedule
+
+    @abstractmethod
+    def release(self, lane: Lane) -> None:
+        """Note that the lane's turn has ended. If the lane is resting, arrange to wake it."""
+
+    def record_arrival(self, lane: Lane, is_new: bool) -> None:  # noqa: B027
+        """Note that the lane has got a message."""
+
+    def record_recall(self, lane: Lane) -> None:  # noqa: B027
+        """Note that the broker has recalled a message of the lane."""
+
+    def record_success(self, lanes: list[Lane]) -> None:  # noqa: B027
+        """Note a successful call, before its messages leave their lanes."""
+
+    def forget(self, lane: Lane) -> None:  # noqa: B027
+        """Note that a message which had failed has left the lane."""
+
+    # ---- for subclasses
+
+    def _shrink_batches(self, failure: Failure, is_outage: bool) -> None:
+        may_be_too_large = is_outage or isinstance(failure.error, TimeoutError)
+        if may_be_too_large and self._schedule.batch.record_outage(failure.message_count, failure.error):
+            self._log.report_smaller_batches(failure.message_count)
+
+    def _report_outage(self, lane: Lane, error: BaseException) -> None:
+        name = self._handler.name
+        self._problem = f"handler {name} keeps its messages until an outage ends: {describe_error(error)}"
+        self._log.report_outage(lane, error)
+
+
+class StatedPolicy(FailurePolicy):
+    """Judges each message by its own calls. A failed batch is split until the message is alone."""
+
+    async def handle_failure(self, calls: Calls, failure: Failure) -> None:
+        is_outage = isinstance(failure.error, Unavailable)
+        self._schedule.regroup(failure.lanes, failure.message_count, is_outage)
+        if failure.message_count > 1:
+            self._shrink_batches(failure, is_outage)
+            if not is_outage:
+                self._log.report_batch(failure.message_count, failure.error)
+                return
+        for lane in failure.lanes:
+            self._judge(lane, failure.error)
+
+    async def handle_unfit(self, calls: Calls, lane: Lane, error: Exception) -> None:
+        self._judge(lane, error)
+
+    def _judge(self, lane: Lane, error: BaseException) -> None:
+        lane.record_failure(self._timers.clock())
+        if isinstance(error, Reject):
+            self.give_up(lane, error)
+        elif isinstance(error, Unavailable):
+            self._schedule.stall(lane, error)
+            self._report_outage(lane, error)
+        else:
+            lane.attempts += 1
+            self._handle_attempt(lane, error)
+
+    @abstractmethod
+    def _handle_attempt(self, lane: Lane, error: BaseException) -> None: ...
+
+
+class DeadLetterPolicy(StatedPolicy):
+    def _handle_attempt(self, lane: Lane, error: BaseException) -> None:
+        attempts = self._handler.options.attempts
+        if isinstance(error, InvalidValue) or lane.attempts >= attempts:
+            self.give_up(lane, error)
+        else:
+            self._schedule.rest(lane)
+            self._log.report_retry(lane, error, attempts)
+
+    def release(self, lane: Lane) -> None:
+        if lane.is_resting:
+            seconds = self._schedule.retry_delay(lane.attempts)
+            self._timers.start(lane, seconds, partial(self._schedule.wake, lane))
+
+
+class WaitPolicy(StatedPolicy):
+    def __init__(self, handler: Handler, log: FailureLog, schedule: Schedule) -> None:
+        super().__init__(handler, log, schedule)
+        self._retries = PacedRetries(schedule, places=max(1, handler.options.concurrency // 2))
+        self._waiting: OrderedDict[Lane, None] = OrderedDict()  # the longest wait comes first
+
+    def _handle_attempt(self, lane: Lane, error: BaseException) -> None:
+        lane.deliveries[0].error = describe_error(error)
+        self._waiting[lane] = None
+        self._schedule.rest(lane)
+        self._log.report_problem(lane, error, self._describe(lane))
+
+    def _describe(self, lane: Lane) -> str:
+        count = len(self._waiting)
+        extent = "its topic waits" if count == 1 else f"{count} topics wait"
+        return (
+            f"handler {self._handler.name} retries the message on {quote_topic(lane)} until it succeeds, "
+            f"and {extent}: {lane.deliveries[0].error}"
+        )
+
+    def find_holdup(self) -> Holdup | None:
+        if self._schedule.outage.is_suspended or not self._waiting:
+            return super().find_holdup()
+        lane = next(iter(self._waiting))
+        return Holdup(self._describe(lane), lane.deliveries[0].offset)
+
+    def release(self, lane: Lane) -> None:
+        self._retries.release(lane)
+        self.record_recall(lane)  # one may have come during the call
+
+    def record_recall(self, lane: Lane) -> None:
+        if lane.is_resting and lane.deliveries[0].is_recalled:
+            self._retries.wake_now(lane)
+
+    def forget(self, lane: Lane) -> None:
+        self._waiting.pop(lane, None)
