@@ -179,6 +179,9 @@ fi
 if needs_newest_nats && has dpkg-deb; then
     unpack_from_suite nats-server nats-sid sid || advice+=" Put nats-server 2.11 or later on the PATH."
 fi
+if [ "$suite" = --full ] && has micromamba; then
+    system/home/install.sh || advice+=" Home Assistant and Node-RED could not be installed."
+fi
 if [ -n "$advice" ] && is_ci; then
     echo "Test tools are missing, which is an error in CI.$advice" >&2
     exit 1

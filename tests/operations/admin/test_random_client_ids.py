@@ -38,7 +38,7 @@ def test_attention(site, user_name, steps, expected):
         await settle(site.broker, name)
 
     for step in steps.split():
-        site.clock.advance(1)
+        site.clock.ahead += 1
         site.run(take(step))
     assert [each["client_id"] for each in site.get("devices", state="attention")["items"]] == expected
     assert site.get("device-counts")["attention"] == len(expected)
