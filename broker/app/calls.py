@@ -7,14 +7,14 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from broker.app.application import Application
 from broker.app.conversion import InvalidValue
 from broker.app.handler import Handler
 from broker.app.loops import MAX_HOPS, count_hops, current_call
 from broker.app.middleware import SKIPPED, Around, Call
-from broker.app.policy import Failure
+from broker.app.policy import Entry, Failure, FailurePolicy
 from broker.app.reporter import Reporter
 from broker.app.schedule import Item, Schedule
 from broker.app.sessions import Delivery, WorkerLink
@@ -49,12 +49,6 @@ class Host:
     application: Application
 
 
-class Entry(NamedTuple):
-    lane: Lane
-    delivery: Delivery
-    arguments: dict[str, Any]
-
-
 class Calls:
     """*is_ending* tells the runner's cancellation from a CancelledError of the handler's own."""
 
@@ -63,6 +57,7 @@ class Calls:
         handler: Handler,
         host: Host,
         schedule: Schedule,
+        policy: FailurePolicy,
         reporter: Reporter,
         timers: Timers,
         is_ending: Callable[[], bool],
@@ -70,7 +65,7 @@ class Calls:
         self._handler = handler
         self._host = host
         self._schedule = schedule
-        self._policy = schedule.policy
+        self._policy = policy
         self._reporter = reporter
         self._timers = timers
         self._is_ending = is_ending

@@ -5,18 +5,36 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import OrderedDict
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from broker.app.conversion import InvalidValue
 from broker.app.failures import FailureLog, describe_error, quote_topic
 from broker.app.handler import Handler
 from broker.app.paced_retries import PacedRetries
-from broker.app.schedule import Schedule
+from broker.app.schedule import LaneObserver, Schedule
+from broker.app.sessions import Delivery
 from broker.app.turns import Lane
 from broker.errors import Reject, Unavailable
 
-if TYPE_CHECKING:
-    from broker.app.calls import Calls
+
+class Entry(NamedTuple):
+    lane: Lane
+    delivery: Delivery
+    arguments: dict[str, Any]
+
+
+class Caller(Protocol):
+    """The part of `Calls` with which a policy can try further messages."""
+
+    worked_at: float
+
+    def prepare(self, lane: Lane, delivery: Delivery) -> Entry: ...
+
+    async def try_call(self, entries: list[Entry]) -> tuple[Any, BaseException | None]: ...
+
+    async def finish(self, entries: list[Entry], result: Any) -> None: ...
+
+    def skip(self, lane: Lane) -> None: ...
 
 
 class Failure(NamedTuple):
@@ -33,7 +51,7 @@ class Holdup(NamedTuple):
     offset: int = 0  # of the message that an operator can reject
 
 
-class FailurePolicy(ABC):
+class FailurePolicy(LaneObserver, ABC):
     """Decides whether a failed message rests, stalls or becomes a dead letter."""
 
     def __init__(self, handler: Handler, log: FailureLog, schedule: Schedule) -> None:
@@ -44,10 +62,10 @@ class FailurePolicy(ABC):
         self._problem = ""  # why a lane was last stalled
 
     @abstractmethod
-    async def handle_failure(self, calls: Calls, failure: Failure) -> None: ...
+    async def handle_failure(self, calls: Caller, failure: Failure) -> None: ...
 
     @abstractmethod
-    async def handle_unfit(self, calls: Calls, lane: Lane, error: Exception) -> None:
+    async def handle_unfit(self, calls: Caller, lane: Lane, error: Exception) -> None:
         """Decide about the lane's first message, for which the function cannot be called."""
 
     def give_up(self, lane: Lane, error: BaseException) -> None:
@@ -63,24 +81,6 @@ class FailurePolicy(ABC):
     def is_deciding(self) -> bool:
         """True if a decision is about to come without a further message or retry."""
         return False
-
-    # ---- events of the schedule
-
-    @abstractmethod
-    def release(self, lane: Lane) -> None:
-        """Note that the lane's turn has ended. If the lane is resting, arrange to wake it."""
-
-    def record_arrival(self, lane: Lane, is_new: bool) -> None:  # noqa: B027
-        """Note that the lane has got a message."""
-
-    def record_recall(self, lane: Lane) -> None:  # noqa: B027
-        """Note that the broker has recalled a message of the lane."""
-
-    def record_success(self, lanes: list[Lane]) -> None:  # noqa: B027
-        """Note a successful call, before its messages leave their lanes."""
-
-    def forget(self, lane: Lane) -> None:  # noqa: B027
-        """Note that a message which had failed has left the lane."""
 
     # ---- for subclasses
 
@@ -98,7 +98,7 @@ class FailurePolicy(ABC):
 class StatedPolicy(FailurePolicy):
     """Judges each message by its own calls. A failed batch is split until the message is alone."""
 
-    async def handle_failure(self, calls: Calls, failure: Failure) -> None:
+    async def handle_failure(self, calls: Caller, failure: Failure) -> None:
         is_outage = isinstance(failure.error, Unavailable)
         self._schedule.regroup(failure.lanes, failure.message_count, is_outage)
         if failure.message_count > 1:
@@ -109,7 +109,7 @@ class StatedPolicy(FailurePolicy):
         for lane in failure.lanes:
             self._judge(lane, failure.error)
 
-    async def handle_unfit(self, calls: Calls, lane: Lane, error: Exception) -> None:
+    async def handle_unfit(self, calls: Caller, lane: Lane, error: Exception) -> None:
         self._judge(lane, error)
 
     def _judge(self, lane: Lane, error: BaseException) -> None:

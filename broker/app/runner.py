@@ -7,7 +7,6 @@ import logging
 from collections.abc import Callable
 from contextvars import copy_context
 from dataclasses import dataclass, replace
-from functools import partial
 
 from broker.app.automatic.policy import AutomaticPolicy
 from broker.app.calls import MAX_HANGING_CALLS, Calls, Host
@@ -67,10 +66,13 @@ class Runner:
         self._warnings = LogLimiter(log)
         self.timers = Timers(host.clock)
         failures = FailureLog(handler.name, host.on_failure)
-        create_policy = partial(POLICIES[handler.options.policy], handler, failures)
-        self.schedule = Schedule(handler, self.timers, self._start_calls, create_policy)
+        self.schedule = Schedule(handler, self.timers, self._start_calls)
+        self._policy = POLICIES[handler.options.policy](handler, failures, self.schedule)
+        self.schedule.observer = self._policy
         self._reporter = Reporter(host.describe(handler), suspects)
-        self._calls = Calls(handler, host, self.schedule, self._reporter, self.timers, self._is_ending)
+        self._calls = Calls(
+            handler, host, self.schedule, self._policy, self._reporter, self.timers, self._is_ending
+        )
         self._running: dict[Running, asyncio.Task[None]] = {}
         self._hanging: dict[Running, None] = {}
         self._has_work = asyncio.Event()
@@ -87,7 +89,7 @@ class Runner:
     @property
     def is_busy(self) -> bool:
         """False if every message that has been read is finished, or waits for a retry."""
-        return bool(self._running) or self.schedule.has_ready or self.schedule.policy.is_deciding
+        return bool(self._running) or self.schedule.has_ready or self._policy.is_deciding
 
     def resume(self) -> None:
         self._is_paused = False
@@ -219,7 +221,7 @@ class Runner:
                     logging.WARNING, "hanging", running.items[0][0].name, "%s", self._describe(running)
                 )
         problem = self._describe(next(iter(self._hanging))) if self._hanging else ""
-        holdup = self.schedule.policy.find_holdup() or Holdup(problem)
+        holdup = self._policy.find_holdup() or Holdup(problem)
         self._reporter.pending.problem = holdup.problem
         self._reporter.pending.waiting_offset = holdup.offset
         if self._hanging:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from broker.app.batch_size import BatchSize
 from broker.app.handler import Handler
@@ -26,25 +25,35 @@ from broker.errors import Unavailable
 from broker.queues.storage.lanes import UNORDERED, lane_name
 from broker.runtime.backoff import Backoff
 
-if TYPE_CHECKING:
-    from broker.app.policy import FailurePolicy
-
 RETRY_DELAYS = Backoff(first=1.0, maximum=30.0)
 WAKE = "wake"
 
 Item = tuple[Lane, Delivery]
 
 
+class LaneObserver:
+    """The events that a schedule reports to its failure policy."""
+
+    def release(self, lane: Lane) -> None:
+        """Note that the lane's turn has ended. If the lane is resting, arrange to wake it."""
+
+    def record_arrival(self, lane: Lane, is_new: bool) -> None:
+        """Note that the lane has got a message."""
+
+    def record_recall(self, lane: Lane) -> None:
+        """Note that the broker has recalled a message of the lane."""
+
+    def record_success(self, lanes: list[Lane]) -> None:
+        """Note a successful call, before its messages leave their lanes."""
+
+    def forget(self, lane: Lane) -> None:
+        """Note that a message which had failed has left the lane."""
+
+
 class Schedule:
     """*on_ready* is called when a timer has made `take` worth calling."""
 
-    def __init__(
-        self,
-        handler: Handler,
-        timers: Timers,
-        on_ready: Callable[[], None],
-        create_policy: Callable[[Schedule], FailurePolicy],
-    ) -> None:
+    def __init__(self, handler: Handler, timers: Timers, on_ready: Callable[[], None]) -> None:
         options = self._options = handler.options
         self.timers = timers
         self._on_ready = on_ready
@@ -54,7 +63,7 @@ class Schedule:
         self.retry_delay = RETRY_DELAYS.full_delay
         self.outage = Outage(self._ready, timers, self.retry_delay, on_ready)
         self.batch = BatchSize(options.batch or 1)
-        self.policy = create_policy(self)
+        self.observer = LaneObserver()
 
     @property
     def has_ready(self) -> bool:
@@ -83,7 +92,7 @@ class Schedule:
             lane = self._lanes[name] = Lane(name)
         lane.deliveries.append(delivery)
         self.size += 1
-        self.policy.record_arrival(lane, is_new)
+        self.observer.record_arrival(lane, is_new)
         if is_new:
             self._ready.add(lane)
 
@@ -93,7 +102,7 @@ class Schedule:
             for delivery in lane.deliveries:
                 if delivery.offset == offset:
                     delivery.is_recalled = True
-                    self.policy.record_recall(lane)
+                    self.observer.record_recall(lane)
                     return
 
     def take(self) -> list[Item]:
@@ -137,7 +146,7 @@ class Schedule:
         elif not (lane.is_resting or lane.is_stalled):
             self._ready.add(lane)
         self.outage.release(lane)
-        self.policy.release(lane)
+        self.observer.release(lane)
 
     def wake(self, lane: Lane) -> None:
         """End the rest of a lane that has been released."""
@@ -152,11 +161,11 @@ class Schedule:
         self.size -= 1
         if lane.has_failed or lane.attempts:
             lane.forget_failures()
-            self.policy.forget(lane)
+            self.observer.forget(lane)
 
     def record_success(self, lanes: list[Lane]) -> None:
         """Remove the messages of a call that has succeeded. *lanes* has the lane of each."""
-        self.policy.record_success(lanes)
+        self.observer.record_success(lanes)
         self.outage.record_success(lanes[0])
         self.batch.record_success(len(lanes))
         for lane in lanes:

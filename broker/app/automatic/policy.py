@@ -11,12 +11,11 @@ from math import inf
 from broker.app.automatic.blame import BRIEF_ATTEMPTS, Blame, Verdict
 from broker.app.automatic.shared_errors import SharedErrors
 from broker.app.automatic.unfit import UnfitLanes
-from broker.app.calls import Calls
 from broker.app.conversion import InvalidValue
 from broker.app.failures import FailureLog, describe_error
 from broker.app.handler import Handler
 from broker.app.middleware import SKIPPED
-from broker.app.policy import Failure, FailurePolicy, Holdup
+from broker.app.policy import Caller, Failure, FailurePolicy, Holdup
 from broker.app.schedule import Schedule
 from broker.app.turns import Lane
 from broker.queues.handlers.reports import printable
@@ -87,7 +86,7 @@ class AutomaticPolicy(FailurePolicy):
 
     # ---- failures
 
-    async def handle_failure(self, calls: Calls, failure: Failure) -> None:
+    async def handle_failure(self, calls: Caller, failure: Failure) -> None:
         lanes, count, error, started_at = failure
         excuse = self._blame.find_excuse(error)
         self._schedule.regroup(lanes, count, is_outage=excuse is not None)
@@ -104,7 +103,7 @@ class AutomaticPolicy(FailurePolicy):
             self._blame.record_failure(lane)
             self._carry_out(calls, lane, excuse, error)
 
-    async def handle_unfit(self, calls: Calls, lane: Lane, error: Exception) -> None:
+    async def handle_unfit(self, calls: Caller, lane: Lane, error: Exception) -> None:
         if not isinstance(error, InvalidValue):
             self._carry_out(calls, lane, self._blame.judge(lane, error), error)
             return
@@ -126,7 +125,7 @@ class AutomaticPolicy(FailurePolicy):
         self._blame.record_dead_letter(lane, error)
         super().give_up(lane, error)
 
-    def _carry_out(self, calls: Calls, lane: Lane, verdict: Verdict, error: BaseException) -> None:
+    def _carry_out(self, calls: Caller, lane: Lane, verdict: Verdict, error: BaseException) -> None:
         if verdict is Verdict.GIVE_UP:
             self.give_up(lane, error)
             return
@@ -149,7 +148,7 @@ class AutomaticPolicy(FailurePolicy):
         self._problem = f"handler {self._handler.name} {FAILING}: {describe_error(error)}"
         self._log.report_problem(lane, error, self._problem)
 
-    def _give_up_for_room(self, calls: Calls, lane: Lane, error: BaseException) -> bool:
+    def _give_up_for_room(self, calls: Caller, lane: Lane, error: BaseException) -> bool:
         """Reject a message that endangers all queues, if others succeeded between its failures."""
         delivery = lane.deliveries[0]
         if not (delivery.failed_at < calls.worked_at and delivery.endangers_queues):
@@ -181,7 +180,7 @@ class AutomaticPolicy(FailurePolicy):
             return lane.is_stalled and not rest and rounds.bit_count() == 1
         return lane.is_stalled and rounds > 0
 
-    async def _look_ahead(self, calls: Calls, lane: Lane, first_error: BaseException, since: float) -> None:
+    async def _look_ahead(self, calls: Caller, lane: Lane, first_error: BaseException, since: float) -> None:
         """Try the messages behind a failed one. If one succeeds, those before it are dead letters.
 
         Otherwise a bad message at the front of every lane would look like a failing handler for ever.
