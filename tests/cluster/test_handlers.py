@@ -9,6 +9,7 @@ import pytest
 
 from broker import BackgroundRemoteBroker, Message, Reject
 from tests.app.support import problems
+from tests.cluster.admin import Admin
 from tests.support.waiting import wait_until
 
 
@@ -135,3 +136,22 @@ def test_other_node_reports_retries_and_deletes_dead_letters_which_keep_their_fl
     assert far.run(far.broker.queues.delete_dead_letters("save")) == 1
     wait_until(lambda: "dead letter" not in problems(near.broker))
     assert seen == [(2, True)] * 2
+
+
+def test_waiting_message_is_rejected_through_another_node(cluster, capsys):
+    admin = Admin(cluster)
+    node = cluster.node(name="b")
+    seen = []
+
+    @node.broker.on("t", on_failure="wait")
+    def save(number: int):
+        seen.append(number)
+        return 1 / number
+
+    device = node.connect("device")
+    for payload in "01":
+        device.publish("t", payload, 1)
+    wait_until(lambda: seen.count(0) > 1, "a retry")
+    admin.ctl(capsys, "dead", "save", "--reject", "1")
+    wait_until(lambda: 1 in seen, "the next message")
+    wait_until(lambda: "ZeroDivisionError" in admin.ctl(capsys, "dead", "save").out, "the dead letter")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from broker.errors import NotFound
 from broker.operations.admin.messages import PREVIEW_BYTES, describe_payload
 from broker.operations.admin.openapi import BOOLEAN, DATE_TIME, INTEGER, STRING, record
 from broker.operations.admin.paging import PAGING, page_of
@@ -94,5 +95,8 @@ class DeadLetterRoutes:
         `rejected` is false if the worker is busy. It then rejects the message instead of the next retry.
         """
         self._queues._check(writing=True)
-        queue = await self._queues._find_queue(name, only_handlers=True)
-        return {"rejected": await self._service.handler_queues.reject(QUEUE + queue, index)}
+        try:
+            queue = await self._queues._find_queue(name, only_handlers=True)
+            return {"rejected": await self._service.handler_queues.reject(QUEUE + queue, index)}
+        except NotFound as error:
+            raise HttpError(404, str(error)) from None  # in a cluster, the next node is then asked
