@@ -49,8 +49,8 @@ class RetainedStore(Protocol):
     def is_current(self, message: Retained) -> bool:
         """Whether *message*, which was found, is still the retained one of its topic."""
 
-    def clean_expired(self, now: float) -> int:
-        """Delete the messages that have expired by *now* and return their number."""
+    def expire_in_steps(self, now: float) -> Iterator[None]:
+        """Delete the messages that have expired by *now*, one for each step."""
 
     def __len__(self) -> int: ...
 

@@ -297,13 +297,6 @@ class MemoryRetainedStore:
             ]
             heapq.heapify(self._deadlines)
 
-    def clean_expired(self, now: float) -> int:
-        """Delete the expired messages, without visiting the others. Return how many were deleted."""
-        count = len(self)
-        for _ in self.expire_in_steps(now):
-            pass
-        return count - len(self)
-
     def expire_in_steps(self, now: float) -> Iterator[None]:
         """Delete the expired messages, one for each step."""
         while self._deadlines and self._deadlines[0][0] <= now:

@@ -84,7 +84,9 @@ def test_expired_messages_leave_the_snapshot(cluster):
 
     async def expire():
         core = node.broker._core
-        assert core.retained.clean_expired(core.clock() + 1001) == 6
+        before = len(core.retained)
+        list(core.retained.expire_in_steps(core.clock() + 1001))
+        assert len(core.retained) == before - 6
 
     node.run(expire())
     publisher.publish("kept", "x", 1, retain=True)

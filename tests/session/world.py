@@ -201,7 +201,7 @@ class World:
                 await work
 
         self.run(all_of_it())
-        core.retained.clean_expired(now)
+        list(core.retained.expire_in_steps(now))
         list(core.sessions.drop_expired_messages(now))
 
     # ---- what is there

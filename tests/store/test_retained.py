@@ -24,6 +24,13 @@ from tests.topic.make import CountedIndex, topic_filters, topic_names
 LARGE = 1 << 40
 
 
+def sweep(kept: RetainedStore, now: float) -> int:
+    """Return the number of messages that have expired."""
+    before = len(kept)
+    list(kept.expire_in_steps(now))
+    return before - len(kept)
+
+
 def store(
     messages: int = 100, size: int = LARGE, budget: int = LARGE
 ) -> tuple[MemoryRetainedStore, ByteBudget]:
@@ -187,11 +194,11 @@ def test_the_sweep_deletes_what_has_expired_and_gives_the_bytes_back() -> None:
     kept, budget = store()
     for name, when in (("a", 30.0), ("b", 10.0), ("c", 20.0), ("d", None)):
         kept.put(message(name, expires_at=when))
-    assert kept.clean_expired(9.999) == 0
-    assert kept.clean_expired(20) == 2
+    assert sweep(kept, 9.999) == 0
+    assert sweep(kept, 20) == 2
     assert (sorted(found(kept)), kept.size, budget.used) == (["a", "d"], 4, 4)
-    assert kept.clean_expired(20) == 0
-    assert kept.clean_expired(1e9) == 1
+    assert sweep(kept, 20) == 0
+    assert sweep(kept, 1e9) == 1
     assert (sorted(found(kept)), len(kept)) == (["d"], 1)
 
 
@@ -209,7 +216,7 @@ def test_replacement_sets_the_expiry_time(moves: list[float | None], alive_at_15
     kept, budget = store()
     for when in moves:
         kept.put(message("a", expires_at=when))
-    assert kept.clean_expired(15) == (0 if alive_at_15 else 1)
+    assert sweep(kept, 15) == (0 if alive_at_15 else 1)
     assert (len(kept), budget.used) == ((1, 2) if alive_at_15 else (0, 0))
 
 
@@ -218,7 +225,7 @@ def test_a_deleted_one_that_comes_again_does_not_expire_by_its_old_deadline() ->
     kept.put(message("a", expires_at=10))
     kept.delete("a")
     kept.put(message("a"))
-    assert kept.clean_expired(100) == 0
+    assert sweep(kept, 100) == 0
     assert len(kept) == 1
 
 
@@ -230,8 +237,8 @@ def test_many_replacements_leave_a_small_heap() -> None:
         if number % 97 == 0:
             largest = max(largest, len(kept._deadlines))
     assert largest <= 2 * 50 + 1001
-    assert kept.clean_expired(1e6) == 0
-    assert kept.clean_expired(2e6) == 50
+    assert sweep(kept, 1e6) == 0
+    assert sweep(kept, 2e6) == 50
     assert len(kept) == 0 == kept.size
 
 
@@ -241,7 +248,7 @@ def test_put_and_delete_leave_a_small_heap_too() -> None:
         kept.put(message("a", expires_at=1e6 + number))
         kept.delete("a")
     assert len(kept._deadlines) <= 1003
-    assert kept.clean_expired(2e6) == 0
+    assert sweep(kept, 2e6) == 0
 
 
 # ---- a walk is lazy, and what is newer than its start is not given
@@ -393,7 +400,7 @@ class StoreMachine(RuleBasedStateMachine):
     def sweep(self, seconds: int) -> None:
         self.wait(seconds)
         alive = self.alive()
-        assert self.kept.clean_expired(self.now) == len(self.model) - len(alive)
+        assert sweep(self.kept, self.now) == len(self.model) - len(alive)
         self.states.meet("expiry", len(alive) < len(self.model))
         self.model = {name: self.model[name] for name in alive}
 
