@@ -93,7 +93,7 @@ def start_node_red(folder, port):
     credentials = {}
     for version in "45":
         server = f"server-{version}"
-        address = {"broker": "127.0.0.1", "port": port, "protocolVersion": version, "clientid": server}
+        address = {"broker": "127.0.0.1", "port": port, "protocolVersion": version, "clientid": version}
         nodes.append({"id": server, "type": "mqtt-broker", **address})
         credentials[server] = {"user": "node-red", "password": "secret"}
         for name, topic_filter in ((f"all-{version}", "weather/#"), (f"rain-{version}", "weather/rain")):
