@@ -13,7 +13,7 @@ from broker.embedding.program import AddedProperty
 from broker.packet.message import Arrival, Message
 from broker.queues.handlers.reports import RECALL, WorkerReport
 
-PRIVATE_FIELDS = frozenset({"sender-qos", "sender-retain", "may-share"})
+PRIVATE_FIELDS = frozenset({"sender-qos", "sender-retain", "may-share", "microseconds"})
 
 
 def _as_published(message: Message, fields: Mapping[str, str]) -> Message:
@@ -29,6 +29,14 @@ def _as_published(message: Message, fields: Mapping[str, str]) -> Message:
         "sender-retain" in fields,
         {**message.properties, "user_property": own + added},
         expires_at=message.expires_at,
+    )
+
+
+def _read_arrival(fields: Mapping[str, str]) -> datetime:
+    if not fields:
+        return datetime.now(UTC)
+    return datetime.fromtimestamp(
+        (int(fields["timestamp"]) * 1000 + int(fields.get("microseconds", 0))) / 1e6, UTC
     )
 
 
@@ -53,10 +61,7 @@ class Delivery(ABC):
         if identity is None:
             identity = f"{fields['epoch']}-{self.offset}" if self.offset else os.urandom(12).hex()
         message.client_id = fields.get("sender", "")
-        received_at = (
-            datetime.fromtimestamp(int(fields["timestamp"]) / 1000, UTC) if fields else datetime.now(UTC)
-        )
-        message.mark = Arrival(identity, received_at, fields.get("sender-user"))
+        message.mark = Arrival(identity, _read_arrival(fields), fields.get("sender-user"))
         self.failed_at = inf  # when it last failed, in real time
 
     @property

@@ -28,8 +28,9 @@ RETRY = "$retry"
 DUE = "$due"
 # On the messages of handlers: the identity, the arrival in Unix milliseconds, the tags of the handlers that
 # got it if there are several, and any User Name, with spaces between them. A log keeps no RETAIN flag, so
-# that is one more tag.
+# that is one more tag. So are the microseconds of the arrival, which 0.6.0 did not record.
 STAMP = "$stamp"
+MICROSECONDS_TAG = ",+"
 RETAIN_TAG = ",retain"
 MAX_STAMP_BYTES = 65535
 
@@ -118,9 +119,11 @@ class MessageBuilder:
         self._shared_wire = self._encoded_epoch + encoded + self._encoded_queue
 
 
-def stamped(message: Message, unix_ms: int, log_names: Sequence[str], user_name: str | None) -> Message:
+def stamped(message: Message, unix_us: int, log_names: Sequence[str], user_name: str | None) -> Message:
     """Return the copy of a new message for the queues of these handlers."""
     tags = ",".join(map(_tag, log_names)) if len(log_names) > 1 else ""
+    unix_ms, microseconds = divmod(unix_us, 1000)
+    tags += f"{MICROSECONDS_TAG}{microseconds:03}"
     if message.retain:
         tags += RETAIN_TAG
     stamp = f"{os.urandom(12).hex()} {unix_ms} {tags}" + ("" if user_name is None else f" {user_name}")
@@ -164,6 +167,8 @@ def handler_message(log: Log, record: Record, qos: int, more: Pairs) -> Message:
     pairs += [("offset", str(record.offset)), ("epoch", log.epoch), ("timestamp", unix_ms)]
     pairs += [("queue", log.name.removeprefix(QUEUE)), ("message-id", identity), ("sender", stored.client_id)]
     pairs += [("sender-user", each) for each in user_name]
+    if (microseconds := tags.partition(MICROSECONDS_TAG)[2][:3]).isdecimal():
+        pairs.append(("microseconds", microseconds))
     if stored.qos != qos:
         pairs.append(("sender-qos", f"{stored.qos:d}"))
     if tags.endswith(RETAIN_TAG):

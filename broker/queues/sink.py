@@ -38,6 +38,7 @@ from broker.queues.waiting_jobs import WaitingJobs
 from broker.runtime.bounded import BoundedCache
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.extension import replaceable
+from broker.runtime.timing import RisingMicroseconds
 from broker.topic.match import match
 
 MAX_CACHED_TOPICS = 10_000
@@ -89,6 +90,7 @@ class LogSink(TopicSink):
         self._core = core
         self._logs = logs
         self._waiting_jobs = waiting_jobs
+        self._arrivals = RisingMicroseconds()
         self._policies = policies
         self._has_queues = has_queues
         self._configured_rules = [parse_rule(rule) for rule in core.config.queues.rules] if has_queues else []
@@ -224,9 +226,9 @@ class LogSink(TopicSink):
         sender = source.info if source.session is None else source.session
         time = self._core.store_time
         handlers = [name for name in names if name.startswith(HANDLER_PREFIXES)]
-        return stamped(
-            message, time.to_unix_ms(time.now_ms()), handlers, None if sender is None else sender.user_name
-        )
+        store_ms, microseconds = divmod(self._arrivals.next_after(time.now()), 1000)
+        unix_us = time.to_unix_ms(store_ms) * 1000 + microseconds
+        return stamped(message, unix_us, handlers, None if sender is None else sender.user_name)
 
     def _screen_response_topic(self, source: Source, message: Message) -> Message:
         properties = dict(message.properties)

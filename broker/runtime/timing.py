@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from importlib.machinery import BuiltinImporter, ModuleSpec
 
-__all__ = ["elapsed", "monotonic", "sleep", "sleep_blocking", "thread_time"]
+__all__ = ["RisingMicroseconds", "elapsed", "monotonic", "sleep", "sleep_blocking", "thread_time"]
 
 # A second instance of the module has functions of its own. Holding on to those of the first would not do:
 # freezegun replaces them in every module, and may have done so before this one is imported.
@@ -38,3 +38,14 @@ def _make_elapsed() -> Callable[[], float]:
 # Like `monotonic`, which it equals at first, but it also counts the time for which the machine is suspended.
 # Use it for expiries, delays and leases, and `monotonic` to time the broker's own work.
 elapsed = _make_elapsed()
+
+
+class RisingMicroseconds:
+    """Turns the readings of a clock into microseconds that differ, even if the clock has not moved."""
+
+    def __init__(self) -> None:
+        self._latest = 0
+
+    def next_after(self, seconds: float) -> int:
+        self._latest = max(round(seconds * 1e6), self._latest + 1)
+        return self._latest
