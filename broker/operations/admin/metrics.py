@@ -164,6 +164,10 @@ def render(
     return "".join(families)
 
 
+def render_problems(count: int) -> str:
+    return _single("problems", "Entries in the problem list.", count)
+
+
 def render_waiting_jobs(counts: Mapping[str, int]) -> str:
     """*counts* are keyed by queue name."""
     largest = {

@@ -130,6 +130,7 @@ class StatusRoutes:
         text = metrics.render(self._values(), self._drop_causes, lags, self._core.budget.maximum)
         waiting = self._queues.waiting_jobs.totals()
         text += metrics.render_waiting_jobs({name.removeprefix(QUEUE): waiting[name] for name in waiting})
+        text += metrics.render_problems(len(self._all_problems()))
         text += metrics.render_backlogs(self._mqtt_server.backlogs.largest())
         if self._cluster is not None:
             text += metrics.render_nodes(self._cluster.name, self._cluster.state, self._nodes())

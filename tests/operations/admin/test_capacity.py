@@ -12,6 +12,7 @@ from broker.cli.main import main
 from broker.errors import NotAuthorized
 from broker.packet.packets import Puback, Publish
 from broker.session import survey
+from tests.hook.made import hook
 from tests.operations.admin.prometheus import unpacked_prometheus  # noqa: F401
 from tests.support.peer import Peer
 from tests.support.tools import require_tool
@@ -158,3 +159,11 @@ def test_documented_alert_rules_are_valid(start, tmp_path):
     (tmp_path / "rules.yml").write_text(rules)
     command = [require_tool("promtool", install="prometheus"), "check", "rules", "rules.yml"]
     subprocess.run(command, cwd=tmp_path, check=True)
+
+
+def test_metrics_count_the_listed_problems(start):
+    for hooks in ([], [hook(store_retained=lambda message: None)]):
+        site = start(hooks=hooks)
+        count = len(site.get("status")["problems"])
+        assert count >= len(hooks)
+        assert f"pybroker_problems {count}\\n" in repr(site.request("GET", "/metrics"))
