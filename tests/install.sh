@@ -170,6 +170,9 @@ if ! is_quick && ! has promtool && [ ! -x ../build/prometheus/usr/bin/promtool ]
     unpack prometheus prometheus && [ -x ../build/prometheus/usr/bin/promtool ] ||
         advice+=" Put prometheus and promtool on the PATH."
 fi
+if ! is_quick && ! has influxd && [ ! -x ../build/influxdb/usr/bin/influxd ] && has dpkg-deb; then
+    unpack influxdb influxdb || advice+=" Put influxd 1.x on the PATH."
+fi
 if needs_nats && has dpkg-deb; then
     unpack nats nats-server || advice+=" Put nats-server on the PATH."
 fi

@@ -39,6 +39,7 @@ RUN_HERE = {
     "configuration_broadcast": "test_configuration_broadcast",
     "durable": "test_durable",
     "embed": "test_embed",
+    "influxdb_router": "test_influxdb",
     "message_log": "test_message_log",
     "minimal": "test_minimal",
     "mount_points": "test_mount_points",
@@ -107,7 +108,8 @@ def load(name: str) -> ModuleType:
 
 def test_each_example_has_a_test() -> None:
     assert {file.stem for file in FILES} == set(RUN_HERE)
-    assert set(RUN_HERE.values()) <= set(globals())
+    modules = [file.stem for file in Path(__file__).parent.glob("test_*.py")]
+    assert set(RUN_HERE.values()) <= {*globals(), *modules}
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
