@@ -166,4 +166,4 @@ def test_metrics_count_the_listed_problems(start):
         site = start(hooks=hooks)
         count = len(site.get("status")["problems"])
         assert count >= len(hooks)
-        assert f"pybroker_problems {count}\\n" in repr(site.request("GET", "/metrics"))
+        assert samples(site)["problems"] == count
