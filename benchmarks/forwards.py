@@ -89,8 +89,11 @@ def run_script(port: int, folder: str) -> None:
 class SetUp:
     """A broker, its way into the database, and its devices. It numbers the messages from 0."""
 
-    def __init__(self, stack: contextlib.ExitStack, is_forward: bool) -> None:
+    def __init__(self, stack: contextlib.ExitStack, is_forward: bool, checkout: str = "") -> None:
         self.title = "A forward" if is_forward else "mosquitto and paho"
+        if checkout:
+            self.title += f" of {checkout}"
+        self._environ = {"PYTHONPATH": checkout, "PYTHONSAFEPATH": "1"} if checkout else {}
         self._stack = stack
         self._is_forward = is_forward
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=Path(__file__).parent)))
@@ -107,7 +110,7 @@ class SetUp:
             script = [sys.executable, "-m", __spec__.name, "--at", str(self._port), str(self._folder)]
             commands = [[find_program("mosquitto"), "-c", str(settings)], script]
         self.processes: list[subprocess.Popen[str]] = [
-            self._stack.enter_context(started(*command)) for command in commands
+            self._stack.enter_context(started(*command, **self._environ)) for command in commands
         ]
         read_line(self.processes[-1])
         self._devices: list[socket.socket] = [
@@ -180,12 +183,18 @@ def main() -> None:
     parser.add_argument("--rate", type=int, default=2000, help="messages a second")
     parser.add_argument("--turns", type=int, default=80, help="for each set-up")
     parser.add_argument("--kills", type=int, default=3, help="for each set-up")
+    parser.add_argument(
+        "--against", default="", help="another checkout to compare with, instead of mosquitto"
+    )
     options = parser.parse_args()
     if options.at:
         run_script(int(options.at[0]), options.at[1])
         return
     with contextlib.ExitStack() as stack:
-        setups = [SetUp(stack, is_forward=True), SetUp(stack, is_forward=False)]
+        setups = [
+            SetUp(stack, is_forward=True),
+            SetUp(stack, is_forward=bool(options.against), checkout=options.against),
+        ]
         turns = [[each.measure_turn(options.rate) for each in setups] for _ in range(options.turns + 1)]
         costs = [statistics.median(column) for column in zip(*turns[1:], strict=True)]  # one to warm up
         print(
@@ -195,7 +204,8 @@ def main() -> None:
         for setup, cost in zip(setups, costs, strict=True):
             lost, repeated = setup.measure_kills(options.rate, options.kills)
             print(f"| {setup.title} | {cost:,.0f} | {cost / costs[1]:.2f} | {lost:,} | {repeated:,} |")
-    print("goal: a ratio of at most 1.3")
+    if not options.against:
+        print("goal: a ratio of at most 1.3")
 
 
 if __name__ == "__main__":

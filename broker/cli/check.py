@@ -90,7 +90,7 @@ def run(args: argparse.Namespace) -> int:
 def _check_forwards(broker: Broker) -> list[str]:
     """Describe each forward, and return what keeps any from working now. A broker would start anyway."""
     from broker.forwards.service import ForwardService
-    from broker.forwards.status import describe_doubts, describe_overflow
+    from broker.forwards.status import describe_doubts, describe_settings
 
     problems = []
     for destination in broker._service(ForwardService).destinations.values():
@@ -98,7 +98,7 @@ def _check_forwards(broker: Broker) -> list[str]:
         print(f"forward {name} sends {quote(destination.forward.topic)} to {destination}")
         for topic_filter in destination.forward.exclude:
             print(f"  except {quote(topic_filter)}")
-        for note in describe_overflow(destination.forward):
+        for note in describe_settings(destination.forward):
             print(f"  {note}")
         try:
             for note in destination.inspect():

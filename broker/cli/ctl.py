@@ -181,7 +181,23 @@ def _forwards(broker: RemoteBroker, args: argparse.Namespace) -> Output:
             lines.append(
                 f"last error of {forward['name']}, {error['seconds_ago']:.0f} s ago: {error['text']}"
             )
+        lines += _describe_results(forward)
     return forwards, lines
+
+
+def _describe_results(forward: Mapping[str, Any]) -> list[str]:
+    """An older broker reports none of these."""
+    cells = (
+        f"{each['column']}={'NULL' if each['value'] is None else repr(each['value'])}"
+        for each in forward.get("last_row", ())
+    )
+    results = {
+        "last row": ", ".join(cells),
+        "last answer": forward.get("last_answer"),
+        "last unfit value": forward.get("last_null"),
+        "empty columns": ", ".join(forward.get("empty_columns", ())),
+    }
+    return [f"{label} of {forward['name']}: {text}" for label, text in results.items() if text]
 
 
 def _list(broker: RemoteBroker, args: argparse.Namespace) -> Output:

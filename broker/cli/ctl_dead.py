@@ -11,6 +11,7 @@ from urllib.parse import quote
 from broker.cli.ctl_bridges import AddAction, Output, index_or_all
 from broker.cli.ctl_capacity import Table
 from broker.errors import BrokerError
+from broker.queues.handlers.names import HANDLER_GROUP
 
 if TYPE_CHECKING:
     from broker.operations.admin.remote import RemoteBroker
@@ -77,4 +78,10 @@ def _dead(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Outpu
         return result, [f"moved {_count_letters(result['retried'])} back to {args.queue}"]
     selected = (each for each in broker.items(path) if args.consumer in ("", each["consumer"]))
     letters = list(islice(selected, args.limit or None))
-    return letters, table(letters, COLUMNS if any(each.get("error") for each in letters) else COLUMNS[:-1])
+    columns = list(COLUMNS)
+    if not any(each.get("error") for each in letters):
+        columns.remove("error")
+    if {each["consumer"] for each in letters} == {f"$share/{HANDLER_GROUP}"}:
+        columns.remove("consumer")
+    rows = [each | {"error": (each.get("error") or "").removeprefix("Reject: ")} for each in letters]
+    return letters, table(rows, columns)

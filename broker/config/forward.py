@@ -81,9 +81,11 @@ class Forward(Section):
     types: Mapping[str, str] = field(default_factory=Pairs)
     """The types of some columns: `number`, `integer`, `text`, `boolean`, `time`, `date`, `json` or
     `bytes`."""
+    unfit: Literal["dead_letter", "null"] = "dead_letter"
+    """Whether a value that does not fit a nullable column makes a dead letter, or a counted NULL."""
     time_zone: str = ""
-    """The zone of times without an offset, such as `Europe/Berlin`. Empty takes them for UTC, and reports
-    that as a problem."""
+    """The zone of dates, and of times without an offset, such as `Europe/Berlin` or `+01:00`. Empty means
+    UTC, and reports a time without an offset as a problem."""
     body: Mapping[str, Any] = field(default_factory=Document, repr=False)
     """The webhook's JSON body, such as `{ text = "{machine} reports {$.code}" }`. Empty sends the whole
     message."""
@@ -139,6 +141,8 @@ class Forward(Section):
         unused: tuple[str, ...]
         if is_webhook(url):
             unused, kind = ("table", "columns", "types", "time_zone"), "a webhook"
+            if self.unfit != "dead_letter":
+                raise BadSetting("forwards.unfit", self.unfit, "left out for a webhook")
         else:
             unused, kind = ("headers", "ca", "body"), "a database"
             if self.on_302 != "auto":

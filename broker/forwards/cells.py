@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import tzinfo
+from functools import partial
 from typing import Any
 
 from broker.embedding.scalars import SCALAR_ERRORS
@@ -14,16 +15,17 @@ from broker.forwards.sources import TIME, Values, is_field
 from broker.forwards.values import (
     CONVERTERS,
     NUMBER_TYPES,
+    NUMBERS,
     QUOTED_NUMBER,
     Kind,
     is_failed_reading,
     place_in_zone,
     read_local_time,
     read_number,
+    to_date,
     to_text,
 )
 
-NUMBERS = (Kind.NUMBER, Kind.INTEGER)
 TEXTS = (Kind.TEXT, Kind.OTHER)
 # The other kinds of column that keep the values and the order of a stated type:
 SUBSTITUTES = {
@@ -36,10 +38,11 @@ SUBSTITUTES = {
 
 
 class CellWriter:
-    """*on_doubt* gets the column's name, and a text for the problem list.
+    """*on_doubt* gets the column's name, and a text for the problem list. *advice* names the remedy.
 
     Attributes:
-        nulls: Counts the failed readings. The caller resets it.
+        nulls: Counts the values that have become NULL. The caller resets it.
+        latest_null: The reason for the latest of them.
         text_column: Takes the text that arrives for a column of numbers, if the table has such a column.
     """
 
@@ -53,34 +56,37 @@ class CellWriter:
         zone: tzinfo | None,
         on_doubt: Callable[[str, str], None],
         text_name: str | None,
+        advice: str,
+        is_unfit_null: bool,
     ) -> None:
         self.name = name
         self.source = source
         self.nulls = 0
+        self.latest_null = ""
+        self._database = database
         self._column = shape.columns[name]
         self._is_marked = shape.is_marked
         self._zone = zone
         self._on_doubt = on_doubt
-        self._advice = database.advise_conversion(shape, name, stated or Kind.NUMBER)
+        self._advice = advice
+        self._is_unfit_null = is_unfit_null and self._column.is_nullable
         actual = self._column.kind
         has_text_column = shape.is_marked and actual is Kind.NUMBER and text_name in shape.columns
         self.text_column = text_name if has_text_column and is_field(source) else None
-        if self._column.is_open and stated is None:
-            self._advice = 'state "number"'
-        elif self._column.is_open and stated is Kind.NUMBER:
-            self._advice = "its next value converts it, or else the log says why not"
         self._kind = actual
         if stated and actual in (stated, Kind.OTHER, *SUBSTITUTES.get(stated, ())):
             self._kind = stated
         elif stated:
             self._doubt(f"takes {actual.value}, but `types` says {stated.name.lower()}; {self._advice}")
         self._convert = CONVERTERS[self._kind]
+        if self._kind is Kind.DATE and zone is not None:
+            self._convert = partial(to_date, zone)
         self._adapt = None if self._kind is actual else CONVERTERS[actual]
         self._may_be_local = self._kind is Kind.TIME and source != TIME
         self._is_watched = stated is None and is_field(source)
         if self._is_watched and self.text_column:
             fact = f"has had numbers and text, and keeps the text in {self.text_column}"
-            self._ask_for_type(fact, "number", 'give the field a new column of the type "text"')
+            self._ask_for_type(fact, "number", 'state "text", which joins the two columns')
 
     def split(self, value: Any) -> tuple[Any, str | None]:
         """Return the values for this column and for `text_column`. A quoted number goes to both."""
@@ -101,23 +107,30 @@ class CellWriter:
             try:
                 result = self._convert(self._add_zone(value, values) if self._may_be_local else value)
             except SCALAR_ERRORS:
-                if is_failed_reading(value) and self._column.is_nullable:
-                    self.nulls += 1
-                    return None
                 if not isinstance(value, dict | list):
                     raise
                 result = self._convert(without_failed_readings(value))
-                self.nulls += 1
+                self._count_null(f"{self.source} contains nan or inf")
             if self._is_watched:
                 self._compare(value)
-            if type(result) is bool and self._kind is Kind.OTHER and self._column.is_open:
-                return to_text(result)  # as a 1, it would make a column of text pass for one of numbers
-            return result if self._adapt is None else self._adapt(result)
+            if self._adapt is not None:
+                result = self._adapt(result)
         except (*SCALAR_ERRORS, RecursionError):
-            shown = "an object or a list" if isinstance(value, dict | list) else f"{value!r:.60}"
-            raise Reject(
-                f"{self.source} must be {self._kind.value} for the column {self.name}, got {shown}"
-            ) from None
+            reason = (
+                f"{self.source} must be {self._kind.value} for the column {self.name}, got {_show(value)}"
+            )
+            if not (self._is_unfit_null or (self._column.is_nullable and is_failed_reading(value))):
+                raise Reject(reason) from None
+            self._count_null(reason)
+            return None
+        if self._is_unfit_null and self._database.is_too_large(self.name, result):
+            self._count_null(f"{self.source} is too large for the column {self.name}, got {_show(value)}")
+            return None
+        return result
+
+    def _count_null(self, reason: str) -> None:
+        self.nulls += 1
+        self.latest_null = reason
 
     def _add_zone(self, value: Any, values: Values) -> Any:
         if (local := read_local_time(value)) is None:
@@ -139,7 +152,7 @@ class CellWriter:
         elif kind is Kind.TEXT or (kind is Kind.OTHER and self._column.is_untyped):
             is_guess = self._is_marked or self._column.is_untyped
             is_quoted = is_guess and type(value) is str and QUOTED_NUMBER.fullmatch(value)
-            if is_quoted or (type(value) in NUMBER_TYPES and (kind is Kind.TEXT or self._is_marked)):
+            if is_quoted or (type(value) in NUMBER_TYPES and kind is Kind.TEXT):
                 fact = f"is for text, so max and ORDER BY can be wrong for numbers such as {value!s:.40}"
                 self._ask_for_type(fact, "text", self._advice)
 
@@ -152,3 +165,9 @@ class CellWriter:
 
     def _doubt(self, text: str) -> None:
         self._on_doubt(self.name, f"the column {self.name} {text}")
+
+
+def _show(value: Any) -> str:
+    if isinstance(value, dict | list):
+        return "an object or a list"
+    return f"{value!r:.60}".removeprefix("b")  # of a payload's bytes

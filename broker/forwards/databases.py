@@ -8,7 +8,7 @@ import re
 import sqlite3
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import date, datetime
 from decimal import Decimal
 from functools import partial
@@ -20,7 +20,7 @@ from broker.errors import ConfigError, DestinationRefused, DestinationSuspected,
 from broker.forwards.destination import hide, split_url
 from broker.forwards.documents import format_document
 from broker.forwards.sqlite_file import shared_file
-from broker.forwards.values import ISO_TIME, STORED_NUMBER, Kind, read_number, to_text
+from broker.forwards.values import ISO_TIME, NUMBERS, STORED_NUMBER, Kind, read_number, to_text
 from broker.forwards.watchdog import Watchdog
 from broker.runtime.extras import needs_extra
 
@@ -47,10 +47,12 @@ MESSAGE_STATES = ("22", "23", "44", "54", "P0")
 SEQUENCE_EXHAUSTED = "2200H"
 UNIQUE_VIOLATION = "23505"
 QUERY_CANCELED = "57014"
+BUSY_STATES = ("55P03", "40P01")  # a lock's timeout, and a deadlock
+LOCK_TIMEOUT_MS = 200  # all other queries on a table wait behind an ALTER that waits for its lock
+INTEGER_BITS = {"smallint": 16, "integer": 32, "bigint": 64}
 CANCEL_SECONDS = 1.0  # for the server to report its own timeout, before the client gives up
 # A comment in PostgreSQL, and the name of the primary key in SQLite. Stored tables depend on this text.
 MARK = "pybroker forwards may add columns"
-OPEN_MARK = "pybroker forwards may change this type"  # the comment of an open column in PostgreSQL
 ONLY_INSERTS = f"; a forward only inserts, so to keep each device's latest value, {OWN_CODE}"
 SQLITE_NUMBER = re.compile("NUM|DEC|REAL|FLOA|DOUB")  # SQLAlchemy also takes STRING or ANY for a number
 
@@ -84,13 +86,16 @@ class TimedOut(Unavailable, TimeoutError):
     """An outage after which the handler tries smaller batches."""
 
 
+class Busy(Unavailable):
+    """Another transaction holds a lock that the forward needs."""
+
+
 class Column(NamedTuple):
     kind: Kind
     is_required: bool = False  # an insert must give it a value
     is_generated: bool = False  # an insert must not
     is_nullable: bool = True
     is_untyped: bool = False  # only in SQLite
-    is_open: bool = False  # its values may yet choose its type
 
 
 class Shape(NamedTuple):
@@ -100,6 +105,7 @@ class Shape(NamedTuple):
     columns: dict[str, Column]
     unique_keys: list[list[str]]  # first the primary key, which may be empty
     is_marked: bool  # a forward has created it
+    may_alter: bool  # it is marked, and belongs to this user
 
 
 class Untyped(sa.types.UserDefinedType[Any]):
@@ -117,6 +123,10 @@ def quote_name(name: str) -> str:
 
 def _list_names(names: Sequence[str]) -> str:
     return ", ".join(map(quote_name, names))
+
+
+def _quote_or_null(shape: Shape, name: str | None) -> str:
+    return quote_name(name) if name and name in shape.columns else "CAST(NULL AS text)"
 
 
 def match_name(wanted: str, names: Sequence[str]) -> str | None:
@@ -137,10 +147,10 @@ class Database(ABC):
         Kind.TIME: sa.DateTime(timezone=True),
         Kind.JSON: sa.JSON().with_variant(postgresql.JSONB(), "postgresql"),
         Kind.BYTES: sa.LargeBinary(),
-        Kind.OTHER: sa.Text().with_variant(Untyped(), "sqlite"),
+        Kind.OTHER: Untyped(),
     }
     CREATE: ClassVar[str]
-    DECLARES_LATE_TYPES: ClassVar[bool]  # or else only its values show the type of an open column
+    HAS_UNTYPED_COLUMNS: ClassVar[bool]  # for the kind OTHER
 
     def __init__(self, forward: Forward, engine: sa.Engine, secrets: Sequence[str]) -> None:
         schema, _, self._table_name = (each.strip('"') for each in forward.table.rpartition("."))
@@ -175,56 +185,67 @@ class Database(ABC):
             is_generated = "computed" in each or bool(each.get("identity", {}).get("always"))
             has_default = each["default"] is not None or "identity" in each or is_generated
             columns[each["name"]] = Column(
-                kind,
-                not (each["nullable"] or has_default),
-                is_generated,
-                each["nullable"],
-                is_open=kind is Kind.TEXT and each.get("comment") == OPEN_MARK,
+                kind, not (each["nullable"] or has_default), is_generated, each["nullable"]
             )
         unique_keys = [
             [column or "" for column in index["column_names"]]
             for index in inspector.get_indexes(name, schema, include_auto_indexes=True)
             if index["unique"] and not any(key.endswith("_where") for key in index.get("dialect_options", ()))
         ]
-        return Shape(name, columns, [primary_key, *unique_keys], self._is_marked(inspector, name))
+        is_marked = self._is_marked(inspector, name)
+        return Shape(name, columns, [primary_key, *unique_keys], is_marked, may_alter=is_marked)
 
     def create(self, connection: sa.Connection, kinds: Mapping[str, Kind], key: Sequence[str]) -> str:
         """Create and mark the table. Return the names and types of the columns, for the log."""
         columns = ", ".join(self._define(name, kind) for name, kind in kinds.items())
         names = {"table": self._qualify(self._table_name), "key": _list_names(key), "mark": MARK}
         self.execute(connection, self.CREATE.format(columns=columns, **names))
-        for name, kind in kinds.items():
-            if kind is Kind.OTHER:
-                self._mark_open(connection, self._table_name, name)
         return ", ".join(f"{name} {self._spell(kind) or '(any type)'}" for name, kind in kinds.items())
 
     def add_column(self, connection: sa.Connection, shape: Shape, name: str, kind: Kind) -> None:
-        """As in `create`, the kind OTHER makes an open column."""
-        self.execute(connection, self.format_addition(shape, name, kind))
-        if kind is Kind.OTHER:
-            self._mark_open(connection, shape.name, name)
+        self._alter(connection, self.format_addition(shape, name, kind))
 
-    def would_overwrite(self, connection: sa.Connection, shape: Shape, name: str, text_name: str) -> bool:
-        """Return True if `move_text` would replace other values in *text_name*."""
-        column = quote_name(name)
-        condition = f"{column} >= '' AND {column} <> {quote_name(text_name)}"  # SQLite's numbers sort first
+    def _alter(self, connection: sa.Connection, statement: str) -> None:
+        self.execute(connection, statement)
+
+    def _has_row(self, connection: sa.Connection, shape: Shape, condition: str) -> bool:
         query = f"SELECT 1 FROM {self._qualify(shape.name)} WHERE {condition} LIMIT 1"
         return bool(self.execute(connection, query).scalar())
 
-    @abstractmethod
-    def _mark_open(self, connection: sa.Connection, table_name: str, name: str) -> None: ...
-
-    @abstractmethod
     def read_stored_kind(self, connection: sa.Connection, shape: Shape, name: str) -> Kind | None:
-        """Return the kind of the values in an open column, or None if it is empty."""
+        """Return the kind of the values in a column, or None if it has neither a type nor a value."""
+        return shape.columns[name].kind
+
+    def needs_conversion(
+        self, connection: sa.Connection, shape: Shape, name: str, kind: Kind, text_name: str | None
+    ) -> bool:
+        """Return True if the column does not have this kind, and `convert` can change that."""
+        actual = shape.columns[name].kind
+        return (actual is Kind.TEXT and kind in NUMBERS) or (actual in NUMBERS and kind is Kind.TEXT)
 
     @abstractmethod
-    def declare_type(self, connection: sa.Connection, shape: Shape, name: str, kind: Kind) -> None:
-        """Give an open column the type that all its values have."""
+    def convert(
+        self, connection: sa.Connection, shape: Shape, name: str, kind: Kind, text_name: str | None
+    ) -> None:
+        """Turn text into numbers and copy it to the column *text_name*, or bring it back from there."""
+
+    def _prepare_text_column(
+        self, connection: sa.Connection, shape: Shape, name: str, text_name: str | None
+    ) -> str:
+        """Return the quoted *text_name*. Raise DestinationRefused if a copy to it would lose a value."""
+        if text_name is None:
+            raise DestinationRefused(f"the name {name}_text, for its text, is taken or too long")
+        column = quote_name(name)
+        text = quote_name(text_name)
+        if text_name not in shape.columns:
+            self.add_column(connection, shape, text_name, Kind.TEXT)
+        elif self._has_row(connection, shape, f"{column} >= '' AND {column} <> {text}"):  # numbers sort first
+            raise DestinationRefused(f"{text_name} holds other values")
+        return text
 
     @abstractmethod
-    def move_text(self, connection: sa.Connection, shape: Shape, name: str, text_name: str) -> None:
-        """Copy an open column's text to *text_name*, and leave only the numbers that it spells."""
+    def is_too_large(self, name: str, value: Any) -> bool:
+        """Return True if a whole number or a text exceeds its column. This needs no transaction."""
 
     def execute(self, connection: sa.Connection, statement: str) -> sa.CursorResult[Any]:
         return connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
@@ -289,7 +310,7 @@ def _find_kind(column_type: sa.types.TypeEngine[Any]) -> Kind:
 
 class Sqlite(Database):
     CREATE = 'CREATE TABLE IF NOT EXISTS {table} ({columns}, CONSTRAINT "{mark}" PRIMARY KEY ({key}))'
-    DECLARES_LATE_TYPES = False
+    HAS_UNTYPED_COLUMNS = True
 
     def __init__(self, forward: Forward, url: str) -> None:
         self._path = os.path.abspath(sqlite_path(url))
@@ -319,36 +340,81 @@ class Sqlite(Database):
                 if declared == "INTEGER" and shape.unique_keys[0] == [name]:  # it numbers the rows
                     shape.columns[name] = Column(Kind.INTEGER)
                 elif not declared:
-                    shape.columns[name] = shape.columns[name]._replace(
-                        is_untyped=True, is_open=shape.is_marked
-                    )
+                    shape.columns[name] = shape.columns[name]._replace(is_untyped=True)
                 elif shape.columns[name].kind is Kind.NUMBER and not SQLITE_NUMBER.search(declared):
                     shape.columns[name] = shape.columns[name]._replace(kind=Kind.OTHER)
         return shape
 
-    def _mark_open(self, connection: sa.Connection, table_name: str, name: str) -> None:
-        """The missing type is the mark."""
-
-    def declare_type(self, connection: sa.Connection, shape: Shape, name: str, kind: Kind) -> None:
-        """A column without a type already keeps each value as it is."""
-
     def read_stored_kind(self, connection: sa.Connection, shape: Shape, name: str) -> Kind | None:
         column = quote_name(name)
         query = f"SELECT {column} FROM {self._qualify(shape.name)} WHERE {column} IS NOT NULL"
-        value = self.execute(connection, f"{query} ORDER BY _rowid_ DESC LIMIT 1").scalar()
+        value = self.execute(connection, f"{query} ORDER BY _rowid_ LIMIT 1").scalar()
         if isinstance(value, str):
             return Kind.TIME if ISO_TIME.match(value) and value.endswith("+00:00") else Kind.TEXT
         return None if value is None else Kind.NUMBER
 
-    def move_text(self, connection: sa.Connection, shape: Shape, name: str, text_name: str) -> None:
+    def needs_conversion(
+        self, connection: sa.Connection, shape: Shape, name: str, kind: Kind, text_name: str | None
+    ) -> bool:
+        if shape.columns[name].is_untyped and kind in (Kind.TEXT, *NUMBERS):
+            return self._has_row(connection, shape, self._match_unconverted(shape, name, kind, text_name))
+        return super().needs_conversion(connection, shape, name, kind, text_name)
+
+    def _match_unconverted(self, shape: Shape, name: str, kind: Kind, text_name: str | None) -> str:
+        column = quote_name(name)
+        if kind in NUMBERS:
+            return f"typeof({column}) = 'text'"
+        text = _quote_or_null(shape, text_name)
+        return f"typeof({column}) IN ('integer', 'real') OR ({column} IS NULL AND {text} IS NOT NULL)"
+
+    def convert(
+        self, connection: sa.Connection, shape: Shape, name: str, kind: Kind, text_name: str | None
+    ) -> None:
         column = quote_name(name)
         connection.connection.create_function("read_number", 1, _read_sqlite_number)
+        connection.connection.create_function("restore_text", 2, _restore_sqlite_text)
         self._file.note_insert()
-        self.execute(
-            connection,
-            f"UPDATE {self._qualify(shape.name)} SET {quote_name(text_name)} = {column}, "
-            f"{column} = read_number({column}) WHERE typeof({column}) = 'text'",
-        )
+        self.execute(connection, "BEGIN IMMEDIATE")  # the driver would begin only at the UPDATE
+        if kind is Kind.TEXT:
+            changes = f"{column} = restore_text({column}, {_quote_or_null(shape, text_name)})"
+        else:
+            text = self._prepare_text_column(connection, shape, name, text_name)
+            changes = f"{text} = {column}, {column} = read_number({column})"
+        if not shape.columns[name].is_untyped:
+            self._remove_type(connection, shape, name)
+        condition = self._match_unconverted(shape, name, kind, text_name)
+        self.execute(connection, f"UPDATE {self._qualify(shape.name)} SET {changes} WHERE {condition}")
+
+    def _remove_type(self, connection: sa.Connection, shape: Shape, name: str) -> None:
+        """Edit the table's definition, because SQLite has no ALTER COLUMN.
+
+        SQLite's manual of ALTER TABLE gives these steps for a change that leaves the stored rows valid.
+        Unlike a copy of the table, they keep its views, indexes and triggers.
+        """
+        place = "WHERE type = 'table' AND name = ?"
+        query = f"SELECT sql FROM sqlite_master {place}"
+        old = connection.exec_driver_sql(query, (shape.name,)).scalar_one()
+        definition = re.escape(self._define(name, shape.columns[name].kind))
+        new, count = re.subn(f"(?<=[ (]){definition}(?=[,)])", lambda _: quote_name(name), old)
+        if count != 1:
+            raise DestinationRefused("no forward has defined this column")
+        with closing(sqlite3.connect(":memory:")) as trial:
+            try:
+                trial.execute(new)  # an invalid definition would make the file unreadable
+            except sqlite3.Error as error:
+                raise DestinationRefused(str(error)) from None
+        version = self.execute(connection, "PRAGMA schema_version").scalar_one()
+        self.execute(connection, "PRAGMA writable_schema = ON")
+        try:
+            connection.exec_driver_sql(f"UPDATE sqlite_master SET sql = ? {place}", (new, shape.name))
+            self.execute(connection, f"PRAGMA schema_version = {version + 1}")
+        finally:
+            self.execute(connection, "PRAGMA writable_schema = RESET")
+        if not (self.read_shape(connection) or shape).columns[name].is_untyped:
+            raise DestinationRefused(f"SQLite {sqlite3.sqlite_version} is too old to change a column's type")
+
+    def is_too_large(self, name: str, value: Any) -> bool:
+        return type(value) is int and abs(value) > MAX_SQLITE_INTEGER
 
     def insert(
         self, connection: sa.Connection, shape: Shape, key: Sequence[str], rows: list[dict[str, Any]]
@@ -369,12 +435,20 @@ class Sqlite(Database):
         if is_from_expression or isinstance(error, sqlite3.IntegrityError | sqlite3.DataError):
             advice = ONLY_INSERTS if text.startswith("UNIQUE") else ""
             return DestinationRefused(f"the database refused the row: {text}{advice}")
+        if getattr(error, "sqlite_errorname", "").startswith("SQLITE_BUSY"):
+            return Busy(f"{self}: {text}")
         return Unavailable(f"{self}: {text}")
 
 
 def _read_sqlite_number(text: str) -> float | None:
     number = read_number(text)
     return float(number) if isinstance(number, Decimal) else number
+
+
+def _restore_sqlite_text(number: float | None, text: object) -> object:
+    if number is None or (isinstance(text, str) and _read_sqlite_number(text) == number):
+        return text
+    return str(number)  # SQLite's own cast would round to 15 digits
 
 
 def _adapt_to_sqlite(name: str, column: Column, values: list[Any]) -> list[Any]:
@@ -389,6 +463,14 @@ def _adapt_to_sqlite(name: str, column: Column, values: list[Any]) -> list[Any]:
             elif type(value) is int and abs(value) > MAX_SQLITE_INTEGER:
                 raise Reject(f"the number for the column {name} is too large for SQLite")
     return values
+
+
+def _format_number(column: str) -> str:
+    """Return PostgreSQL's expression for `read_number`."""
+    return (
+        f"CASE WHEN {column} IN ('true', 'false') THEN {column}::boolean::int "
+        f"WHEN {column} ~ '^({STORED_NUMBER.pattern})$' THEN {column}::numeric END"
+    )
 
 
 def _read_url(url: str) -> tuple[str, dict[str, Any]]:
@@ -412,7 +494,7 @@ def _read_url(url: str) -> tuple[str, dict[str, Any]]:
 
 class PostgreSql(Database):
     CREATE = "CREATE TABLE {table} ({columns}, PRIMARY KEY ({key})); COMMENT ON TABLE {table} IS '{mark}'"
-    DECLARES_LATE_TYPES = True
+    HAS_UNTYPED_COLUMNS = False
 
     def __init__(self, forward: Forward, url: str, secret: str) -> None:
         try:
@@ -474,31 +556,44 @@ class PostgreSql(Database):
         change = f"TYPE {self._spell(kind)} USING {column}{step}::{self._spell(kind)}"
         return f"run `ALTER TABLE {self._qualify(shape.name)} ALTER {column} {change}`"
 
-    def _mark_open(self, connection: sa.Connection, table_name: str, name: str) -> None:
-        column = f"{self._qualify(table_name)}.{quote_name(name)}"
-        self.execute(connection, f"COMMENT ON COLUMN {column} IS '{OPEN_MARK}'")
+    def _alter(self, connection: sa.Connection, statement: str) -> None:
+        self.execute(connection, f"SET LOCAL lock_timeout = {min(LOCK_TIMEOUT_MS, self._timeout_ms // 2)}")
+        self.execute(connection, statement)
 
-    def declare_type(self, connection: sa.Connection, shape: Shape, name: str, kind: Kind) -> None:
-        table = self._qualify(shape.name)
+    def _is_empty(self, connection: sa.Connection, shape: Shape, name: str) -> bool:
+        return not self._has_row(connection, shape, f"{quote_name(name)} IS NOT NULL")
+
+    def needs_conversion(
+        self, connection: sa.Connection, shape: Shape, name: str, kind: Kind, text_name: str | None
+    ) -> bool:
+        if shape.columns[name].kind is Kind.TEXT and kind not in (Kind.TEXT, *NUMBERS):
+            return self._is_empty(connection, shape, name)  # 0.6.0 made such columns before their first value
+        return super().needs_conversion(connection, shape, name, kind, text_name)
+
+    def convert(
+        self, connection: sa.Connection, shape: Shape, name: str, kind: Kind, text_name: str | None
+    ) -> None:
+        """Change all values in one ALTER, which PostgreSQL checks before it rewrites any row."""
         column = quote_name(name)
-        spelled = self._spell(kind)
-        self.execute(
-            connection, f"ALTER TABLE {table} ALTER {column} TYPE {spelled} USING {column}::{spelled}"
-        )
-        self.execute(connection, f"COMMENT ON COLUMN {table}.{column} IS NULL")
+        if kind is Kind.TEXT:
+            text = _quote_or_null(shape, text_name)
+            is_original = f"{column} IS NULL OR {column} = {_format_number(text)}"
+            change = f"text USING CASE WHEN {is_original} THEN {text} ELSE {column}::text END"
+        elif kind in NUMBERS and not self._is_empty(connection, shape, name):
+            text = self._prepare_text_column(connection, shape, name, text_name)
+            copy = f"ALTER {text} TYPE text USING coalesce({column}, {text})"
+            change = f"numeric USING {_format_number(column)}, {copy}"
+        else:
+            change = f"{self._spell(kind)} USING {column}::{self._spell(kind)}"
+        self._alter(connection, f"ALTER TABLE {self._qualify(shape.name)} ALTER {column} TYPE {change}")
 
-    def read_stored_kind(self, connection: sa.Connection, shape: Shape, name: str) -> Kind | None:
-        query = f"SELECT 1 FROM {self._qualify(shape.name)} WHERE {quote_name(name)} IS NOT NULL LIMIT 1"
-        return Kind.TEXT if self.execute(connection, query).scalar() else None
-
-    def move_text(self, connection: sa.Connection, shape: Shape, name: str, text_name: str) -> None:
-        column = quote_name(name)
-        self.execute(
-            connection,
-            f"UPDATE {self._qualify(shape.name)} SET {quote_name(text_name)} = {column}, {column} = CASE "
-            f"WHEN {column} IN ('true', 'false') THEN {column}::boolean::int::text "
-            f"WHEN {column} ~ '^({STORED_NUMBER.pattern})$' THEN {column} END WHERE {column} IS NOT NULL",
-        )
+    def is_too_large(self, name: str, value: Any) -> bool:
+        spelled = self._types[name]
+        if bits := INTEGER_BITS.get(spelled):
+            return not -(1 << bits - 1) <= value < 1 << bits - 1
+        if spelled.startswith("character") and spelled.endswith(")"):
+            return len(value) > int(spelled[:-1].partition("(")[2])
+        return False
 
     def _is_marked(self, inspector: sa.Inspector, table_name: str) -> bool:
         return MARK in (inspector.get_table_comment(table_name, self._schema)["text"] or "")
@@ -516,6 +611,11 @@ class PostgreSql(Database):
             )
             rows = connection.execute(query, {"name": self._qualify(shape.name)})
             self._types = {row[0]: row[1] for row in rows}
+            query = sa.text(
+                "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = CAST(:name AS regclass)"
+            )
+            if shape.is_marked and not connection.scalar(query, {"name": self._qualify(shape.name)}):
+                return shape._replace(may_alter=False)
         return shape
 
     def _check_schema(self, connection: sa.Connection) -> None:
@@ -553,6 +653,10 @@ class PostgreSql(Database):
         state = getattr(error, "sqlstate", None) or ""
         if self._watchdog.has_fired or state == QUERY_CANCELED:
             return TimedOut(f"{self} has not finished within the timeout of {self._timeout_ms / 1000:g} s")
+        if state in BUSY_STATES:
+            return Busy(
+                f"{self}: the table {self._table_name} is busy until another transaction ends ({text})"
+            )
         # A policy's refusal has the state of a missing privilege, and its text may be translated.
         source = getattr(getattr(error, "diag", None), "source_function", None)
         if not (state.startswith(MESSAGE_STATES) or source == "ExecWithCheckOptions"):

@@ -20,6 +20,7 @@ from broker.topic.name import check_topic_filter
 
 UNFILLED = re.compile(r"\{(?!secret\})([^\W\d]\w*(:path)?|\$[^{}]*)\}")
 MAX_ERROR_CHARACTERS = 1000
+MAX_SAMPLE_CHARACTERS = 200
 
 
 class Destination(ABC):
@@ -31,6 +32,8 @@ class Destination(ABC):
         router: Has the forward's handler.
         saved: The messages that the destination has taken.
         nulls: The values such as `nan` that have become NULL.
+        latest_null: The reason for the latest of them.
+        empty_columns: Those that are NULL in all rows that this object has saved, once there is a row.
         latest_error: The text of the latest failed call, and its time.
         failure: The same text, leaving out the messages that were rejected at once.
         is_failing: True from such a failure until the next success.
@@ -45,6 +48,8 @@ class Destination(ABC):
         self.router = Router()
         self.saved = 0
         self.nulls = 0
+        self.latest_null = ""
+        self.empty_columns: list[str] = []
         self.latest_error: tuple[str, float] | None = None
         self.failure = ""
         self.is_failing = False
@@ -64,7 +69,7 @@ class Destination(ABC):
         try:
             yield
         except Exception as error:
-            text = "".join(each if each.isprintable() else " " for each in str(error)[:MAX_ERROR_CHARACTERS])
+            text = shorten(str(error), MAX_ERROR_CHARACTERS)
             self.latest_error = (text, monotonic())
             if not isinstance(error, Reject):
                 self.failure = text
@@ -78,6 +83,22 @@ class Destination(ABC):
         forward = self.forward
         name = HANDLER_PREFIX + forward.name
         self.router.on(forward.topic, name=name, overflow=forward.overflow, **options)(function)
+
+    def take_over(self, former: Destination) -> None:
+        """Continue after a reload. *former* is this object if its settings are unchanged."""
+        self.saved = former.saved
+        self.nulls = former.nulls
+        self.latest_null = former.latest_null
+
+    def describe_latest_row(self) -> dict[str, str | None] | None:
+        return None
+
+    def describe_latest_answer(self) -> str | None:
+        return None
+
+    def prepare(self) -> list[str]:
+        """Like `inspect`, but first make the changes that the settings call for."""
+        return self.inspect()
 
     def inspect(self) -> list[str]:
         """Return what an operator should know. This blocks, changes nothing, and raises Unavailable."""
@@ -130,6 +151,12 @@ def hide(text: str, *secrets: str) -> str:
     for form in sorted(forms, key=len, reverse=True):
         text = text.replace(form, HIDDEN)
     return text
+
+
+def shorten(text: str, limit: int = MAX_SAMPLE_CHARACTERS) -> str:
+    """Return the start of *text* as one printable line. Hide secrets first, because this could cut one."""
+    start = "".join(each if each.isprintable() else " " for each in text[:limit])
+    return f"{start}..." if len(text) > limit else start
 
 
 def split_url(url: str) -> SplitResult:

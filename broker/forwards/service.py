@@ -18,7 +18,7 @@ from broker.core.slices import Step
 from broker.core.state import Core
 from broker.errors import ConfigError, Unavailable
 from broker.forwards.destination import Destination, complete_url, read_secret
-from broker.forwards.status import WARNING_SHARE, Status, describe_doubts, describe_overflow
+from broker.forwards.status import WARNING_SHARE, Status, describe_doubts, describe_settings
 from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.forwards")
@@ -66,7 +66,7 @@ class ForwardService(Service):
         self._is_started = True
         self._include(list(self.destinations.values()))
         for forward in self._core.config.forwards:
-            for text in describe_overflow(forward):
+            for text in describe_settings(forward):
                 log.warning("forward %s: %s", forward.name, text)
 
     async def stop(self) -> None:
@@ -79,8 +79,7 @@ class ForwardService(Service):
 
         def apply() -> None:
             for name in destinations.keys() & self.destinations.keys():
-                destinations[name].saved = self.destinations[name].saved
-                destinations[name].nulls = self.destinations[name].nulls
+                destinations[name].take_over(self.destinations[name])
             self.destinations = destinations
             if self._is_started:
                 removed.extend(self._include(list(destinations.values())))
@@ -118,7 +117,7 @@ class ForwardService(Service):
 
     def _inspect(self, destination: Destination) -> None:
         try:
-            self._notes[destination] = destination.inspect()
+            self._notes[destination] = destination.prepare()
         except Unavailable as error:
             if destination.fault != str(error):
                 log.warning(
@@ -139,7 +138,7 @@ class ForwardService(Service):
         notes = []
         for forward in self._core.config.forwards:
             destination = self.destinations[forward.name]
-            texts = describe_overflow(forward)
+            texts = describe_settings(forward)
             if destination in self._inspections and self._inspections[destination].is_alive():
                 warnings.append(f"the forward {forward.name} has no answer yet from {destination}")
             elif destination.fault:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from broker.config.forward import Forward, Unstated
 from broker.core.forward_backlog import ForwardBacklog, describe_duration
 from broker.forwards.destination import Destination
+from broker.runtime.diagnostics import quote
+from broker.topic.match import filters_overlap
 
 WARNING_SHARE = 0.5
 WHEN_FULL = {
@@ -79,7 +82,21 @@ def describe_doubts(destination: Destination) -> list[str]:
     return [f"in the forward {destination.forward.name}, {text}" for text in doubts.values()]
 
 
-def describe_overflow(forward: Forward) -> list[str]:
+def describe_settings(forward: Forward) -> list[str]:
+    """Name the settings that are valid, but may not do what the operator expects."""
+    return [*_describe_exclusions(forward), *_describe_overflow(forward)]
+
+
+def _describe_exclusions(forward: Forward) -> Iterator[str]:
+    topic_filter = re.sub(r"\{\w+(:path)?\}", lambda found: "#" if found[1] else "+", forward.topic)
+    for excluded in forward.exclude:
+        if "*" in excluded:
+            yield f"{quote(excluded)} in `exclude` matches only a literal *; use + or # for whole levels"
+        elif not filters_overlap(excluded, topic_filter):
+            yield f"{quote(excluded)} in `exclude` can match no topic of {quote(forward.topic)}"
+
+
+def _describe_overflow(forward: Forward) -> list[str]:
     """Name the choice that the operator has not made."""
     if not isinstance(forward.overflow, Unstated):
         return []

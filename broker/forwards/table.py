@@ -5,17 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from datetime import UTC, tzinfo
+from datetime import tzinfo
 from math import inf
 from typing import Any, NamedTuple
-from zoneinfo import ZoneInfo
 
 from broker.config.forward import Forward, sqlite_path
 from broker.errors import ConfigError, DestinationRefused, Reject, Unavailable
 from broker.forwards.cells import CellWriter
 from broker.forwards.databases import Database, PostgreSql, Shape, Sqlite, TimedOut, match_name
-from broker.forwards.destination import UNFILLED, Destination
-from broker.forwards.open_columns import OpenColumns, find_present
+from broker.forwards.destination import UNFILLED, Destination, hide, shorten
+from broker.forwards.own_columns import OwnColumns, find_present
 from broker.forwards.sources import (
     BINARY_PAYLOAD,
     DEFAULT_COLUMNS,
@@ -27,10 +26,11 @@ from broker.forwards.sources import (
     Values,
     is_field,
 )
-from broker.forwards.values import Kind, choose_kind, is_failed_reading, is_text
+from broker.forwards.values import Kind, choose_kind, is_failed_reading, is_text, to_text
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
 from broker.runtime.timing import monotonic
+from broker.runtime.zones import parse_zone
 
 log = logging.getLogger("broker.forwards")
 
@@ -77,12 +77,16 @@ class Table(Destination):
         self._database: Database = (
             Sqlite(forward, url) if sqlite_path(url) else PostgreSql(forward, url, secret)
         )
-        self._open = OpenColumns(self._database, self._columns, self._stated, has_zone=self._zone is not None)
+        self._own = OwnColumns(self._database, self._columns, self._stated, has_zone=self._zone is not None)
         self._plan: Plan | None = None
         self._planned_at = 0.0
         self._refused_at = -inf
         self._warned: set[str] = set()
         self._lock = threading.Lock()  # an inspection can run beside a call
+        self._former_lock = threading.Lock()  # of the table that this one has replaced in a reload
+        self._is_newly_loaded = True
+        self._is_conversion_due = False
+        self._latest_row: dict[str, Any] | None = None
         self.add_handler(self._save, batch=BATCH_MESSAGES, concurrency=1, keep_expired=True)
 
     def __str__(self) -> str:
@@ -99,18 +103,44 @@ class Table(Destination):
             finally:
                 self._lock.release()
 
+    def take_over(self, former: Destination) -> None:
+        super().take_over(former)
+        self._is_newly_loaded = True
+        if isinstance(former, Table) and former is not self:
+            self._former_lock = former._lock
+            former._planned_at = -inf
+
+    def describe_latest_row(self) -> dict[str, str | None] | None:
+        row = self._latest_row
+        return row and {name: self._describe_cell(value) for name, value in row.items()}
+
+    def _describe_cell(self, value: Any) -> str | None:
+        if isinstance(value, bytes):
+            return f"({len(value)} bytes)"
+        try:
+            return None if value is None else shorten(hide(to_text(value), self.secret))
+        except RecursionError:
+            return "(deeply nested JSON)"
+
+    def prepare(self) -> list[str]:
+        return self._inspect(may_convert=True)
+
     def inspect(self) -> list[str]:
-        shape = None
+        return self._inspect(may_convert=False)
+
+    def _inspect(self, may_convert: bool) -> list[str]:
         with self._lock:
             try:
-                if not self._database.is_missing():
-                    with self._database.transaction() as connection:
-                        shape = self._database.read_shape(connection)
+                shape = None if self._database.is_missing() else self._read_shape()
+                if may_convert:
+                    shape = self._convert(shape)
+                elif shape:
+                    self._own.plan_conversions(shape)
                 if shape is None:
                     self._design([])
                     return ["the first message will create the table"]
                 self._plan = None
-                plan = self._make_plan(self._open.settle(shape, []), [])
+                plan = self._make_plan(self._own.fill_in_kinds(shape, []), [])
                 notes = [f"the column {name} will be added with its first value" for name in plan.pending]
                 return notes if plan.key else [*notes, self._describe_repeats()]
             except DestinationRefused as error:
@@ -131,7 +161,7 @@ class Table(Destination):
         now = monotonic()
         plan = self._plan
         if plan is not None and now - self._planned_at < SHAPE_SECONDS:
-            if self._choose_kinds(plan.pending, batch) or self._open.needs_change(plan.shape, batch):
+            if self._choose_kinds(plan.pending, batch) or self._own.needs_change(plan.shape, batch):
                 self._insert(self._renew_plan(batch), batch)
                 return
             try:
@@ -145,12 +175,11 @@ class Table(Destination):
                     raise
                 self._refused_at = now
         self._planned_at = now
-        self._open.forget()
         self._insert(self._renew_plan(batch), batch)
 
     def _renew_plan(self, batch: list[Values]) -> Plan:
         self._plan = None
-        shape = self._open.settle(self._find_or_create(batch), batch)
+        shape = self._extend(self._convert(self._read_shape()) or self._create(batch), batch)
         self._plan = self._make_plan(shape, batch)
         if not self._plan.key:
             self._warn_once(self._describe_repeats())
@@ -162,7 +191,18 @@ class Table(Destination):
         rows = [self._make_row(plan, values) for values in batch]
         with self._database.transaction() as connection:
             self._database.insert(connection, plan.shape, plan.key, rows)
-        self.nulls += sum(writer.nulls for writer in plan.writers)
+        self._record_rows(plan, rows, batch)
+
+    def _record_rows(self, plan: Plan, rows: list[dict[str, Any]], batch: list[Values]) -> None:
+        empty = self.empty_columns
+        if self._latest_row is None:
+            empty = [*(writer.name for writer in plan.writers), *plan.pending]
+        self.empty_columns = [name for name in empty if all(row.get(name) is None for row in rows)]
+        self._latest_row = rows[-1]
+        for writer in plan.writers:
+            if writer.nulls:
+                self.nulls += writer.nulls
+                self.latest_null = hide(writer.latest_null, self.secret)
         for name, source in plan.pending.items():
             self.nulls += sum(is_failed_reading(values[source]) for values in batch)
             self._warn_once(f"no payload has had a value for {source} yet, so there is no column {name}")
@@ -198,18 +238,50 @@ class Table(Destination):
 
     # ---- the table
 
-    def _find_or_create(self, batch: list[Values]) -> Shape:
+    def _read_shape(self) -> Shape | None:
+        with self._database.transaction() as connection:
+            return self._database.read_shape(connection)
+
+    def _convert(self, shape: Shape | None) -> Shape | None:
+        """Give the columns their stated types, once for each start or reload. Return the new shape."""
+        if self._is_newly_loaded:
+            self._is_newly_loaded = False
+            self._is_conversion_due = True
+            self._own.forget()
+        if self._is_conversion_due and shape:
+            self._plan = None
+            for name in self._own.plan_conversions(shape):
+                with self._former_lock:  # its last call still inserts the former type
+                    self._own.convert(shape, name)
+                self.doubts.pop(name, None)
+                shape = self._read_shape() or shape
+        self._is_conversion_due = False
+        return shape
+
+    def _extend(self, shape: Shape, batch: list[Values]) -> Shape:
+        """Add the columns that the batch needs, and return the new shape."""
+        shape = self._add_columns(shape, self._choose_kinds(self._find_pending(shape), batch), batch)
+        text_columns = dict.fromkeys(self._own.find_text_columns(shape, batch), Kind.TEXT)
+        return self._add_columns(shape, text_columns, batch)
+
+    def _add_columns(self, shape: Shape, kinds: dict[str, Kind], batch: list[Values]) -> Shape:
+        database = self._database
+        for name, kind in kinds.items():
+            try:
+                with database.transaction() as connection:
+                    database.add_column(connection, shape, name, kind)
+            except DestinationRefused as error:
+                raise Unavailable(f"cannot add the column {name} to {self}: {error}") from None
+            log.info("forward %s has run %s", self.forward.name, database.format_addition(shape, name, kind))
+        if kinds:
+            shape = self._read_shape() or shape
+        return self._own.fill_in_kinds(shape, batch)
+
+    def _create(self, batch: list[Values]) -> Shape:
         database = self._database
         try:
             with database.transaction() as connection:
-                if shape := database.read_shape(connection):
-                    additions = self._choose_kinds(self._find_pending(shape), batch)
-                    for name, kind in additions.items():
-                        statement = database.format_addition(shape, name, kind)
-                        log.info("forward %s runs %s", self.forward.name, statement)
-                        database.add_column(connection, shape, name, kind)
-                    return (database.read_shape(connection) or shape) if additions else shape
-                self._open.forget()
+                self._own.forget()
                 kinds, key = self._design(batch)
                 types = database.create(connection, kinds, key)
                 shape = database.read_shape(connection)
@@ -232,7 +304,9 @@ class Table(Destination):
                     columns = {source: source} | columns
                 elif source == KEY:
                     raise Unavailable(f'{self} needs a key: add a column with the source "{KEY}"')
-        kinds = dict.fromkeys(columns, Kind.OTHER) | self._choose_kinds(columns, batch)
+        kinds = self._choose_kinds(columns, batch)
+        if self._database.HAS_UNTYPED_COLUMNS:
+            kinds = dict.fromkeys(columns, Kind.OTHER) | kinds
         if PAYLOAD in columns.values():
             kinds.setdefault(BINARY_PAYLOAD, Kind.BYTES)
         # With the time first, inserts touch only the end of the index, and the table can be partitioned.
@@ -249,11 +323,12 @@ class Table(Destination):
                 kinds[name] = SOURCE_KINDS.get(source, Kind.TEXT)
             elif seen := find_present(source, batch):
                 kind = choose_kind(seen, has_zone=self._zone is not None)
-                kinds[name] = Kind.OTHER if kind is Kind.TEXT else kind
+                is_untyped = kind is Kind.TEXT and self._database.HAS_UNTYPED_COLUMNS
+                kinds[name] = Kind.OTHER if is_untyped else kind
         return kinds
 
     def _find_pending(self, shape: Shape) -> dict[str, str]:
-        return self._find_missing(list(shape.columns)) if shape.is_marked else {}
+        return self._find_missing(list(shape.columns)) if shape.may_alter else {}
 
     def _find_missing(self, names: list[str]) -> dict[str, str]:
         return {name: source for name, source in self._columns.items() if not match_name(name, names)}
@@ -266,7 +341,7 @@ class Table(Destination):
         caveat = "" if len(kinds) == len(missing) else " (with another type if the values are not numbers)"
         return (
             f"{self} has no column {' or '.join(map(quote, missing))} to write to; "
-            f"change `columns`, or run `{'; '.join(additions)}`{caveat}"
+            f"change `columns`, or let the table's owner run `{'; '.join(additions)}`{caveat}"
         )
 
     def _make_plan(self, shape: Shape, batch: list[Values]) -> Plan:
@@ -310,7 +385,9 @@ class Table(Destination):
                 self._stated.get(name.lower()),
                 self._zone,
                 self._record_doubt,
-                self._open.name_text_column(name),
+                self._own.name_text_column(name),
+                self._own.advise(shape, name),
+                is_unfit_null=self.forward.unfit == "null",
             )
             for name, source in sources.items()
         ]
@@ -320,7 +397,7 @@ class Table(Destination):
         """Drop the doubts about the columns whose type has changed."""
         kinds = {name: column.kind for name, column in shape.columns.items()}
         for name, column in shape.columns.items():
-            if column.is_open and self._known_kinds.get(name) in (Kind.NUMBER, Kind.TIME):
+            if column.is_untyped and column.kind is Kind.OTHER and name in self._known_kinds:
                 kinds[name] = self._known_kinds[name]  # SQLite shows it only with the column's next value
         self.doubts = {
             name: text for name, text in self.doubts.items() if kinds.get(name) is self._known_kinds.get(name)
@@ -336,11 +413,10 @@ class Table(Destination):
 
 
 def _find_zone(name: str) -> tzinfo | None:
-    if name.upper() == "UTC":  # which needs no database of zones
-        return UTC
     try:
-        return ZoneInfo(name) if name else None
-    except (LookupError, ValueError, OSError):
+        return parse_zone(name) if name else None
+    except ValueError:
         raise ConfigError(
-            f'time_zone must be a name such as "Europe/Berlin" from the system\'s tzdata, got {quote(name)}'
+            'time_zone must be an offset such as "+01:00", or a name such as "Europe/Berlin" from the '
+            f"system's tzdata, got {quote(name)}"
         ) from None

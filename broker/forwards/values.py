@@ -19,7 +19,7 @@ from broker.forwards.documents import format_document, parse_document
 HEXADECIMAL_ID = re.compile(r"\d+[eE]\d+")  # as text, `0316E2` hardly means 31,600
 QUOTED_NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?")
 # PostgreSQL reads this pattern too. With 18 digits, a whole number fits SQLite.
-STORED_NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,17})([.][0-9]+)?([eE][-+][0-9]{1,2})?|true|false")
+STORED_NUMBER = re.compile(r"[-+]?[0-9]{1,18}([.][0-9]{1,255})?([eE][-+][0-9]{1,2})?|true|false")
 ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d")
 NUMBER_TYPES = (int, float, Decimal)
 UNIX_YEARS = range(1980, 2100)  # any other number is rather an uptime, or digits such as 20240101120000
@@ -39,11 +39,15 @@ class Kind(Enum):
     OTHER = "a finite value"
 
 
+NUMBERS = (Kind.NUMBER, Kind.INTEGER)
+
+
 def to_text(value: Any) -> str:
     if isinstance(value, bytes):
         value = value.decode()
     elif isinstance(value, datetime):
-        value = value.isoformat(timespec="milliseconds")
+        # A time in whole milliseconds may be in a stored key, which 0.6.0 wrote with three digits.
+        value = value.isoformat(timespec="microseconds" if value.microsecond % 1000 else "milliseconds")
     elif not isinstance(value, str):
         value = format_document(value, (",", ":"))
     if "\0" in value:
@@ -92,7 +96,9 @@ def _to_number(value: Any) -> int | float | Decimal:
 
 def read_number(text: str) -> int | float | Decimal | None:
     """Return the number that a value in a column of text stands for, if any."""
-    return _to_number(parse_document(text.encode())) if STORED_NUMBER.fullmatch(text) else None
+    if text in ("true", "false"):
+        return int(text == "true")
+    return _to_number(text.removeprefix("+")) if STORED_NUMBER.fullmatch(text) else None
 
 
 def _is_number(value: Any) -> bool:
@@ -109,6 +115,12 @@ def _to_time(value: Any) -> str:
     if moment.year not in UNIX_YEARS and moment.tzinfo and _is_number(value):
         raise ValueError
     return (moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)).isoformat(" ")
+
+
+def to_date(zone: tzinfo, value: Any) -> str:
+    """Return the day in *zone*. A time without an offset is in that zone already."""
+    moment = read_local_time(value) or datetime.fromisoformat(_to_time(value)).astimezone(zone)
+    return moment.date().isoformat()
 
 
 def read_local_time(value: Any) -> datetime | None:
@@ -149,7 +161,7 @@ CONVERTERS: dict[Kind, Callable[[Any], Any]] = {
     Kind.NUMBER: _to_number,
     Kind.BOOLEAN: lambda value: _scalar(bool, value),
     Kind.TIME: _to_time,
-    Kind.DATE: lambda value: _to_time(value).partition(" ")[0],
+    Kind.DATE: lambda value: to_date(UTC, value),
     Kind.JSON: _to_json,
     Kind.BYTES: lambda value: value if isinstance(value, bytes) else to_text(value).encode(),
     Kind.OTHER: _to_other,

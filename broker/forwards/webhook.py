@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
-from http.client import responses
 from ipaddress import ip_address
 from urllib.parse import SplitResult, unquote_to_bytes
 from urllib.request import getproxies_environment, proxy_bypass
@@ -21,8 +20,10 @@ from urllib.request import getproxies_environment, proxy_bypass
 from broker.config import VERSION
 from broker.config.forward import SECRET, Forward
 from broker.errors import ConfigError, DestinationSuspected, Reject, Unavailable
+from broker.forwards.answers import Answer, compile_secrets
 from broker.forwards.body import Body
 from broker.forwards.destination import UNFILLED, Destination, hide, split_url
+from broker.forwards.values import to_text
 from broker.outgoing.tls import tls_context
 from broker.packet.message import Message
 from broker.runtime.extras import needs_extra
@@ -37,9 +38,8 @@ except ImportError as error:
 log = logging.getLogger("broker.forwards")
 
 MAX_302_SECONDS = 24 * 3600.0  # ends the repeats if a receiver has begun to store and then redirect
-MAX_RETRY_AFTER_SECONDS = 3600.0
+MAX_RETRY_AFTER_SECONDS = 60.0  # Discord can give milliseconds, and a server that needs longer says so again
 KEEP_ALIVE_SECONDS = 1.5  # shorter than the idle timeout of common servers
-# The body of an answer is read only so that its connection can be used again.
 MAX_BODY_BYTES = 64 * 1024
 BODY_SECONDS = 1.0
 MAX_HEADER_BYTES = 256 * 1024
@@ -76,7 +76,11 @@ class Webhook(Destination):
         self._redirected_at: float | None = None  # the first 302 since the latest success
         self._origin = f"{parts.scheme}://{hide(host, secret)}"
         self._url = parts._replace(netloc=host).geturl()
-        self._headers = {"Content-Type": "application/json", "User-Agent": f"pybroker/{VERSION}"}
+        self._headers = {
+            "Content-Type": "application/json",
+            "User-Agent": f"pybroker/{VERSION}",
+            "Accept-Encoding": "identity",
+        }
         if parts.username is not None:
             login = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
             self._headers["Authorization"] = f"Basic {b64encode(login).decode()}"
@@ -84,6 +88,13 @@ class Webhook(Destination):
             if not value.isprintable():
                 raise ConfigError(f"the header {name} must be one line of text")
             self._headers[name.title()] = value.replace(SECRET, secret)
+        names = {"Authorization", *map(str.title, forward.headers)}
+        private = [value for name, value in self._headers.items() if name in names]
+        if self._proxy and "@" in self._proxy:
+            login = unquote_to_bytes(self._proxy.partition("//")[2].rpartition("@")[0])
+            private += [b64encode(login).decode(), login.partition(b":")[2].decode(errors="replace")]
+        self._secrets = compile_secrets(secret, parts, private, forward.body)
+        self._latest_answer: Answer | None = None
         if forward.ca and parts.scheme != "https":
             raise ConfigError("`ca` needs an https:// URL")
         self._tls = tls_context(forward.ca) if parts.scheme == "https" else None
@@ -94,6 +105,9 @@ class Webhook(Destination):
     def __str__(self) -> str:
         proxy = f" (through the proxy {self._proxy.rpartition('@')[2]})" if self._proxy else ""
         return f"the webhook at {self._origin}{proxy}"
+
+    def describe_latest_answer(self) -> str | None:
+        return self._latest_answer.describe(self._secrets) if self._latest_answer else None
 
     def inspect(self) -> list[str]:
         return self._notes
@@ -129,7 +143,7 @@ class Webhook(Destination):
 
     async def _request(self, session: aiohttp.ClientSession, message: Message) -> None:
         try:
-            status, headers = await self._post(session, message)
+            answer = await self._post(session, message)
         except TimeoutError:
             text = f"{self} has not answered within {self.forward.timeout:g} s"
             raise Unavailable(text, stops_all=False) from None
@@ -141,8 +155,9 @@ class Webhook(Destination):
         except (aiohttp.ClientError, OSError, ValueError) as error:  # its text can contain the URL
             text = f"{self} gave no valid answer ({type(error).__name__})"
             raise Unavailable(text, stops_all=False) from None
-        if not self._is_done(status):
-            raise self._failure(status, headers)
+        self._latest_answer = answer
+        if not self._is_done(answer.status) or answer.denies_success:
+            raise self._failure(answer)
         self._has_succeeded = True
         self._redirected_at = None
 
@@ -162,24 +177,29 @@ class Webhook(Destination):
             auto_decompress=False,
         )
 
-    async def _post(self, session: aiohttp.ClientSession, message: Message) -> tuple[int, Mapping[str, str]]:
+    async def _post(self, session: aiohttp.ClientSession, message: Message) -> Answer:
         headers = self._headers | {"Idempotency-Key": message.id}  # a proxy would see the session's headers
         body = aiohttp.BytesPayload(self._encode(message))
         async with session.post(
             self._url, data=body, headers=headers, allow_redirects=False, proxy=self._proxy
         ) as answer:
-            with suppress(aiohttp.ClientError, OSError, asyncio.IncompleteReadError):
+            start = bytearray()
+            with suppress(aiohttp.ClientError, OSError):
                 async with asyncio.timeout(BODY_SECONDS):
-                    await answer.content.readexactly(MAX_BODY_BYTES)
-            return answer.status, answer.headers
+                    while len(start) < MAX_BODY_BYTES and not answer.content.at_eof():
+                        start += await answer.content.read(MAX_BODY_BYTES - len(start))
+                return Answer(answer.status, answer.headers, bytes(start))
+            return Answer(answer.status, answer.headers, b"")  # a broken body could end within a secret
 
-    def _failure(self, status: int, headers: Mapping[str, str]) -> Exception:
-        """The answer's own words are left out, because servers repeat URLs and tokens in them."""
-        text = f"{self} answered {status} {responses.get(status, '')}".rstrip()
-        if seconds := parse_retry_after(headers):
+    def _failure(self, answer: Answer) -> Exception:
+        status = answer.status
+        text = f"{self} answered {answer.describe(self._secrets)}"
+        if seconds := parse_retry_after(answer.headers):
             return Unavailable(f"{text}, and gets a pause of {seconds:.0f} s", retry_after=seconds)
         if status in REJECTION_STATUSES:
             return Reject(text if self.forward.body else f"{text} (if it needs other JSON, set `body`)")
+        if self._is_done(status):  # but the body denies it
+            return DestinationSuspected(text)
         if status == 302:
             return self._judge_302(text)
         if 400 <= status < 500 and status not in OUTAGE_STATUSES:
@@ -224,7 +244,7 @@ def encode_message(message: Message) -> bytes:
     assert message.received_at is not None
     fields = {
         "id": message.id,
-        "received_at": message.received_at.isoformat(timespec="milliseconds"),
+        "received_at": to_text(message.received_at),
         "topic": message.topic_name,
         "sender": message.client_id,
         "user_name": message.user_name,

@@ -12,7 +12,7 @@ def sqlite(tmp_path):
     return SqliteFile(tmp_path / "history.db")
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.full)])
+@pytest.fixture(params=["sqlite", "postgresql"])
 def database(request):
     return request.getfixturevalue(request.param)
 

@@ -80,7 +80,7 @@ class Request(NamedTuple):
 
 
 class MockWebhook(ThreadingHTTPServer):
-    """Set `answer` to a function that takes a Request and returns a status, or a status and headers."""
+    """`answer` takes a Request, and returns a status, or a status, headers and optionally a body."""
 
     request_queue_size = 128
 
@@ -117,10 +117,11 @@ class Receiver(BaseHTTPRequestHandler):
         request = Request(self.path, dict(self.headers), json.loads(body))
         self.server.requests.append(request)
         answer = self.server.answer(request)
-        status, headers = answer if isinstance(answer, tuple) else (answer, {})
+        status, headers, *given = answer if isinstance(answer, tuple) else (answer, {})
         echo = f"{self.path} {self.headers['Authorization']}"
         self.send_response_only(status, echo)
-        for name, value in {"Content-Length": len(echo), **headers}.items():
+        body = (given[0] if given else echo).encode()
+        for name, value in {"Content-Length": len(body), **headers}.items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(echo.encode())
+        self.wfile.write(body)

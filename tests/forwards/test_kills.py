@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from itertools import islice
 
 import pytest
+from paho.mqtt.publish import multiple
 
 from tests.conformance import wire
 from tests.forwards.support import MockWebhook
@@ -85,6 +86,30 @@ class Publisher:
 
     def close(self):
         self._is_closed = True
+
+
+def test_burst_sorts_correctly_after_a_kill(database, webhook, tmp_path):
+    def read_numbers(order):
+        return [number for (number,) in database.query(f"SELECT number FROM states ORDER BY {order}")]
+
+    settings = tmp_path / "broker.toml"
+    text = SETTINGS.format(database=database.url, webhook=webhook.url)
+    settings.write_text(
+        text.replace("columns = {", 'types.at = "text"\ncolumns = { at = "received_at", t = "received_at",')
+    )
+    burst = [("plant/press/state", json.dumps({"number": number}), 1) for number in range(500)]
+    with closing(Restartable(tmp_path / "broker.db", flags=["-c", str(settings)])) as broker:
+        broker.start()
+        multiple(burst, "127.0.0.1", broker.port)
+        broker.kill()
+        broker.start()
+        wait_until(lambda: {"number": 499} in webhook.payloads, timeout=50)
+        tables = "SELECT name FROM sqlite_master" if database.is_sqlite else "SELECT tablename FROM pg_tables"
+        wait_until(lambda: ("states",) in database.query(tables) and 499 in read_numbers("number"))
+        assert broker.stop() == 0
+    assert read_numbers("t, number DESC") == read_numbers("at, number DESC") == list(range(500))
+    times = {each.body["received_at"]: each.body["payload"]["number"] for each in webhook.requests}
+    assert [times[each] for each in sorted(times)] == list(range(500))
 
 
 @pytest.mark.full

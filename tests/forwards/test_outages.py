@@ -85,7 +85,6 @@ def test_constraint_that_refuses_every_topic_is_an_outage(database):
     assert count_rows(database) == 3
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("machines", ["a", "abcd"])
 @pytest.mark.parametrize(
     ("definition", "repair"),
@@ -148,7 +147,6 @@ def catch_up(plant, database, count):
     wait_until(lambda: plant.wait() or count_rows(database) == count, "the rows")
 
 
-@pytest.mark.full
 def test_timeout_ends_the_wait_for_a_silent_connection(postgresql):
     postgresql.query("CREATE TABLE states (message_id text UNIQUE, machine text, celsius real)")
     with Relay(postgresql.port) as relay, Plant(forward(relay.url, columns=COLUMNS, timeout=1)) as plant:

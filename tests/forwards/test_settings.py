@@ -55,6 +55,7 @@ HOOK = "http://127.0.0.1:1/hush"
         (forward(HOOK, headers={"Title": "{$.code}"}), "would not be filled"),
         (forward(HOOK, body={"text": "in {room}"}), "has no level {room}"),
         (forward(HOOK, body={"text": "in {machine"}), "write it twice"),
+        (forward(HOOK, unfit="null"), "left out for a webhook"),
         (forward(HOOK, table="states"), "empty for a webhook"),
         (forward(HOOK, headers={"Bearer hush": ""}), "valid header names"),
         (forward(HOOK, headers={"Key": "hush\nHost: x"}), "one line"),

@@ -235,7 +235,6 @@ def test_full_backlog_refuses_publishers_after_a_warning(tmp_path):
             plant.send(*range(5))
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("table", ["line", 'Plant 1."My%States"'])
 def test_postgresql_names_and_types(postgresql, table):
     name = "line" if table == "line" else '"Plant 1"."My%States"'
@@ -255,7 +254,6 @@ def test_postgresql_names_and_types(postgresql, table):
     assert postgresql.query(query) == [(*good.values(), json.dumps(good).encode())]
 
 
-@pytest.mark.full
 def test_postgresql_is_down_then_refuses_the_password_then_the_insert(postgresql, tmp_path, caplog):
     password = "right p@ss/w%rd"
     postgresql.query(
@@ -299,15 +297,12 @@ def test_expired_messages_are_stored_after_an_outage(sqlite):
     assert temperatures(sqlite) == [1, 2]
 
 
-def test_log_shows_the_types_and_numbers_stay_numbers_after_text(database, caplog):
+def test_log_shows_the_types(database, caplog):
     caplog.set_level("INFO")
     with Plant(forward(database.url, columns={"v": "$.v", "n": "$.n"})) as plant:
         plant.send({"v": "unavailable", "n": 1})
-        plant.send({"v": 9}, {"v": 10.5})
     declared = "(any type)" if database.is_sqlite else "TEXT"
     assert f"v {declared}, n NUMERIC" in caplog.text
-    rows = database.query("SELECT v, v_text FROM states")
-    assert set(rows) == {(None, "unavailable"), (9, None), (10.5, None)}
 
 
 @pytest.mark.parametrize("timing", ["", "DEFERRABLE INITIALLY DEFERRED"])
@@ -375,7 +370,6 @@ def test_numbers_keep_their_digits_and_an_unused_nan_costs_nothing(database):
     assert rows == [(number, number, f'{{"a nan": [{long}, 0.5]}}')]
 
 
-@pytest.mark.full
 def test_postgresql_numeric_without_a_scale_takes_only_whole_numbers(postgresql):
     postgresql.query("CREATE TABLE states (machine text, celsius numeric(30))")
     with Plant(forward(postgresql.url, columns=COLUMNS)) as plant:
@@ -401,7 +395,6 @@ def clerk_url(postgresql):
     return postgresql.url.replace("test@", "clerk:pw-of-clerk@")
 
 
-@pytest.mark.full
 def test_postgresql_policy_or_assertion_costs_only_its_message(postgresql, clerk_url, monkeypatch):
     monkeypatch.setattr("broker.forwards.table.REFUSAL_SECONDS", 0)
     postgresql.query(
@@ -425,7 +418,6 @@ def test_postgresql_policy_or_assertion_costs_only_its_message(postgresql, clerk
     assert temperatures(postgresql) == [1, 4]
 
 
-@pytest.mark.full
 def test_postgresql_missing_privileges_are_named_before_any_message(postgresql, clerk_url):
     table = "CREATE TABLE states (id serial, message_id text UNIQUE, machine text, celsius real)"
     steps = {
@@ -442,3 +434,15 @@ def test_postgresql_missing_privileges_are_named_before_any_message(postgresql, 
     with Plant(forward(clerk_url, columns=COLUMNS)) as plant:
         plant.send(1)
     assert temperatures(postgresql) == [1]
+
+
+def test_user_who_does_not_own_the_table_is_promised_no_column(postgresql, clerk_url):
+    with Plant(forward(postgresql.url, columns=COLUMNS)) as plant:
+        plant.send(1)
+        postgresql.query("GRANT USAGE ON SCHEMA public TO clerk; GRANT ALL ON states TO clerk")
+        notes = plant.reload(forward(clerk_url, columns=COLUMNS | {"h": "$.h"})).notes
+        assert "will be added" not in str(notes)
+        plant.expect_problem("let the table's owner run")
+        postgresql.query(plant.problems().split("`")[-2])
+        plant.send({"h": 40})
+    assert postgresql.query("SELECT max(h) FROM states") == [(40,)]

@@ -52,10 +52,10 @@ def test_status_is_an_outage_or_a_dead_letter(webhook, status, caplog):
 @pytest.mark.parametrize(
     ("value", "seconds"),
     [
-        ("600", 600),
-        ("Tue, 01 Jan 2030 00:10:00 GMT", 600),
-        ("9" * 400, 3600),
-        ("Fri, 31 Dec 9999 23:59:59 GMT", 3600),
+        ("50", 50),
+        ("Tue, 01 Jan 2030 00:00:50 GMT", 50),
+        ("9" * 400, 60),
+        ("Fri, 31 Dec 9999 23:59:59 GMT", 60),
         *((value, 0) for value in ("Mon, 01 Jan 2001 00:00:00 GMT", "-5", "nan", "soon")),
     ],
     ids=lambda value: str(value)[:16],
@@ -67,9 +67,9 @@ def test_retry_after(webhook, value, seconds):
         webhook.answer = lambda request: 200
         if seconds:
             plant.send(b"2", machine="lathe")
-            plant.wait(seconds - 100)
+            plant.wait(seconds - 10)
             assert webhook.payloads == [1]
-        plant.wait(101)
+        plant.wait(11)
     assert webhook.payloads.count(1) == 2
 
 

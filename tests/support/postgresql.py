@@ -82,7 +82,7 @@ def run_postgresql():
             server.stop()
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def postgresql_server():
     with run_postgresql() as server:
         server.require_passwords()

@@ -38,11 +38,18 @@ def read_entries(file):
     return entries
 
 
+def needs_postgresql(item):
+    """`make test` does not install it. A parameter can name the fixture too."""
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    return "postgresql" in (*item.fixturenames, parameters.get("database"))
+
+
 def split_quick(items, entries):
     """Return the items that *entries* select, and the entries that decide on no test."""
     functions = defaultdict(list)
     for item in items:
-        functions[item.path, item.originalname].append(item)
+        if not needs_postgresql(item):
+            functions[item.path, item.originalname].append(item)
     files = {path for path, _ in functions}
     by_file = {path: [each for each in entries if path.is_relative_to(each.path)] for path in files}
     quick = set()

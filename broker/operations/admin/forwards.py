@@ -20,6 +20,10 @@ FORWARD = record(
     last_error=nullable(record(text=STRING, seconds_ago=NUMBER)),
     saved=INTEGER,
     nulls=INTEGER,
+    last_null=nullable(STRING),
+    last_row=array(record(column=STRING, value=nullable(STRING))),
+    last_answer=nullable(STRING),
+    empty_columns=array(STRING),
     backlog=INTEGER,
     dead_letters=INTEGER,
     overflow=STRING,
@@ -36,7 +40,8 @@ class ForwardRoutes:
     async def list_forwards(self) -> Json:
         """List the forwards. `state` is idle, working, warning or failing.
 
-        `saved` counts messages, and `nulls` failed readings, since the start of this broker or node.
+        `saved` counts messages, and `nulls` values that did not fit, since the start of this broker or node.
+        `empty_columns` have had no value since then, or since the forward's settings changed.
         """
         from broker.forwards.service import ForwardService
 
@@ -47,6 +52,7 @@ class ForwardRoutes:
 def _describe(status: Status) -> Json:
     destination = status.destination
     error = destination.latest_error
+    row = destination.describe_latest_row() or {}
     return {
         "name": destination.forward.name,
         "topic": destination.forward.topic,
@@ -55,6 +61,10 @@ def _describe(status: Status) -> Json:
         "last_error": error and {"text": error[0], "seconds_ago": round(monotonic() - error[1], 1)},
         "saved": destination.saved,
         "nulls": destination.nulls,
+        "last_null": destination.latest_null or None,
+        "last_row": [{"column": name, "value": value} for name, value in row.items()],
+        "last_answer": destination.describe_latest_answer(),
+        "empty_columns": destination.empty_columns,
         "backlog": status.backlog.waiting,
         "dead_letters": status.backlog.dead_letters,
         "overflow": destination.forward.overflow,

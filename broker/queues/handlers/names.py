@@ -8,7 +8,6 @@ A name contains its Topic Filter, so the broker needs no other record of what to
 from __future__ import annotations
 
 import re
-from itertools import zip_longest
 from typing import Final
 
 from broker.config.forward import HANDLER_PREFIX
@@ -71,16 +70,6 @@ def sibling_log_name(log_name: str, topic_filter: str) -> str | None:
     except ValueError:
         return None
     return sibling if handler_filter(sibling) else None
-
-
-def filters_overlap(first: str, second: str) -> bool:
-    """Return True if a topic can match both filters."""
-    for one, other in zip_longest(first.split("/"), second.split("/")):
-        if "#" in (one, other):
-            return True
-        if one is None or other is None or (one != other and "+" not in (one, other)):
-            return False
-    return True
 
 
 def _escape(text: str) -> str:

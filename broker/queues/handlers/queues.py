@@ -16,7 +16,6 @@ from broker.queues.handlers.consumer import HandlerConsumer
 from broker.queues.handlers.names import (
     EMBEDDED,
     HANDLER_GROUP,
-    filters_overlap,
     forward_name,
     handler_filter,
     handler_name,
@@ -29,6 +28,7 @@ from broker.queues.names import GROUP, QUEUE, dead_log_name
 from broker.queues.storage import Log, Logs
 from broker.queues.storage.handler_cursor import HandlerCursor
 from broker.runtime.timing import monotonic, sleep
+from broker.topic.match import filters_overlap
 
 logger = logging.getLogger("broker.queues")
 

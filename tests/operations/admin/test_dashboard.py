@@ -215,12 +215,13 @@ def test_sign_in_and_lost_connection(start, browser):
 def test_forwards_page(browser, tmp_path, width):
     from playwright.sync_api import expect
 
-    history = forward(f"sqlite:///{tmp_path}/history.db", table=MARKUP)
+    columns = {"raw": "payload", "note": f"'{MARKUP}'", "humidity": "$.Humidity"}
+    history = forward(f"sqlite:///{tmp_path}/history.db", table=MARKUP, columns=columns)
     with (
         MockWebhook() as webhook,
         Plant(history, forward(webhook.url, name="chat"), http={"listen": "127.0.0.1:0"}) as plant,
     ):
-        webhook.answer = lambda request: request.body["payload"]
+        webhook.answer = lambda request: (request.body["payload"], {}, MARKUP + "x" * 300)
         plant.broker.on("other", name="mine")(lambda: None)
         plant.send(b"400", b"404")
         page = browser.new_page(viewport={"width": width, "height": 800})
@@ -228,7 +229,8 @@ def test_forwards_page(browser, tmp_path, width):
         expect(page.locator("#handler-list .mono")).to_have_text(["@app/mine/other"])
         page.get_by_role("link", name="Forwards").click()
         expect(page.locator("#forward-list .badge")).to_have_text(["working", "failing"])
-        expect(page.locator("#forward-list .card")).to_contain_text([MARKUP, "404 Not Found"])
+        expect(page.locator("#forward-list .card")).to_contain_text([f"note {MARKUP}", f"Found: {MARKUP}"])
+        expect(page.locator("#forward-list dd .warning")).to_have_text("humidity")
         (tmp_path / "forwards.png").write_bytes(page.screenshot(full_page=True))
         assert page.evaluate("document.documentElement.scrollWidth") <= width
         page.get_by_role("button", name="1 dead letter").click()

@@ -8,6 +8,21 @@ import { count, duration } from "./format.js";
 const LEVELS = { idle: "muted", working: "ok", warning: "warning", failing: "problem" };
 const WHEN_FULL = { reject: "refuses publishers", drop_oldest: "drops the oldest messages" };
 
+function cell({ column, value }) {
+  return html("div", {}, html("span", { class: "muted" }, `${column} `), value ?? html("i", { class: "muted" }, "NULL"));
+}
+
+// Only the facts that apply to this forward.
+function results(forward) {
+  return Object.fromEntries(Object.entries({
+    "Unfit values": forward.nulls ? `${count(forward.nulls)} stored as NULL` : null,
+    "Last unfit value": forward.last_null,
+    "No value yet": forward.empty_columns.length ? html("span", { class: "warning" }, forward.empty_columns.join(", ")) : null,
+    "Last row": forward.last_row.length ? html("div", { class: "mono" }, ...forward.last_row.map(cell)) : null,
+    "Last answer": forward.last_answer,
+  }).filter(([, value]) => value));
+}
+
 function card(forward) {
   const { name, state, last_error: error, dead_letters: dead } = forward;
   return html("div", { class: "card" },
@@ -17,7 +32,7 @@ function card(forward) {
       Topic: forward.topic,
       Destination: forward.destination,
       Saved: `${count(forward.saved)} since the start`,
-      "Failed readings": forward.nulls ? `${count(forward.nulls)} stored as NULL` : null,
+      ...results(forward),
       Backlog: count(forward.backlog),
       "When full": WHEN_FULL[forward.overflow],
       "Last error": error && `${error.text} (${duration(error.seconds_ago)} ago)`,

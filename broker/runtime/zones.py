@@ -1,0 +1,20 @@
+"""Read the name of a time zone, for forwards and the Spark pipeline."""
+
+import re
+from datetime import UTC, timedelta, timezone, tzinfo
+from zoneinfo import ZoneInfo
+
+OFFSET = re.compile(r"(?:UTC|GMT|UT)?([+-])(\d\d?)(?::?([0-5]\d))?")
+
+
+def parse_zone(name: str) -> tzinfo:
+    """Return the zone for an offset or an IANA name. Raise ValueError for anything else."""
+    if name.upper() in ("Z", "UT", "UTC", "GMT"):
+        return UTC
+    try:
+        if found := OFFSET.fullmatch(name):
+            offset = timedelta(hours=int(found[2]), minutes=int(found[3] or 0))
+            return timezone(-offset if found[1] == "-" else offset)
+        return ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise ValueError(f"unknown time zone {name!r}: write Europe/Berlin or +01:00") from None
