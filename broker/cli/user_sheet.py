@@ -124,7 +124,7 @@ class UserSheet:
                 more = f" and {len(found) - MAX_NAMED_ROWS} more" if len(found) > MAX_NAMED_ROWS else ""
                 yield (
                     f"{self.path}, line{'s' * (len(found) > 1)} {numbers}{more}: the password {fault}; "
-                    "if it stands for a missing value, correct it and import with --replace-passwords"
+                    "if it stands for a missing value, correct it (after the import, with `ctl user passwd`)"
                 )
 
     def _check_unknown_columns(self) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import repeat
 
-from broker.errors import MqttError, StoreUnavailable
+from broker.errors import MqttError, QuotaExceeded, StoreUnavailable
 from broker.packet.message import Message
 from broker.queues.messages import delayed, format_due, read_delayed, read_retry, retry_copy
 from broker.queues.names import DELAYS, GROUP
@@ -204,10 +204,18 @@ class WaitingJobs:
             count = self.count(name) + self.reservations.counts[name] + 1
             size = self.size(name) + self.reservations.sizes[name] + _stored_size(message)
             retention = self._logs.retention_for(name)
-            if is_delayed or retention.reject:  # no `overflow` can drop a waiting job
-                check_fits(name, retention, count, size)
-            if (log := self._logs.get(name)) is not None:
-                log.check_room(count, size)
+            try:
+                if is_delayed or retention.reject:  # no `overflow` can drop a waiting job
+                    check_fits(name, retention, count, size)
+                if (log := self._logs.get(name)) is not None:
+                    log.check_room(count, size)
+            except QuotaExceeded as error:
+                limit = retention.exceeded_limit(count, size)  # by the waiting jobs alone
+                text = f"cannot append to {name!r:.100}: the queue is full ({limit})" if limit else error
+                raise QuotaExceeded(
+                    f"{text}; {count - 1} delayed jobs and retries are waiting",
+                    reason_string="the queue is full",
+                ) from None
 
     def size(self, log_name: str) -> int:
         return sum(each.sizes[log_name] for each in self._indexes.values())

@@ -52,7 +52,8 @@ class Rewind(NamedTuple):
         lost = f"changes after {self.saved_at}" if self.saved_at else "the latest changes"
         return (
             f"the store may have gone back in time, because {EXPLANATIONS.get(self.cause, self.cause)}: "
-            f"{lost} may be missing, and jobs and messages that were finished in that time may be repeated"
+            f"{lost} may be missing, and jobs and messages that were finished in that time may be repeated; "
+            "a subscriber that was receiving at QoS 2 can miss new messages until it begins a new session"
         )
 
 

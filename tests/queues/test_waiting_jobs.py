@@ -203,7 +203,8 @@ async def test_queue_that_starts_over_its_limit_keeps_every_waiting_job(tmp_path
             pass
         assert await count_accepted(machine.broker.queues, "mail", 30, delay=40) == 30
     async with Machine(tmp_path, settings(maximum_messages=10)) as machine:
-        assert await count_accepted(machine.broker.queues, "mail", 1) == 0
+        with pytest.raises(QuotaExceeded, match=r"= 10\); 30 delayed jobs"):
+            await machine.broker.queues.publish("p", "mail", b"")
         await machine.advance(100)
         await sweep_until_sizes(machine, {"mail": (30, 0)})
         async with machine.broker.queues.subscribe("w", "mail", group="mailers", in_flight=100) as jobs:
