@@ -27,10 +27,10 @@ from broker.forwards.sources import (
     is_field,
 )
 from broker.forwards.values import Kind, choose_kind, is_failed_reading, is_text, to_text
+from broker.forwards.zones import parse_zone
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
 from broker.runtime.timing import monotonic
-from broker.runtime.zones import parse_zone
 
 log = logging.getLogger("broker.forwards")
 

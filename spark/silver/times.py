@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 from functools import lru_cache
 from zoneinfo import ZoneInfo
-
-from broker.runtime.zones import parse_zone
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MICROSECOND = timedelta(microseconds=1)
@@ -24,6 +22,7 @@ MAX_AGE_SECONDS = 366 * 86_400
 MAX_ZONE_SECONDS = 14 * 3600
 
 NUMBER = re.compile(r"-?[0-9]+(\.[0-9]+)?")
+OFFSET = re.compile(r"(?:UTC|GMT|UT)?([+-])(\d\d?)(?::?([0-5]\d))?")
 ZONE_SUFFIX = re.compile(r"(?<=\d) ?((?:UTC|GMT)[-+\d:]*|[A-Za-z]{2}[\w/+-]*)$")
 NAMED_ZONE = re.compile(r":\d\d(?:[.,]\d+)? ?(?:[Zz]|UTC|GMT|[-+]\d|\[)")
 ORDINAL_DATE = re.compile(r"^(\d{4})-?(\d{3})(?=T|$)")
@@ -80,6 +79,19 @@ ZONE_ALIASES = {
 
 
 @lru_cache(maxsize=256)
+def parse_zone(name: str) -> tzinfo:
+    """Return the zone for an offset or an IANA name. Raise ValueError for anything else."""
+    if name.upper() in ("Z", "UT", "UTC", "GMT"):
+        return UTC
+    try:
+        if found := OFFSET.fullmatch(name):
+            offset = timedelta(hours=int(found[2]), minutes=int(found[3] or 0))
+            return timezone(-offset if found[1] == "-" else offset)
+        return ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise ValueError(f"unknown time zone {name!r}: write Europe/Berlin or +01:00") from None
+
+
 def configured_zone(name: str) -> tzinfo:
     """Like `parse_zone`, but also accept Spark's short names, which are too ambiguous in a payload."""
     return parse_zone(ZONE_ALIASES.get(name, name))

@@ -1,4 +1,7 @@
-"""Read the name of a time zone, for forwards and the Spark pipeline."""
+"""Read the name of a time zone.
+
+`spark/silver/times.py` has the same function, because sharing it would load the broker in each Spark worker.
+"""
 
 import re
 from datetime import UTC, timedelta, timezone, tzinfo
