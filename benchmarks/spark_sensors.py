@@ -1,12 +1,13 @@
-"""Compare the cost of the sensor tables with that of pybroker 0.5.0. Linux only; needs the git history.
+"""Measure a first run, a routine update and a bulk run of the sensor tables. Linux only.
 
-    python -m benchmarks.spark_sensors [--messages 100000] [--hours 10]
+    python -m benchmarks.spark_sensors [--release CHECKOUT] [--messages 100000] [--rounds 2]
 
-Each message has a device time and five random readings, on one of 1,000 topics. Each version gets a session
-of its own, warms it on a quarter as many messages, and must give the same totals. Then it takes one hour of
-messages in bulk, and 100 more. This tree also adds 100 to ten times that history, spread over --hours.
-CPU time is that of Python, the JVM and its workers. Rows are the input and output records of Spark's tasks.
-The exit code is 1 if a figure exceeds its goal.
+Each message has a device time and five random readings, on one of 1,000 topics. The first run is the whole
+command, on three messages. The other runs are the sensor step in a warm session: one hour of messages in
+bulk, and then 100 more as `--follow --sensors-only` adds them. A plain Spark job aggregates the same points.
+
+CPU time is that of Python, the JVM and its workers, and the least of the rounds counts. With a checkout of
+0.6.0, the versions take turns and must give the same totals. The exit code is 1 if a ratio exceeds its goal.
 """
 
 from __future__ import annotations
@@ -19,146 +20,181 @@ import random
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, redirect_stdout
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 from pyspark.sql import SparkSession
+from pyspark.sql import functions as F
 
 from benchmarks.spark import cpu
 from benchmarks.spark_pipeline import HOUR, PUBLISHER, check
 from broker.message_log.line import MessageRecord
+from spark import __main__ as command
 from spark.pipeline import Pipeline
 from spark.session import ROOT, build
+from spark.tables import parquet
 from spark.tools.logfiles import Segments
 
-RELEASE = "863af706"  # 0.5.0
 FIELDS = ("temperature", "humidity", "pressure", "battery", "energy")
 START = int(datetime(2026, 11, 27, tzinfo=UTC).timestamp()) * 10**6
 NEW_MESSAGES = 100
-UPDATES = 3  # the first is compared with 0.5.0, and the faster of the others between the histories
-BULK_GOAL = 0.75
-ROWS_GOAL = 0.1
-HISTORY_GOAL = 2
+GOALS = {"cold": 0.85, "update": 0.70, "bulk": 0.85}
 
 
 class Cost(NamedTuple):
     seconds: float
-    read: int
-    written: int
+    jobs: int
+    writes: int
 
 
-def cost_of(session: SparkSession, work: Callable[[], object]) -> Cost:
-    context = session.sparkContext._jsc.sc()
-    first_stage = context.dagScheduler().nextStageId()
+def job_count() -> int:
+    session = SparkSession.getActiveSession()
+    return session.sparkContext._jsc.sc().dagScheduler().nextJobId() if session else 0
+
+
+def cost_of(work: Callable[[], object]) -> Cost:
+    jobs = job_count()
     began = cpu()
-    work()
-    seconds = cpu() - began
-    context.listenerBus().waitUntilEmpty()
-    numbers = range(first_stage, context.dagScheduler().nextStageId())
-    stages = [context.statusStore().lastStageAttempt(number) for number in numbers]
-    return Cost(
-        seconds, sum(each.inputRecords() for each in stages), sum(each.outputRecords() for each in stages)
-    )
+    with mock.patch.object(parquet, "write_files", wraps=parquet.write_files) as write:
+        work()
+    return Cost(cpu() - began, job_count() - jobs, write.call_count)
 
 
 class Site:
-    """A log whose first *count* messages fill *hours*, except for room for the updates, and its tables."""
+    """A log and its tables. `worker` calls the public methods, in a process of the measured version."""
 
-    def __init__(self, session: SparkSession, folder: Path, count: int, hours: int = 1) -> None:
-        self.pipeline = Pipeline(session, folder / "out")
-        self._folder = folder
-        self._log = Segments(folder / "log", "messages", "n", 1, 100_000, False)
-        self._gap = hours * HOUR // (count + UPDATES * NEW_MESSAGES)
+    def cold(self) -> Cost:
+        self._start_log(3)
+        flags = [f"--{name}={self._folder / name}" for name in ("log", "out", "output")]
+
+        def run() -> None:
+            assert command.main(flags) == 0
+
+        with mock.patch.object(SparkSession, "stop"):  # the jobs are counted afterwards
+            return cost_of(run)._replace(seconds=cpu())
+
+    def bulk(self, count: int) -> Cost:
+        self._start_log(count)
+        self._pipeline = Pipeline(build("benchmark"), self._folder / "out")
+        self._decode()
+        return cost_of(self._pipeline.update_sensors)
+
+    def update(self) -> Cost:
+        self._publish(NEW_MESSAGES)
+        self._decode()
+        return cost_of(getattr(self._pipeline, "update_readings", self._pipeline.update_sensors))
+
+    def plain(self) -> Cost:
+        def aggregate() -> None:
+            points = self._pipeline.session.read.parquet(str(self._folder / "out/silver/points"))
+            groups = points.groupBy("topic", "field", F.window("event_time", "10 minutes"))
+            rows = groups.agg(*(each("number") for each in (F.count, F.min, F.max, F.mean)))
+            rows.write.parquet(str(self._folder / "plain"), mode="overwrite")
+
+        return cost_of(aggregate)._replace(writes=1)
+
+    def totals(self) -> list[float]:
+        sums = ("count(*)", "sum(count)", "sum(sum)", "sum(increase)")
+        return list(self._pipeline.table("gold/intervals").selectExpr(*sums).first())
+
+    def _start_log(self, count: int) -> None:
+        self._folder = Path(tempfile.mkdtemp(dir=Path.cwd()))
+        self._log = Segments(self._folder / "log", "messages", "n", 1, 100_000, False)
+        self._gap = HOUR // (count + 10 * NEW_MESSAGES)  # leaves room for the updates
         self._random = random.Random(1)
+        self._publish(count)
 
-    def add(self, count: int) -> tuple[Cost, float]:
-        """Return the cost of the sensor tables, and the CPU seconds of the whole way from the log."""
+    def _publish(self, count: int) -> None:
         for n in range(self._log.next, self._log.next + count):
             at = START + n * self._gap
             fields = {"ts": at // 1000} | {name: self._random.randrange(4000) / 100 for name in FIELDS}
             topic = f"site/{n % 20}/d{n % 1000}"
             self._log.add(MessageRecord(at, topic, 0, PUBLISHER, json.dumps(fields).encode(), None, None))
         self._log.close()
-        began = cpu()
-        self.pipeline.ingest(self._folder / "log")
-        self.pipeline.decode()
-        decoding = cpu() - began
-        cost = cost_of(self.pipeline.session, self.pipeline.update_sensors)
-        print(f"{count:,} messages: {decoding:.1f} s to ingest and decode, then {cost}", flush=True)
-        return cost, decoding + cost.seconds
 
-    def totals(self) -> list[float]:
-        sums = ("count(*)", "sum(count)", "sum(sum)", "sum(increase)")
-        return list(self.pipeline.table("gold/intervals").selectExpr(*sums).first())
+    def _decode(self) -> None:
+        self._pipeline.ingest(self._folder / "log")
+        self._pipeline.decode()
 
 
-def measure(session: SparkSession, folder: Path, count: int, hours: int) -> dict[str, Any]:
-    """Without *hours*, leave out the comparison of histories."""
-    warming = Site(session, folder / "warming", count // 4)
-    warming.add(count // 4)
-    warming.add(NEW_MESSAGES)
-    site = Site(session, folder / "hour", count)
-    bulk, whole_way = site.add(count)
-    update, _ = site.add(NEW_MESSAGES)
-    figures = {"bulk": bulk.seconds, "whole_way": whole_way, "totals": site.totals()} | update._asdict()
-    if hours:
-        larger = Site(session, folder / "history", 10 * count, hours)
-        larger.add(10 * count)
-        # In turns, because the JVM is warmer by now.
-        turns = [[each.add(NEW_MESSAGES)[0].seconds for each in (larger, site)] for _ in range(UPDATES - 1)]
-        figures["histories"] = [min(seconds) for seconds in zip(*turns, strict=True)]
-    return figures
+def serve() -> None:
+    site = Site()
+    for name, *arguments in map(json.loads, sys.stdin):
+        with redirect_stdout(sys.stderr):
+            result = getattr(site, name)(*arguments)
+        print(json.dumps(result), flush=True)
 
 
-def measure_tree(tree: Path, count: int, hours: int) -> dict[str, Any]:
-    """Run this file with the packages of *tree*."""
-    with tempfile.TemporaryDirectory() as folder:
-        flags = [f"--messages={count}", f"--hours={hours}", f"--work-in={folder}"]
-        environment = os.environ | {"PYTHONPATH": str(tree), "SPARK_LOCAL_IP": "127.0.0.1"}
-        subprocess.run([sys.executable, "-P", __file__, *flags], cwd=tree, env=environment, check=True)
-        return json.loads(Path(folder, "figures.json").read_text())
+@contextmanager
+def worker(tree: Path) -> Iterator[Callable[..., Any]]:
+    """Yield a function that calls a method of `Site` by its name, with the packages of *tree*."""
+
+    def call(*request: object) -> Any:
+        print(json.dumps(request), file=process.stdin, flush=True)
+        result = json.loads(process.stdout.readline())
+        print(tree, *request, result, file=sys.stderr)
+        return result
+
+    environment = os.environ | {"PYTHONPATH": str(tree), "SPARK_LOCAL_IP": "127.0.0.1"}
+    arguments = [sys.executable, "-P", __file__, "--serve"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        subprocess.Popen(arguments, cwd=folder, env=environment, text=True, **pipes) as process,
+    ):
+        yield call
 
 
-def compare(count: int, hours: int) -> bool:
-    with tempfile.TemporaryDirectory() as folder:
-        subprocess.run(
-            ["tar", "-x", "-C", folder],
-            input=subprocess.check_output(["git", "archive", RELEASE], cwd=ROOT),
-            check=True,
-        )
-        old = measure_tree(Path(folder), count, 0)
-    new = measure_tree(ROOT, count, hours)
-    assert all(map(math.isclose, new["totals"], old["totals"])), (new["totals"], old["totals"])
-    results = [
-        check("bulk, sensor tables / 0.5.0", new["bulk"], old["bulk"], "s", BULK_GOAL),
-        check("bulk, with ingest and decode / 0.5.0", new["whole_way"], old["whole_way"], "s"),
-        check("100 more, rows read / 0.5.0", new["read"] / 1000, old["read"] / 1000, "k", ROWS_GOAL),
-        check("100 more, rows written / 0.5.0", new["written"] / 1000, old["written"] / 1000, "k", ROWS_GOAL),
-        check("100 more, CPU time / 0.5.0", new["seconds"], old["seconds"], "s"),
-    ]
-    if hours:
-        results.append(check("100 more, ten times the history / once", *new["histories"], "s", HISTORY_GOAL))
-    return all(results)
+def measure(trees: list[Path], count: int, rounds: int) -> dict[str, list[Cost]]:
+    """Return the cost of each run in each tree."""
+
+    def least(calls: list[Callable[..., Any]], rounds: int, *request: object) -> list[Cost]:
+        turns = [[Cost(*call(*request)) for call in calls] for _ in range(rounds)]
+        return [min(costs) for costs in zip(*turns, strict=True)]
+
+    def cold(tree: Path) -> Any:
+        with worker(tree) as call:
+            return call("cold")
+
+    costs = {"cold": least([lambda tree=tree: cold(tree) for tree in trees], rounds)}
+    with ExitStack() as stack:
+        calls = [stack.enter_context(worker(tree)) for tree in trees]
+        costs["bulk"] = least(calls, rounds, "bulk", count)  # the first round warms the session
+        costs["update"] = least(calls, rounds + 1, "update")
+        costs["plain"] = least(calls[:1], rounds, "plain")
+        totals = [call("totals") for call in calls]
+    assert all(map(math.isclose, totals[0], totals[-1])), totals
+    return costs
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--release", type=Path, help="a checkout of 0.6.0")
     parser.add_argument("--messages", type=int, default=100_000)
-    parser.add_argument("--hours", type=int, default=10, help="of the tenfold history; 0 leaves it out")
-    parser.add_argument("--work-in", type=Path, help=argparse.SUPPRESS)
+    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.work_in is None:
-        return 0 if compare(options.messages, options.hours) else 1
-    print(f"measuring {ROOT}", flush=True)
-    session = build("benchmark", conf={"spark.ui.retainedStages": "10000"})
-    try:
-        figures = measure(session, options.work_in, options.messages, options.hours)
-    finally:
-        session.stop()
-    (options.work_in / "figures.json").write_text(json.dumps(figures))
-    return 0
+    if options.serve:
+        serve()
+        return 0
+    trees = [ROOT, options.release.absolute()] if options.release else [ROOT]
+    costs = measure(trees, options.messages, options.rounds)
+    for name, of_trees in costs.items():
+        for version, cost in zip(("this", "release"), of_trees, strict=False):
+            print(
+                f"{name:6} {version:7} {cost.seconds:6.1f} s {cost.jobs:3} jobs {cost.writes:3} table writes"
+            )
+    check("bulk / a plain job", costs["bulk"][0].seconds, costs["plain"][0].seconds, "s")
+    passed = [
+        check(f"{name}: this / release", *(cost.seconds for cost in costs[name]), "s", goal)
+        for name, goal in GOALS.items()
+        if options.release
+    ]
+    return 0 if all(passed) else 1
 
 
 if __name__ == "__main__":
