@@ -23,6 +23,7 @@ from typing import Any
 
 import griffe
 
+from broker.config import reference
 from broker.config.limits import Default
 
 DOCS = Path(__file__).absolute().parent
@@ -34,6 +35,16 @@ LINE_LENGTH = 90
 @cache
 def package() -> Any:
     return griffe.load("broker", search_paths=[DOCS.parent], allow_inspection=False)
+
+
+@cache
+def section_links() -> dict[str, str]:
+    """Map each docstring that the reference of settings already shows to a link to it."""
+    return {
+        group.description: f"See [`{group.header}`](configuration.md#{group.anchor})."
+        for group in reference.describe()
+        if group.description
+    }
 
 
 def show_default(function: Any, source: str) -> str:
@@ -107,6 +118,26 @@ def is_public_attribute(member: Any) -> bool:
     return not constructor.lineno < member.lineno <= constructor.endlineno
 
 
+def only_sets_value(attribute: Any) -> bool:
+    """Return True if a base class declares the attribute, and this class says nothing more about it."""
+    if attribute.annotation or attribute.docstring:
+        return False
+    return any(attribute.name in base.members for base in attribute.parent.mro())
+
+
+def add_types(text: str, attributes: list[Any]) -> tuple[str, list[Any]]:
+    """Add their types to the attributes that a class's docstring lists. Also return the other attributes."""
+    start, heading, entries = text.partition("Attributes:\n")
+    others = []
+    for each in attributes:
+        entry = f"- `{each.name}`:"
+        if entry in entries and not each.docstring:
+            entries = entries.replace(entry, f"{describe_attribute(each)}:", 1)
+        else:
+            others.append(each)
+    return start + heading + entries, others
+
+
 def select_members(item: Any, options: dict[str, list[str]]) -> list[Any]:
     members = item.all_members if "inherited" in options else item.members
     if "members" in options:
@@ -118,15 +149,26 @@ def select_members(item: Any, options: dict[str, list[str]]) -> list[Any]:
 def describe_class(cls: Any, options: dict[str, list[str]]) -> Iterator[str]:
     yield f"## `{cls.name}`"
     constructor = cls.all_members.get("__init__")
-    if constructor is not None and "returned" not in options:
+    # The page of errors shows each constructor once, at the class that defines it.
+    has_base_constructor = cls.module.name == "errors" and "__init__" not in cls.members
+    if constructor is not None and "returned" not in options and not has_base_constructor:
         yield signature(f"class {cls.name}", list(parameters(constructor)))
     elif cls.bases and "returned" not in options:
         yield f"Derives from {', '.join(f'`{base}`' for base in cls.bases)}."
-    yield docstring(cls)
+    members = select_members(cls, options)
+    attributes = [each for each in members if is_public_attribute(each) and not only_sets_value(each)]
+    text, undescribed = add_types(section_links().get(docstring(cls), docstring(cls)), attributes)
+    yield text
     if "__init__" in cls.members and "returned" not in options:
         yield docstring(constructor)
-    members = select_members(cls, options)
-    yield "\n".join(describe_attribute(each) for each in members if is_public_attribute(each))
+    if constructor is not None and "returned" not in options:
+        arguments = {(each.name, str(each.annotation)) for each in list(constructor.parameters)[1:]}
+        types = {each.name: (each.name, str(each.annotation)) for each in attributes}
+        repeated = [each for each in undescribed if types[each.name] in arguments and not each.docstring]
+        if repeated and arguments <= set(types.values()):
+            yield "Each argument is also an attribute."
+            undescribed = [each for each in undescribed if each not in repeated]
+    yield "\n".join(map(describe_attribute, undescribed))
     for member in members:
         if member.is_function:
             yield from describe_function(member, f"### `{cls.name}.{member.name}`")

@@ -82,6 +82,10 @@ class Group(NamedTuple):
     description: str
     entries: list[SettingEntry]
 
+    @property
+    def anchor(self) -> str:
+        return self.header.strip("[]").replace(".", "") or "top-level"
+
 
 def describe(section: type[Section] = Config, header: str = "") -> Iterator[Group]:
     """Yield the documentation of *section*, then of each section inside it."""
@@ -139,14 +143,18 @@ def _allowed(setting: Setting) -> str:
 def regenerate(document: str) -> str:
     """Return *document* with everything after MARKER replaced by the current reference."""
     groups = list(describe())
-    entries = {entry.key: entry for group in groups for entry in group.entries}
     introduction = (
-        "Most installations need only these. The sections after this one list every setting. Those marked "
-        "*advanced* are for tuning and for unusual clients, and rarely need a change."
+        "Most installations need only these. The sections after this one describe every setting. Those "
+        "marked *advanced* are for tuning and for unusual clients, and rarely need a change."
     )
-    common = Group("Common settings", introduction, [entries[key] for key in COMMON_SETTINGS])
-    lines = [document.partition(MARKER)[0] + MARKER]
-    for group in (common, *groups):
+    lines = [document.partition(MARKER)[0] + MARKER, "", "### Common settings", "", introduction, ""]
+    for group in groups:
+        links = [
+            f"[`{entry.key}`](#{group.anchor})" for entry in group.entries if entry.key in COMMON_SETTINGS
+        ]
+        if links:
+            lines.append(f"- {', '.join(links)}")
+    for group in groups:
         lines += ["", f"### {group.header or 'Top level'}"]
         if group.description:
             lines += ["", group.description]

@@ -260,7 +260,7 @@ class HookBase:
     def may_publish(self, client: ClientInfo, topic_name: str) -> bool | Refusal:
         """Return True if the client may publish to this topic, otherwise False.
 
-        True is cached until the client disconnects or `BrokerApi.ask_again` is called, which makes this much
+        True is cached until the client's next login or `BrokerApi.ask_again`, which makes this much
         cheaper than `on_publish`.
         """
         return True
