@@ -13,7 +13,7 @@ from tests.support.peer import Clock, Peer, memory_broker, run_async
 
 
 def test_table_lists_every_event_with_its_signature():
-    page = (CONTRACT.parents[1] / "development/design-hooks.md").read_text()
+    page = (CONTRACT.parents[1] / "reference/hook-rules.md").read_text()
     rows = re.findall(r"^\| `(\w+)\((.*?)\)` \|.*\| (yes|no) \|", page, re.MULTILINE)
     assert {row[0] for row in rows} == {"init", "stop", *EVENTS}
     for event, parameters, is_async in rows:
