@@ -40,7 +40,7 @@ async def _close(gate: Gate) -> None:
     gate.opened.clear()
 
 
-def test_b05__the_old_connection_processes_nothing_more(serve: Serve) -> None:
+def test_b05__the_old_connection_finishes_its_input_first(serve: Serve) -> None:
     gate = Gate("gate")
     server = serve(hooks=[gate])
     watcher, old = server.watch("after"), server.connect("c", session_expiry_interval=60)
@@ -51,11 +51,11 @@ def test_b05__the_old_connection_processes_nothing_more(serve: Serve) -> None:
         wire.subscribe(9, "after"),
     ]
     server.hold(gate, old, *chunks)
-    returned(server).expect_nothing()
-    old.expect_close(0x8E)
+    new = server.client()
+    new.send(wire.connect("c"))
     server.run(gate.open())
-    server.settle()
-    watcher.expect_messages(b"acknowledged")
+    new.expect("CONNACK", reason_code=0)
+    watcher.expect_messages(b"acknowledged", b"x")
 
 
 @pytest.mark.parametrize("new", [3, 4, 5])
