@@ -46,7 +46,7 @@ async def test_publishing_in_a_loop_lets_other_tasks_run(qos):
 
 
 @run_async
-async def test_forms_of_user_properties(caplog):
+async def test_forms_of_user_properties():
     class AddsMapping(HookBase):
         def on_publish_received(self, client, message):
             return message.with_(properties={"user_property": {"id": "c"}})
@@ -62,8 +62,8 @@ async def test_forms_of_user_properties(caplog):
         for form in (("id", "42"), ["id"], "id", [("a", "b", "c")]):
             with pytest.raises(ProtocolError, match="list of pairs"):
                 await broker.publish("a", properties={"user_property": form})
-        assert await peer.publish("a", qos=1) == 0x83
-        assert "list of pairs" in caplog.text
+        await peer.publish("a")
+        assert (await peer.expect(Publish)).properties == {"user_property": [("id", "c")]}
 
 
 LARGEST = {"receive_maximum": 65535, "topic_alias_maximum": 65535, "server_keep_alive": 65535}

@@ -166,4 +166,4 @@ def test_metrics_count_the_listed_problems(start):
         site = start(hooks=hooks)
         count = len(site.get("status")["problems"])
         assert count >= len(hooks)
-        assert samples(site)["problems"] == count
+        assert samples(site)["problems"] == str(count)
