@@ -551,6 +551,8 @@ class PostgreSql(Database):
             self._watchdog.stop()
 
     def advise_conversion(self, shape: Shape, name: str, kind: Kind) -> str:
+        if shape.columns[name].kind in NUMBERS and kind in (Kind.TIME, Kind.DATE):  # the unit is unknown
+            return super().advise_conversion(shape, name, kind)
         column = quote_name(name)
         step = "::int" if shape.columns[name].kind is Kind.BOOLEAN else ""
         change = f"TYPE {self._spell(kind)} USING {column}{step}::{self._spell(kind)}"

@@ -71,9 +71,15 @@ def _scalar(kind: type, value: Any) -> Any:
     return SCALARS[kind][0](str(value) if isinstance(value, Decimal) else value)
 
 
+def _refuse_id(value: Any) -> None:
+    if isinstance(value, str | bytes) and HEXADECIMAL_ID.fullmatch(to_text(value).strip()):
+        raise ValueError
+
+
 def _to_integer(value: Any) -> int:
     if isinstance(value, int):
         return int(value)  # also true and false
+    _refuse_id(value)
     number: int = _scalar(int, value.timestamp() // 1 if isinstance(value, datetime) else value)
     return number
 
@@ -89,8 +95,7 @@ def _to_number(value: Any) -> int | float | Decimal:
     if not isinstance(value, str | bytes):
         return number
     text = to_text(value).strip()
-    if HEXADECIMAL_ID.fullmatch(text):
-        raise ValueError
+    _refuse_id(text)
     return int(text) if text.removeprefix("-").isdigit() else Decimal(text)
 
 

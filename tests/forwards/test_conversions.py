@@ -124,6 +124,13 @@ def test_conversion_to_numbers_can_be_undone(database):
             assert read_column(database, "state") == expected * (n + 1)
 
 
+@pytest.mark.parametrize("stated", ["integer", "number"])
+def test_hexadecimal_id_is_no_number(database, stated):
+    with Plant(forward(database.url, columns=FIELDS, types={"state": stated}, unfit="null")) as plant:
+        plant.send({"n": 1, "state": "0316E2"}, {"n": 2, "state": "7"})
+    assert read_column(database, "state") == [None, 7]
+
+
 def test_sqlite_view_outlasts_a_conversion(sqlite):
     load_table_of_0_6_0(sqlite)
     sqlite.query("CREATE VIEW offline AS SELECT n FROM states WHERE watts = 'unavailable'")
