@@ -77,16 +77,23 @@ def _steps_within_rate(interval: Interval, max_per_hour: float) -> Steps:
     seconds: list[float] = interval.seconds.tolist()
     increase = 0.0
     excesses = []
+    far_falls = []  # after a long silence, even the step to an exchanged meter is slow enough
     for index in range(max(interval.own.start, 1), interval.own.stop):
         step = numbers[index] - numbers[index - 1]
         elapsed = seconds[index] - seconds[index - 1] + 1  # the times lack their fractions of a second
         limit = max_per_hour * elapsed / 3600
         if abs(step) <= limit:
             increase += step
+            if numbers[index] > 0 and falls_far(numbers[index - 1], numbers[index]):
+                far_falls.append(-step)
         else:
             excesses.append(step - limit)
     return Steps(
-        increase, ignored_readings=len(excesses), steady_increase=increase, excess_rise=sum(excesses)
+        increase,
+        ignored_readings=len(excesses),
+        steady_increase=increase,
+        unexpected_fall=max(far_falls, default=None),
+        excess_rise=sum(excesses),
     )
 
 

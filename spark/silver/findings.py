@@ -308,9 +308,9 @@ def _meter_advice(settings: Settings, field: str) -> tuple[str, Settings | None]
     kinds = by_field(settings.get("meters", {}))
     rates = by_field(settings.get("max_per_hour", {}))
     if declared(rates, field):
-        return "Check that max_per_hour is high enough, list false values in faults, and run --redo.", None
+        return "Check for an exchanged meter, and that max_per_hour allows the largest true step.", None
     if declared(kinds, field) == "total":
-        advice = 'Set max_per_hour: replace "RATE" by the most that the meter can count in an hour.'
+        advice = 'Set max_per_hour: replace "RATE" by the fastest true rise between two messages, per hour.'
         return advice, {"max_per_hour": rates | {field: "RATE"}}
     if declared(kinds, field):
         return 'List false values in faults. Declare a counter that runs backwards as a "gauge".', None

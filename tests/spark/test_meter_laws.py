@@ -133,3 +133,10 @@ def test_an_exchanged_meter_goes_on_counting(max_per_hour):
 )
 def test_false_values_are_no_consumption(readings, expected, kind):
     assert increase(readings, kind) == pytest.approx(expected)
+
+
+def test_a_meter_that_was_exchanged_during_a_silence_is_named_despite_its_rate():
+    week = 7 * 86400
+    seconds = np.array([0, 300, week, week + 300])
+    [result] = steps([Interval(np.array([3000.0, 3001, 3, 4]), seconds, range(4), "total", 30)])
+    assert result.unexpected_fall == 2998
