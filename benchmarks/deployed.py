@@ -72,7 +72,7 @@ class Setup:
 
 
 def optional(title: str, load: str, features: str = "") -> Setup:
-    """Return a set-up that shows what one of the broker's shortcuts gains."""
+    """Return a set-up that shows what one of the broker's shortcuts gains, or what a hook costs."""
     return Setup(title, features, load=load, is_optional=True)
 
 
@@ -90,10 +90,10 @@ SETUPS = {
     ),
     "embedded": Setup("embedded", "embedded"),
     "hook": Setup("embedded, with `async on_publish`", "embedded hook"),
-    "waiting": Setup("embedded, with an `on_publish` that sleeps for 1 ms", "embedded waiting"),
-    "waiting-serve": Setup("that sleeping hook under `serve()`", "embedded waiting serve"),
-    "tenant": Setup("embedded, with hooks for a tenant's prefix", "embedded tenant"),
-    "tenant-serve": Setup("those tenant hooks under `serve()`", "embedded tenant serve"),
+    "waiting": optional("embedded, with an `on_publish` that sleeps for 1 ms", "", "embedded waiting"),
+    "waiting-serve": optional("that sleeping hook under `serve()`", "", "embedded waiting serve"),
+    "tenant": optional("embedded, with hooks for a tenant's prefix", "", "embedded tenant"),
+    "tenant-serve": optional("those tenant hooks under `serve()`", "", "embedded tenant serve"),
     "acl": Setup("passwords and ACL patterns", "acl"),
     "tls": Setup("TLS", "tls"),
     "log": Setup("message log", "log"),
@@ -105,6 +105,7 @@ SETUPS = {
     "offline": Setup(
         "One at a time to an offline session, then delivered", "", load=f"{BACKLOG} --count 300 --window 1"
     ),
+    "login": optional("embedded, with `on_connect`", "", "embedded login"),
     "fan-out": optional("Single messages to 100 subscribers", f"latency {ONE_TURN} --rate 200 --subs 100"),
     "identical-0": optional("Pipelined: identical packets, QoS 0", f"throughput {ONE_TURN}"),
     "identical-1": optional("Pipelined: identical packets, QoS 1", f"throughput {ONE_TURN} --qos 1"),

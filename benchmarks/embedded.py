@@ -11,7 +11,7 @@ import asyncio
 import sys
 from dataclasses import replace
 
-from broker import Broker, ClientInfo, HookBase, Message, SubscribeRequest
+from broker import Broker, ClientInfo, Connect, HookBase, Message, SubscribeRequest
 
 
 class Counter(HookBase):
@@ -30,6 +30,11 @@ class Sleeper(HookBase):
         await asyncio.sleep(0.001)
 
 
+class Gatekeeper(HookBase):
+    def on_connect(self, client: ClientInfo, packet: Connect) -> bool:
+        return True
+
+
 class Tenant(HookBase):
     """Routes every topic below a prefix that the clients do not see."""
 
@@ -46,7 +51,12 @@ class Tenant(HookBase):
         return message.with_(topic_name=message.topic_name.removeprefix("acme/"))
 
 
-HOOKS: dict[str, type[HookBase]] = {"hook": Counter, "waiting": Sleeper, "tenant": Tenant}
+HOOKS: dict[str, type[HookBase]] = {
+    "hook": Counter,
+    "waiting": Sleeper,
+    "tenant": Tenant,
+    "login": Gatekeeper,
+}
 
 if __name__ == "__main__":
     address, *features = sys.argv[1:]
