@@ -14,7 +14,7 @@ from broker.auth.workers import Workers
 from broker.errors import NotAuthorized
 from broker.hook.login import Login
 from broker.runtime.diagnostics import quote
-from broker.runtime.text_files import digest_text, in_steps, read_lines
+from broker.runtime.text_files import in_steps, read_changed_lines
 
 MAX_REFUSED_DIGESTS = 100_000
 MAX_CHEAP_ITERATIONS = 1000  # such hashes have a thread of their own
@@ -38,9 +38,10 @@ class Passwords:
         self.prepare_reload()()
 
     def prepare_reload(self) -> Callable[[], None]:
-        lines = read_lines(self.path)
-        digest = digest_text("\n".join(lines.items))
-        hashes = self.hashes if digest == self._file_digest else parse_hashes(lines, self.path, self.hashes)
+        lines, digest = read_changed_lines(self.path, self._file_digest)
+        if lines is None:
+            return lambda: None
+        hashes = parse_hashes(lines, self.path, self.hashes)
         decoys = list(hashes.values())
         verified = {each: self._verified[each] for each in in_steps(decoys) if each in self._verified}
 

@@ -91,12 +91,11 @@ def _compare_users(
     for path in before.hashes | after.hashes:
         old = before.hashes.get(path, {})
         new = after.hashes.get(path, {})
+        differing = [name for name, encoded in in_steps(new.items()) if old.get(name) != encoded]
         changes = {
-            "added the users": [name for name in in_steps(new) if name not in old],
+            "added the users": [name for name in differing if name not in old],
             "removed the users": [name for name in in_steps(old) if name not in new],
-            "changed the passwords of": [
-                name for name in in_steps(new) if old.get(name, new[name]) != new[name]
-            ],
+            "changed the passwords of": [name for name in differing if name in old],
         }
         changes = {verb: [each for each in names if each not in skipped] for verb, names in changes.items()}
         result.notes.extend(_describe(path, changes))

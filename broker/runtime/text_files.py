@@ -102,17 +102,23 @@ def _split_into_steps(items: Iterator[T]) -> Iterator[list[T]]:
     yield step
 
 
-def digest_text(text: str) -> bytes:
-    """Return a digest by which a reader can tell that it has parsed this text before."""
+def read_changed_lines(path: str, known_digest: bytes, kind: str = "") -> tuple[Lines | None, bytes]:
+    """Like `read_lines`, but also return the file's digest, and no lines if that is the known one."""
     import hashlib  # slow to import, and a broker without logins does not need it
 
-    return hashlib.sha256(text.encode(errors="surrogatepass")).digest()
+    data = _read_or_explain(path, kind)
+    digest = hashlib.sha256(data).digest()
+    return None if digest == known_digest else Lines.decode(data, path), digest
 
 
 def read_lines(path: str, kind: str = "") -> Lines:
     """Return the lines of a file as its last edit left them. Raise ConfigError, which names its *kind*."""
+    return Lines.decode(_read_or_explain(path, kind), path)
+
+
+def _read_or_explain(path: str, kind: str) -> bytes:
     try:
-        return Lines.decode(read_file(path), path)
+        return read_file(path)
     except OSError as error:
         problem = f"cannot read the {kind} {path}" if kind else f"{path}: cannot be read"
         raise ConfigError(f"{problem}: {error.strerror}") from None

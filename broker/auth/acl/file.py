@@ -11,7 +11,7 @@ from typing import NamedTuple
 from broker.auth.acl.rules import EVERYONE, Rule, RuleSet, Section, Subject
 from broker.errors import ConfigError, TopicFilterInvalid
 from broker.runtime.diagnostics import quote
-from broker.runtime.text_files import Lines, digest_text, in_steps, is_text, read_lines
+from broker.runtime.text_files import Lines, in_steps, is_text, read_changed_lines
 from broker.topic.name import check_topic_filter
 
 ACCESS_WORDS = ("read", "write", "readwrite", "deny")
@@ -33,14 +33,15 @@ class RuleReader:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._sections: dict[bytes, Section] = {}  # by the digest of their text
+        self._sections: dict[str, Section] = {}  # by their text
         self._latest = (b"", RuleSet(()))  # with the digest of the file
 
     def read(self) -> RuleSet:
         """Raise ConfigError, naming the file and the line."""
-        text = "\n".join(read_lines(self._path, "ACL file").items)
-        digest = digest_text(text)
-        if digest != self._latest[0]:
+        lines, digest = read_changed_lines(self._path, self._latest[0], "ACL file")
+        if lines is not None:
+            text = "\n".join(lines.items)
+            lines.items.clear()  # lowers the peak of memory
             self._latest = (digest, RuleSet(self._read_sections(text)))
         return self._latest[1]
 
@@ -49,8 +50,7 @@ class RuleReader:
         skipped = 0
         for piece in in_steps(text.split("\nuser ")):
             part = f"user {piece}" if skipped else piece
-            digest = digest_text(part)
-            section = sections[digest] = self._sections.get(digest) or self._parse(part, skipped)
+            section = sections[part] = self._sections.get(part) or self._parse(part, skipped)
             yield skipped, section
             skipped += part.count("\n") + 1
         self._sections = sections
@@ -106,13 +106,15 @@ def _subject_lines(
 ) -> Iterator[tuple[int, Subject, str]]:
     """Yield the number, the subject and the normalized rule of each line. A `user` line has an empty rule.
 
-    The rules of users who are not *wanted* may be left out.
+    The lines of users who are not *wanted* may be left out.
     """
     user_name = None
     is_wanted = True
     for number, line in enumerate(in_steps(lines.items), 1):
-        if not is_wanted and line.startswith("topic "):
-            continue
+        if wanted is not None and not is_wanted:
+            keyword, _, rest = line.partition(" ")
+            if not line or keyword == "topic" or (keyword == "user" and rest.strip(BLANKS) not in wanted):
+                continue
         try:
             keyword, rest = _split_keyword(line)
         except ValueError as error:
