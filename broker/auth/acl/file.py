@@ -106,15 +106,13 @@ def _subject_lines(
 ) -> Iterator[tuple[int, Subject, str]]:
     """Yield the number, the subject and the normalized rule of each line. A `user` line has an empty rule.
 
-    The lines of users who are not *wanted* may be left out.
+    The rules of users who are not *wanted* may be left out.
     """
     user_name = None
     is_wanted = True
     for number, line in enumerate(in_steps(lines.items), 1):
-        if wanted is not None and not is_wanted:
-            keyword, _, rest = line.partition(" ")
-            if not line or keyword == "topic" or (keyword == "user" and rest.strip(BLANKS) not in wanted):
-                continue
+        if not is_wanted and line.startswith("topic "):
+            continue
         try:
             keyword, rest = _split_keyword(line)
         except ValueError as error:
