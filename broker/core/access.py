@@ -151,6 +151,7 @@ class Access:
         self.users: Counter[str] = Counter()  # connections by User Name
         self.addresses: Counter[str] = Counter()  # open sockets by host, counted by each front end
         self.grants: Grants | None = None
+        self.begin_enforcing: Callable[[], None] = lambda: None  # adds `grants` once a login has rules
         self.permissions: PermissionCache | None = None
         self.forget_reads: Callable[[str], None] = lambda client_id: None  # set by `ReadPermissions`
         self.find_permission_hooks()
@@ -429,6 +430,8 @@ class Access:
         login = client.info.login
         if login is not None:
             login.check()
+            if login.rules is not None:
+                self.begin_enforcing()
             if login.expires_at <= self._wall():
                 error = ReasonCode.MAXIMUM_CONNECT_TIME if client.info.authenticated else None
                 raise LoginExpired("the login has expired (a token's exp, or expire_at)", error)

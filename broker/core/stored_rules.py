@@ -36,6 +36,7 @@ def delete_login_rules(core: Core, session: Session) -> None:
 def restore_login_rules(core: Core) -> None:
     """Give the restored sessions their rules."""
     for key, note in core.notes.items_with_prefix(NOTE_PREFIX):
+        core.access.begin_enforcing()
         session = core.sessions.get(key.removeprefix(NOTE_PREFIX))
         grants = core.access.grants
         if session is None or grants is None or not grants.has_login_rules:

@@ -53,8 +53,9 @@ def restore_will_permissions(core: Core) -> None:
     for session in core.sessions:
         if session.will is not None and session.will_client_info is None:
             session.will_client_info = restored_client_info(session)
-    permissions = core.access.permissions
     for key, answer in core.notes.items_with_prefix(NOTE_PREFIX):
+        core.access.begin_enforcing()
+        permissions = core.access.permissions
         owner = core.sessions.get(key.removeprefix(NOTE_PREFIX))
         if permissions is None or owner is None or owner.will is None:
             core.notes.delete(key)  # nothing would keep it up to date

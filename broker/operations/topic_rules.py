@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 
 from broker.config import Auth, Config
 from broker.core.grants import Grant, Grants, RuleFile, RuleSources
 from broker.core.read_permissions import ReadPermissions
 from broker.core.reload import prepare_all
-from broker.core.revocation import update_rights
+from broker.core.revocation import forget_permissions, update_rights
 from broker.core.state import Core
 from broker.core.will_permissions import restored_client_info
 from broker.hook.base import LoginHook
@@ -54,7 +55,23 @@ def _open(path: str) -> RuleFile | None:
 
 
 def enforce(core: Core, sources: RuleSources) -> None:
-    """Make the broker ask *sources*. One that has never had any rules skips all checks."""
+    """Make the broker ask *sources*. One that has never had any rules skips all checks.
+
+    Tentative sources wait for the first login with rules, except in a cluster, where another node may see it.
+    """
+    if sources.are_tentative and core.access.grants is None and not core.config.cluster.enabled:
+        core.access.begin_enforcing = partial(_begin_enforcing, core, sources)
+        sources = sources._replace(has_login_rules=False)
+    _use_sources(core, sources)
+
+
+def _begin_enforcing(core: Core, sources: RuleSources) -> None:
+    if core.access.grants is None:
+        _use_sources(core, sources)
+        forget_permissions(core)
+
+
+def _use_sources(core: Core, sources: RuleSources) -> None:
     access = core.access
     is_new = access.grants is None and not sources.are_empty
     if is_new:

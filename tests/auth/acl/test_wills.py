@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from broker import Permissions
-from broker.packet.packets import Disconnect, Will
+from broker.packet.packets import Disconnect, Publish, Will
 from tests.auth.acl.support import KEEP, leave, login, received, serving
 from tests.hook.made import hook
 from tests.support.peer import Clock, run_async
@@ -99,3 +99,19 @@ async def test_normal_disconnect_deletes_the_stored_answer(tmp_path):
         ann.send(Disconnect())
         await ann.expect_end()
     assert count_notes(tmp_path) == 0
+
+
+@run_async
+async def test_first_permissions_from_on_connect_bind_warm_routes_and_a_restored_will(tmp_path):
+    own = Permissions(publish="own", subscribe="own")
+    hooks = [hook(on_connect=lambda client, packet: own if client.user_name == "ann" else True)]
+    async with serving(tmp_path, None, store=True, hooks=hooks) as broker:
+        bob = await login(broker, "bob", "#")
+        bob.send(*[Publish("other")] * 5)
+        assert await received(bob) == ["other"] * 5
+        ann = await login(broker, "ann", "#", will=DELAYED, **KEEP)
+        for sender in (ann, bob):
+            sender.send(*[Publish("other")] * 5)
+        assert await received(bob) == ["other"] * 5
+        assert await received(ann) == []
+    assert await wills_after_restart(tmp_path, None, hooks) == 0
