@@ -14,11 +14,13 @@ from broker.runtime.diagnostics import LogLimiter
 from broker.runtime.outages import is_from_dependency
 
 
-class ConnectChain(Event[ClientInfo, Connect]):
+class ConnectChain:
     """Each handler returns a verdict or Permissions. The first refusal raises MqttError."""
 
     def __init__(self, caller: HookCaller) -> None:
-        super().__init__(caller, HookBase.on_connect)
+        self._caller = caller
+        self.handlers = Event(caller, HookBase.on_connect).handlers  # a compiled class cannot be a base here
+        self.is_handled = bool(self.handlers)
         self._outage_log = LogLimiter(logging.getLogger("broker.hook"))
 
     async def __call__(self, client: ClientInfo, packet: Connect) -> None:
@@ -26,7 +28,7 @@ class ConnectChain(Event[ClientInfo, Connect]):
             try:
                 result = await self._caller.call(method, client, packet)
                 if result is not None and inspect.isawaitable(result):
-                    result = await self._caller.finish(result, self._contexts.select(client))
+                    result = await self._caller.finish(result, self._caller.contexts.select(client))
             except MqttError:
                 raise
             except Exception as error:
