@@ -9,6 +9,7 @@ from tests.conformance.conftest import Serve
 from tests.conformance.hooks import Gate, Policy
 from tests.conformance.server import Server
 from tests.conformance.sessions import kept, returned
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("new", [3, 4, 5])
@@ -46,15 +47,20 @@ def test_b05__the_old_connection_finishes_its_input_first(serve: Serve) -> None:
     watcher, old = server.watch("after"), server.connect("c", session_expiry_interval=60)
     old.publish("after", b"acknowledged", qos=1, reason=0)
     chunks = [
-        wire.publish("gate", qos=1, packet_id=5),
-        wire.publish("after", b"x"),
-        wire.subscribe(9, "after"),
+        wire.publish("gate"),
+        wire.subscribe(9, "other"),
+        wire.publish("after", b"x", qos=1, packet_id=5),
     ]
     server.hold(gate, old, *chunks)
     new = server.client()
+    received = server.broker.stats.messages_received
     new.send(wire.connect("c"))
+    wait_until(lambda: server.broker.stats.messages_received > received, "the second CONNECT")
     server.run(gate.open())
     new.expect("CONNACK", reason_code=0)
+    old.expect("SUBACK", packet_id=9)
+    old.expect("PUBACK", packet_id=5)
+    old.expect_close(0x8E)
     watcher.expect_messages(b"acknowledged", b"x")
 
 

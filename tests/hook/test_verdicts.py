@@ -10,6 +10,7 @@ from broker import LoginHook, Message, Permissions, ReasonCode, Unavailable
 from broker.packet.enums import Version
 from broker.packet.packets import Publish
 from tests.hook.made import QUICK, hangs, hook
+from tests.project.build_kind import COMPILED
 from tests.support.peer import Peer, memory_broker, run_async
 from tests.support.waiting import until, wait_until
 
@@ -165,7 +166,8 @@ async def test_invalid_field_is_named(field, value, caplog):
         peer = Peer(broker)
         await peer.connect()
         assert await peer.publish("t", qos=1) == 0x83
-    assert f"{field} must be" in caplog.text or "bool object expected" in caplog.text  # when compiled
+    is_checked_by_mypyc = COMPILED and field == "retain"  # at the assignment, which names no field
+    assert ("bool object expected" if is_checked_by_mypyc else f"{field} must be") in caplog.text
 
 
 @pytest.mark.parametrize("wait", [until, wait_until], ids=["awaits", "blocks"])
