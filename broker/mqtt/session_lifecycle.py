@@ -28,6 +28,7 @@ from broker.errors import (
     StreamEnded,
 )
 from broker.hook.base import ClientInfo, SessionState
+from broker.hook.cancellation import is_in_hook
 from broker.mqtt.client import Client
 from broker.mqtt.refusal import describe
 from broker.mqtt.state import MqttState
@@ -345,7 +346,7 @@ async def take_over_session(
     if previous is None:
         return None
     previous.context.hasten_cleanup(previous)
-    if (finished := previous.finish_input(core.config.capacity.hook_timeout)) is not None:
+    if (finished := previous.finish_input(_seconds_for_input(core, previous))) is not None:
         await asyncio.wait([finished])
         attempt.check(0.0, has_session=True)
     if not previous.is_closing:
@@ -353,6 +354,14 @@ async def take_over_session(
     previous.cancel()  # a hook that still runs is out of time
     await detach_session(core, previous)
     return previous.optional.connect_hooks_task
+
+
+def _seconds_for_input(core: MqttState, client: Client) -> float:
+    """Return 0 unless input can wait for a hook or a node. A rate limit alone must not delay a takeover."""
+    has_running_hook = is_in_hook(client.task) or is_in_hook(client.optional.connect_hooks_task)
+    if has_running_hook or core.hooks.has_async_hooks or core.config.cluster.enabled:
+        return core.config.capacity.hook_timeout
+    return 0.0
 
 
 def _close_for_takeover(core: MqttState, client: Client, previous: Client) -> None:
