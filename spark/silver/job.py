@@ -212,6 +212,9 @@ class Decoder:
                     self._redo_topics(self._newly_matched, hours)
                 else:
                     self._redo(hours, of_rules if names else None)
+            if not (names or since or until or only_unmatched):
+                self._progress.notes["rules"] = fingerprints(self._rules)
+                self._progress.save()
 
     def _redo_topics(
         self, find: Callable[[Collection[str] | None], DataFrame | None], hours: Collection[str] | None

@@ -230,6 +230,16 @@ def test_changed_rules_decode_the_topics_that_moved(lake, capsys):
         lake.pipeline(*rules).redo("rules.toml")
 
 
+@pytest.mark.parametrize(("period", "is_advised"), [({}, False), ({"until": "2020-01-01"}, True)])
+def test_redo_is_advised_unless_it_has_just_decoded_everything(lake, capsys, period, is_advised):
+    lake.publish(("t", "1"))
+    lake.decode(RULE, adopts_rules=True)
+    changed = RULE | {"faults": [1]}
+    lake.pipeline(changed).redo(**period)
+    lake.decode(changed, adopts_rules=True)
+    assert ("Earlier messages keep their results" in capsys.readouterr().err) == is_advised
+
+
 @FULL
 def test_a_rule_over_a_built_in_one_keeps_the_meter_whole(spark, tmp_path, capsys):
     lake = Lake(spark, tmp_path)
