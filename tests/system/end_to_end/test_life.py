@@ -24,7 +24,7 @@ from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
 
 WAIT_SECONDS = 240
-RELEASES = {"0.4.0": "61cd20dc", "0.5.0": "863af706"}
+RELEASES = {"0.4.0": "61cd20dc", "0.5.0": "863af706", "0.6.0": "046ac704"}
 READINGS_PER_STEP = 20
 SETTINGS = """
 [message_log]
@@ -80,7 +80,7 @@ class Plant:
         self.base = base
         self.cleanup = cleanup
         self.database = database
-        self.tree = unpack_release(RELEASES[release], base / "release", ("broker", "spark"))
+        self.tree = unpack_release(RELEASES[release], base / "release", packages=())
         self.folder = base / "first"
         self.folder.mkdir()
         self.prefix = []
