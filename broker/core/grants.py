@@ -46,12 +46,22 @@ class RuleSources(NamedTuple):
 
     files: Mapping[str, RuleFile | None]  # by path, with None for ""
     default_path: str  # for clients that use no listener
-    has_login_rules: bool
-    are_tentative: bool = False  # the only source is an `on_connect`, which may never return Permissions
+    has_login_rules: bool  # from a token, an HTTP service or a LoginHook
+    has_python_login: bool  # any `on_connect` hook, which may never return Permissions
+
+    @property
+    def are_tentative(self) -> bool:
+        """True if the only source is an `on_connect` hook."""
+        return self.has_python_login and not (self.has_login_rules or any(self.files))
 
     @property
     def are_empty(self) -> bool:
-        return not (self.has_login_rules or any(self.files))
+        return not (self.has_login_rules or self.has_python_login or any(self.files))
+
+
+def has_own_rules(client: ClientInfo) -> bool:
+    """Return True if the client's login came with topic rules."""
+    return client.login is not None and client.login.rules is not None
 
 
 class Grants(HookBase):
@@ -72,7 +82,7 @@ class Grants(HookBase):
         self.sources = sources
         self._files = sources.files
         self._default = Grant(None, sources.files[sources.default_path])
-        self.has_login_rules = sources.has_login_rules
+        self.has_login_rules = sources.has_login_rules or sources.has_python_login
 
     def add_listener(self, url: str, path: str) -> None:
         self._by_listener[url] = Grant(None, self._files[path])
@@ -87,7 +97,7 @@ class Grants(HookBase):
 
     def may_publish(self, client: ClientInfo, topic_name: str) -> bool:
         if client.restored:  # the answer from before the restart applies too
-            if self.has_login_rules and client.login is None:  # the login may have had rules
+            if self.sources.has_login_rules or (self.sources.has_python_login and has_own_rules(client)):
                 return True
             return self._any_listener_allows("write", client.user_name, client.client_id, topic_name)
         return self.of(client).allows("write", client.user_name, client.client_id, topic_name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from functools import partial
 
-from broker.core.grants import Grant
+from broker.core.grants import Grant, has_own_rules
 from broker.core.receipt import UNMATCHED, Receipt
 from broker.core.sink import TopicSink
 from broker.core.source import Sender, Source
@@ -49,10 +49,9 @@ def may_request_answer(core: Core, source: Source, response_topic: str) -> bool:
     if isinstance(source, Sender) and source.allows_answer is not None:
         return source.allows_answer(response_topic)
     info = source.info
+    has_rules = core.access.has_publish_rules or (info is not None and has_own_rules(info))
     if info is None or info.restored:  # a will whose login and listener are unknown
-        had_no_rules = info is not None and info.login is not None and not core.access.has_publish_rules
-        return (core.access.permissions is None or had_no_rules) and not _has_publish_hooks(core)
-    has_rules = core.access.has_publish_rules or (info.login is not None and info.login.rules is not None)
+        return not (has_rules or _has_publish_hooks(core))
     if not has_rules and _has_publish_hooks(core):
         return _is_harmless(core, source, info, response_topic)
     return core.admission.may_publish(source, response_topic) or _is_personal(core, info, response_topic)

@@ -6,16 +6,19 @@ decide correctly. They are asked while they still can, and the answer is committ
 
 from __future__ import annotations
 
+from broker.core.grants import has_own_rules
 from broker.core.source import Sender
 from broker.core.state import Core
 from broker.hook.base import ClientInfo
 from broker.hook.login import Login
+from broker.hook.restrictions import LoginRules
 from broker.session.session import Session
 
 NOTE_PREFIX = "$will/"
 ALLOWED = b"1"
-ALLOWED_WITHOUT_LOGIN_RULES = b"2"  # so the ACL files can judge the will again
+ALLOWED_WITH_LOGIN_RULES = b"2"  # so the ACL files alone cannot judge the will again
 REFUSED = b"0"
+LOST_RULES = LoginRules((), is_complete=True, _hash=hash(()))  # in the place of rules that were not stored
 
 
 def save_will_permission(core: Core, session: Session) -> None:
@@ -33,26 +36,30 @@ def save_will_permission(core: Core, session: Session) -> None:
     elif isinstance(info, ClientInfo) and not info.restored:
         permissions.restored_wills.pop(session.client_id, None)
         source = Sender("will", session.client_id, info)
-        answer = ALLOWED_WITHOUT_LOGIN_RULES if info.login is None or info.login.rules is None else ALLOWED
+        answer = ALLOWED_WITH_LOGIN_RULES if has_own_rules(info) else ALLOWED
         if not core.admission.may_publish(source, session.will.message.topic_name):
             answer = REFUSED
         if core.notes.get(key) != answer:
             core.notes.put(key, answer)
 
 
-def restored_client_info(session: Session) -> ClientInfo:
+def restored_client_info(session: Session, *, had_login_rules: bool = False) -> ClientInfo:
     """Return an identity without privileges for a will whose connection is no longer known."""
-    return ClientInfo(
+    info = ClientInfo(
         session.client_id, session.version, session.user_name,
         address="", transport="", local=False, restored=True,
     )  # fmt: skip
+    if had_login_rules:
+        info.login = Login(session.user_name or "", rules=LOST_RULES)
+    return info
 
 
 def restore_will_permissions(core: Core) -> None:
     """Give each restored will an identity without privileges, and load the stored answers."""
     for session in core.sessions:
         if session.will is not None and session.will_client_info is None:
-            session.will_client_info = restored_client_info(session)
+            had_rules = core.notes.get(NOTE_PREFIX + session.client_id) == ALLOWED_WITH_LOGIN_RULES
+            session.will_client_info = restored_client_info(session, had_login_rules=had_rules)
     for key, answer in core.notes.items_with_prefix(NOTE_PREFIX):
         core.access.begin_enforcing()
         permissions = core.access.permissions
@@ -61,6 +68,3 @@ def restore_will_permissions(core: Core) -> None:
             core.notes.delete(key)  # nothing would keep it up to date
         else:
             permissions.restored_wills[owner.client_id] = answer != REFUSED
-            info = owner.will_client_info
-            if answer == ALLOWED_WITHOUT_LOGIN_RULES and isinstance(info, ClientInfo) and info.restored:
-                info.login = Login(owner.user_name or "")

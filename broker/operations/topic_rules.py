@@ -32,10 +32,7 @@ def read_sources(core: Core, config: Config) -> tuple[RuleSources, Callable[[], 
     paths = dict.fromkeys(acl.file for acl in (config.acl, *config.listener_acls))
     files = {path: known.get(path) or _open(path) for path in paths}
     apply = prepare_all(known[path] for path in paths if path in known)
-    sources = RuleSources(files, config.acl.file, has_login_rules)
-    if has_python_login(core):
-        sources = sources._replace(has_login_rules=True, are_tentative=sources.are_empty)
-    return sources, apply
+    return RuleSources(files, config.acl.file, has_login_rules, has_python_login(core)), apply
 
 
 def has_python_login(core: Core) -> bool:
@@ -61,7 +58,7 @@ def enforce(core: Core, sources: RuleSources) -> None:
     """
     if sources.are_tentative and core.access.grants is None and not core.config.cluster.enabled:
         core.access.begin_enforcing = partial(_begin_enforcing, core, sources)
-        sources = sources._replace(has_login_rules=False)
+        sources = sources._replace(has_python_login=False)
     _use_sources(core, sources)
 
 

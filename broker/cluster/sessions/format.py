@@ -54,6 +54,7 @@ Change = tuple[bytes, ...]  # encoded, in pieces so that a payload is not copied
 # the first change of the tail.
 ATTEMPT_TIME = struct.Struct(">d")
 ATTEMPT_PREFIX = CHANGE.pack(Kind.SOURCE, 1, ATTEMPT_TIME.size) + b"t"
+LOGIN_RULES_MARK = CHANGE.pack(Kind.SOURCE, 1, 1) + b"w1"  # the next change, if `Head.will_has_login_rules`
 # Further keys of Kind.SOURCE that earlier releases pass over.
 FIRST_QUEUED_KEY = "q"  # no delivery with this number or a higher one had been sent
 POSITION_KEY_PREFIX = "p"  # and the number of a shared QoS 2 delivery: its message's position in the log
@@ -83,10 +84,11 @@ class Head:
     spill: dict[str, Any] | None = None  # the end of a long backlog; see spill.py
     attempt_at: float = 0.0  # when the CONNECT of its latest client arrived, or 0 if that is unknown
     tail: bytes = b""
+    will_has_login_rules: bool = False  # the login of the will's client came with topic rules
 
     def encode(self) -> bytes:
         fields = {name: getattr(self, name) for name in self.__dataclass_fields__}
-        del fields["attempt_at"], fields["tail"]
+        del fields["attempt_at"], fields["tail"], fields["will_has_login_rules"]
         if not self.payloads:
             del fields["payloads"]
         if not self.spill:
@@ -94,7 +96,8 @@ class Head:
         version = FORMAT_VERSION if self.spill else PAYLOADS_VERSION if self.payloads else PLAIN_VERSION
         text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
         attempt = ATTEMPT_PREFIX + ATTEMPT_TIME.pack(self.attempt_at) if self.attempt_at else b""
-        return HEAD.pack(version, len(text)) + text + attempt + self.tail
+        mark = LOGIN_RULES_MARK if self.will_has_login_rules else b""
+        return HEAD.pack(version, len(text)) + text + attempt + mark + self.tail
 
     @classmethod
     def decode(cls, data: bytes) -> Head:
@@ -108,6 +111,9 @@ class Head:
             if data.startswith(ATTEMPT_PREFIX, end):
                 (fields["attempt_at"],) = ATTEMPT_TIME.unpack_from(data, end + len(ATTEMPT_PREFIX))
                 end += len(ATTEMPT_PREFIX) + ATTEMPT_TIME.size
+            if data.startswith(LOGIN_RULES_MARK, end):
+                fields["will_has_login_rules"] = True
+                end += len(LOGIN_RULES_MARK)
             return cls(**fields, tail=data[end:])
         except (struct.error, TypeError) as error:
             raise ValueError(f"the record is damaged: {error}") from None

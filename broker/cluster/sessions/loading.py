@@ -212,7 +212,9 @@ class Loader:
             recorder.will = PendingWill(decode_message(will, clock_offset), head.will_delay)
             session.set_will(recorder.will)
             session.will_due = NEVER if head.will_due is None else head.will_due - clock_offset
-            session.will_client_info = restored_client_info(session)
+            session.will_client_info = restored_client_info(
+                session, had_login_rules=head.will_has_login_rules
+            )
             if core.access.permissions is not None and head.will_allowed is not None:
                 core.access.permissions.restored_wills[head.client_id] = head.will_allowed
         for topic_filter, value in items[Kind.SUBSCRIPTION].items():

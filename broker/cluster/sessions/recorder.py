@@ -25,6 +25,7 @@ from broker.cluster.sessions.format import (
 )
 from broker.cluster.sessions.pages import MAX_TAIL_BYTES
 from broker.cluster.sessions.payloads import MIN_PAYLOAD_BYTES, Payloads
+from broker.core.grants import has_own_rules
 from broker.core.source import Sender
 from broker.hook.base import ClientInfo
 from broker.mqtt.state import MqttState
@@ -228,9 +229,11 @@ class Recorder:
         info = session.will_client_info
         if will is None or permissions is None:
             self.head.will_allowed = None
+            self.head.will_has_login_rules = False
         elif isinstance(info, ClientInfo) and not info.restored:
             source = Sender("will", session.client_id, info)
             self.head.will_allowed = core.admission.may_publish(source, will.message.topic_name)
+            self.head.will_has_login_rules = has_own_rules(info)
         self._saver.save_now(self)
 
     def save_subscription(self, subscription: Subscription) -> None:

@@ -32,7 +32,7 @@ from broker.cluster.sessions.payloads import (
 )
 from broker.cluster.tools.import_target import Target
 from broker.cluster.tools.store_reader import CACHED_CONTENTS, StoreReader
-from broker.core.will_permissions import NOTE_PREFIX, REFUSED
+from broker.core.will_permissions import ALLOWED_WITH_LOGIN_RULES, NOTE_PREFIX, REFUSED
 from broker.packet.message import Message
 from broker.queues.names import QUEUE
 from broker.runtime.diagnostics import quote
@@ -79,6 +79,7 @@ class SessionImport:
             head.will_due = store.unix_time(will_due)
             for _, note in store.rows_of(Table.NOTE, NOTE_PREFIX + client_id):
                 head.will_allowed = note.blobs[0] != REFUSED
+                head.will_has_login_rules = note.blobs[0] == ALLOWED_WITH_LOGIN_RULES
             self._target.counts["wills"] += 1
         for _, subscription in store.rows_of(Table.SUBSCRIPTION, row_id):
             changes += await self._add_subscription(head, subscription)
