@@ -23,4 +23,4 @@ micromamba create -qy -p "$prefix" --override-channels -c conda-forge python pip
 "$prefix/bin/python" --version
 exec "$prefix/bin/python" -m pytest \
     tests/{testing,config,conformance,core,embedding,hook,message_log,mqtt,packet,session,store,topic,transport} \
-    tests/app/test_kit_loops.py tests/system/hook_variants/test_variants.py::test_one_broker "$@"
+    tests/app/test_kit_loops.py tests/system/hook_variants/test_variants.py::test_one_broker{,_with_eager_tasks} "$@"

@@ -3,7 +3,6 @@
 import asyncio
 import signal
 import socket
-import sys
 import threading
 from urllib.parse import urlsplit
 
@@ -15,6 +14,9 @@ from broker.transport import loop as loops
 
 pytestmark = pytest.mark.skipif(not system.has_epoll(), reason="needs epoll")
 
+WITH_POLICIES = pytest.mark.skipif(
+    not hasattr(asyncio, "set_event_loop_policy"), reason="this Python has no policies"
+)
 CONFIG = Config(capacity=Capacity(wakeup_interval=0.004))
 LISTEN = "tcp://127.0.0.1:0"
 CONNECT = b"\x10\x0d\0\x04MQTT\x04\x02\0\0\0\x01p"
@@ -69,7 +71,7 @@ def test_the_program_works_on_the_loop_that_shares_wakeups(host):
     assert host(work) == (True, 0.004)
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="policies are deprecated")
+@WITH_POLICIES
 def test_a_policy_of_the_program_is_respected():
     class OwnLoop(asyncio.SelectorEventLoop):
         pass
@@ -86,7 +88,7 @@ def test_a_policy_of_the_program_is_respected():
         asyncio.set_event_loop_policy(None)
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="policies are deprecated")
+@WITH_POLICIES
 @pytest.mark.parametrize("host", [with_run, in_background, with_factory])
 def test_subprocesses_work_under_the_policy_of_uvloop(host):
     async def work(broker):

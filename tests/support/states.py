@@ -2,9 +2,6 @@
 
 from collections import Counter
 
-from hypothesis import seed, settings
-from hypothesis.stateful import run_state_machine_as_test
-
 
 class States(Counter):
     """How often a machine has met each state."""
@@ -22,6 +19,9 @@ def run_machine(machine, *required, **options):
 
     With --full the examples are random and could miss a state by chance, so no state is required.
     """
+    from hypothesis import seed, settings  # it has compiled parts, and States also serves another Python
+    from hypothesis.stateful import run_state_machine_as_test
+
     states = States()
 
     def create():
