@@ -74,6 +74,7 @@ nav:
       - reference/hook-rules.md
       - reference/bridge-rules.md
       - reference/cluster-rules.md
+      - reference/spark-rules.md
       - reference/user-import.md
       - reference/mosquitto-directives.md
       - reference/queue-protocol.md
