@@ -16,10 +16,10 @@ from broker.hook.context import ContextOwner
 from broker.hook.eager import await_fully
 from broker.hook.login import Login
 from broker.hook.restrictions import Permissions, restrict_login
+from broker.hook.verdicts import describe_verdict, split_verdict
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, Properties, SubscribeRequest
-from broker.runtime.diagnostics import quote
 
 P = ParamSpec("P")
 
@@ -410,34 +410,14 @@ class LoginHook(HookBase, ABC):
 
     async def on_connect(self, client: ClientInfo, packet: Connect) -> bool:
         result = await await_fully(self.authenticate(client, packet))
-        if apply_permissions(client, result) or result is True:
+        if isinstance(result, Permissions):
+            client.login = restrict_login(client.login, client.user_name or "", result)
+            return True
+        if result is True:
             return True
         if isinstance(result, MqttError):
             raise result.with_traceback(None)
         raise login_refusal(f"{self.id or type(self).__name__}.authenticate", result)
-
-
-def apply_permissions(client: ClientInfo, result: object) -> bool:
-    """Restrict the client and return True if *result* is Permissions."""
-    if not isinstance(result, Permissions):
-        return False
-    client.login = restrict_login(client.login, client.user_name or "", result)
-    return True
-
-
-def split_verdict(result: object) -> tuple[Any, object]:
-    """Return the parts of a result such as `False, "bad password"`, or else *result* and None.
-
-    A longer or named tuple is a user's record, whose first field may be anything.
-    """
-    return result if type(result) is tuple and len(result) == 2 else (result, None)
-
-
-def describe_verdict(name: str, result: object) -> str:
-    """Return the log text for a refusal by the function *name*, with any reason that it gave."""
-    verdict, reason = split_verdict(result)
-    text = f"{name} returned {verdict!r}"
-    return f"{text}: {quote(reason)}" if isinstance(reason, str) else text
 
 
 def login_refusal(name: str, result: object) -> NotAuthorized:

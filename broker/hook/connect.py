@@ -6,9 +6,11 @@ import inspect
 import logging
 
 from broker.errors import MqttError, ReasonCode
-from broker.hook.base import ClientInfo, HookBase, LoginHook, apply_permissions, split_verdict
+from broker.hook.base import ClientInfo, HookBase, LoginHook
 from broker.hook.dispatch import Event, HookCaller
+from broker.hook.restrictions import Permissions, restrict_login
 from broker.hook.validation import HookMethod, check_verdict, hook_failure_error
+from broker.hook.verdicts import split_verdict
 from broker.packet.packets import Connect
 from broker.runtime.diagnostics import LogLimiter
 from broker.runtime.outages import is_from_dependency
@@ -34,7 +36,9 @@ class ConnectChain:
             except Exception as error:
                 raise self._report_failure(method, error) from error
             verdict, detail = split_verdict(result)
-            if apply_permissions(client, detail if verdict is True else verdict):
+            granted = detail if verdict is True else verdict
+            if isinstance(granted, Permissions):
+                client.login = restrict_login(client.login, client.user_name or "", granted)
                 result = True
             check_verdict(method, result)
 

@@ -11,7 +11,8 @@ from math import isfinite
 from typing import Any, Final, TypeVar
 
 from broker.errors import AcknowledgeOnly, ImplementationSpecificError, MqttError, NotAuthorized, ReasonCode
-from broker.hook.base import AuthStep, Hold, HookBase, describe_verdict, split_verdict
+from broker.hook.base import AuthStep, Hold, HookBase
+from broker.hook.verdicts import describe_verdict, split_verdict
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
 from broker.packet.properties import Place, property_block
