@@ -175,6 +175,7 @@ from django.db import connections
 from broker import BackgroundBroker
 
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}})
+connections["default"]  # on a busy machine, importing the back end can outlast the grace time
 used = []
 with BackgroundBroker(listen=[]) as broker:
 
