@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 PACKAGES = ("_pybroker", "broker", "pytest_pybroker", "spark")
+STORE_SAMPLES = "tests/store/formats"  # the tests expect one for each format that the package knows
 PRIVATE_NAME = re.compile(r"(?<!self)\._[a-z]")
 MISSING_IMPORT = re.compile(r"(No module named|cannot import name '\w+' from) '(broker|spark)\.")
 
@@ -46,6 +47,7 @@ def main(commit, *arguments):
     for name in PACKAGES:
         shutil.rmtree(tree / name, ignore_errors=True)
         shutil.copytree(ROOT / name, tree / name)
+    shutil.copytree(ROOT / STORE_SAMPLES, tree / STORE_SAMPLES, dirs_exist_ok=True)
     tools = [each for each in (ROOT / "build").iterdir() if each != tree]
     for folder, names, _ in os.walk(ROOT / "tests"):
         if "node_modules" in names:
