@@ -119,6 +119,7 @@ def test_client_has_one_session_in_the_cluster(cluster):
     client.subscribe("$SYS/queue-clients/c")
     assert json.loads(client.expect("PUBLISH").payload)["session"]["node"] == "a"
     client.unsubscribe("$SYS/queue-clients/c")
+    client.inbox.clear()  # a newer value may have come before the UNSUBACK
     a.run(session.close())
     client.subscribe("$queue/q", qos=1)
     assert offsets(receive(client, 2)) == [1, 3]
