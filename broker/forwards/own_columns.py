@@ -61,7 +61,8 @@ class OwnColumns:
     # ---- what a message can cause
 
     def needs_change(self, shape: Shape, batch: list[Values]) -> bool:
-        return any(self._find_first_values(shape, batch)) or any(self.find_text_columns(shape, batch))
+        has_first_value = any(seen for _, seen in self._find_unknown(shape, batch))
+        return has_first_value or any(self.find_text_columns(shape, batch))
 
     def find_text_columns(self, shape: Shape, batch: list[Values]) -> Iterator[str]:
         """Yield the missing text columns that the batch needs."""
@@ -72,20 +73,23 @@ class OwnColumns:
                 if text_name and text_name not in shape.columns and not all(map(is_failed_reading, texts)):
                     yield text_name
 
-    def _find_first_values(self, shape: Shape, batch: list[Values]) -> Iterator[tuple[str, list[Any]]]:
+    def _find_unknown(self, shape: Shape, batch: list[Values]) -> Iterator[tuple[str, list[Any]]]:
+        """Yield each column whose kind is not known yet, with its values in the batch."""
         for name, source, stated in self._find_fields(shape):
-            is_unknown = shape.columns[name].is_untyped and stated is None and name not in self._kinds
-            if is_unknown and (seen := find_present(source, batch)):
-                yield name, seen
+            if shape.columns[name].is_untyped and stated is None and name not in self._kinds:
+                yield name, find_present(source, batch)
 
     def fill_in_kinds(self, shape: Shape, batch: list[Values]) -> Shape:
         """Treat each column without a type as if it had the stated type, or else that of its first value."""
-        for name, seen in self._find_first_values(shape, batch):
+        for name, seen in self._find_unknown(shape, batch):
+            if not seen and self.name_text_column(name) not in shape.columns:
+                continue  # the column may be empty, and the search would then read the whole table
             with self._database.transaction() as connection:
                 stored = self._database.read_stored_kind(connection, shape, name)
-            kind = stored or choose_kind(seen, self._has_zone)
-            is_kept = kind is Kind.NUMBER or (kind is Kind.TIME and self._has_zone)
-            self._kinds[name] = kind if is_kept else Kind.TEXT
+            if stored or seen:
+                kind = stored or choose_kind(seen, self._has_zone)
+                is_kept = kind is Kind.NUMBER or (kind is Kind.TIME and self._has_zone)
+                self._kinds[name] = kind if is_kept else Kind.TEXT
         for name, _, stated in self._find_fields(shape):
             if shape.columns[name].is_untyped:
                 kind = self._kinds.get(name, Kind.NUMBER if stated in NUMBERS else Kind.OTHER)

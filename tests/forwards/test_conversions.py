@@ -96,6 +96,23 @@ def test_split_table_is_filled_until_text_is_stated(database):
     assert read_column(database, "watts") == ["0.30000000000000004", "unavailable", "007", "1800", "5", "08"]
     assert read_column(database, "late")[4:] == [1, 2]
     assert not database.is_sqlite or database.query("PRAGMA integrity_check") == [("ok",)]
+    database.query("ALTER TABLE states DROP COLUMN state_text")
+    with Plant(forward(database.url, columns=FIELDS, types=types)) as plant:
+        plant.send({"n": 6, "state": "idle"})
+    assert read_column(database, "state") == ["fault", "1.10", "0", "fault", "idle", None, "idle"]
+
+
+@pytest.mark.parametrize("name", ["state", "watts"])
+def test_split_column_is_named_before_any_message(database, tmp_path, capsys, name):
+    load_table_of_0_6_0(database)
+    (tmp_path / "broker.toml").write_text(
+        f'listen = "tcp://127.0.0.1:0"\n[[forwards]]\nname = "history"\ntopic = "#"\nto = "{database.url}"\n'
+        f'table = "states"\ncolumns.{name} = "$.{name}"'
+    )
+    main(["check", str(tmp_path / "broker.toml")])
+    assert f"keeps the text in {name}_text" in "".join(capsys.readouterr())
+    with Plant(forward(database.url, columns={name: f"$.{name}"})) as plant:
+        plant.wait_until(lambda: f"keeps the text in {name}_text" in plant.problems())
 
 
 def test_start_converts_and_check_does_not(database, tmp_path, capsys):
