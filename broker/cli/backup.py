@@ -63,7 +63,7 @@ def flush_broker(url: str) -> list[str]:
     from broker.operations.admin.remote import RemoteBroker
 
     try:
-        with closing(RemoteBroker(url)) as broker:
+        with closing(RemoteBroker(url, advice="ignore this if the broker has stopped")) as broker:
             count = broker.call("POST", "/flush", {})["unwritten"]
     except BrokerError as error:
         return [f"the latest retained values may be missing: {error}"]
