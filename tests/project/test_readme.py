@@ -6,6 +6,8 @@ import subprocess
 import sys
 import time
 
+import pytest
+
 from tests.project.manual import ROOT, blocks
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
@@ -41,7 +43,8 @@ def test_server_checks_logins_and_stops_quietly(tmp_path):
         assert line.endswith("(failed login)") and server.returncode == 0
 
 
-def test_hook_greets_a_client_and_stops_quietly(tmp_path):
+@pytest.mark.parametrize(("stop", "exit_code"), [(signal.SIGINT, 0), (signal.SIGTERM, -signal.SIGTERM)])
+def test_hook_greets_a_client_and_stops_quietly(tmp_path, stop, exit_code):
     port = free_port()
     command = [require_tool("mosquitto_pub", install="mosquitto-clients"), "-h", "127.0.0.1", "-p", str(port)]
     source = HOOKED.replace("Broker(", f"Broker(listen='tcp://127.0.0.1:{port}', ")
@@ -55,5 +58,5 @@ def test_hook_greets_a_client_and_stops_quietly(tmp_path):
             assert server.stdout.readline().startswith("starting")
             assert not done.returncode and server.stdout.readline() == "hello, ann\n"
         finally:
-            server.send_signal(signal.SIGTERM)
-        assert server.communicate() == ("", "") and server.returncode == -signal.SIGTERM
+            server.send_signal(stop)
+        assert server.communicate() == ("", "") and server.returncode == exit_code
