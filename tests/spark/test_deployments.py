@@ -184,7 +184,7 @@ def jars(*artifacts):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("version", "scala", "delta", "place"),
     [("3.5.10", "2.12", "3.3.2", "database"), ("4.0.5", "2.13", "4.0.1", "folder")],

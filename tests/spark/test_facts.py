@@ -389,7 +389,6 @@ def wrong_topics(lake, sent):
 
 
 @FULL
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize(("seed", "sizes"), [(0, (3, 120)), (1, (50, 3000))])
 def test_a_fleet_equals_pandas_or_is_named_whatever_the_batches(spark, tmp_path, seed, sizes):
     rng = random.Random(seed)
