@@ -30,6 +30,13 @@ CASES = [
 ]
 
 
+def start_release(cluster, tmp_path, sets):
+    root = unpack_release("046ac704", tmp_path / "release", ("broker", "_pybroker"))
+    (root / "admit.py").write_text(RELEASED_HOOK)
+    flags = ["--listen=tcp://127.0.0.1:0", "--hook=admit:Admit", *(f"--set={each}" for each in sets)]
+    return cluster.serve(*flags, root=root).wait_ready()
+
+
 @pytest.fixture
 def received_wills(cluster, tmp_path, move, verdict):
     """Leave a will with one broker, and return what a handler of the next broker receives."""
@@ -44,11 +51,8 @@ def received_wills(cluster, tmp_path, move, verdict):
             return cluster.node(settings, hooks=hooks)
         if kind == "store":
             return single_broker(cluster, store, *sets, hooks=hooks)
-        root = unpack_release("046ac704", tmp_path / "release", ("broker", "_pybroker"))
-        (root / "admit.py").write_text(RELEASED_HOOK)
         sets += cluster._sets({}, {}) if "node" in kind else [f"store.path={store}"]
-        flags = ["--listen=tcp://127.0.0.1:0", "--hook=admit:Admit", *(f"--set={each}" for each in sets)]
-        return cluster.serve(*flags, root=root).wait_ready()
+        return start_release(cluster, tmp_path, sets)
 
     def receive(old_rules, new_rules):
         source, target = move.split(" to ")
@@ -86,3 +90,14 @@ def test_current_acl_file_judges_the_will(received_wills, verdict):
 def test_will_without_rules_keeps_its_response_topic(received_wills, verdict):
     [will] = received_wills("", "")
     assert ("response_topic" in will.properties) == (verdict == "admits")
+
+
+def test_released_node_takes_over_a_will_whose_login_had_permissions(cluster, tmp_path):
+    first = cluster.node(hooks=[hook(on_connect=lambda *_: VERDICTS["grants"])])
+    first.connect("pump", user_name="pump", will=WILL, **KEPT)
+    first.stop()
+    second = start_release(cluster, tmp_path, cluster._sets({}, {}))
+    watcher = second.connect("watcher")
+    watcher.subscribe("status")
+    second.connect("pump", user_name="pump")
+    assert watcher.recv().payload == b"gone"
