@@ -17,7 +17,7 @@ fi
 rm -rf "$prefix"
 micromamba create -qy -p "$prefix" --override-channels -c conda-forge python pip
 "$prefix/bin/python" -m pip install --quiet --disable-pip-version-check --root-user-action ignore --no-compile \
-    -c constraints.txt --editable '.[auth]' \
+    -c constraints.txt --editable '.[auth,uvloop]' \
     aiomqtt anyio fastapi freezegun httpx2 hypothesis paho-mqtt pytest pytest-asyncio pytest-timeout pytest-xdist \
     trustme uvicorn websockets
 "$prefix/bin/python" --version
