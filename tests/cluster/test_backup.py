@@ -109,7 +109,8 @@ def test_upgrade_from_the_release_has_a_way_back(make_cluster, folder, monkeypat
     run(target, "restore", folder)
     after = stream_states(target)
     for (config, sequence), (old_config, old_sequence) in zip(after, before, strict=True):
-        assert sequence == old_sequence
+        rewind_records = 1 if config["name"] == "MQ_SHARED" else 0
+        assert sequence == old_sequence + rewind_records
         for key in ("subjects", "discard", "max_bytes", "max_msgs_per_subject", "republish"):  # 0.2.0 checks
             assert config.get(key) == old_config.get(key)
     check_state(target, facts)
