@@ -32,12 +32,13 @@ def restore_release(cluster, monkeypatch, version="0.2.0"):
     return facts
 
 
-async def check_cable(node, facts):
+async def check_cable(node, facts, *, is_restored=False):
     async with serving(node) as (server,):
         client = await server.connect(f"sid={facts['sid']}")
         assert client.first["restored_ids"] == [pubsub()]
         client.send("history", history=after(facts["last"]))
-        assert await client.take(3) == [2, 3, "confirm_history"]
+        expected = ["reject_history"] if is_restored else [2, 3, "confirm_history"]
+        assert await client.take(len(expected)) == expected
 
 
 async def check_queues(node):
@@ -59,9 +60,9 @@ def check_retained(node):
     assert 500 < rich.expires_at - node.broker._core.clock() < 1000
 
 
-def check_state(cluster, facts):
+def check_state(cluster, facts, *, is_restored=False):
     node = cluster.node(listen=LISTEN)
-    asyncio.run(check_cable(node, facts))
+    asyncio.run(check_cable(node, facts, is_restored=is_restored))
     check_retained(node)
     node.run(check_queues(node))
     publisher = node.connect("publisher")

@@ -113,7 +113,7 @@ def test_upgrade_from_the_release_has_a_way_back(make_cluster, folder, monkeypat
         assert sequence == old_sequence + rewind_records
         for key in ("subjects", "discard", "max_bytes", "max_msgs_per_subject", "republish"):  # 0.2.0 checks
             assert config.get(key) == old_config.get(key)
-    check_state(target, facts)
+    check_state(target, facts, is_restored=True)
 
 
 def test_incomplete_or_damaged_backup_is_refused(cluster, make_cluster, folder):
