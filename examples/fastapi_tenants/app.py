@@ -37,7 +37,8 @@ class Command(BaseModel):
     on: bool
 
 
-@broker.on("{tenant}/{device}/reading", on_failure="dead_letter")  # one tenant's junk must not pile up
+# The default policy sets aside one tenant's junk, and keeps all readings during an outage of the database.
+@broker.on("{tenant}/{device}/reading")
 def save(tenant: str, device: str, reading: Reading) -> None:
     """A message can come again after a crash, so the device's number makes the row unique."""
     row = (tenant, device, reading.number, reading.value)

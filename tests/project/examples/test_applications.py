@@ -226,7 +226,8 @@ def test_outage_of_postgresql_leaves_no_hole(name, command, make_site):
     time.sleep(100)  # longer than all attempts of a bad message
     database.start()
     site.check(devices)
-    assert "waits for the end of the outage" in site.log.read_text()
+    warning = "until it succeeds" if site.is_django else "waits for the end of the outage"
+    assert warning in site.log.read_text()
     assert "dead letter" not in site.log.read_text()
     assert site.http("/devices/pump-1/readings" if site.is_django else "/tenants/acme/readings")
 
