@@ -32,7 +32,6 @@ FULL = [
 SINGLE_BROKER_ONLY = {
     "test_refusals_carry_their_reason_code",  # 0x10
     "test_b05__connections_that_fight_over_one_client_id_are_slowed",  # counted per node
-    "test_b05__the_old_connection_gets_its_acknowledgements",  # a takeover does not wait for NATS
     "test_b12__answers_in_the_order_of_the_requests",  # PINGRESP does not wait for NATS
     "test_b12__routed_in_the_order_received",  # QoS 0 relative to QoS 1
     # A retained message that races with SUBSCRIBE can come both live and retained.

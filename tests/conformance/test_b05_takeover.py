@@ -41,8 +41,7 @@ async def _close(gate: Gate) -> None:
     gate.opened.clear()
 
 
-def _take_over_behind_a_hook(serve: Serve):
-    """Take over a connection whose SUBSCRIBE and PUBLISH wait. Return that connection and a subscriber."""
+def test_b05__the_old_connection_finishes_its_input_first(serve: Serve) -> None:
     gate = Gate("gate")
     server = serve(hooks=[gate])
     watcher, old = server.watch("after"), server.connect("c", session_expiry_interval=60)
@@ -59,21 +58,10 @@ def _take_over_behind_a_hook(serve: Serve):
     wait_until(lambda: server.broker.stats.messages_received > received, "the second CONNECT")
     server.run(gate.open())
     new.expect("CONNACK", reason_code=0)
-    return old, watcher
-
-
-def test_b05__the_old_connection_finishes_its_input_first(serve: Serve) -> None:
-    old, watcher = _take_over_behind_a_hook(serve)
-    old.expect("SUBACK", packet_id=9)
-    old.expect_close(0x8E, skip=["PUBACK"])
-    watcher.expect_messages(b"acknowledged", b"x")
-
-
-def test_b05__the_old_connection_gets_its_acknowledgements(serve: Serve) -> None:
-    old, _ = _take_over_behind_a_hook(serve)
     old.expect("SUBACK", packet_id=9)
     old.expect("PUBACK", packet_id=5)
     old.expect_close(0x8E)
+    watcher.expect_messages(b"acknowledged", b"x")
 
 
 @pytest.mark.parametrize("new", [3, 4, 5])
