@@ -25,6 +25,7 @@ from broker.mqtt.handlers.disconnect import serve_client
 from broker.mqtt.handlers.dispatch import make_dispatcher
 from broker.mqtt.handlers.publish import handle_publish, reject_unstored_publish
 from broker.mqtt.input import handle_input
+from broker.mqtt.last_replies import POLL_SECONDS, PUBLISH_ACKS, is_reply_waiting
 from broker.mqtt.output import Flusher
 from broker.mqtt.pacing import paced
 from broker.mqtt.session_lifecycle import detach_restored_sessions, due_session_steps, finish_departure
@@ -51,8 +52,6 @@ ACKS_AND_PINGS = re.compile(rb"(?:\x40\x02..|\xc0\0)++", re.DOTALL)
 MAX_OVERFLOW_CONNECTIONS = 64
 # A stopping broker still handles these, so that it neither repeats a delivery nor publishes a withdrawn will.
 WHILE_STOPPING = frozenset({Puback, Pubrec, Pubcomp, Pingreq, Disconnect})
-PUBLISH_ACKS = (0x40, 0x50, 0x70)  # the first bytes of PUBACK, PUBREC and PUBCOMP
-STOP_POLL_SECONDS = 0.01
 
 
 class MqttServer(Service):
@@ -437,7 +436,7 @@ def _begin_closing(client: Client) -> Step:
 async def _close_later(client: Client) -> None:
     await client.output.wait_drained()
     while _awaits_acknowledgement(client):
-        await sleep(STOP_POLL_SECONDS)
+        await sleep(POLL_SECONDS)
     _close(client)
 
 
@@ -445,9 +444,7 @@ def _awaits_acknowledgement(client: Client) -> bool:
     """Return True if a reply to the client waits for a commit, a hook or a fan-out."""
     if is_in_hook(client.task) and client.session is not None and not client.is_input_overdue:
         return True
-    output = client.output
-    gate = output.gate
-    return output.corked or (gate is not None and any(each.data[0] in PUBLISH_ACKS for each in gate.entries))
+    return is_reply_waiting(client, PUBLISH_ACKS)
 
 
 def _close(client: Client) -> None:

@@ -30,6 +30,7 @@ from broker.errors import (
 from broker.hook.base import ClientInfo, SessionState
 from broker.hook.cancellation import is_in_hook
 from broker.mqtt.client import Client
+from broker.mqtt.last_replies import reply_before_takeover
 from broker.mqtt.refusal import describe
 from broker.mqtt.state import MqttState
 from broker.packet.packets import Connect
@@ -335,7 +336,8 @@ async def take_over_session(
 ) -> asyncio.Task[None] | None:
     """Close and detach the connection that has this ClientID, if any [MQTT-3.1.4-3].
 
-    That connection's input is handled first. If the input ends the connection, nothing is taken over.
+    That connection's input is handled and answered first. If the input ends the connection, nothing is
+    taken over.
 
     Return the task that runs that connection's `on_connected` hooks, if it has one. Raise MqttError if
     *attempt* comes too late.
@@ -348,7 +350,8 @@ async def take_over_session(
     previous.context.hasten_cleanup(previous)
     if (finished := previous.finish_input(_seconds_for_input(core, previous))) is not None:
         await asyncio.wait([finished])
-        attempt.check(0.0, has_session=True)
+    await reply_before_takeover(previous)
+    attempt.check(0.0, has_session=True)
     if not previous.is_closing:
         _close_for_takeover(core, client, previous)
     previous.cancel()  # a hook that still runs is out of time

@@ -34,6 +34,7 @@ from broker.cluster.sessions.recorder import Recorder, routed_shared_subscriptio
 from broker.cluster.sessions.writer import RecordWriter
 from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
 from broker.mqtt.client import Client
+from broker.mqtt.last_replies import reply_before_takeover
 from broker.mqtt.session_lifecycle import check_session_owner, detach_session, end_or_keep_session
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import resolve, start_task
@@ -363,7 +364,7 @@ class Claims:
             await asyncio.wait([finished], timeout=POLL_SECONDS)
             if not finished.done():
                 return False
-        await core.journal.drain(POLL_SECONDS)  # a CONNACK may be waiting
+        await reply_before_takeover(client)
         if not client.is_closing:
             log.info("session %s: a client of another node takes over", quote(session.client_id))
             core.hooks.on_session(session.client_id, "taken_over", session.queued_count)
