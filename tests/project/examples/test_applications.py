@@ -87,6 +87,13 @@ class Site:
         goal = len(self.stored()) + count
         wait_until(lambda: len(self.stored()) >= goal, self.log.read_text, timeout=WAIT_SECONDS)
 
+    def wait_for_each_device(self):
+        """Wait for a new reading of each device. Password hashes take turns, so one can log in late."""
+        start = len(self.stored())
+        wait_until(
+            lambda: set(dict(self.stored()[start:])) == set(DEVICES), self.log.read_text, timeout=WAIT_SECONDS
+        )
+
     def http(self, path, body=None):
         request = urllib.request.Request(f"http://127.0.0.1:{self.port}{path}", body)
         request.add_header("Content-Type", "application/json")
@@ -198,12 +205,11 @@ def test_stops_and_kills_lose_no_reading(name, command, rounds, make_site):
             timeout=WAIT_SECONDS,
         )
         site.wait_for_more(100)
+        site.wait_for_each_device()
         assert site.http("/devices/pump-1/readings")["readings"]
     else:
-        wait_until(
-            lambda: all(device.name in dict(site.stored()[-100:]) for device in devices), timeout=WAIT_SECONDS
-        )
         site.wait_for_more(100)
+        site.wait_for_each_device()
         assert site.http("/devices/pump-1/command", b'{"on": true}') == {"on": True}
     site.check(devices)
     assert "Traceback" not in site.log.read_text()
@@ -217,7 +223,7 @@ def test_outage_of_postgresql_leaves_no_hole(name, command, make_site):
     site.environ |= database.environ
     devices = site.add_devices()
     site.start(command)
-    wait_until(lambda: len(dict(site.stored())) == len(DEVICES), site.log.read_text, timeout=WAIT_SECONDS)
+    site.wait_for_each_device()
     database.stop()
     goal = len(devices[0].acknowledged) + 100
     wait_until(lambda: len(devices[0].acknowledged) > goal, site.log.read_text, timeout=WAIT_SECONDS)
@@ -250,6 +256,7 @@ def test_two_workers_and_their_broker_lose_no_reading(rounds, make_site):
     )
     devices = [Device(site, name) for name in DEVICES]
     site.wait_for_more(150)
+    site.wait_for_each_device()
     assert site.http("/devices/pump-1/command", b'{"on": false}') == {"on": False}
     for number in range(rounds):
         index = number % 2
