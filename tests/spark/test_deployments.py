@@ -14,7 +14,7 @@ import pyspark
 import pytest
 
 from broker.message_log.line import MessageRecord
-from spark.session import SHORT_RUN_FLAGS
+from spark.session import JAVA_OPTIONS, SHORT_RUN_FLAGS
 from spark.tools.logfiles import write_log
 from spark.tools.samples import Options, messages
 from tests.message_log.files import write_segments
@@ -191,6 +191,7 @@ def jars(*artifacts):
 )
 def test_with_the_jar_of_delta(deployment, version, scala, delta, place):
     deployment.use_spark(version)
+    deployment.environment["JAVA_TOOL_OPTIONS"] = JAVA_OPTIONS  # long enough to repay the optimizing compiler
     options = jars(f"io.delta:delta-spark_{scala}:{delta}", f"io.delta:delta-storage:{delta}") + conf(
         "spark.sql.extensions=io.delta.sql.DeltaSparkSessionExtension",
         "spark.sql.catalog.spark_catalog=org.apache.spark.sql.delta.catalog.DeltaCatalog",
