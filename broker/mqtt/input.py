@@ -87,12 +87,13 @@ def _handle_packets(
     first_offset = -1 if deadline else offset  # a new time slice takes at least one packet
     deadline = deadline or time_slice_deadline(context.stats)
     while offset < len(data) and not client.is_closing:
-        if offset != first_offset and monotonic() > deadline:
-            return Pause(yield_time_slice(context.stats), data, offset, step_end)
         packet, end = reader.decode(data, offset)
         if packet is None:
             client.ensure_reader().hold(data[offset:], end - offset)
             break
+        # Yield only before a complete packet: a pause keeps all of *data*, outside the memory budget.
+        if offset != first_offset and monotonic() > deadline:
+            return Pause(yield_time_slice(context.stats), data, offset, step_end)
         has_packet = True
         if offset >= step_end:
             if offset and client.output.should_pause_reading:

@@ -30,8 +30,10 @@ def handle_disconnect(core: MqttState, client: Client, packet: Disconnect) -> No
 async def serve_client(core: MqttState, client: Client, pause: Pause | None) -> bool:
     """Run the read loop. If the connection has ended, clean up and return False."""
     is_open = False
+    reading = read_loop(client, pause)
+    del pause  # it would keep the bytes of the first read for as long as the client is busy
     try:
-        is_open = await read_loop(client, pause)
+        is_open = await reading
     finally:
         if not is_open:
             await clean_up_connection(core, client)
