@@ -191,7 +191,8 @@ def jars(*artifacts):
 )
 def test_with_the_jar_of_delta(deployment, version, scala, delta, place):
     deployment.use_spark(version)
-    deployment.environment["JAVA_TOOL_OPTIONS"] = JAVA_OPTIONS  # long enough to repay the optimizing compiler
+    if place == "database":  # that journey is long enough to repay the optimizing compiler
+        deployment.environment["JAVA_TOOL_OPTIONS"] = JAVA_OPTIONS
     options = jars(f"io.delta:delta-spark_{scala}:{delta}", f"io.delta:delta-storage:{delta}") + conf(
         "spark.sql.extensions=io.delta.sql.DeltaSparkSessionExtension",
         "spark.sql.catalog.spark_catalog=org.apache.spark.sql.delta.catalog.DeltaCatalog",
