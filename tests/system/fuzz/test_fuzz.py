@@ -8,6 +8,7 @@ import platform
 import re
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -105,6 +106,11 @@ def test_a_target_sees_what_is_broken(name: str, monkeypatch: pytest.MonkeyPatch
         except Exception:
             return
     raise AssertionError(f"nothing notices that {where} is broken")
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_the_line_report_names_existing_modules(name):
+    assert [module for module in load(name).covers if not find_spec(f"broker.{module}")] == []
 
 
 def test_the_corpus_stays_small() -> None:
