@@ -87,16 +87,17 @@ def _handle_packets(
     first_offset = -1 if deadline else offset  # a new time slice takes at least one packet
     deadline = deadline or time_slice_deadline(context.stats)
     while offset < len(data) and not client.is_closing:
+        if offset != first_offset and monotonic() > deadline:
+            # The memory budget does not count a pause's data, so leave out the handled part.
+            return Pause(yield_time_slice(context.stats), data[offset:], 0, step_end - offset)
         packet, end = reader.decode(data, offset)
         if packet is None:
             client.ensure_reader().hold(data[offset:], end - offset)
             break
-        # Yield only before a complete packet: a pause keeps all of *data*, outside the memory budget.
-        if offset != first_offset and monotonic() > deadline:
-            return Pause(yield_time_slice(context.stats), data, offset, step_end)
+        is_first = not has_packet
         has_packet = True
         if offset >= step_end:
-            if offset and client.output.should_pause_reading:
+            if not is_first and client.output.should_pause_reading:
                 return Pause(client.output.wait_to_resume_reading(), data, offset, step_end)
             is_pipelined = end < len(data) and end - offset <= MAX_FAST_LANE_PACKET_BYTES
             if is_pipelined and data[offset] in FIRST_BYTES and client.session is not None:
