@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal
 
+from broker.config.destinations import DESTINATIONS, KINDS, DestinationKind, find_kind
 from broker.config.schema import (
     HIDDEN,
     BadSetting,
@@ -17,11 +18,11 @@ from broker.config.schema import (
     Resolver,
     Section,
     Timeout,
+    settings_of,
 )
 
 SECRET = "{secret}"
 SQLITE = "sqlite:///"
-DESTINATIONS = "a postgresql://, sqlite:///, https:// or http:// URL"
 HEADER_NAME = r"[\w!#$%&'*+.^`|~-]+"
 OWN_HEADERS = ("content-length", "idempotency-key", "transfer-encoding")
 COLUMN_TYPES = ("number", "integer", "text", "boolean", "time", "date", "json", "bytes")
@@ -46,9 +47,9 @@ def sqlite_path(url: str) -> str:
 def resolve_destination(url: str, folder: str) -> str:
     """Make the path of a SQLite file relative to *folder*. Raise ValueError."""
     url = url.strip()
-    if url == SECRET or re.fullmatch(r"(?i)(https?|postgres|postgresql(\+psycopg)?)://[^\0-\x20]+", url):
-        return url
-    if not url.startswith("sqlite:"):
+    if not url.lower().startswith("sqlite:"):
+        if url == SECRET or (find_kind(url) and re.fullmatch(r"[^:]+://[^\0-\x20]+", url)):
+            return url
         raise ValueError(f"{DESTINATIONS} without spaces; for MySQL or another destination, {OWN_CODE}")
     path = sqlite_path(url)
     if "\0" in path or not re.fullmatch(r"(?!:memory:)[^?]+", os.path.basename(path)):
@@ -136,24 +137,16 @@ class Forward(Section):
         if self.to != SECRET:
             self.validate_for(self.to)
 
-    def validate_for(self, url: str) -> None:
-        """Raise BadSetting for a setting that does not suit this kind of destination."""
-        unused: tuple[str, ...]
-        if is_webhook(url):
-            unused, kind = ("table", "columns", "types", "time_zone"), "a webhook"
-            if self.unfit != "dead_letter":
-                raise BadSetting("forwards.unfit", self.unfit, "left out for a webhook")
-        else:
-            unused, kind = ("headers", "ca", "body"), "a database"
-            if self.on_302 != "auto":
-                raise BadSetting("forwards.on_302", self.on_302, "left out for a database")
-            if not re.fullmatch(r"([^.\0]+\.)?[^.\0]+", self.table):
-                raise BadSetting("forwards.table", self.table, 'a name such as "states" or "plant.states"')
-        for key in unused:
-            if value := getattr(self, key):
-                shown = HIDDEN if key in ("headers", "body") else value
-                raise BadSetting(f"forwards.{key}", shown, f"empty for {kind}")
-
-
-def is_webhook(url: str) -> bool:
-    return url.lower().startswith("http")
+    def validate_for(self, url: str) -> DestinationKind:
+        """Return the kind of a resolved *url*. Raise BadSetting for a setting that does not suit it."""
+        kind = find_kind(url)
+        assert kind is not None
+        for key, setting in settings_of(Forward).items():
+            value = getattr(self, key)
+            owners = [each.noun for each in KINDS if key in each.settings]
+            if owners and key not in kind.settings and value != setting.default:
+                state = "left out" if setting.default else "empty"
+                raise setting.error(value, f"{state} for {kind.noun}; it applies to {' or '.join(owners)}")
+        if "table" in kind.settings and not re.fullmatch(r"([^.\0]+\.)?[^.\0]+", self.table):
+            raise BadSetting("forwards.table", self.table, 'a name such as "states" or "plant.states"')
+        return kind

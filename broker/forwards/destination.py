@@ -138,11 +138,9 @@ def complete_url(forward: Forward, secret: str) -> str:
         login, rest = re.split(r"(?<![:/])(?=[/?]|\Z)", forward.to, maxsplit=1)
         return login.replace(SECRET, quote(secret, safe="")) + rest.replace(SECRET, quote(secret, safe="/:"))
     try:
-        url = resolve_destination(secret, "")
+        return resolve_destination(secret, "")
     except ValueError as error:
         raise ConfigError(f"the secret must be {error}") from None
-    forward.validate_for(url)
-    return url
 
 
 def hide(text: str, *secrets: str) -> str:

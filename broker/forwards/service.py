@@ -8,10 +8,11 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
+from pkgutil import resolve_name
 
 from broker.app.application import Router
 from broker.config import Config, Forward
-from broker.config.forward import is_webhook, sqlite_path
+from broker.config.forward import sqlite_path
 from broker.core.forward_backlog import ForwardBacklog
 from broker.core.service import Problem, Service, SettingsChange
 from broker.core.slices import Step
@@ -176,15 +177,12 @@ class ForwardService(Service):
 
 def _create_destination(forward: Forward, secret: str, store_path: str) -> Destination:
     url = complete_url(forward, secret)
-    if is_webhook(url):
-        from broker.forwards.webhook import Webhook
-
-        return Webhook(forward, secret, url)
     if sqlite_path(url) and os.path.realpath(sqlite_path(url)) == os.path.realpath(store_path):
         raise ConfigError("`to` names the broker's own store; choose another file")
-    from broker.forwards.table import Table
-
-    return Table(forward, secret, url)
+    create: Callable[[Forward, str, str], Destination] = resolve_name(
+        forward.validate_for(url).implementation
+    )
+    return create(forward, secret, url)
 
 
 async def _close(destinations: list[Destination]) -> None:

@@ -1,0 +1,33 @@
+"""The kinds of destination that a forward can have, and the settings of each."""
+
+from typing import NamedTuple
+
+
+class DestinationKind(NamedTuple):
+    noun: str
+    schemes: tuple[str, ...]
+    implementation: str  # a subclass of Destination, whose module is imported only when it is needed
+    settings: tuple[str, ...]  # a setting that no kind lists applies to all
+
+
+KINDS = (
+    DestinationKind(
+        noun="a database",
+        schemes=("postgresql", "postgres", "postgresql+psycopg", "sqlite"),
+        implementation="broker.forwards.table:Table",
+        # `concurrency` has no effect here, but existing settings may have it.
+        settings=("table", "columns", "types", "unfit", "time_zone", "concurrency"),
+    ),
+    DestinationKind(
+        noun="a webhook",
+        schemes=("https", "http"),
+        implementation="broker.forwards.webhook:Webhook",
+        settings=("body", "on_302", "headers", "ca", "concurrency"),
+    ),
+)
+DESTINATIONS = "a postgresql://, sqlite:///, https:// or http:// URL"
+
+
+def find_kind(url: str) -> DestinationKind | None:
+    scheme = url.partition("://")[0].lower()
+    return next((kind for kind in KINDS if scheme in kind.schemes), None)
