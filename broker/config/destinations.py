@@ -24,8 +24,14 @@ KINDS = (
         implementation="broker.forwards.webhook:Webhook",
         settings=("body", "on_302", "headers", "ca", "concurrency"),
     ),
+    DestinationKind(
+        noun="Kafka",
+        schemes=("kafka",),
+        implementation="broker.forwards.kafka:Kafka",
+        settings=("options",),
+    ),
 )
-DESTINATIONS = "a postgresql://, sqlite:///, https:// or http:// URL"
+DESTINATIONS = "a postgresql://, sqlite:///, kafka://, https:// or http:// URL"
 
 
 def find_kind(url: str) -> DestinationKind | None:

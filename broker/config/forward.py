@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -25,6 +25,7 @@ SECRET = "{secret}"
 SQLITE = "sqlite:///"
 HEADER_NAME = r"[\w!#$%&'*+.^`|~-]+"
 OWN_HEADERS = ("content-length", "idempotency-key", "transfer-encoding")
+SECRET_OPTION = re.compile(r"password|passphrase|secret|key\.pem|oauthbearer\.config")
 COLUMN_TYPES = ("number", "integer", "text", "boolean", "time", "date", "json", "bytes")
 HANDLER_PREFIX = "forward."  # followed by the forward's name
 OWN_CODE = 'use `routers` (see "Your own code" in docs/operations/forwards.md)'
@@ -57,6 +58,17 @@ def resolve_destination(url: str, folder: str) -> str:
     return SQLITE + os.path.join(folder, os.path.expanduser(path))
 
 
+def _flatten_options(options: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """TOML reads `sasl.username` without quotes as a table inside the table. Raise BadSetting."""
+    for name, value in options.items():
+        if isinstance(value, Mapping):
+            yield from _flatten_options(value, f"{prefix}{name}.")
+        elif isinstance(value, str | int | float):
+            yield f"{prefix}{name}", value
+        else:
+            raise BadSetting("forwards.options", HIDDEN, "a table of strings, numbers and booleans")
+
+
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Forward(Section):
     """Messages to send to a database or a webhook. See [forwards.md](../operations/forwards.md)."""
@@ -72,8 +84,8 @@ class Forward(Section):
     exclude: tuple[str, ...] = ()
     """Topic Filters for the topics to leave out."""
     to: Annotated[str, Resolver(resolve_destination)] = field(repr=False)
-    """A `postgresql://` or `sqlite:///` URL (with the `sql` extra), or an `https://` or `http://` URL (with
-    the `webhook` extra)."""
+    """A `postgresql://` or `sqlite:///` URL (with the `sql` extra), an `https://` or `http://` URL (with the
+    `webhook` extra), or `kafka://host1:9092,host2:9092/topic` (with the `kafka` extra)."""
     table: str = ""
     """The database's table, or `schema.table`. It is created if it is missing."""
     columns: Mapping[str, str] = field(default_factory=Pairs)
@@ -95,8 +107,11 @@ class Forward(Section):
     retries only if the webhook has accepted a message since the start."""
     headers: Mapping[str, str] = field(default_factory=Pairs, repr=False)
     """HTTP headers for the webhook."""
+    options: Mapping[str, Any] = field(default_factory=Document, repr=False)
+    """Settings of librdkafka for [Kafka](../operations/kafka.md), such as
+    `{ "compression.type" = "zstd" }`."""
     secret_file: FilePath = ""
-    """File whose text replaces `{secret}` in `to`, `headers` and `body`."""
+    """File whose text replaces `{secret}` in `to`, `headers`, `body` and `options`."""
     secret_variable: str = ""
     """Environment variable to use instead of that file."""
     ca: FilePath = ""
@@ -112,6 +127,7 @@ class Forward(Section):
     def written_secrets(self) -> list[str]:
         """The values that seem to hold a secret themselves."""
         values = [value for name, value in self.headers.items() if re.search("(?i)auth|key|token", name)]
+        values += (str(value) for name, value in self.options.items() if SECRET_OPTION.search(name))
         if re.search(r"(?i)^\w[\w+]*://[^/]*:[^/]*@|[?&]\w*(password|key|token)=", self.to):
             values.append(self.to)
         return [value for value in values if SECRET not in value]
@@ -119,13 +135,17 @@ class Forward(Section):
     def validate(self) -> None:
         if self.secret_file and self.secret_variable:
             raise BadSetting("forwards.secret_variable", self.secret_variable, "empty beside secret_file")
-        uses_secret = any(SECRET in text for text in (self.to, str(self.body), *self.headers.values()))
+        object.__setattr__(self, "options", Document(_flatten_options(self.options)))
+        values = (self.to, self.body, *self.headers.values(), *self.options.values())
+        uses_secret = any(SECRET in str(value) for value in values)
         if uses_secret and not (self.secret_file or self.secret_variable):
             raise BadSetting("forwards.secret_file", "", f"set, or else secret_variable, to use {SECRET}")
         for key in ("secret_file", "secret_variable"):
             if getattr(self, key) and not uses_secret:
                 raise BadSetting(
-                    f"forwards.{key}", HIDDEN, f"empty unless `to`, a header or `body` has {SECRET}"
+                    f"forwards.{key}",
+                    HIDDEN,
+                    f"empty unless `to`, a header, an option or `body` has {SECRET}",
                 )
         for name in self.headers:
             if not re.fullmatch(HEADER_NAME, name, re.ASCII) or name.lower() in OWN_HEADERS:

@@ -18,7 +18,7 @@ COLUMNS = {"machine": "{machine}", "celsius": "$.sensor.temperature"}
 
 
 def forward(to, **settings):
-    table = {} if to.startswith(("http", "{")) else {"table": "states"}
+    table = {} if to.startswith(("http", "kafka", "{")) else {"table": "states"}
     return {"name": "history", "topic": "plant/{machine}/state", "to": to, **table, **settings}
 
 

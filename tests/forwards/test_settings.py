@@ -22,6 +22,7 @@ from tests.system.end_to_end.process import daemon
 
 FILE = "sqlite:///history.db"
 HOOK = "http://127.0.0.1:1/hush"
+KAFKA = "kafka://127.0.0.1:1,127.0.0.1:2/plant"
 
 
 @pytest.mark.parametrize(
@@ -55,6 +56,10 @@ HOOK = "http://127.0.0.1:1/hush"
         (forward(HOOK, headers={"Title": "{$.code}"}), "would not be filled"),
         (forward(HOOK, body={"text": "in {room}"}), "has no level {room}"),
         (forward(HOOK, body={"text": "in {machine"}), "write it twice"),
+        (forward(HOOK, options={"sasl.password": "hush"}), "empty for a webhook; it applies to Kafka"),
+        (forward(KAFKA, table="states"), "empty for Kafka; it applies to a database"),
+        (forward(KAFKA, options={"sasl.password": ["hush"]}), "strings, numbers and booleans"),
+        (forward(KAFKA, options={"sasl": {"password": "{secret}"}}), "secret_file"),
         (forward(HOOK, unfit="null"), "left out for a webhook"),
         (forward(HOOK, table="states"), "empty for a webhook"),
         (forward(HOOK, headers={"Bearer hush": ""}), "valid header names"),
@@ -93,6 +98,7 @@ def test_settings_can_be_written_and_read_again():
     tables = [
         forward(FILE, columns={"a b": '$["c"]'}),
         forward(HOOK, name="b", body={"a": [{"b": 1}, "c"]}, headers={"Key": "hush"}),
+        forward(KAFKA, name="c", options={"sasl": {"password": "hush"}, "linger.ms": 5}),
     ]
     config = from_table(Config, {"forwards": tables}, "broker.toml")
     assert {from_text(format_settings(config), "copy.toml")} == {config}

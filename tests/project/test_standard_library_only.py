@@ -19,6 +19,7 @@ OPTIONAL = {
     "cli/serve.py": {"uvloop"},
     "cluster/connection.py": {"nats"},
     "forwards/databases.py": {"psycopg", "sqlalchemy"},
+    "forwards/kafka.py": {"confluent_kafka"},
     "forwards/webhook.py": {"aiohttp"},
     "operations/installation/authority.py": {"cryptography"},
     "broadcast/consul/client.py": {"aiohttp"},
