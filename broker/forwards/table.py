@@ -12,9 +12,10 @@ from typing import Any, NamedTuple
 from broker.config.forward import Forward, sqlite_path
 from broker.errors import ConfigError, DestinationRefused, Reject, Unavailable
 from broker.forwards.cells import CellWriter
-from broker.forwards.databases import Database, PostgreSql, Shape, Sqlite, TimedOut, match_name
+from broker.forwards.databases import Database, Shape, TimedOut, match_name
 from broker.forwards.destination import UNFILLED, Destination, hide, shorten
 from broker.forwards.own_columns import OwnColumns, find_present
+from broker.forwards.postgresql import PostgreSql
 from broker.forwards.sources import (
     BINARY_PAYLOAD,
     DEFAULT_COLUMNS,
@@ -26,6 +27,7 @@ from broker.forwards.sources import (
     Values,
     is_field,
 )
+from broker.forwards.sqlite import Sqlite
 from broker.forwards.values import Kind, choose_kind, is_failed_reading, is_text, to_text
 from broker.forwards.zones import parse_zone
 from broker.packet.message import Message
