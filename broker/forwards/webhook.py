@@ -2,47 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
-import os
-import re
-import ssl
 from base64 import b64encode
-from collections import Counter
-from collections.abc import Mapping
-from contextlib import suppress
-from datetime import UTC, datetime
-from email.utils import parsedate_to_datetime
-from ipaddress import ip_address
-from urllib.parse import SplitResult, unquote_to_bytes
-from urllib.request import getproxies_environment, proxy_bypass
 
-from broker.config import VERSION
-from broker.config.forward import SECRET, Forward
-from broker.errors import ConfigError, DestinationSuspected, Reject, Unavailable
-from broker.forwards.answers import Answer, compile_secrets
+from broker.config.forward import Forward
+from broker.errors import DestinationSuspected, Reject, Unavailable
+from broker.forwards.answers import Answer
 from broker.forwards.body import Body
-from broker.forwards.destination import UNFILLED, Destination, hide, split_url
+from broker.forwards.destination import Destination
+from broker.forwards.endpoint import HttpEndpoint
 from broker.forwards.values import to_text
-from broker.outgoing.tls import tls_context
 from broker.packet.message import Message
-from broker.runtime.extras import needs_extra
 from broker.runtime.timing import monotonic
 from broker.web.json_text import dump, is_json
 
-try:
-    import aiohttp
-except ImportError as error:
-    raise ConfigError(needs_extra("a webhook", "webhook")) from error
-
-log = logging.getLogger("broker.forwards")
-
 MAX_302_SECONDS = 24 * 3600.0  # ends the repeats if a receiver has begun to store and then redirect
-MAX_RETRY_AFTER_SECONDS = 60.0  # Discord can give milliseconds, and a server that needs longer says so again
-KEEP_ALIVE_SECONDS = 1.5  # shorter than the idle timeout of common servers
-MAX_BODY_BYTES = 64 * 1024
-BODY_SECONDS = 1.0
-MAX_HEADER_BYTES = 256 * 1024
 REJECTION_STATUSES = (400, 422)  # by which a receiver says that it will never accept the message
 # All requests have the same URL and headers, so these statuses say nothing against a message.
 OUTAGE_STATUSES = (401, 403, 404, 405, 407, 408, 410, 421, 425, 429)
@@ -52,110 +25,31 @@ PAUSE_STATUSES = (401, 407, 429)  # trying other topics would only make it worse
 class Webhook(Destination):
     def __init__(self, forward: Forward, secret: str, url: str) -> None:
         super().__init__(forward, secret)
-        parts = split_url(url)
-        if not parts.hostname:
-            raise ConfigError("`to` names no host")
-        host = parts.netloc.rpartition("@")[2]
-        for text in (re.sub("//[^/]*@", "", forward.to), *forward.headers.values()):
-            if found := UNFILLED.search(text):
-                raise ConfigError(
-                    f"the placeholder {found[0]} would not be filled, because a message never chooses the "
-                    "URL or a header; put the value in `body`"
-                )
+        self._endpoint = HttpEndpoint(self, url, "the webhook", "application/json")
         self._encode = Body(forward, secret).encode if forward.body else encode_message
-        self._proxy = _find_proxy(parts._replace(netloc=host))
-        self._notes: list[str] = []
-        if self._proxy and not self._proxy.lower().startswith(("http://", "https://")):
-            self._proxy = None
-            self._notes.append(
-                "connects directly, because the proxy in the environment is not an HTTP proxy; "
-                f"set {parts.scheme}_proxy to an http:// URL, or add the webhook's host to no_proxy"
-            )
-            log.warning("forward %s: %s", forward.name, self._notes[0])
         self._has_succeeded = False
         self._redirected_at: float | None = None  # the first 302 since the latest success
-        self._origin = f"{parts.scheme}://{hide(host, secret)}"
-        self._url = parts._replace(netloc=host).geturl()
-        self._headers = {
-            "Content-Type": "application/json",
-            "User-Agent": f"pybroker/{VERSION}",
-            "Accept-Encoding": "identity",
-        }
-        if parts.username is not None:
-            login = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
-            self._headers["Authorization"] = f"Basic {b64encode(login).decode()}"
-        for name, value in forward.headers.items():
-            if not value.isprintable():
-                raise ConfigError(f"the header {name} must be one line of text")
-            self._headers[name.title()] = value.replace(SECRET, secret)
-        names = {"Authorization", *map(str.title, forward.headers)}
-        private = [value for name, value in self._headers.items() if name in names]
-        if self._proxy and "@" in self._proxy:
-            login = unquote_to_bytes(self._proxy.partition("//")[2].rpartition("@")[0])
-            private += [b64encode(login).decode(), login.partition(b":")[2].decode(errors="replace")]
-        self._secrets = compile_secrets(secret, parts, private, forward.body)
-        self._latest_answer: Answer | None = None
-        if forward.ca and parts.scheme != "https":
-            raise ConfigError("`ca` needs an https:// URL")
-        self._tls = tls_context(forward.ca) if parts.scheme == "https" else None
-        self._session: aiohttp.ClientSession | None = None
-        self._requests: Counter[aiohttp.ClientSession] = Counter()  # those that are running
         self.add_handler(self._send, concurrency=forward.concurrency)
 
     def __str__(self) -> str:
-        proxy = f" (through the proxy {self._proxy.rpartition('@')[2]})" if self._proxy else ""
-        return f"the webhook at {self._origin}{proxy}"
+        return str(self._endpoint)
 
     def describe_latest_answer(self) -> str | None:
-        return self._latest_answer.describe(self._secrets) if self._latest_answer else None
+        return self._endpoint.describe_latest_answer()
 
     def inspect(self) -> list[str]:
-        return self._notes
+        return self._endpoint.notes
 
     async def close(self) -> None:
         self.is_closed = True
-        if self._session is not None:
-            await self._close_if_unused(self._session)
-
-    async def _close_if_unused(self, session: aiohttp.ClientSession) -> None:
-        if self.is_closed and session is self._session:
-            self._session = None
-        if session is not self._session and not self._requests[session]:
-            del self._requests[session]
-            await session.close()
+        await self._endpoint.close()
 
     async def _send(self, forwarded_message: Message) -> None:
         with self.record_call(1):
-            await self._deliver(forwarded_message)
+            body = self._encode(forwarded_message)
+            await self._endpoint.post(body, {"Idempotency-Key": forwarded_message.id}, self._judge)
 
-    async def _deliver(self, message: Message) -> None:
-        session = self._session = self._session or self._open_session()
-        self._requests[session] += 1
-        try:
-            await self._request(session, message)
-        except (Unavailable, DestinationSuspected):
-            if self._session is session:  # its connections may lead to a server that has been replaced
-                self._session = None
-            raise
-        finally:
-            self._requests[session] -= 1
-            await self._close_if_unused(session)
-
-    async def _request(self, session: aiohttp.ClientSession, message: Message) -> None:
-        try:
-            answer = await self._post(session, message)
-        except TimeoutError:
-            text = f"{self} has not answered within {self.forward.timeout:g} s"
-            raise Unavailable(text, stops_all=False) from None
-        except aiohttp.ClientConnectorError as error:
-            text = f"cannot reach {self}: {hide(_describe(error.__cause__ or error), self.secret)}"
-            raise Unavailable(text) from None
-        except aiohttp.ClientHttpProxyError as error:
-            raise Unavailable(f"cannot reach {self}: the proxy answered {error.status}") from None
-        except (aiohttp.ClientError, OSError, ValueError) as error:  # its text can contain the URL
-            text = f"{self} gave no valid answer ({type(error).__name__})"
-            raise Unavailable(text, stops_all=False) from None
-        self._latest_answer = answer
+    def _judge(self, answer: Answer) -> None:
         if not self._is_done(answer.status) or answer.denies_success:
             raise self._failure(answer)
         self._has_succeeded = True
@@ -165,37 +59,11 @@ class Webhook(Destination):
         """A 303 points to the result of a request that has been processed [RFC 9110 15.4.4]."""
         return 200 <= status < 300 or status == 303 or (status == 302 and self.forward.on_302 == "done")
 
-    def _open_session(self) -> aiohttp.ClientSession:
-        return aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(
-                limit=0, keepalive_timeout=KEEP_ALIVE_SECONDS, ssl=self._tls or True
-            ),
-            max_line_size=MAX_HEADER_BYTES,
-            max_field_size=MAX_HEADER_BYTES,
-            cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(total=self.forward.timeout),
-            auto_decompress=False,
-        )
-
-    async def _post(self, session: aiohttp.ClientSession, message: Message) -> Answer:
-        headers = self._headers | {"Idempotency-Key": message.id}  # a proxy would see the session's headers
-        body = aiohttp.BytesPayload(self._encode(message))
-        async with session.post(
-            self._url, data=body, headers=headers, allow_redirects=False, proxy=self._proxy
-        ) as answer:
-            start = bytearray()
-            with suppress(aiohttp.ClientError, OSError):
-                async with asyncio.timeout(BODY_SECONDS):
-                    while len(start) < MAX_BODY_BYTES and not answer.content.at_eof():
-                        start += await answer.content.read(MAX_BODY_BYTES - len(start))
-                return Answer(answer.status, answer.headers, bytes(start))
-            return Answer(answer.status, answer.headers, b"")  # a broken body could end within a secret
-
     def _failure(self, answer: Answer) -> Exception:
         status = answer.status
-        text = f"{self} answered {answer.describe(self._secrets)}"
-        if seconds := parse_retry_after(answer.headers):
-            return Unavailable(f"{text}, and gets a pause of {seconds:.0f} s", retry_after=seconds)
+        text = self._endpoint.describe(answer)
+        if pause := self._endpoint.find_pause(answer):
+            return pause
         if status in REJECTION_STATUSES:
             return Reject(text if self.forward.body else f"{text} (if it needs other JSON, set `body`)")
         if self._is_done(status):  # but the body denies it
@@ -222,24 +90,6 @@ class Webhook(Destination):
         return DestinationSuspected(text) if may_wait else Reject(text)
 
 
-def _find_proxy(url: SplitResult) -> str | None:
-    """Read the usual variables. aiohttp's `trust_env` would also send the passwords in ~/.netrc."""
-    proxies = getproxies_environment()
-    proxy = proxies.get(url.scheme) or proxies.get("all")
-    if not proxy or _is_this_machine(url.hostname or "") or proxy_bypass(url.netloc):
-        return None
-    return proxy if "://" in proxy else f"http://{proxy}"
-
-
-def _is_this_machine(host: str) -> bool:
-    """A proxy would take such a host for itself."""
-    try:
-        address = ip_address(host.removeprefix("::ffff:"))
-    except ValueError:
-        return host.rstrip(".").rpartition(".")[2] == "localhost"
-    return address.is_loopback or address.is_unspecified
-
-
 def encode_message(message: Message) -> bytes:
     assert message.received_at is not None
     fields = {
@@ -256,29 +106,3 @@ def encode_message(message: Message) -> bytes:
         text = "null"
     payload = text if is_json(text) else dump(text)  # numbers keep all their digits
     return f'{dump(fields)[:-1]},"payload":{payload}}}'.encode()
-
-
-def parse_retry_after(headers: Mapping[str, str]) -> float:
-    """Return the seconds to wait, or 0. A date is compared with the server's own clock [RFC 9110 10.2.3]."""
-    text = headers.get("Retry-After", "")
-    try:
-        seconds = float(text)
-    except ValueError:
-        until = _parse_date(text)
-        now = _parse_date(headers.get("Date", "")) or datetime.now(UTC)
-        seconds = 0 if until is None else (until - now).total_seconds()
-    return min(max(seconds, 1.0), MAX_RETRY_AFTER_SECONDS) if seconds > 0 else 0
-
-
-def _parse_date(text: str) -> datetime | None:
-    try:
-        moment = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
-        return None
-    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
-
-
-def _describe(error: BaseException) -> str:
-    """Name a failure to connect. Those of TLS and of the name's lookup have numbers of their own."""
-    number = getattr(error, "errno", None) or 0
-    return str(error) if isinstance(error, ssl.SSLError) or number <= 0 else os.strerror(number)

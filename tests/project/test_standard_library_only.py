@@ -22,7 +22,7 @@ OPTIONAL = {
     "forwards/postgresql.py": {"psycopg", "sqlalchemy"},
     "forwards/sqlite.py": {"sqlalchemy"},
     "forwards/kafka.py": {"confluent_kafka"},
-    "forwards/webhook.py": {"aiohttp"},
+    "forwards/endpoint.py": {"aiohttp"},
     "operations/installation/authority.py": {"cryptography"},
     "broadcast/consul/client.py": {"aiohttp"},
 }
