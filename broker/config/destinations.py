@@ -28,7 +28,7 @@ KINDS = (
         noun="Kafka",
         schemes=("kafka",),
         implementation="broker.forwards.kafka:Kafka",
-        settings=("options",),
+        settings=("options", "ca"),
     ),
 )
 DESTINATIONS = "a postgresql://, sqlite:///, kafka://, https:// or http:// URL"

@@ -115,7 +115,7 @@ class Forward(Section):
     secret_variable: str = ""
     """Environment variable to use instead of that file."""
     ca: FilePath = ""
-    """PEM file or folder with the authorities to trust for the webhook. Empty uses those of the system."""
+    """PEM file or folder with the authorities to trust for HTTPS or Kafka. Empty uses the system's."""
     concurrency: Annotated[int, Between(1, 1000)] = 8
     """Requests to the webhook that run at once. Each topic stays in order."""
     timeout: Timeout = 30
