@@ -763,7 +763,7 @@ class Client:
     def _close(self) -> None:
         """Release the buffers and close the transport."""
         if self.phase is not CLOSED:
-            if self.optional.input_finished is not None:
+            if self.optional.input_finished is not None or self.optional.takeover_count:
                 self.output.release_acknowledgements()
             self.output.flush()
             self.phase = CLOSED

@@ -71,8 +71,8 @@ class OptionalClientState:
 
     __slots__ = (
         "auth_exchange", "connect_hooks_task", "detach_task", "dropped", "inbound_aliases",
-        "inbound_qos2_ids", "input_finished", "input_rate", "outbound_aliases", "partial_reserved_bytes",
-        "partial_since", "prechecked", "write_task",
+        "inbound_qos2_ids", "input_finished", "input_rate", "is_rate_limited", "outbound_aliases",
+        "partial_reserved_bytes", "partial_since", "prechecked", "takeover_count", "write_task",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -83,7 +83,9 @@ class OptionalClientState:
         self.partial_since: float | None = None  # when the timeout of an incomplete packet started
         self.partial_reserved_bytes = 0  # that packet's share of the memory budget
         self.input_finished: asyncio.Future[None] | None = None  # see `Client.finish_input`
+        self.takeover_count = 0  # the takeovers that are waiting for this connection's input
         self.input_rate: InputRate | None = None
+        self.is_rate_limited = False  # a packet is waiting for `input_rate`
         self.inbound_aliases: InboundAliases | None = None
         self.outbound_aliases: OutboundAliases | None = None
         self.dropped: Counter[str] | None = None  # dropped messages, by reason

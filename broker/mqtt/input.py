@@ -43,7 +43,7 @@ def handle_input(client: Client, data: bytes) -> Pause | None:
         client.cached_info.bytes_received += size
     try:
         if client.reader is not None or client.close_reason is not None or client.phase is NEW:
-            return _handle_packets(client, _add_to_partial(client, data), 0, 0)
+            return _handle_packets(client, _add_to_partial(client, data), offset=0, step_end=0)
         step_end = 0
         if client.reads_without_fast_lane:
             client.reads_without_fast_lane -= 1
@@ -53,11 +53,11 @@ def handle_input(client: Client, data: bytes) -> Pause | None:
                 client.record_activity()
                 return None
             if len(data) != size:
-                return _handle_packets(client, data, 0, STEP_BYTES, has_packet=True)
+                return _handle_packets(client, data, offset=0, step_end=STEP_BYTES, has_packet=True)
             step_end = STEP_BYTES
         packet, end = context.shared_readers[client.version].decode(data, 0)
         if packet is None or end < size:
-            return _handle_packets(client, data, 0, step_end)
+            return _handle_packets(client, data, offset=0, step_end=step_end)
         if step_end:
             client.reads_without_fast_lane = SKIPPED_READS_AFTER_DECLINE
         context.stats.messages_received += 1  # most reads hold exactly one packet

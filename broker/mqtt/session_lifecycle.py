@@ -28,8 +28,8 @@ from broker.errors import (
     StreamEnded,
 )
 from broker.hook.base import ClientInfo, SessionState
-from broker.hook.cancellation import is_in_hook
 from broker.mqtt.client import Client
+from broker.mqtt.last_input import cut_off_partial_message, handle_last_input, has_input, stays_connected
 from broker.mqtt.last_replies import reply_before_takeover
 from broker.mqtt.refusal import describe
 from broker.mqtt.state import MqttState
@@ -336,8 +336,8 @@ async def take_over_session(
 ) -> asyncio.Task[None] | None:
     """Close and detach the connection that has this ClientID, if any [MQTT-3.1.4-3].
 
-    That connection's input is handled and answered first. If the input ends the connection, nothing is
-    taken over.
+    Another user is refused without holding up that connection. Otherwise the connection's input is handled
+    and answered first. If the input ends the connection, nothing is taken over.
 
     Return the task that runs that connection's `on_connected` hooks, if it has one. Raise MqttError if
     *attempt* comes too late.
@@ -347,35 +347,37 @@ async def take_over_session(
     previous = core.clients.get(packet.client_id)
     if previous is None:
         return None
-    previous.context.hasten_cleanup(previous)
-    if (finished := previous.finish_input(_seconds_for_input(core, previous))) is not None:
-        await asyncio.wait([finished])
-    await reply_before_takeover(previous)
+    if has_other_owner(core, previous.user_name, client.user_name) and await stays_connected(previous):
+        check_session_owner(core, previous.user_name, client.user_name, is_connected=True)
+    await prepare_takeover(core, previous)
     attempt.check(0.0, has_session=True)
     if not previous.is_closing:
-        _close_for_takeover(core, client, previous)
-    previous.cancel()  # a hook that still runs is out of time
+        # The last input may have been a re-authentication as another user.
+        check_session_owner(core, previous.user_name, client.user_name, is_connected=True)
+        _check_takeover_rate(core, client, previous)
+    close_for_takeover(core, previous, client.peer.address)
     await detach_session(core, previous)
     return previous.optional.connect_hooks_task
 
 
-def _seconds_for_input(core: MqttState, client: Client) -> float:
-    """Return 0 unless input can wait for a hook or a node. A rate limit alone must not delay a takeover."""
-    has_running_hook = is_in_hook(client.task) or is_in_hook(client.optional.connect_hooks_task)
-    if has_running_hook or core.hooks.has_async_hooks or core.config.cluster.enabled:
-        return core.config.capacity.hook_timeout
-    return 0.0
+async def prepare_takeover(core: MqttState, previous: Client) -> None:
+    """Handle and answer the input that has arrived. This does not suspend for an idle connection."""
+    if has_input(previous):
+        await handle_last_input(previous, core.config.capacity.hook_timeout)
+    await reply_before_takeover(previous)
 
 
-def _close_for_takeover(core: MqttState, client: Client, previous: Client) -> None:
-    check_session_owner(core, previous.user_name, client.user_name, is_connected=True)
-    _check_takeover_rate(core, client, previous)
-    address = client.peer.address
-    log.info("session %s: %s takes over from %s", quote(previous.client_id), address, previous.peer.address)
-    if previous.session is not None:
-        core.hooks.on_session(previous.client_id, "taken_over", previous.session.queued_count)
-    previous.end(SessionTakenOver(f"taken over by {address}"))
-    previous.context.hasten_cleanup(previous)  # the hooks of the new connection wait for it
+def close_for_takeover(core: MqttState, previous: Client, successor: str) -> None:
+    """Close a connection after `prepare_takeover`, unless its own input has ended it."""
+    if not previous.is_closing:
+        client_id = previous.client_id
+        log.info("session %s: %s takes over from %s", quote(client_id), successor, previous.peer.address)
+        if previous.session is not None:
+            core.hooks.on_session(client_id, "taken_over", previous.session.queued_count)
+        cut_off_partial_message(previous)
+        previous.end(SessionTakenOver(f"taken over by {successor}"))
+        previous.context.hasten_cleanup(previous)  # the hooks of the new connection wait for it
+    previous.cancel()  # a hook that still runs is out of time
 
 
 def _check_takeover_rate(core: MqttState, client: Client, previous: Client) -> None:

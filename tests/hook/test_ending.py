@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from broker import Capacity, Config, Limits
+from broker import Capacity, Config
 from broker.packet.packets import (
     Connack,
     Connect,
@@ -125,17 +125,3 @@ async def test_value_that_a_hook_has_stored_is_also_routed(qos):
         await device.connect("pi")
         device.send(Publish("t", b"stored", qos, retain=True, packet_id=min(qos, 1)), Pubrel(1))
         assert (await watcher.expect(Publish)).payload == b"stored"
-
-
-@run_async
-async def test_takeover_does_not_wait_for_a_rate_limit_without_a_waiting_hook():
-    config = Config(capacity=PATIENT.capacity, limits=Limits(maximum_message_rate=10))
-    record = Record()
-    async with memory_broker(config, hooks=[record]) as broker:
-        old = Peer(broker)
-        await old.connect("pi")
-        old.send(*[Publish("t")] * 500)
-        await until(lambda: record.routed)
-        assert (await Peer(broker).connect("pi")).reason_code == 0
-
-    assert record.dropped

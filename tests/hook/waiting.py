@@ -14,7 +14,7 @@ class Record(HookBase):
             self.routed.append(message.payload)
 
     def on_dropped(self, client_id, message, reason):
-        self.dropped.append((message.payload, reason))
+        self.dropped.append((None if message is None else message.payload, reason))
 
     def on_disconnect(self, client, reason, text):
         self.events.append("on_disconnect")

@@ -34,8 +34,13 @@ from broker.cluster.sessions.recorder import Recorder, routed_shared_subscriptio
 from broker.cluster.sessions.writer import RecordWriter
 from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
 from broker.mqtt.client import Client
-from broker.mqtt.last_replies import reply_before_takeover
-from broker.mqtt.session_lifecycle import check_session_owner, detach_session, end_or_keep_session
+from broker.mqtt.session_lifecycle import (
+    check_session_owner,
+    close_for_takeover,
+    detach_session,
+    end_or_keep_session,
+    prepare_takeover,
+)
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import resolve, start_task
 from broker.runtime.timing import sleep
@@ -346,7 +351,9 @@ class Claims:
             client = core.clients.get(client_id)
             is_outdated = recorder.has_connected_since(int(sequence))  # the claimant then reads again
             if client is not None and client.session is not None and not is_outdated:
-                if not await self._close_connection(client, client.session):
+                closing = self._node.spawn(self._close_connection(client))
+                await asyncio.wait([closing], timeout=POLL_SECONDS)
+                if not closing.done() or not client.is_closing:
                     return b"busy"  # the record still shows a connection, so the claimant asks again
                 await detach_session(core, client)
                 await self._drain_groups(client.session)
@@ -356,21 +363,9 @@ class Claims:
             await self._writer.wait_saved(recorder)
         return b"closed"
 
-    async def _close_connection(self, client: Client, session: Session) -> bool:
-        """Close a connection whose input is handled. Return False if the claimant needs an answer first."""
-        core = self._core
-        client.context.hasten_cleanup(client)
-        if (finished := client.finish_input(core.config.capacity.hook_timeout)) is not None:
-            await asyncio.wait([finished], timeout=POLL_SECONDS)
-            if not finished.done():
-                return False
-        await reply_before_takeover(client)
-        if not client.is_closing:
-            log.info("session %s: a client of another node takes over", quote(session.client_id))
-            core.hooks.on_session(session.client_id, "taken_over", session.queued_count)
-            client.end(SessionTakenOver("taken over by a client of another node"))
-        client.cancel()  # a hook that still runs is out of time
-        return True
+    async def _close_connection(self, client: Client) -> None:
+        await prepare_takeover(self._core, client)
+        close_for_takeover(self._core, client, "a client of another node")
 
     async def _drain_groups(self, session: Session) -> None:
         """Pass on the shared messages still on their way to the session, or both owners would take them."""

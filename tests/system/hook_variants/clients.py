@@ -1,6 +1,7 @@
 """A client that sends without waiting for answers, and acknowledges every delivery."""
 
 import asyncio
+from contextlib import suppress
 from itertools import count
 from urllib.parse import urlsplit
 
@@ -39,9 +40,10 @@ class Link(asyncio.Protocol):
         self._reader = PacketReader(from_client=False)
         self._inbox = inbox
         self._answers = []
+        self._is_closed = False
 
     @classmethod
-    async def open(cls, url, inbox, client_id, *, is_persistent=False, **fields):
+    async def open(cls, url, inbox, client_id, *, is_persistent=False, user_name="acme", reason=0, **fields):
         loop = asyncio.get_running_loop()
         _, link = await loop.create_connection(lambda: cls(url, inbox), "127.0.0.1", urlsplit(url).port)
         if link._websocket:
@@ -49,15 +51,17 @@ class Link(asyncio.Protocol):
             link._flush()
             await until(lambda: link._websocket.state is State.OPEN)
         properties = {"session_expiry_interval": 3600 * is_persistent}
-        link.send(Connect(client_id, user_name="acme", properties=properties, **fields))
+        link.send(Connect(client_id, user_name=user_name, properties=properties, **fields))
         link.connack = await link.expect(Connack)
-        assert link.connack.reason_code == 0, link.connack
+        assert link.connack.reason_code == reason, link.connack
         return link
 
     def connection_made(self, transport):
         self._transport = transport
 
     def data_received(self, data):
+        if self._is_closed:
+            return
         if self._websocket:
             self._websocket.receive_data(data)
             self._flush()
@@ -67,7 +71,7 @@ class Link(asyncio.Protocol):
             if not isinstance(packet, Publish):
                 self._answers.append(packet)
                 continue
-            self._inbox[packet.topic_name].append(int(packet.payload))
+            self._inbox[packet.topic_name].append(int(packet.payload.rstrip()))
             if packet.qos:
                 self.send(Puback(packet.packet_id))
 
@@ -82,9 +86,9 @@ class Link(asyncio.Protocol):
             self._websocket.send_binary(data)
             self._flush()
 
-    def publish(self, topic_name, number, qos, retain=False):
+    def publish(self, topic_name, number, qos, retain=False, size=0):
         packet_id = new_packet_id() if qos else 0
-        self.send(Publish(topic_name, b"%d" % number, qos, retain, packet_id=packet_id))
+        self.send(Publish(topic_name, (b"%d" % number).ljust(size), qos, retain, packet_id=packet_id))
         if qos == 2:
             self.send(Pubrel(packet_id))
         return packet_id
@@ -107,7 +111,13 @@ class Link(asyncio.Protocol):
         await self.expect(Suback, self.subscribe("unused"))
 
     def close(self):
+        """Keep reading, because unread replies would reset the connection and lose its last bytes."""
         if self._websocket and self._websocket.state is State.OPEN:
             self._websocket.send_close()
             self._flush()
-        self._transport.close()
+        with suppress(OSError):
+            self._transport.write_eof()
+        self._is_closed = True
+
+    def abort(self):
+        self._transport.abort()

@@ -1,6 +1,7 @@
 """Hooks that change nothing that a client can see, except for timing."""
 
 import asyncio
+import time
 from collections import Counter
 from dataclasses import replace
 
@@ -50,6 +51,16 @@ class Waiting(HookBase):
     on_auth = on_connect = on_connected = on_disconnect = on_publish = on_unsubscribe = _wait_for_client
     on_session_created = on_session_resumed = on_session_ended = _wait_for_session
     on_subscribe = on_publish_received = _pass_on
+
+
+class Blocking(HookBase):
+    """Has only plain methods. They use up a client's time slice, so its input waits for the next one."""
+
+    def on_connect(self, client, packet):
+        return True
+
+    def on_publish(self, client, message):
+        time.sleep(0.006)
 
 
 class Tenants(LoginHook):

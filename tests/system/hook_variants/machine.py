@@ -15,8 +15,10 @@ from tests.system.hook_variants.clients import Link, new_packet_id
 
 ROUNDS = 3
 STEPS_PER_ROUND = 6
-ACTIONS = ("publish", "subscribe", "unsubscribe", "disconnect", "vanish", "connect")
-WEIGHTS = (5, 2, 1, 2, 1, 1)
+# The weights of the actions that every variant has.
+ACTIONS = {"publish": 5, "subscribe": 2, "unsubscribe": 1, "disconnect": 2, "vanish": 1, "connect": 1}
+LARGE_BYTES = 300_000  # takes the broker several reads
+MESSAGE_RATE = 30  # only `exceed_rate` reaches it
 # What the machine must have done while a hook was waiting.
 STATES = (*ACTIONS, "read retained", "restart")
 
@@ -39,9 +41,10 @@ class Device:
         self._will = None
 
     async def act(self):
+        actions = self._machine.actions
         for _ in range(STEPS_PER_ROUND):
             await asyncio.sleep(self._random.choice([0, 0, 0.001]))
-            action = self._random.choices(ACTIONS, WEIGHTS)[0] if self.link else "connect"
+            action = self._random.choices([*actions], actions.values())[0] if self.link else "connect"
             self._machine.states.meet(action, self._machine.delays.waiting[self.name])
             await getattr(self, action)()
 
@@ -69,8 +72,18 @@ class Device:
     async def publish(self):
         qos = self._random.randrange(3)
         message = (f"state/{self.name}/{qos}", next(self._machine.numbers), qos)
-        self.link.publish(*message, retain=True)
+        is_large = self._random.random() < 0.2 and not self._machine.is_about_to_stop
+        self.link.publish(*message, retain=True, size=LARGE_BYTES * is_large)
         self._machine.route(*message)
+
+    async def meet_other_user(self):
+        await self._machine.open({}, self.name, user_name="other", reason=0x87)
+
+    async def exceed_rate(self):
+        """Return behind more messages than the limit lets through during the test."""
+        for _ in range(MESSAGE_RATE * 100):
+            self.link.publish("unused/noise", 0, qos=0)
+        await self.connect()
 
     async def subscribe(self):
         topic_filter = self._random.choice(self.command_topics)
@@ -108,8 +121,9 @@ class Device:
 class Machine:
     """Runs on the brokers that *make_brokers* returns: one with a store, or the nodes of a cluster."""
 
-    def __init__(self, make_brokers, random, delays, states):
+    def __init__(self, make_brokers, random, delays, states, actions):
         self._make_brokers = make_brokers
+        self.actions = actions
         self.random = random
         self.delays = delays
         self.states = states
@@ -121,6 +135,11 @@ class Machine:
         self._received = defaultdict(list)
         self._expected = defaultdict(list)
         self._retained = {}
+
+    @property
+    def is_about_to_stop(self):
+        """A stop does not wait for the rest of a large packet."""
+        return self._watcher is None
 
     def route(self, topic_name, number, qos):
         self._retained[topic_name] = number
@@ -146,7 +165,7 @@ class Machine:
             await become_equal(lambda: self._received, self._expected)
         finally:
             for link in self._links:
-                link.close()
+                link.abort()
             await self._stop()
         assert self.delays.cancelled == []
 

@@ -16,7 +16,7 @@ from tests.system.hook_variants import variants
 from tests.system.hook_variants.variants import check_one_broker, check_variant, run_seed
 
 VARIANTS = ["plain", "waiting", "tenants", "retained", "waiting-tenants-retained"]
-VARIANTS += ["waiting-websocket", "tenants-websocket"]
+VARIANTS += ["waiting-websocket", "tenants-websocket", "blocking", "limited", "waiting-limited"]
 SEEDS = [case(range(2), quick=True, id="sample")]
 SEEDS += [case(range(first, first + 25), quick=False, id=f"from-{first}") for first in range(0, 200, 25)]
 
@@ -39,7 +39,7 @@ def test_one_broker_with_eager_tasks(variant, seeds, tmp_path):
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-@pytest.mark.parametrize("variant", ["plain", "waiting", "tenants"])
+@pytest.mark.parametrize("variant", ["plain", "waiting", "tenants", "blocking-limited"])
 def test_cluster(variant, seeds, tmp_path_factory):
     def run(seed, states):
         with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:

@@ -6,15 +6,16 @@ python -m tests.system.hook_variants.variants VARIANT FIRST_SEED END_SEED FOLDER
 import asyncio
 import logging
 import sys
+from dataclasses import replace
 from logging.handlers import BufferingHandler
 from pathlib import Path
 from random import Random
 
-from broker import Broker, Config
+from broker import Broker, Config, Limits
 from tests.support.peer import run_async
 from tests.support.states import States
-from tests.system.hook_variants.hooks import Delays, RetainedStore, Tenants, Waiting
-from tests.system.hook_variants.machine import STATES, Machine
+from tests.system.hook_variants.hooks import Blocking, Delays, RetainedStore, Tenants, Waiting
+from tests.system.hook_variants.machine import ACTIONS, MESSAGE_RATE, STATES, Machine
 
 MAX_EXTRA_SEEDS = 50
 
@@ -25,15 +26,24 @@ async def run_seed(variant, seed, states, config, node_count=1, **options):
     delays = Delays(Random(seed))
     features = variant.split("-")
     known = {"waiting": Waiting(delays), "tenants": Tenants(), "retained": RetainedStore(delays)}
+    known["blocking"] = Blocking()
     hooks = [known[name] for name in features if name in known]
     if "eager" in features:
         asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    if "limited" in features:  # a takeover that waits for the rate limit fails the test
+        capacity = replace(config.capacity, hook_timeout=100)
+        config = replace(config, capacity=capacity, limits=Limits(maximum_message_rate=MESSAGE_RATE))
     listen = "ws://127.0.0.1:0" if "websocket" in features else "tcp://127.0.0.1:0"
 
     def make_brokers():
         return [Broker(config, hooks=hooks, listen=listen, **options) for _ in range(node_count)]
 
-    await Machine(make_brokers, random, delays, states).run()
+    actions = dict(ACTIONS)
+    if any("on_connect" in hook.provides for hook in hooks):
+        actions["meet_other_user"] = 1
+    if "limited" in features:
+        actions["exceed_rate"] = 1
+    await Machine(make_brokers, random, delays, states, actions).run()
 
 
 def check_variant(variant, seeds, run):
