@@ -15,6 +15,7 @@ from broker.bridge.dialer import Dialer, load_tls_files
 from broker.bridge.outbox import Outbox
 from broker.bridge.receiver import Receiver, doubt_received
 from broker.bridge.requests import Requests
+from broker.bridge.rules import plan_subscriptions
 from broker.bridge.sender import Sender
 from broker.bridge.set_aside import SetAside
 from broker.config.bridge import Bridge
@@ -321,22 +322,34 @@ class Link:
 
     async def _subscribe(self, connection: OutgoingConnection, receiver: Receiver, two_way: bool) -> None:
         """Subscribe even if the session exists, which also fetches the current retained messages."""
-        context = self.context
-        levels: dict[str, int] = {}
-        for rule in context.incoming_rules.all:
-            if rule.is_two_way == two_way:
-                levels[rule.subscription] = max(rule.qos, levels.get(rule.subscription, 0))
-        if levels:
+        all_rules = self.context.incoming_rules.all
+        rules = [rule for rule in all_rules if rule.is_two_way == two_way]
+        if rules:
             await receiver.take_backlog()
         fetches_own = two_way and self.differences.is_outdated
-        # One filter in each packet, because some services limit their number.
-        requests = {
-            _name_subscription(topic_filter): partial(
-                self._subscribe_to, connection, receiver, topic_filter, qos, fetches_own
-            )
-            for topic_filter, qos in levels.items()
-        }
+        requested: dict[str, int] = {}
+        while missing := [
+            each for each in plan_subscriptions(rules).items() if each not in requested.items()
+        ]:
+            # One filter in each packet, because some services limit their number.
+            requests = {
+                _name_subscription(topic_filter): partial(
+                    self._subscribe_to, connection, receiver, topic_filter, qos, fetches_own
+                )
+                for topic_filter, qos in missing
+            }
+            await self._requests.make(connection, requests)
+            requested.update(missing)
+            # The remote broker may still allow the filters inside one that it has refused.
+            rules = [rule for rule in rules if not self.explain_refusal(rule.subscription)]
+        if connection.connack.session_present:  # it may have a filter that a wider one now replaces
+            others = plan_subscriptions([rule for rule in all_rules if rule.is_two_way != two_way])
+            await self._unsubscribe(connection, {rule.subscription for rule in rules} - {*requested, *others})
+
+    async def _unsubscribe(self, connection: OutgoingConnection, filters: set[str]) -> None:
+        requests = {f"unsubscribe from {each!r}": partial(connection.unsubscribe, [each]) for each in filters}
         await self._requests.make(connection, requests)
+        self._requests.give_up(requests)  # the Receiver refuses a message that no rule lets in
 
     async def _subscribe_to(
         self,
@@ -384,10 +397,7 @@ class Link:
         self._needs_retained = False
         await self.backlog.add_changed()
         await self._core.journal.drain(STABLE_SECONDS)
-        old = set(previous.get("in", ())).difference(current["in"])
-        requests = {f"unsubscribe from {each!r}": partial(connection.unsubscribe, [each]) for each in old}
-        await self._requests.make(connection, requests)
-        self._requests.give_up(requests)  # the Receiver refuses what an old filter still brings
+        await self._unsubscribe(connection, set(previous.get("in", ())).difference(current["in"]))
         if current != previous:
             self._core.notes.put(context.note_key, json.dumps(current).encode())
 

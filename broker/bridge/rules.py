@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import combinations
 from typing import Final, NamedTuple
 
 from broker.config.bridge import Bridge
 from broker.runtime.bounded import BoundedCache
-from broker.topic.match import match
+from broker.runtime.diagnostics import quote
+from broker.topic.match import filters_overlap, match
 
 MAX_CACHED_TOPICS: Final = 10_000
 MAX_CACHED_TOPIC_LENGTH: Final = 300
@@ -88,6 +91,43 @@ def build_rules(settings: Bridge) -> tuple[Rules, Rules]:
         if topic.direction != "out":
             incoming.append(Rule(remote + topic_filter, remote, local, topic.qos, is_two_way, share))
     return Rules(outgoing), Rules(incoming)
+
+
+def plan_subscriptions(rules: list[Rule]) -> dict[str, int]:
+    """Return the widest filters of incoming *rules*, each with the highest QoS of the rules inside it.
+
+    A server may send one copy of a message for each subscription that matches [MQTT5 3.3.4]. A shared
+    subscription is never merged, because its filter identifies its group.
+    """
+    wide = [rule for rule in rules if not rule.share and {"+", "#"}.intersection(rule.topic_filter)]
+    levels: dict[str, int] = {}
+    for rule in rules:
+        widest = rule
+        for other in wide:
+            if not rule.share and widest.is_exception_to(other):
+                widest = other
+        levels[widest.subscription] = max(rule.qos, levels.get(widest.subscription, 0))
+    return levels
+
+
+def describe_overlaps(settings: Bridge) -> Iterator[str]:
+    """Yield the effects of incoming rules that overlap, each as a predicate about the bridge."""
+    _, incoming = build_rules(settings)
+    strongest = {rule.subscription: rule for rule in sorted(incoming.all, key=lambda rule: rule.qos)}
+    levels: dict[str, int] = {}
+    for is_two_way in (False, True):  # the bridge subscribes to these at different times
+        levels |= plan_subscriptions([rule for rule in incoming.all if rule.is_two_way == is_two_way])
+    for name, qos in levels.items():
+        if qos > strongest[name].qos:
+            yield f"subscribes to all of {quote(name)} at QoS {qos}, which a rule inside it asks for"
+    for first, second in combinations(levels, 2):
+        one = strongest[first].topic_filter
+        other = strongest[second].topic_filter
+        if one.startswith("$") == other.startswith("$") and filters_overlap(one, other):
+            yield (
+                f"may receive a message twice if it matches both {quote(first)} and {quote(second)}; "
+                "use filters that do not overlap"
+            )
 
 
 def _covers(wide: str, narrow: str) -> bool:

@@ -49,6 +49,8 @@ def describe_permissions(broker: Broker) -> list[str]:
 def describe_bridges(config: Config) -> Iterator[str]:
     """Yield the topics that each bridge forwards. Its URL is not shown, because it may contain a token."""
     for bridge in config.bridges:
+        from broker.bridge.rules import describe_overlaps
+
         hosts = (str(parse_remote_address(url)) for url in (bridge.address, *bridge.fallback_addresses))
         yield f"bridge {bridge.name} to {' or '.join(hosts)}, exempt from access rules:"
         for topic in bridge.topics:
@@ -58,6 +60,7 @@ def describe_bridges(config: Config) -> Iterator[str]:
                 yield f"  sends {local} as {remote}"
             if topic.direction != "out":
                 yield f"  receives {remote} as {local}"
+        yield from (f"  {text}" for text in describe_overlaps(bridge))
 
 
 def log_warnings(broker: Broker, config_file: str | None) -> None:
