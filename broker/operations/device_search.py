@@ -18,8 +18,9 @@ STATE_RANKS = {"refused": 1, "offline": 2, "online": 3, None: 4}
 DEVICES_PER_STEP = 250
 
 
-# The newest ClientID and the time of its first connection, by User Name and host.
-Newcomers = dict[tuple[str | None, str], tuple[float, str]]
+# The newest ClientID and the time of its first connection, by User Name, host and length of the ClientID.
+# The IDs that one program generates are equally long.
+Newcomers = dict[tuple[str | None, str, int], tuple[float, str]]
 
 
 async def find_newcomers(core: Core) -> Newcomers:
@@ -30,13 +31,13 @@ async def find_newcomers(core: Core) -> Newcomers:
         departure = core.access.devices.history.last_departure(client_id)
         if visit and visit.user_name and not (departure and departure.is_brief and departure.visit == visit):
             arrival = (departure.first_connected_at if departure else visit.connected_at, client_id)
-            key = (visit.user_name, host_of(visit.address))
+            key = (visit.user_name, host_of(visit.address), len(client_id))
             found[key] = max(arrival, found.get(key, arrival))
     return found
 
 
 def _has_returned(client_id: str, departure: Departure, newcomers: Newcomers) -> bool:
-    key = (departure.visit.user_name, host_of(departure.visit.address))
+    key = (departure.visit.user_name, host_of(departure.visit.address), len(client_id))
     arrived_at, newcomer = newcomers.get(key, (-inf, ""))
     return newcomer != client_id and arrived_at >= departure.left_at
 

@@ -13,9 +13,11 @@ from tests.support.peer import Peer, settle
         ("ha", "+a -a +b -b", ["b"]),
         ("ha", "+a -a +b -b +b", []),
         ("ha", "+a +b -a -b +b", ["a"]),  # two devices share the user
-        ("ha", "+a -a +tool -tool", ["a"]),
-        ("ha", "+a -a +stranger", ["a"]),
-        ("ha", "+persistent -persistent +b", ["persistent"]),
+        ("ha", "+lamp -lamp +tool -tool", ["lamp"]),
+        ("ha", "+doorbell -doorbell +stranger", ["doorbell"]),
+        ("ha", "+persistent -persistent +thermostat", ["persistent"]),
+        ("ha", "+boiler +freezer +a -boiler -freezer -a +b", ["boiler", "freezer"]),
+        ("ha", "+a -a +b +boiler", []),
         (None, "+a -a +b", ["a"]),
     ],
 )
@@ -40,5 +42,5 @@ def test_attention(site, user_name, steps, expected):
     for step in steps.split():
         site.clock.ahead += 1
         site.run(take(step))
-    assert [each["client_id"] for each in site.get("devices", state="attention")["items"]] == expected
+    assert sorted(each["client_id"] for each in site.get("devices", state="attention")["items"]) == expected
     assert site.get("device-counts")["attention"] == len(expected)
