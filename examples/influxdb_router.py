@@ -19,12 +19,14 @@ influx = InfluxDBClient.from_dsn(os.environ.get("INFLUXDB_URL", "influxdb://127.
 @router.on("sensors/{device}/{field}", on_failure="wait")
 def save_point(device: str, field: str, message: Message) -> None:
     """`received_at` is unique within a topic, so only a repeated message replaces a point."""
-    point = {"measurement": "sensors", "tags": {"device": device}, "time": message.received_at}
     try:
-        influx.write_points([{**point, "fields": {field: float(message.payload)}}])
+        value = float(message.payload)
     except ValueError:
         raise Reject("the payload is not a number") from None
+    point = {"measurement": "sensors", "tags": {"device": device}, "time": message.received_at}
+    try:
+        influx.write_points([{**point, "fields": {field: value}}])
     except InfluxDBClientError as error:
-        if error.code == 400:  # any other answer, such as a missing database, is not the message's fault
+        if error.code == 400:  # as for `nan`; any other answer is not the message's fault
             raise Reject(error.content) from None
         raise

@@ -1,10 +1,13 @@
 """The example's router on Debian's InfluxDB."""
 
+import runpy
 import subprocess
 from contextlib import contextmanager, suppress
 
+import pytest
 from influxdb import InfluxDBClient
 
+from broker import Message
 from tests.project.manual import ROOT
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
@@ -50,7 +53,8 @@ def test_burst_survives_an_outage_and_a_kill(tmp_path):
         "INFLUXDB_URL": f"influxdb://127.0.0.1:{port}/mqtt",
         "PYBROKER_STORE_PATH": str(tmp_path / "broker.db"),
     }
-    lines = "\n".join(["unavailable", "nan", *map(str, range(500)), ""]).encode()
+    bad = ["unavailable", "null", "nan", "inf", "", '{"celsius": 2']
+    lines = "\n".join(["0", *bad, *map(str, range(1, 500)), ""]).encode()
     with daemon(*flags, **variables) as run:
         subprocess.run(
             [*publish, "-p", str(run.port()), "-t", "sensors/a b/c", "-l"], input=lines, check=True
@@ -66,3 +70,10 @@ def test_burst_survives_an_outage_and_a_kill(tmp_path):
                 wait_until(lambda: last in values(), timeout=200, interval=0.1)  # noqa: B023
                 run.process.kill()
         assert values() == list(range(500))
+
+
+def test_login_that_cannot_be_sent_rejects_no_reading(monkeypatch):
+    monkeypatch.setenv("INFLUXDB_URL", f"influxdb://ann:€@127.0.0.1:{free_port()}/mqtt")
+    save_point = runpy.run_path(ROOT / "examples/influxdb_router.py")["save_point"]
+    with pytest.raises(UnicodeEncodeError):
+        save_point("a", "c", Message("sensors/a/c", b"21.5"))
