@@ -103,11 +103,11 @@ class Site:
     def check(self, devices):
         """Wait for each acknowledged reading, and check their order."""
         acknowledged = {(device.name, number) for device in devices for number in device.finish()}
-        wait_until(
-            lambda: acknowledged <= set(self.stored()),
-            lambda: acknowledged - set(self.stored()),
-            timeout=WAIT_SECONDS,
-        )
+        while missing := acknowledged - set(self.stored()):  # fail only when no further one arrives
+            wait_until(
+                lambda: missing.intersection(self.stored()), missing, timeout=WAIT_SECONDS, interval=0.2
+            )
+            time.sleep(0.2)
         for device in devices:
             numbers = [number for name, number in self.stored() if name == device.name]
             assert numbers == sorted(numbers)
