@@ -158,9 +158,9 @@ class Database(ABC):
         return ", ".join(f"{name} {self._spell(kind) or '(any type)'}" for name, kind in kinds.items())
 
     def add_column(self, connection: sa.Connection, shape: Shape, name: str, kind: Kind) -> None:
-        self._alter(connection, self.format_addition(shape, name, kind))
+        self._alter(connection, shape, self.format_addition(shape, name, kind))
 
-    def _alter(self, connection: sa.Connection, statement: str) -> None:
+    def _alter(self, connection: sa.Connection, shape: Shape, statement: str) -> None:
         self.execute(connection, statement)
 
     def _has_row(self, connection: sa.Connection, shape: Shape, condition: str) -> bool:
@@ -200,7 +200,7 @@ class Database(ABC):
 
     @abstractmethod
     def is_too_large(self, name: str, value: Any) -> bool:
-        """Return True if a whole number or a text exceeds its column. This needs no transaction."""
+        """Return True if a number or a text exceeds its column. This needs no transaction."""
 
     def execute(self, connection: sa.Connection, statement: str) -> sa.CursorResult[Any]:
         return connection.exec_driver_sql(statement, execution_options={"no_parameters": True})

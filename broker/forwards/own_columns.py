@@ -27,6 +27,9 @@ class OwnColumns:
     """*columns* has the sources by column, and *stated* the types by lower-case name.
 
     The methods that use the database raise Unavailable.
+
+    Attributes:
+        disputes: The name of a forward that states another type, by the column's lower-case name.
     """
 
     def __init__(
@@ -39,6 +42,7 @@ class OwnColumns:
         self._kinds: dict[str, Kind] = {}  # of SQLite's columns without a type
         self._conversions: dict[str, Kind] = {}  # that have yet to be tried
         self._refusals: dict[str, str] = {}
+        self.disputes: dict[str, str] = {}
 
     def forget(self) -> None:
         """Call this for a new table, and to try refused conversions again."""
@@ -105,9 +109,12 @@ class OwnColumns:
             if stated and name not in self._refusals:
                 text_name = self.name_text_column(name)
                 with self._database.transaction() as connection:
-                    if self._database.needs_conversion(connection, shape, name, stated, text_name):
-                        self._conversions[name] = stated
-                        self._kinds[name] = Kind.NUMBER if stated is Kind.TEXT else Kind.TEXT
+                    if not self._database.needs_conversion(connection, shape, name, stated, text_name):
+                        continue
+                    stored = self._database.read_stored_kind(connection, shape, name)
+                self._kinds[name] = Kind.NUMBER if stated is Kind.TEXT and stored in NUMBERS else Kind.TEXT
+                if name.lower() not in self.disputes:
+                    self._conversions[name] = stated
         return list(self._conversions)
 
     def convert(self, shape: Shape, name: str) -> None:
@@ -131,6 +138,8 @@ class OwnColumns:
     def advise(self, shape: Shape, name: str) -> str:
         """Say how a column gets its stated type, or else becomes a column of numbers."""
         stated = self._stated.get(name.lower())
+        if other := self.disputes.get(name.lower()):
+            return f"the forward {other} states another type, so nothing is converted until both agree"
         if name in self._refusals:
             return f"its conversion has failed ({self._refusals[name]}), so remove the cause and reload"
         if name in self._conversions:

@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from decimal import Decimal
 from typing import Any
 from urllib.parse import parse_qsl, unquote
 
@@ -40,6 +41,8 @@ UNIQUE_VIOLATION = "23505"
 QUERY_CANCELED = "57014"
 BUSY_STATES = ("55P03", "40P01")  # a lock's timeout, and a deadlock
 LOCK_TIMEOUT_MS = 200  # all other queries on a table wait behind an ALTER that waits for its lock
+VACUUM_TIMEOUT_MS = 3000  # autovacuum yields its lock after deadlock_timeout, by default one second
+FIXED_POINT = re.compile(r"numeric\((\d+),(-?\d+)\)")
 INTEGER_BITS = {"smallint": 16, "integer": 32, "bigint": 64}
 CANCEL_SECONDS = 1.0  # for the server to report its own timeout, before the client gives up
 
@@ -162,9 +165,12 @@ class PostgreSql(Database):
         change = f"TYPE {self._spell(kind)} USING {column}{step}::{self._spell(kind)}"
         return f"run `ALTER TABLE {self._qualify(shape.name)} ALTER {column} {change}`"
 
-    def _alter(self, connection: sa.Connection, statement: str) -> None:
-        self.execute(connection, f"SET LOCAL lock_timeout = {min(LOCK_TIMEOUT_MS, self._timeout_ms // 2)}")
-        self.execute(connection, statement)
+    def _alter(self, connection: sa.Connection, shape: Shape, statement: str) -> None:
+        """First displace autovacuum, with a lock that blocks neither queries nor inserts."""
+        lock = f"LOCK TABLE {self._qualify(shape.name)} IN SHARE UPDATE EXCLUSIVE MODE"
+        for step, patience_ms in ((lock, VACUUM_TIMEOUT_MS), (statement, LOCK_TIMEOUT_MS)):
+            self.execute(connection, f"SET LOCAL lock_timeout = {min(patience_ms, self._timeout_ms // 2)}")
+            self.execute(connection, step)
 
     def _is_empty(self, connection: sa.Connection, shape: Shape, name: str) -> bool:
         return not self._has_row(connection, shape, f"{quote_name(name)} IS NOT NULL")
@@ -191,12 +197,18 @@ class PostgreSql(Database):
             change = f"numeric USING {_format_number(column)}, {copy}"
         else:
             change = f"{self._spell(kind)} USING {column}::{self._spell(kind)}"
-        self._alter(connection, f"ALTER TABLE {self._qualify(shape.name)} ALTER {column} TYPE {change}")
+        self._alter(
+            connection, shape, f"ALTER TABLE {self._qualify(shape.name)} ALTER {column} TYPE {change}"
+        )
 
     def is_too_large(self, name: str, value: Any) -> bool:
         spelled = self._types[name]
         if bits := INTEGER_BITS.get(spelled):
             return not -(1 << bits - 1) <= value < 1 << bits - 1
+        if found := FIXED_POINT.fullmatch(spelled):
+            precision, scale = map(int, found.groups())
+            limit = Decimal(f"{'9' * precision}5e{-scale - 1}")  # numeric(4,1) rounds 999.95 up
+            return Decimal(str(value)).copy_abs() >= limit
         if spelled.startswith("character") and spelled.endswith(")"):
             return len(value) > int(spelled[:-1].partition("(")[2])
         return False

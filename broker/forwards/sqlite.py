@@ -34,6 +34,7 @@ except ImportError as error:
     raise ConfigError(needs_extra("a database", "sql")) from error
 
 MAX_SQLITE_INTEGER = 2**63 - 1
+THIS_TABLE = "WHERE type = 'table' AND name = ?"
 SQLITE_NUMBER = re.compile("NUM|DEC|REAL|FLOA|DOUB")  # SQLAlchemy also takes STRING or ANY for a number
 
 
@@ -86,6 +87,8 @@ class Sqlite(Database):
         self, connection: sa.Connection, shape: Shape, name: str, kind: Kind, text_name: str | None
     ) -> bool:
         if shape.columns[name].is_untyped and kind in (Kind.TEXT, *NUMBERS):
+            if kind is Kind.TEXT and self._redefine(connection, shape, name, kind):
+                return True  # without the type, `WHERE code = 7` does not find '7'
             return self._has_row(connection, shape, self._match_unconverted(shape, name, kind, text_name))
         return super().needs_conversion(connection, shape, name, kind, text_name)
 
@@ -109,24 +112,32 @@ class Sqlite(Database):
         else:
             text = self._prepare_text_column(connection, shape, name, text_name)
             changes = f"{text} = {column}, {column} = read_number({column})"
-        if not shape.columns[name].is_untyped:
-            self._remove_type(connection, shape, name)
+        declared = kind if kind is Kind.TEXT else Kind.OTHER
+        if definition := self._redefine(connection, shape, name, declared):
+            self._replace_definition(connection, shape, definition)
+            if (self.read_shape(connection) or shape).columns[name].kind is not declared:
+                raise DestinationRefused(
+                    f"SQLite {sqlite3.sqlite_version} is too old to change a column's type"
+                )
+        elif not shape.columns[name].is_untyped:
+            raise DestinationRefused("no forward has defined this column")
         condition = self._match_unconverted(shape, name, kind, text_name)
         self.execute(connection, f"UPDATE {self._qualify(shape.name)} SET {changes} WHERE {condition}")
 
-    def _remove_type(self, connection: sa.Connection, shape: Shape, name: str) -> None:
+    def _redefine(self, connection: sa.Connection, shape: Shape, name: str, kind: Kind) -> str | None:
+        """Return the table's definition with a new type, or None if no forward has defined the column."""
+        query = f"SELECT sql FROM sqlite_master {THIS_TABLE}"
+        old = connection.exec_driver_sql(query, (shape.name,)).scalar_one()
+        definition = re.escape(self._define(name, shape.columns[name].kind))
+        new, count = re.subn(f"(?<=[ (]){definition}(?=[,)])", lambda _: self._define(name, kind), old)
+        return new if count == 1 else None
+
+    def _replace_definition(self, connection: sa.Connection, shape: Shape, new: str) -> None:
         """Edit the table's definition, because SQLite has no ALTER COLUMN.
 
         SQLite's manual of ALTER TABLE gives these steps for a change that leaves the stored rows valid.
         Unlike a copy of the table, they keep its views, indexes and triggers.
         """
-        place = "WHERE type = 'table' AND name = ?"
-        query = f"SELECT sql FROM sqlite_master {place}"
-        old = connection.exec_driver_sql(query, (shape.name,)).scalar_one()
-        definition = re.escape(self._define(name, shape.columns[name].kind))
-        new, count = re.subn(f"(?<=[ (]){definition}(?=[,)])", lambda _: quote_name(name), old)
-        if count != 1:
-            raise DestinationRefused("no forward has defined this column")
         with closing(sqlite3.connect(":memory:")) as trial:
             try:
                 trial.execute(new)  # an invalid definition would make the file unreadable
@@ -135,12 +146,12 @@ class Sqlite(Database):
         version = self.execute(connection, "PRAGMA schema_version").scalar_one()
         self.execute(connection, "PRAGMA writable_schema = ON")
         try:
-            connection.exec_driver_sql(f"UPDATE sqlite_master SET sql = ? {place}", (new, shape.name))
+            connection.exec_driver_sql(f"UPDATE sqlite_master SET sql = ? {THIS_TABLE}", (new, shape.name))
             self.execute(connection, f"PRAGMA schema_version = {version + 1}")
         finally:
             self.execute(connection, "PRAGMA writable_schema = RESET")
-        if not (self.read_shape(connection) or shape).columns[name].is_untyped:
-            raise DestinationRefused(f"SQLite {sqlite3.sqlite_version} is too old to change a column's type")
+        # The type decides which rows match the condition of a partial index.
+        self.execute(connection, f"REINDEX main.{quote_name(shape.name)}")
 
     def is_too_large(self, name: str, value: Any) -> bool:
         return type(value) is int and abs(value) > MAX_SQLITE_INTEGER
