@@ -192,6 +192,7 @@ def _describe_results(forward: Mapping[str, Any]) -> list[str]:
         for each in forward.get("last_row", ())
     )
     results = {
+        "skipped messages": forward.get("skipped"),
         "last row": ", ".join(cells),
         "last answer": forward.get("last_answer"),
         "last unfit value": forward.get("last_null"),

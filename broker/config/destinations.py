@@ -16,13 +16,13 @@ KINDS = (
         schemes=("postgresql", "postgres", "postgresql+psycopg", "sqlite"),
         implementation="broker.forwards.table:Table",
         # `concurrency` has no effect here, but existing settings may have it.
-        settings=("table", "columns", "types", "unfit", "time_zone", "concurrency"),
+        settings=("table", "columns", "types", "unfit", "missing", "time_zone", "concurrency"),
     ),
     DestinationKind(
         noun="a webhook",
         schemes=("https", "http"),
         implementation="broker.forwards.webhook:Webhook",
-        settings=("body", "on_302", "headers", "ca", "concurrency"),
+        settings=("body", "missing", "on_302", "headers", "ca", "concurrency"),
     ),
     DestinationKind(
         noun="Kafka",

@@ -96,6 +96,8 @@ class Forward(Section):
     `bytes`."""
     unfit: Literal["dead_letter", "null"] = "dead_letter"
     """Whether a value that does not fit a nullable column makes a dead letter, or a counted NULL."""
+    missing: Literal["dead_letter", "skip"] = "dead_letter"
+    """Whether a message that has none of the `$.` fields makes a dead letter, or is skipped and counted."""
     time_zone: str = ""
     """The zone of dates, and of times without an offset, such as `Europe/Berlin` or `+01:00`. Empty means
     UTC, and reports a time without an offset as a problem."""

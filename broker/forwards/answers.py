@@ -25,7 +25,7 @@ class Answer(NamedTuple):
     @property
     def denies_success(self) -> bool:
         """True for a top-level `"ok": false`, which Slack sends with the status 200."""
-        if b'"ok"' not in self.body or b"false" not in self.body:
+        if self.status != 200 or b'"ok"' not in self.body or b"false" not in self.body:
             return False
         try:
             document = json.loads(self.body)

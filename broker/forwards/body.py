@@ -30,13 +30,15 @@ class Body:
     def __init__(self, forward: Forward, secret: str) -> None:
         self._levels = forward.topic.replace(":path}", "}").split("/")
         self._secret = secret
-        self._sources = Sources(forward)
+        self.sources = Sources(forward)
         self._build = self._compile(forward.body)
 
     def encode(self, message: Message) -> bytes:
         """Raise Reject."""
+        values = self.sources.read(message)
+        assert values is not None  # the call would have been skipped
         try:
-            return format_document(self._build(self._sources.read(message))).encode()
+            return format_document(self._build(values)).encode()
         except (ValueError, RecursionError):
             raise Reject("the payload has a value that is not text, or is nested too deeply") from None
 
@@ -72,7 +74,7 @@ class Body:
         return self._compile_source(part if is_level else name)
 
     def _compile_source(self, source: str) -> Builder:
-        self._sources.add(source, "a source in `body`")
+        self.sources.add(source, "a source in `body`")
         return partial(_read, source)
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from typing import Any
 from urllib.parse import SplitResult, quote, urlsplit
 
@@ -15,12 +17,22 @@ from broker.config.file import read_text
 from broker.config.forward import HANDLER_PREFIX, SECRET, Forward, resolve_destination
 from broker.config.schema import HIDDEN
 from broker.errors import ConfigError, Reject, TopicFilterInvalid
+from broker.forwards.values import to_text
+from broker.packet.message import Message
 from broker.runtime.timing import monotonic
 from broker.topic.name import check_topic_filter
 
+log = logging.getLogger("broker.forwards")
+
+MAX_WARNINGS = 1000  # devices can choose the names of fields
 UNFILLED = re.compile(r"\{(?!secret\})([^\W\d]\w*(:path)?|\$[^{}]*)\}")
 MAX_ERROR_CHARACTERS = 1000
 MAX_SAMPLE_CHARACTERS = 200
+
+
+@dataclass(slots=True)
+class Tally:
+    saved: int  # the call's other messages count as skipped
 
 
 class Destination(ABC):
@@ -31,8 +43,10 @@ class Destination(ABC):
     Attributes:
         router: Has the forward's handler.
         saved: The messages that the destination has taken.
+        skipped: The messages that had nothing to save.
         nulls: The values such as `nan` that have become NULL.
         latest_null: The reason for the latest of them.
+        latest_row: The values of the latest row or point, by name.
         empty_columns: Those that are NULL in all rows that this object has saved, once there is a row.
         latest_error: The text of the latest failed call, and its time.
         failure: The same text, leaving out the messages that were rejected at once.
@@ -47,6 +61,7 @@ class Destination(ABC):
         self.secret = secret
         self.router = Router()
         self.saved = 0
+        self.skipped = 0
         self.nulls = 0
         self.latest_null = ""
         self.empty_columns: list[str] = []
@@ -56,6 +71,10 @@ class Destination(ABC):
         self.fault = ""
         self.doubts: dict[str, str] = {}
         self.is_closed = False
+        self.latest_row: dict[str, Any] | None = None
+        self._described_row: dict[str, Any] | None = None
+        self._description: dict[str, str | None] | None = None
+        self._warned: set[str] = set()
         for topic_filter in forward.exclude:
             try:
                 check_topic_filter(topic_filter)
@@ -65,9 +84,10 @@ class Destination(ABC):
                 raise ConfigError(f"`exclude` takes Topic Filters, so write + or # instead of {found[0]}")
 
     @contextmanager
-    def record_call(self, message_count: int) -> Iterator[None]:
+    def record_call(self, message_count: int) -> Iterator[Tally]:
+        tally = Tally(saved=message_count)
         try:
-            yield
+            yield tally
         except Exception as error:
             text = shorten(str(error), MAX_ERROR_CHARACTERS)
             self.latest_error = (text, monotonic())
@@ -75,9 +95,45 @@ class Destination(ABC):
                 self.failure = text
                 self.is_failing = True
             raise
-        self.saved += message_count
-        self.is_failing = False
-        self.fault = ""
+        self.saved += tally.saved
+        self.skipped += message_count - tally.saved
+        if tally.saved:
+            self.is_failing = False
+            self.fault = ""
+
+    def skip_empty_calls(self, read: Callable[[Message], object | None]) -> None:
+        """With `missing = "skip"`, leave out a call if *read* returns None for all its messages.
+
+        The handler would take such a call for a success, and so for the end of an outage.
+        """
+
+        def skip(call: Any) -> Iterator[None]:
+            with suppress(Reject):  # the call raises it again
+                if all(read(message) is None for message in call.messages):
+                    self.skipped += len(call.messages)
+                    return
+            yield
+
+        if self.forward.missing == "skip":
+            self.router.middleware(skip)
+
+    def record_nulls(self, name: str, reason: str, count: int = 1) -> None:
+        self.nulls += count
+        self.latest_null = hide(reason, self.secret)
+        self.warn_once(
+            f"{self.latest_null}; such values are left out, and from now on only counted", key=name
+        )
+
+    def record_doubt(self, column: str, text: str) -> None:
+        if column not in self.doubts:
+            self.doubts[column] = text
+            self.warn_once(text)
+
+    def warn_once(self, text: str, key: str = "") -> None:
+        key = key or text
+        if key not in self._warned and len(self._warned) < MAX_WARNINGS:
+            self._warned.add(key)
+            log.warning("forward %s: %s", self.forward.name, text)
 
     def add_handler(self, function: Callable[..., object], **options: Any) -> None:
         forward = self.forward
@@ -87,11 +143,27 @@ class Destination(ABC):
     def take_over(self, former: Destination) -> None:
         """Continue after a reload. *former* is this object if its settings are unchanged."""
         self.saved = former.saved
+        self.skipped = former.skipped
         self.nulls = former.nulls
         self.latest_null = former.latest_null
 
+    def compare_with(self, destinations: Iterable[Destination]) -> None:  # noqa: B027
+        """Note the conflicts with other forwards, at each start and reload."""
+
     def describe_latest_row(self) -> dict[str, str | None] | None:
-        return None
+        row = self.latest_row
+        if row is not None and row is not self._described_row:  # a large JSON value is slow to encode
+            self._description = {name: self._describe_cell(value) for name, value in row.items()}
+            self._described_row = row
+        return self._description
+
+    def _describe_cell(self, value: Any) -> str | None:
+        if isinstance(value, bytes):
+            return f"({len(value)} bytes)"
+        try:
+            return None if value is None else shorten(hide(to_text(value), self.secret))
+        except RecursionError:
+            return "(deeply nested JSON)"
 
     def describe_latest_answer(self) -> str | None:
         return None

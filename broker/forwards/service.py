@@ -48,6 +48,7 @@ class ForwardService(Service):
         self._inspected_at = 0.0
         self.destinations: dict[str, Destination] = {}
         self.destinations = self._prepare(core.config)
+        _compare(self.destinations)
 
     def _prepare(self, config: Config) -> dict[str, Destination]:
         destinations = {}
@@ -79,6 +80,7 @@ class ForwardService(Service):
         removed: list[Destination] = []
 
         def apply() -> None:
+            _compare(destinations)
             for name in destinations.keys() & self.destinations.keys():
                 destinations[name].take_over(self.destinations[name])
             self.destinations = destinations
@@ -183,6 +185,11 @@ def _create_destination(forward: Forward, secret: str, store_path: str) -> Desti
         forward.validate_for(url).implementation
     )
     return create(forward, secret, url)
+
+
+def _compare(destinations: dict[str, Destination]) -> None:
+    for destination in destinations.values():
+        destination.compare_with(destinations.values())
 
 
 async def _close(destinations: list[Destination]) -> None:

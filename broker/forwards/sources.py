@@ -35,6 +35,7 @@ ATTRIBUTES = {
 STEP = re.compile(r"""\.([^\s.\[\]*]+)|\[(\d{1,9})\]|\["([^"]*)"\]|\['([^']*)'\]""")
 CONSTANT = re.compile("'.*'", re.DOTALL)
 SOURCES = f""""{{level}}", "$.field", "'a constant'", or one of {", ".join((KEY, *ATTRIBUTES))}"""
+SKIP_ADVICE = ' (missing = "skip" skips such messages, and `exclude` leaves out topics)'
 
 Values = dict[str, Any]  # those of one message, by source
 Path = tuple[str | int, ...]
@@ -49,7 +50,7 @@ def is_field(source: str) -> bool:
 
 
 class Sources:
-    """Reads the sources that a forward's columns or its body name."""
+    """Reads the sources that a forward's columns, body, tags or fields name."""
 
     def __init__(self, forward: Forward) -> None:
         self._topic = forward.topic
@@ -58,11 +59,15 @@ class Sources:
             TIME: attrgetter(ATTRIBUTES[TIME]),
         }
         self._paths: dict[str, Path] = {}
+        self._content: dict[str, None] = {}  # the fields of which a message needs one
+        self._skips = forward.missing == "skip"
 
-    def add(self, source: str, place: str) -> None:
+    def add(self, source: str, place: str, is_content: bool = True) -> None:
         """Raise ConfigError, which names the *place* in the settings."""
         if is_field(source) and not STEP.sub("", source[1:]):
             self._paths[source] = _parse_path(source)
+            if is_content:
+                self._content[source] = None
         elif source in ATTRIBUTES:
             self._readers[source] = attrgetter(ATTRIBUTES[source])
         elif CONSTANT.fullmatch(source):
@@ -74,24 +79,33 @@ class Sources:
                 f"{place} must be {SOURCES}, got {quote(source)}; for conditions or calculations, {OWN_CODE}"
             )
 
-    def read(self, message: Message) -> dict[str, Any]:
-        """Return the values by source. Raise Reject if the row would keep nothing of the payload."""
+    def read(self, message: Message) -> Values | None:
+        """Return the values by source, or None for a message to skip.
+
+        Raise Reject if nothing of the payload would be kept.
+        """
         values = {source: read(message) for source, read in self._readers.items()}
         if not self._paths:
             return values
+        is_broken = False
         try:
             document = parse_document(message.payload)
         except (ValueError, RecursionError):
-            if PAYLOAD not in values:
-                raise Reject("the payload is not JSON") from None
             document = Absent.FIELD
-        has_content = PAYLOAD in values
+            is_broken = message.payload.lstrip().startswith(b"{")  # it may have had the fields
+        has_content = not self._content
         for source, path in self._paths.items():
             value = values[source] = _follow(path, document)
-            has_content = has_content or value is not Absent.FIELD
-        if not has_content:
-            raise Reject(f"the payload has no {' or '.join(self._paths)} (`exclude` leaves out topics)")
-        return values
+            has_content = has_content or (value is not Absent.FIELD and source in self._content)
+        if has_content:
+            return values
+        if self._skips and not is_broken:
+            return None
+        if PAYLOAD in values:
+            return values
+        if document is Absent.FIELD:
+            raise Reject("the payload is not JSON" + ("" if is_broken else SKIP_ADVICE))
+        raise Reject(f"the payload has no {' or '.join(self._content)}{SKIP_ADVICE}")
 
 
 def _make_key(forward_name: str, message: Message) -> str:

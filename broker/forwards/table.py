@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from datetime import tzinfo
+from collections.abc import Iterable
 from math import inf
 from typing import Any, NamedTuple
 
@@ -13,7 +13,7 @@ from broker.config.forward import Forward, sqlite_path
 from broker.errors import ConfigError, DestinationRefused, Reject, Unavailable
 from broker.forwards.cells import CellWriter
 from broker.forwards.databases import Database, Shape, TimedOut, match_name
-from broker.forwards.destination import UNFILLED, Destination, hide, shorten
+from broker.forwards.destination import UNFILLED, Destination
 from broker.forwards.own_columns import OwnColumns, find_present
 from broker.forwards.postgresql import PostgreSql
 from broker.forwards.sources import (
@@ -28,8 +28,8 @@ from broker.forwards.sources import (
     is_field,
 )
 from broker.forwards.sqlite import Sqlite
-from broker.forwards.values import Kind, choose_kind, is_failed_reading, is_text, to_text
-from broker.forwards.zones import parse_zone
+from broker.forwards.values import NUMBERS, Kind, choose_kind, is_failed_reading, is_text
+from broker.forwards.zones import find_zone
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
 from broker.runtime.timing import monotonic
@@ -74,21 +74,21 @@ class Table(Destination):
                     f"`types` names {quote(column)}, but the columns are {', '.join(self._columns)}"
                 )
         self._stated = {column.lower(): Kind[name.upper()] for column, name in forward.types.items()}
-        self._zone = _find_zone(forward.time_zone)
+        self._zone = find_zone(forward.time_zone)
         self._known_kinds: dict[str, Kind] = {}  # of the table, as it was last seen
         self._database: Database = (
             Sqlite(forward, url) if sqlite_path(url) else PostgreSql(forward, url, secret)
         )
+        self._place = (str(self._database), forward.table.lower().removeprefix("public."))
         self._own = OwnColumns(self._database, self._columns, self._stated, has_zone=self._zone is not None)
         self._plan: Plan | None = None
         self._planned_at = 0.0
         self._refused_at = -inf
-        self._warned: set[str] = set()
         self._lock = threading.Lock()  # an inspection can run beside a call
         self._former_lock = threading.Lock()  # of the table that this one has replaced in a reload
         self._is_newly_loaded = True
         self._is_conversion_due = False
-        self._latest_row: dict[str, Any] | None = None
+        self.skip_empty_calls(self._sources.read)
         self.add_handler(self._save, batch=BATCH_MESSAGES, concurrency=1, keep_expired=True)
 
     def __str__(self) -> str:
@@ -112,17 +112,14 @@ class Table(Destination):
             self._former_lock = former._lock
             former._planned_at = -inf
 
-    def describe_latest_row(self) -> dict[str, str | None] | None:
-        row = self._latest_row
-        return row and {name: self._describe_cell(value) for name, value in row.items()}
-
-    def _describe_cell(self, value: Any) -> str | None:
-        if isinstance(value, bytes):
-            return f"({len(value)} bytes)"
-        try:
-            return None if value is None else shorten(hide(to_text(value), self.secret))
-        except RecursionError:
-            return "(deeply nested JSON)"
+    def compare_with(self, destinations: Iterable[Destination]) -> None:
+        self._own.disputes = {
+            name: other.forward.name
+            for other in destinations
+            if isinstance(other, Table) and other._place == self._place
+            for name, kind in other._stated.items()
+            if (own := self._stated.get(name, kind)) is not kind and not (own in NUMBERS and kind in NUMBERS)
+        }
 
     def prepare(self) -> list[str]:
         return self._inspect(may_convert=True)
@@ -154,8 +151,10 @@ class Table(Destination):
 
     def _save(self, forwarded_messages: list[Message]) -> None:
         try:
-            with self.record_call(len(forwarded_messages)), self._lock:
-                self._insert_or_look_again([self._sources.read(message) for message in forwarded_messages])
+            with self.record_call(len(forwarded_messages)) as tally, self._lock:
+                batch = [values for values in map(self._sources.read, forwarded_messages) if values]
+                tally.saved = len(batch)
+                self._insert_or_look_again(batch)
         finally:
             self._release()
 
@@ -184,7 +183,7 @@ class Table(Destination):
         shape = self._extend(self._convert(self._read_shape()) or self._create(batch), batch)
         self._plan = self._make_plan(shape, batch)
         if not self._plan.key:
-            self._warn_once(self._describe_repeats())
+            self.warn_once(self._describe_repeats())
         return self._plan
 
     def _insert(self, plan: Plan, batch: list[Values]) -> None:
@@ -197,17 +196,16 @@ class Table(Destination):
 
     def _record_rows(self, plan: Plan, rows: list[dict[str, Any]], batch: list[Values]) -> None:
         empty = self.empty_columns
-        if self._latest_row is None:
+        if self.latest_row is None:
             empty = [*(writer.name for writer in plan.writers), *plan.pending]
         self.empty_columns = [name for name in empty if all(row.get(name) is None for row in rows)]
-        self._latest_row = rows[-1]
+        self.latest_row = rows[-1]
         for writer in plan.writers:
             if writer.nulls:
-                self.nulls += writer.nulls
-                self.latest_null = hide(writer.latest_null, self.secret)
+                self.record_nulls(writer.name, writer.latest_null, writer.nulls)
         for name, source in plan.pending.items():
             self.nulls += sum(is_failed_reading(values[source]) for values in batch)
-            self._warn_once(f"no payload has had a value for {source} yet, so there is no column {name}")
+            self.warn_once(f"no payload has had a value for {source} yet, so there is no column {name}")
 
     def _make_row(self, plan: Plan, values: Values) -> dict[str, Any]:
         row: dict[str, Any] = {}
@@ -218,7 +216,7 @@ class Table(Destination):
             source = writer.source
             value = values[source]
             if value is Absent.FIELD:
-                self._warn_once(f"a payload has no {source}, so its {name} is NULL; this is said only once")
+                self.warn_once(f"a payload has no {source}, so its {name} is NULL; this is said only once")
                 value = None
             elif source == PAYLOAD and plan.binary_column is not None and not is_text(value):
                 row[plan.binary_column] = value
@@ -227,16 +225,6 @@ class Table(Destination):
                 value, row[writer.text_column] = writer.split(value)
             row[name] = None if value is None else writer.convert(value, values)
         return row
-
-    def _record_doubt(self, column: str, text: str) -> None:
-        if column not in self.doubts:
-            self.doubts[column] = text
-            self._warn_once(text)
-
-    def _warn_once(self, text: str) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
-            log.warning("forward %s: %s", self.forward.name, text)
 
     # ---- the table
 
@@ -386,7 +374,7 @@ class Table(Destination):
                 source,
                 self._stated.get(name.lower()),
                 self._zone,
-                self._record_doubt,
+                self.record_doubt,
                 self._own.name_text_column(name),
                 self._own.advise(shape, name),
                 is_unfit_null=self.forward.unfit == "null",
@@ -412,13 +400,3 @@ class Table(Destination):
             f"to prevent that, add a text column {KEY} with a unique index (in a partitioned table or a "
             f'hypertable, the index also needs the time column, so give that the source "{TIME}")'
         )
-
-
-def _find_zone(name: str) -> tzinfo | None:
-    try:
-        return parse_zone(name) if name else None
-    except ValueError:
-        raise ConfigError(
-            'time_zone must be an offset such as "+01:00", or a name such as "Europe/Berlin" from the '
-            f"system's tzdata, got {quote(name)}"
-        ) from None

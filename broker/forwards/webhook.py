@@ -26,9 +26,11 @@ class Webhook(Destination):
     def __init__(self, forward: Forward, secret: str, url: str) -> None:
         super().__init__(forward, secret)
         self._endpoint = HttpEndpoint(self, url, "the webhook", "application/json")
-        self._encode = Body(forward, secret).encode if forward.body else encode_message
+        body = Body(forward, secret)
+        self._encode = body.encode if forward.body else encode_message
         self._has_succeeded = False
         self._redirected_at: float | None = None  # the first 302 since the latest success
+        self.skip_empty_calls(body.sources.read)
         self.add_handler(self._send, concurrency=forward.concurrency)
 
     def __str__(self) -> str:
@@ -50,7 +52,8 @@ class Webhook(Destination):
             await self._endpoint.post(body, {"Idempotency-Key": forwarded_message.id}, self._judge)
 
     def _judge(self, answer: Answer) -> None:
-        if not self._is_done(answer.status) or answer.denies_success:
+        may_be_echo = "ok" in self.forward.body
+        if not self._is_done(answer.status) or (answer.denies_success and not may_be_echo):
             raise self._failure(answer)
         self._has_succeeded = True
         self._redirected_at = None

@@ -7,6 +7,9 @@ import re
 from datetime import UTC, timedelta, timezone, tzinfo
 from zoneinfo import ZoneInfo
 
+from broker.errors import ConfigError
+from broker.runtime.diagnostics import quote
+
 OFFSET = re.compile(r"(?:UTC|GMT|UT)?([+-])(\d\d?)(?::?([0-5]\d))?")
 
 
@@ -21,3 +24,14 @@ def parse_zone(name: str) -> tzinfo:
         return ZoneInfo(name)
     except (KeyError, ValueError, OSError):
         raise ValueError(f"unknown time zone {name!r}: write Europe/Berlin or +01:00") from None
+
+
+def find_zone(name: str) -> tzinfo | None:
+    """Read the setting `time_zone`. Raise ConfigError."""
+    try:
+        return parse_zone(name) if name else None
+    except ValueError:
+        raise ConfigError(
+            'time_zone must be an offset such as "+01:00", or a name such as "Europe/Berlin" from the '
+            f"system's tzdata, got {quote(name)}"
+        ) from None

@@ -2,6 +2,7 @@ import os
 
 import pytest
 
+from broker.cli.main import main
 from tests.forwards.support import MockWebhook, SqliteFile
 from tests.support.postgresql import postgresql as postgresql
 from tests.support.postgresql import postgresql_server as postgresql_server
@@ -27,3 +28,12 @@ def webhook():
 def without_proxies(monkeypatch):
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
+
+
+@pytest.fixture
+def ctl(capsys):
+    def run(plant, *arguments):
+        assert main(["ctl", "--url", plant.broker.http_address, *arguments]) == 0
+        return capsys.readouterr().out
+
+    return run

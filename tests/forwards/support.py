@@ -7,6 +7,7 @@ import threading
 from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple
+from urllib.request import urlopen
 
 from broker import Config
 from broker.config import from_table
@@ -14,6 +15,7 @@ from broker.core.service import Service
 from broker.testing import MqttBroker
 
 QUEUE = "@app/forward.history/plant/*/state"
+HTTP = {"listen": "127.0.0.1:0"}
 COLUMNS = {"machine": "{machine}", "celsius": "$.sensor.temperature"}
 
 
@@ -57,6 +59,10 @@ class Plant(MqttBroker):
         services: list[Service] = self.broker._core.services
         return "\n".join(each.text for service in services for each in service.problems())
 
+    def metrics(self):
+        with urlopen(f"{self.broker.http_address}/metrics") as answer:
+            return answer.read().decode()
+
     def expect_problem(self, text):
         self.wait_until(lambda: text in self.problems())
 
@@ -76,7 +82,7 @@ class SqliteFile:
 class Request(NamedTuple):
     path: str
     headers: dict
-    body: dict
+    body: dict | str
 
 
 class MockWebhook(ThreadingHTTPServer):
@@ -114,7 +120,8 @@ class Receiver(BaseHTTPRequestHandler):
         size = int(self.headers["Content-Length"])
         if len(body := self.rfile.read(size)) < size:  # the broker was killed
             return
-        request = Request(self.path, dict(self.headers), json.loads(body))
+        is_text = self.headers["Content-Type"].startswith("text/plain; ")
+        request = Request(self.path, dict(self.headers), body.decode() if is_text else json.loads(body))
         self.server.requests.append(request)
         answer = self.server.answer(request)
         status, headers, *given = answer if isinstance(answer, tuple) else (answer, {})

@@ -14,6 +14,7 @@ from broker.cli.main import main
 from broker.forwards.values import CONVERTERS, Kind
 from tests.forwards.support import COLUMNS, Plant, forward
 from tests.support.effort import examples
+from tests.support.waiting import wait_until
 
 FIELDS = {name: f"$.{name}" for name in ("n", "state", "watts", "late")}
 SAMPLES = [None, 0, 21.5, 2**70, True, "", "fault", "007", "9.5", "nan", "\0", "2030-01-01T13:00", [1], {}]
@@ -236,3 +237,67 @@ def test_time_of_0_6_0_keeps_its_key_and_sorts_with_later_ones(kind, stored):
     moment = datetime.fromisoformat(stored)
     later = moment.replace(microsecond=moment.microsecond + 1)
     assert CONVERTERS[kind](moment) == stored < CONVERTERS[kind](later)
+
+
+@pytest.mark.parametrize("earlier", [[7, "E7"], ["E7", 7], [None, 7, "E7"]])
+def test_one_query_finds_the_rows_before_and_after_text_is_stated(sqlite, earlier):
+    with Plant(forward(sqlite.url, columns=FIELDS)) as plant:
+        for state in earlier:
+            plant.send({"state": state})
+        plant.reload(forward(sqlite.url, columns=FIELDS, types={"state": "text"}))
+        plant.send({"state": 7})
+        assert not plant.problems()
+    assert sqlite.query("SELECT sum(state = 7), sum(state = '7') FROM states") == [(2, 2)]
+
+
+@pytest.mark.parametrize(("before", "after"), [({}, "text"), ({"state": "text"}, "number")])
+def test_conversion_keeps_a_partial_index_whole(sqlite, before, after):
+    with Plant(forward(sqlite.url, columns=FIELDS, types=before)) as plant:
+        plant.send(*({"n": n, "state": each} for n, each in enumerate([1, 2.5, "off", "007"])))
+        sqlite.query("CREATE INDEX by_text ON states (state) WHERE state > '2'")
+        sqlite.query("CREATE INDEX by_number ON states (state) WHERE state > 2")
+        plant.reload(forward(sqlite.url, columns=FIELDS, types={"state": after}))
+        plant.send({"n": 4, "state": 3})
+    assert sqlite.query("PRAGMA integrity_check") == [("ok",)]
+    expected = ["1", "2.5", "off", "007", "3"] if after == "text" else [1, 2.5, None, 7, 3]
+    assert read_column(sqlite, "state") == expected
+
+
+def test_conversion_keeps_a_row_that_has_only_its_text_column(database):
+    with Plant(forward(database.url, columns=FIELDS, types={"state": "text"})) as plant:
+        plant.send({"n": 1}, {"n": 2, "state": "5"})
+        database.query("ALTER TABLE states ADD COLUMN state_text TEXT")
+        database.query("UPDATE states SET state_text = 'fault' WHERE n = 1")
+        plant.reload(forward(database.url, columns=FIELDS, types={"state": "number"}))
+        plant.send({"n": 3, "state": 6})
+    assert read_column(database, "state") == [None, 5, 6]
+    assert read_column(database, "state_text") == ["fault", "5", None]
+
+
+def test_nothing_is_converted_while_two_forwards_disagree(database):
+    words = forward(database.url, columns=FIELDS, types={"state": "text"})
+    numbers = words | {"name": "meters", "topic": "meters/+", "types": {"state": "number"}}
+    with Plant(words) as plant:
+        plant.send({"n": 1, "state": "idle"}, {"n": 2, "state": 5})
+        before = read_cells(database)
+        for _ in range(2):
+            plant.reload(words, numbers)
+            plant.expect_problem("the forward history states another type")
+            assert read_cells(database) == before
+        plant.reload(numbers)
+        plant.wait_until(lambda: read_column(database, "state") == [None, 5] and not plant.problems())
+
+
+def test_new_column_waits_until_autovacuum_would_yield(postgresql):
+    """Autovacuum holds this lock, and gives it up once a session has waited for `deadlock_timeout`."""
+    import psycopg
+
+    waiting = "SELECT 1 FROM pg_locks WHERE waitstart < now() - current_setting('deadlock_timeout')::interval"
+    with Plant(forward(postgresql.url, columns=FIELDS)) as plant:
+        plant.send({"n": 1, "watts": 1})
+        with psycopg.connect(postgresql.url) as vacuum:
+            vacuum.execute("LOCK states IN SHARE UPDATE EXCLUSIVE MODE")
+            plant.publish("plant/press/state", '{"n": 2, "watts": "unavailable"}', qos=1)
+            wait_until(lambda: postgresql.query(waiting), interval=0.1)
+        plant.wait()
+    assert read_column(postgresql, "watts_text") == [None, "unavailable"]

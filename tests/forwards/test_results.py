@@ -6,19 +6,7 @@ from urllib.parse import quote_plus
 
 import pytest
 
-from broker.cli.main import main
-from tests.forwards.support import Plant, forward
-
-HTTP = {"listen": "127.0.0.1:0"}
-
-
-@pytest.fixture
-def ctl(capsys):
-    def run(plant, *arguments):
-        assert main(["ctl", "--url", plant.broker.http_address, *arguments]) == 0
-        return capsys.readouterr().out
-
-    return run
+from tests.forwards.support import COLUMNS, HTTP, Plant, forward
 
 
 def test_latest_row_and_empty_columns(database, ctl):
@@ -103,3 +91,38 @@ def test_exclusion_that_cannot_match_is_named(webhook):
         exclude = [*useless, "plant/test/#", "+/rig/state"]
         notes = plant.reload(forward(webhook.url, exclude=exclude, overflow="reject")).notes
     assert [each.split("'")[1] for each in notes] == useless
+
+
+@pytest.mark.parametrize(("status", "body"), [(201, {"ok": "$.ok"}), (200, {"ok": "$.ok"}), (201, {"a": 1})])
+def test_stored_record_in_an_answer_is_no_refusal(webhook, status, body):
+    webhook.answer = lambda request: (status, {}, json.dumps({"ok": False} | request.body))
+    with Plant(forward(webhook.url, body=body)) as plant:
+        plant.send({"ok": False})
+        plant.wait()
+        assert len(webhook.requests) == 1 and not plant.problems()
+
+
+def test_number_beyond_the_precision_of_its_column_is_unfit(postgresql):
+    postgresql.query("CREATE TABLE states (n serial, machine text, celsius numeric(4, 1))")
+    with Plant(forward(postgresql.url, columns=COLUMNS, unfit="null")) as plant:
+        plant.send(6553.5, 999.94, 999.95, -1000, "-999.9")
+    rows = postgresql.query("SELECT celsius::float FROM states ORDER BY n")
+    assert [each for (each,) in rows] == [None, 999.9, None, None, -999.9]
+
+
+def test_unfit_values_leave_a_warning_and_a_metric(sqlite, caplog):
+    history = forward(sqlite.url, columns=COLUMNS, types={"celsius": "integer"}, unfit="null")
+    with Plant(history, http=HTTP) as plant:
+        plant.send(12.5, 1)
+        plant.send(13.5)
+        assert 'pybroker_forward_nulls_total{forward="history"} 2\n' in plant.metrics()
+    assert caplog.text.count("must be a whole number for the column celsius") == 1
+
+
+def test_latest_row_is_encoded_once(sqlite, ctl, monkeypatch):
+    encoded = []
+    monkeypatch.setattr("broker.forwards.destination.to_text", lambda value: encoded.append(value) or "text")
+    with Plant(forward(sqlite.url, columns={"document": "$"}), http=HTTP) as plant:
+        plant.send({"a": 1})
+        assert ctl(plant, "forwards") == ctl(plant, "forwards")
+    assert encoded.count({"a": 1}) == 1

@@ -19,6 +19,7 @@ FORWARD = record(
     state=STRING,
     last_error=nullable(record(text=STRING, seconds_ago=NUMBER)),
     saved=INTEGER,
+    skipped=INTEGER,
     nulls=INTEGER,
     last_null=nullable(STRING),
     last_row=array(record(column=STRING, value=nullable(STRING))),
@@ -40,13 +41,19 @@ class ForwardRoutes:
     async def list_forwards(self) -> Json:
         """List the forwards. `state` is idle, working, warning or failing.
 
-        `saved` counts messages, and `nulls` values that did not fit, since the start of this broker or node.
-        `empty_columns` have had no value since then, or since the forward's settings changed.
+        `saved` and `skipped` count messages, and `nulls` values that did not fit, since the start of this
+        broker or node. `empty_columns` have had no value since then, or since the forward's settings changed.
         """
-        from broker.forwards.service import ForwardService
+        return {"items": [_describe(status) for status in read_statuses(self._core)]}
 
-        services = (each for each in self._core.services if isinstance(each, ForwardService))
-        return {"items": [_describe(status) for service in services for status in service.statuses()]}
+
+def read_statuses(core: Core) -> list[Status]:
+    if not core.config.forwards:
+        return []
+    from broker.forwards.service import ForwardService
+
+    services = (each for each in core.services if isinstance(each, ForwardService))
+    return [status for service in services for status in service.statuses()]
 
 
 def _describe(status: Status) -> Json:
@@ -60,6 +67,7 @@ def _describe(status: Status) -> Json:
         "state": status.state,
         "last_error": error and {"text": error[0], "seconds_ago": round(monotonic() - error[1], 1)},
         "saved": destination.saved,
+        "skipped": destination.skipped,
         "nulls": destination.nulls,
         "last_null": destination.latest_null or None,
         "last_row": [{"column": name, "value": value} for name, value in row.items()],

@@ -5,11 +5,14 @@ from __future__ import annotations
 import heapq
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from broker.config import VERSION
 from broker.session.session import Session
 from broker.stats import LIMITS
+
+if TYPE_CHECKING:
+    from broker.forwards.destination import Destination
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 MAX_QUEUE_SERIES = 1000
@@ -112,6 +115,12 @@ HANDLER_METRICS = {
     "microseconds": ("handler_call_seconds_total", "Time spent in the calls of a handler."),
     "dead_letters": ("handler_dead_letters_total", "Messages that a handler has given up."),
 }
+# And for the attributes of a forward's destination.
+FORWARD_METRICS = {
+    "saved": ("forward_saved_total", "Messages that a forward's destination has taken."),
+    "skipped": ("forward_skipped_total", "Messages in which a forward has found nothing to save."),
+    "nulls": ("forward_nulls_total", "Values that a forward has left out, because they did not fit."),
+}
 
 
 def render(
@@ -166,6 +175,13 @@ def render(
 
 def render_problems(count: int) -> str:
     return _single("problems", "Entries in the problem list.", count)
+
+
+def render_forwards(destinations: Sequence[Destination]) -> str:
+    return "".join(
+        _labelled(*metric, "forward", {each.forward.name: getattr(each, count) for each in destinations})
+        for count, metric in FORWARD_METRICS.items()
+    )
 
 
 def render_waiting_jobs(counts: Mapping[str, int]) -> str:

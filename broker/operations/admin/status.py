@@ -15,6 +15,7 @@ from broker.operations.admin.access_files import AccessFileCheck
 from broker.operations.admin.capacity import CapacityRoutes
 from broker.operations.admin.controls import Controls
 from broker.operations.admin.drops import drop_causes
+from broker.operations.admin.forwards import read_statuses
 from broker.operations.admin.installation import DESCRIPTION, describe_installation
 from broker.operations.admin.openapi import (
     BOOLEAN,
@@ -130,6 +131,7 @@ class StatusRoutes:
         text = metrics.render(self._values(), self._drop_causes, lags, self._core.budget.maximum)
         waiting = self._queues.waiting_jobs.totals()
         text += metrics.render_waiting_jobs({name.removeprefix(QUEUE): waiting[name] for name in waiting})
+        text += metrics.render_forwards([each.destination for each in read_statuses(self._core)])
         text += metrics.render_problems(len(self._all_problems()))
         text += metrics.render_backlogs(self._mqtt_server.backlogs.largest())
         if self._cluster is not None:

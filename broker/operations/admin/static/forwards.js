@@ -15,7 +15,8 @@ function cell({ column, value }) {
 // Only the facts that apply to this forward.
 function results(forward) {
   return Object.fromEntries(Object.entries({
-    "Unfit values": forward.nulls ? `${count(forward.nulls)} stored as NULL` : null,
+    Skipped: forward.skipped ? `${count(forward.skipped)} with nothing to save` : null,
+    "Unfit values": forward.nulls ? `${count(forward.nulls)} left out` : null,
     "Last unfit value": forward.last_null,
     "No value yet": forward.empty_columns.length ? html("span", { class: "warning" }, forward.empty_columns.join(", ")) : null,
     "Last row": forward.last_row.length ? html("div", { class: "mono" }, ...forward.last_row.map(cell)) : null,
