@@ -173,6 +173,9 @@ fi
 if ! is_quick && ! has influxd && [ ! -x ../build/influxdb/usr/bin/influxd ] && has dpkg-deb; then
     unpack influxdb influxdb || advice+=" Put influxd 1.x on the PATH."
 fi
+if ! is_quick && ! has victoria-metrics && [ ! -x ../build/victoria-metrics/usr/bin/victoria-metrics ] && has dpkg-deb; then
+    unpack victoria-metrics victoria-metrics || advice+=" Put victoria-metrics on the PATH."
+fi
 if needs_nats && has dpkg-deb; then
     unpack nats nats-server || advice+=" Put nats-server on the PATH."
 fi

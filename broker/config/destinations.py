@@ -8,6 +8,7 @@ class DestinationKind(NamedTuple):
     schemes: tuple[str, ...]
     implementation: str  # a subclass of Destination, whose module is imported only when it is needed
     settings: tuple[str, ...]  # a setting that no kind lists applies to all
+    format: str = "json"  # the value of that setting, which tells apart the kinds of one scheme
 
 
 KINDS = (
@@ -25,6 +26,16 @@ KINDS = (
         settings=("body", "missing", "on_302", "headers", "ca", "concurrency"),
     ),
     DestinationKind(
+        noun='InfluxDB (an HTTP URL with format = "influx")',
+        schemes=("https", "http"),
+        format="influx",
+        implementation="broker.forwards.influx:Influx",
+        settings=(
+            *("format", "measurement", "tags", "fields", "time", "types", "unfit", "missing", "time_zone"),
+            *("headers", "ca", "concurrency"),
+        ),
+    ),
+    DestinationKind(
         noun="Kafka",
         schemes=("kafka",),
         implementation="broker.forwards.kafka:Kafka",
@@ -34,6 +45,6 @@ KINDS = (
 DESTINATIONS = "a postgresql://, sqlite:///, kafka://, https:// or http:// URL"
 
 
-def find_kind(url: str) -> DestinationKind | None:
+def find_kinds(url: str) -> list[DestinationKind]:
     scheme = url.partition("://")[0].lower()
-    return next((kind for kind in KINDS if scheme in kind.schemes), None)
+    return [kind for kind in KINDS if scheme in kind.schemes]

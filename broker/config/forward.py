@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal
 
-from broker.config.destinations import DESTINATIONS, KINDS, DestinationKind, find_kind
+from broker.config.destinations import DESTINATIONS, KINDS, DestinationKind, find_kinds
 from broker.config.schema import (
     HIDDEN,
     BadSetting,
@@ -49,8 +49,12 @@ def resolve_destination(url: str, folder: str) -> str:
     """Make the path of a SQLite file relative to *folder*. Raise ValueError."""
     url = url.strip()
     if not url.lower().startswith("sqlite:"):
-        if url == SECRET or (find_kind(url) and re.fullmatch(r"[^:]+://[^\0-\x20]+", url)):
+        if url == SECRET or (find_kinds(url) and re.fullmatch(r"[^:]+://[^\0-\x20]+", url)):
             return url
+        if url.lower().startswith("influx"):
+            raise ValueError(
+                'the write URL, such as http://localhost:8086/write?db=home, with format = "influx"'
+            )
         raise ValueError(f"{DESTINATIONS} without spaces; for MySQL or another destination, {OWN_CODE}")
     path = sqlite_path(url)
     if "\0" in path or not re.fullmatch(r"(?!:memory:)[^?]+", os.path.basename(path)):
@@ -71,7 +75,7 @@ def _flatten_options(options: Mapping[str, Any], prefix: str = "") -> Iterator[t
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Forward(Section):
-    """Messages to send to a database or a webhook. See [forwards.md](../operations/forwards.md)."""
+    """Messages to send to another system. See [forwards.md](../operations/forwards.md)."""
 
     NAME: ClassVar[str] = "forwards"
 
@@ -86,16 +90,26 @@ class Forward(Section):
     to: Annotated[str, Resolver(resolve_destination)] = field(repr=False)
     """A `postgresql://` or `sqlite:///` URL (with the `sql` extra), an `https://` or `http://` URL (with the
     `webhook` extra), or `kafka://host1:9092,host2:9092/topic` (with the `kafka` extra)."""
+    format: Literal["json", "influx"] = "json"
+    """Whether an HTTP URL is a webhook, or the write URL of InfluxDB."""
     table: str = ""
     """The database's table, or `schema.table`. It is created if it is missing."""
     columns: Mapping[str, str] = field(default_factory=Pairs)
     """The source of each column, such as `{level}` or `$.field`. Empty stores the time, topic, sender and
     payload."""
+    measurement: str = ""
+    """InfluxDB's measurement. Empty uses `name`."""
+    tags: Mapping[str, str] = field(default_factory=Pairs)
+    """The source of each tag in InfluxDB. Each point also has the tag `topic`."""
+    fields: Mapping[str, str] = field(default_factory=Pairs)
+    """The source of each field in InfluxDB. Empty writes every number in the payload."""
+    time: str = "received_at"
+    """The source of a point's time in InfluxDB."""
     types: Mapping[str, str] = field(default_factory=Pairs)
-    """The types of some columns: `number`, `integer`, `text`, `boolean`, `time`, `date`, `json` or
-    `bytes`."""
+    """The types of some columns or fields: `number`, `integer`, `text` or `boolean`. A column can also be
+    `time`, `date`, `json` or `bytes`."""
     unfit: Literal["dead_letter", "null"] = "dead_letter"
-    """Whether a value that does not fit a nullable column makes a dead letter, or a counted NULL."""
+    """Whether a value that does not fit a field or nullable column makes a dead letter, or a counted NULL."""
     missing: Literal["dead_letter", "skip"] = "dead_letter"
     """Whether a message that has none of the `$.` fields makes a dead letter, or is skipped and counted."""
     time_zone: str = ""
@@ -108,7 +122,7 @@ class Forward(Section):
     """What a webhook's 302 means: `done` as from Google Apps Script, or `retry` as from a login page. `auto`
     retries only if the webhook has accepted a message since the start."""
     headers: Mapping[str, str] = field(default_factory=Pairs, repr=False)
-    """HTTP headers for the webhook."""
+    """HTTP headers for the webhook or InfluxDB."""
     options: Mapping[str, Any] = field(default_factory=Document, repr=False)
     """Settings of librdkafka for [Kafka](../operations/kafka.md), such as
     `{ "compression.type" = "zstd" }`."""
@@ -119,7 +133,7 @@ class Forward(Section):
     ca: FilePath = ""
     """PEM file or folder with the authorities to trust for HTTPS or Kafka. Empty uses the system's."""
     concurrency: Annotated[int, Between(1, 1000)] = 8
-    """Requests to the webhook that run at once. Each topic stays in order."""
+    """HTTP requests that run at once. Each topic stays in order."""
     timeout: Timeout = 30
     """Longest wait for a connection, a lock or an answer."""
     overflow: Literal["reject", "drop_oldest"] = UNSTATED_OVERFLOW
@@ -130,7 +144,10 @@ class Forward(Section):
         """The values that seem to hold a secret themselves."""
         values = [value for name, value in self.headers.items() if re.search("(?i)auth|key|token", name)]
         values += (str(value) for name, value in self.options.items() if SECRET_OPTION.search(name))
-        if re.search(r"(?i)^\w[\w+]*://[^/]*:[^/]*@|[?&]\w*(password|key|token)=", self.to):
+        has_influx_password = self.format == "influx" and re.search("[?&]p=", self.to)
+        if has_influx_password or re.search(
+            r"(?i)^\w[\w+]*://[^/]*:[^/]*@|[?&]\w*(password|key|token)=", self.to
+        ):
             values.append(self.to)
         return [value for value in values if SECRET not in value]
 
@@ -161,8 +178,8 @@ class Forward(Section):
 
     def validate_for(self, url: str) -> DestinationKind:
         """Return the kind of a resolved *url*. Raise BadSetting for a setting that does not suit it."""
-        kind = find_kind(url)
-        assert kind is not None
+        kinds = find_kinds(url)
+        kind = next((each for each in kinds if each.format == self.format), kinds[0])
         for key, setting in settings_of(Forward).items():
             value = getattr(self, key)
             owners = [each.noun for each in KINDS if key in each.settings]

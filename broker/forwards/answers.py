@@ -33,9 +33,11 @@ class Answer(NamedTuple):
             return False
         return isinstance(document, dict) and document.get("ok") is False
 
-    def describe(self, secrets: re.Pattern[str]) -> str:
+    def describe(self, secrets: re.Pattern[str], limit: int) -> str:
         status = f"{self.status} {responses.get(self.status, '')}".rstrip()
-        start = shorten(secrets.sub(HIDDEN, self.body.decode(errors="replace").replace("\0", "")).strip())
+        start = shorten(
+            secrets.sub(HIDDEN, self.body.decode(errors="replace").replace("\0", "")).strip(), limit
+        )
         return f"{status}: {start}" if start else status
 
 

@@ -22,9 +22,11 @@ from broker.forwards.values import (
     place_in_zone,
     read_local_time,
     read_number,
+    show_value,
     to_date,
     to_text,
 )
+from broker.forwards.zones import describe_missing_zone
 
 TEXTS = (Kind.TEXT, Kind.OTHER)
 # The other kinds of column that keep the values and the order of a stated type:
@@ -116,15 +118,16 @@ class CellWriter:
             if self._adapt is not None:
                 result = self._adapt(result)
         except (*SCALAR_ERRORS, RecursionError):
-            reason = (
-                f"{self.source} must be {self._kind.value} for the column {self.name}, got {_show(value)}"
-            )
+            shown = show_value(value)
+            reason = f"{self.source} must be {self._kind.value} for the column {self.name}, got {shown}"
             if not (self._is_unfit_null or (self._column.is_nullable and is_failed_reading(value))):
                 raise Reject(reason) from None
             self._count_null(reason)
             return None
         if self._is_unfit_null and self._database.is_too_large(self.name, result):
-            self._count_null(f"{self.source} is too large for the column {self.name}, got {_show(value)}")
+            self._count_null(
+                f"{self.source} is too large for the column {self.name}, got {show_value(value)}"
+            )
             return None
         return result
 
@@ -137,10 +140,7 @@ class CellWriter:
             return value
         if self._zone is not None:
             return place_in_zone(local, self._zone, values[TIME])
-        self._doubt(
-            f"gets times without an offset, such as {local.isoformat()}, and takes them for UTC; "
-            'state the zone of the devices, as in time_zone = "Europe/Berlin" or "UTC"'
-        )
+        self._doubt(describe_missing_zone(local))
         return value
 
     def _compare(self, value: Any) -> None:
@@ -165,9 +165,3 @@ class CellWriter:
 
     def _doubt(self, text: str) -> None:
         self._on_doubt(self.name, f"the column {self.name} {text}")
-
-
-def _show(value: Any) -> str:
-    if isinstance(value, dict | list):
-        return "an object or a list"
-    return f"{value!r:.60}".removeprefix("b")  # of a payload's bytes

@@ -14,6 +14,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from ipaddress import ip_address
+from typing import NamedTuple
 from urllib.parse import SplitResult, unquote_to_bytes
 from urllib.request import getproxies_environment, proxy_bypass
 
@@ -21,7 +22,7 @@ from broker.config import VERSION
 from broker.config.forward import SECRET
 from broker.errors import ConfigError, DestinationSuspected, Unavailable
 from broker.forwards.answers import Answer, compile_secrets
-from broker.forwards.destination import UNFILLED, Destination, hide, split_url
+from broker.forwards.destination import MAX_SAMPLE_CHARACTERS, UNFILLED, Destination, hide, split_url
 from broker.outgoing.tls import tls_context
 from broker.runtime.extras import needs_extra
 
@@ -39,11 +40,19 @@ BODY_SECONDS = 1.0
 MAX_HEADER_BYTES = 256 * 1024
 
 
+class HttpApi(NamedTuple):
+    content_type: str
+    value_setting: str  # the place for the values of a message
+    public_parameters: tuple[str, ...] = ()  # all others in the URL may be secret
+    answer_characters: int = MAX_SAMPLE_CHARACTERS
+
+
 class HttpEndpoint:
     """The constructor opens no connection, and raises ConfigError. *noun* names the server in errors."""
 
-    def __init__(self, owner: Destination, url: str, noun: str, content_type: str) -> None:
+    def __init__(self, owner: Destination, url: str, noun: str, api: HttpApi) -> None:
         self._owner = owner
+        self._api = api
         forward = owner.forward
         secret = owner.secret
         parts = split_url(url)
@@ -54,7 +63,7 @@ class HttpEndpoint:
             if found := UNFILLED.search(text):
                 raise ConfigError(
                     f"the placeholder {found[0]} would not be filled, because a message never chooses the "
-                    "URL or a header; put the value in `body`"
+                    f"URL or a header; put the value in `{api.value_setting}`"
                 )
         self._proxy = _find_proxy(parts._replace(netloc=host))
         self.notes: list[str] = []
@@ -68,7 +77,7 @@ class HttpEndpoint:
         self._name = f"{noun} at {parts.scheme}://{hide(host, secret)}"
         self._url = parts._replace(netloc=host).geturl()
         self._headers = {
-            "Content-Type": content_type,
+            "Content-Type": api.content_type,
             "User-Agent": f"pybroker/{VERSION}",
             "Accept-Encoding": "identity",
         }
@@ -84,7 +93,10 @@ class HttpEndpoint:
         if self._proxy and "@" in self._proxy:
             login = unquote_to_bytes(self._proxy.partition("//")[2].rpartition("@")[0])
             private += [b64encode(login).decode(), login.partition(b":")[2].decode(errors="replace")]
-        self._secrets = compile_secrets(secret, parts, private, forward.body)
+        pairs = [
+            each for each in parts.query.split("&") if each.partition("=")[0] not in api.public_parameters
+        ]
+        self._secrets = compile_secrets(secret, parts._replace(query="&".join(pairs)), private, forward.body)
         self._latest_answer: Answer | None = None
         if forward.ca and parts.scheme != "https":
             raise ConfigError("`ca` needs an https:// URL")
@@ -97,10 +109,14 @@ class HttpEndpoint:
         return self._name + proxy
 
     def describe(self, answer: Answer) -> str:
-        return f"{self} answered {answer.describe(self._secrets)}"
+        return f"{self} answered {answer.describe(self._secrets, self._api.answer_characters)}"
 
     def describe_latest_answer(self) -> str | None:
-        return self._latest_answer.describe(self._secrets) if self._latest_answer else None
+        return (
+            self._latest_answer.describe(self._secrets, self._api.answer_characters)
+            if self._latest_answer
+            else None
+        )
 
     def find_pause(self, answer: Answer) -> Unavailable | None:
         """Return the outage that a failure with `Retry-After` declares."""
@@ -134,6 +150,15 @@ class HttpEndpoint:
         finally:
             self._requests[session] -= 1
             await self._close_if_unused(session)
+
+    def post_blocking(self, body: bytes) -> Answer:
+        """Post from a thread that has no event loop. Raise Unavailable if there is no answer."""
+
+        async def post() -> Answer:
+            async with self._open_session() as session:
+                return await self._request(session, body, {})
+
+        return asyncio.run(post())
 
     async def _request(self, session: aiohttp.ClientSession, body: bytes, headers: dict[str, str]) -> Answer:
         try:

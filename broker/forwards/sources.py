@@ -65,7 +65,7 @@ class Sources:
     def add(self, source: str, place: str, is_content: bool = True) -> None:
         """Raise ConfigError, which names the *place* in the settings."""
         if is_field(source) and not STEP.sub("", source[1:]):
-            self._paths[source] = _parse_path(source)
+            self._paths[source] = parse_path(source)
             if is_content:
                 self._content[source] = None
         elif source in ATTRIBUTES:
@@ -125,7 +125,7 @@ def _read_levels(place: slice, message: Message) -> str:
     return "/".join(message.topic_name.split("/")[place])
 
 
-def _parse_path(source: str) -> Path:
+def parse_path(source: str) -> Path:
     return tuple(
         int(index) if index else "".join((name, *keys)) for name, index, *keys in STEP.findall(source)
     )

@@ -114,17 +114,17 @@ def _is_number(value: Any) -> bool:
     return True
 
 
-def _to_time(value: Any) -> str:
+def to_moment(value: Any) -> datetime:
     """Return UTC, which a column without a time zone then gets too."""
     moment: datetime = value if isinstance(value, datetime) else _scalar(datetime, value)
     if moment.year not in UNIX_YEARS and moment.tzinfo and _is_number(value):
         raise ValueError
-    return (moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)).isoformat(" ")
+    return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
 
 
 def to_date(zone: tzinfo, value: Any) -> str:
     """Return the day in *zone*. A time without an offset is in that zone already."""
-    moment = read_local_time(value) or datetime.fromisoformat(_to_time(value)).astimezone(zone)
+    moment = read_local_time(value) or to_moment(value).astimezone(zone)
     return moment.date().isoformat()
 
 
@@ -165,7 +165,7 @@ CONVERTERS: dict[Kind, Callable[[Any], Any]] = {
     Kind.INTEGER: _to_integer,
     Kind.NUMBER: _to_number,
     Kind.BOOLEAN: lambda value: _scalar(bool, value),
-    Kind.TIME: _to_time,
+    Kind.TIME: lambda value: to_moment(value).isoformat(" "),
     Kind.DATE: lambda value: to_date(UTC, value),
     Kind.JSON: _to_json,
     Kind.BYTES: lambda value: value if isinstance(value, bytes) else to_text(value).encode(),
@@ -191,3 +191,9 @@ def choose_kind(values: list[Any], has_zone: bool) -> Kind:
     if all(map(QUOTED_NUMBER.fullmatch, values)) and any(map(_is_quoted_fraction, values)):
         return Kind.NUMBER
     return Kind.TIME if has_zone and all(map(ISO_TIME.match, values)) else Kind.TEXT
+
+
+def show_value(value: Any) -> str:
+    if isinstance(value, dict | list):
+        return "an object or a list"
+    return f"{value!r:.60}".removeprefix("b")  # of a payload's bytes

@@ -9,7 +9,7 @@ from broker.errors import DestinationSuspected, Reject, Unavailable
 from broker.forwards.answers import Answer
 from broker.forwards.body import Body
 from broker.forwards.destination import Destination
-from broker.forwards.endpoint import HttpEndpoint
+from broker.forwards.endpoint import HttpApi, HttpEndpoint
 from broker.forwards.values import to_text
 from broker.packet.message import Message
 from broker.runtime.timing import monotonic
@@ -25,7 +25,9 @@ PAUSE_STATUSES = (401, 407, 429)  # trying other topics would only make it worse
 class Webhook(Destination):
     def __init__(self, forward: Forward, secret: str, url: str) -> None:
         super().__init__(forward, secret)
-        self._endpoint = HttpEndpoint(self, url, "the webhook", "application/json")
+        self._endpoint = HttpEndpoint(
+            self, url, "the webhook", HttpApi("application/json", value_setting="body")
+        )
         body = Body(forward, secret)
         self._encode = body.encode if forward.body else encode_message
         self._has_succeeded = False
@@ -68,6 +70,8 @@ class Webhook(Destination):
         if pause := self._endpoint.find_pause(answer):
             return pause
         if status in REJECTION_STATUSES:
+            if "X-Influxdb-Version" in answer.headers:
+                return Reject(f'{text} (for InfluxDB, set format = "influx")')
             return Reject(text if self.forward.body else f"{text} (if it needs other JSON, set `body`)")
         if self._is_done(status):  # but the body denies it
             return DestinationSuspected(text)

@@ -4,7 +4,7 @@
 """
 
 import re
-from datetime import UTC, timedelta, timezone, tzinfo
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from zoneinfo import ZoneInfo
 
 from broker.errors import ConfigError
@@ -35,3 +35,10 @@ def find_zone(name: str) -> tzinfo | None:
             'time_zone must be an offset such as "+01:00", or a name such as "Europe/Berlin" from the '
             f"system's tzdata, got {quote(name)}"
         ) from None
+
+
+def describe_missing_zone(local: datetime) -> str:
+    return (
+        f"gets times without an offset, such as {local.isoformat()}, and takes them for UTC; "
+        'state the zone of the devices, as in time_zone = "Europe/Berlin" or "UTC"'
+    )

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from broker.config import Forward
 from tests.forwards.support import MockWebhook
+from tests.support.influxdb import InfluxDb
 from tests.support.waiting import wait_until
 
 
@@ -27,3 +28,16 @@ def test_each_message_is_forwarded_once(cluster):
         assert "@on/forward.hook/plant/*" in warning and "goes on filling" in warning
         publish(range(40, 80))
         assert sorted(webhook.payloads) == list(range(80))
+
+
+def test_points_of_one_topic_from_two_nodes_stay_apart(cluster, tmp_path):
+    nodes = [cluster.node(), cluster.node()]
+    with InfluxDb(tmp_path) as influx:
+        forwards = (Forward(name="states", topic="plant/+", to=influx.url, format="influx"),)
+        for node in nodes:
+            node.run(node.broker.reload(replace(node.broker.config, forwards=forwards)))
+        publishers = [node.connect(f"publisher{index}") for index, node in enumerate(nodes)]
+        for number in range(60):
+            publishers[number % 2].publish("plant/press", str(number), 1)
+        wait_until(lambda: influx.count("value", "states") >= 60, "the points", interval=0.1)
+        assert [each["value"] for each in influx.query("SELECT value FROM states")] == list(range(60))

@@ -52,8 +52,11 @@ class Plant(MqttBroker):
         self.wait_for_handlers()
         return result
 
+    def dead_letters(self, queue=QUEUE):
+        return asyncio.run(self.broker.queues.dead_letters(queue))
+
     def errors(self, queue=QUEUE):
-        return [each.error for each in asyncio.run(self.broker.queues.dead_letters(queue))]
+        return [each.error for each in self.dead_letters(queue)]
 
     def problems(self):
         services: list[Service] = self.broker._core.services

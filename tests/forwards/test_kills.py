@@ -13,6 +13,7 @@ from paho.mqtt.publish import multiple
 
 from tests.conformance import wire
 from tests.forwards.support import MockWebhook
+from tests.support.influxdb import InfluxDb
 from tests.support.postgresql import run_postgresql
 from tests.support.waiting import wait_until
 from tests.system.faults.daemon import Restartable
@@ -44,16 +45,17 @@ class Publisher:
     paho would not do: after a failed attempt to reconnect, it publishes released messages again.
     """
 
-    def __init__(self, port):
+    def __init__(self, port, count=MESSAGES):
+        self._count = count
         self.acknowledged = 0
         self._port = port
-        self._numbers = iter(range(MESSAGES))
+        self._numbers = iter(range(count))
         self._unfinished = {}  # the packet to repeat, by Packet Identifier
         self._is_closed = False
         threading.Thread(target=self._run, daemon=True).start()
 
     def _run(self):
-        while self.acknowledged < MESSAGES and not self._is_closed:
+        while self.acknowledged < self._count and not self._is_closed:
             with (
                 suppress(OSError),
                 socket.create_connection(("127.0.0.1", self._port)) as connection,
@@ -66,7 +68,7 @@ class Publisher:
         connection.sendall(wire.connect("plant", version=4, clean_start=False, keep_alive=0))
         answers.read(4)
         connection.sendall(b"".join(self._unfinished.values()))
-        while self.acknowledged < MESSAGES:
+        while self.acknowledged < self._count:
             for number in islice(self._numbers, WINDOW - len(self._unfinished)):
                 packet_id = number % 65535 + 1
                 payload = json.dumps({"number": number}).encode()
@@ -110,6 +112,42 @@ def test_burst_sorts_correctly_after_a_kill(database, webhook, tmp_path):
     assert read_numbers("t, number DESC") == read_numbers("at, number DESC") == list(range(500))
     times = {each.body["received_at"]: each.body["payload"]["number"] for each in webhook.requests}
     assert [times[each] for each in sorted(times)] == list(range(500))
+
+
+@pytest.mark.parametrize("count", [3000, pytest.param(MESSAGES, marks=[pytest.mark.full, pytest.mark.long])])
+def test_influxdb_has_each_reading_once_and_in_order_after_kills_of_both_sides(tmp_path, count):
+    def wait_for_points(wanted):
+        while (saved := influx.count("number", "states")) < wanted:
+            wait_until(lambda: influx.count("number", "states") > saved, f"point {saved + 1}", interval=0.1)
+
+    settings = tmp_path / "broker.toml"
+    with (
+        InfluxDb(tmp_path) as influx,
+        closing(Restartable(tmp_path / "broker.db", flags=["-c", str(settings)])) as broker,
+    ):
+        settings.write_text(
+            f'[[forwards]]\nname = "states"\ntopic = "plant/#"\nto = "{influx.url}"\nformat = "influx"'
+        )
+        broker.start()
+        with closing(Publisher(broker.port, count)) as publisher:
+            wait_for_points(1)
+            influx.kill()
+            wait_until(lambda: publisher.acknowledged >= count / 2, timeout=WAIT_SECONDS)
+            broker.kill()
+            influx.start()
+            broker.start()
+            wait_for_points(count / 2)
+            broker.kill()
+            influx.kill()
+            influx.start()
+            broker.start()
+            wait_for_points(count)
+            wait_until(lambda: publisher.acknowledged == count)
+        assert broker.stop() == 0
+        points = influx.query("SELECT * FROM states")
+    for machine in range(MACHINES):
+        numbers = [each["number"] for each in points if each["topic"] == f"plant/{machine}/state"]
+        assert numbers == list(range(machine, count, MACHINES))
 
 
 @pytest.mark.full

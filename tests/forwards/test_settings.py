@@ -22,6 +22,7 @@ from tests.system.end_to_end.process import daemon
 
 FILE = "sqlite:///history.db"
 HOOK = "http://127.0.0.1:1/hush"
+INFLUX = forward(HOOK, format="influx")
 KAFKA = "kafka://127.0.0.1:1,127.0.0.1:2/plant"
 
 
@@ -60,6 +61,22 @@ KAFKA = "kafka://127.0.0.1:1,127.0.0.1:2/plant"
         (forward(KAFKA, table="states"), "empty for Kafka; it applies to a database"),
         (forward(KAFKA, options={"sasl.password": ["hush"]}), "strings, numbers and booleans"),
         (forward(KAFKA, options={"sasl": {"password": "{secret}"}}), "secret_file"),
+        (forward("influxdb://me:hush@127.0.0.1/db"), 'with format = "influx"'),
+        (forward(HOOK, measurement="climate"), 'empty for a webhook; .* format = "influx"'),
+        (forward(FILE, format="influx"), "left out for a database"),
+        (INFLUX | {"columns": COLUMNS}, "empty for InfluxDB"),
+        (INFLUX | {"to": f"{HOOK}?p=hush&precision=us"}, "remove `precision`"),
+        (INFLUX | {"to": HOOK + "?db={machine}"}, "put the value in `tags`"),
+        (INFLUX | {"measurement": "{machine}"}, "would not be filled"),
+        (INFLUX | {"measurement": "#1"}, "start with #"),
+        (INFLUX | {"fields": {"time": "$.time"}}, "reserves the name time"),
+        (INFLUX | {"fields": {"a\nb": "$"}}, "without a control character"),
+        (INFLUX | {"fields": {"topic": "$"}}, "both a tag and a field"),
+        (INFLUX | {"fields": {"a": "$"}, "types": {"b": "text"}}, "but the fields are a"),
+        (INFLUX | {"types": {"a": "json"}}, "one of number, integer, boolean, text"),
+        (INFLUX | {"tags": {"id": "message_id"}}, "a series for each message"),
+        (INFLUX | {"tags": {"topic": "'one'"}}, "keeps the devices apart"),
+        (INFLUX | {"time": "now"}, "`time` must be"),
         (forward(HOOK, unfit="null"), "left out for a webhook"),
         (forward(HOOK, table="states"), "empty for a webhook"),
         (forward(HOOK, headers={"Bearer hush": ""}), "valid header names"),

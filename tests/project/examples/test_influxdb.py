@@ -2,47 +2,16 @@
 
 import runpy
 import subprocess
-from contextlib import contextmanager, suppress
 
 import pytest
-from influxdb import InfluxDBClient
 
 from broker import Message
 from tests.project.manual import ROOT
+from tests.support.influxdb import InfluxDb
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
 from tests.system.end_to_end.process import daemon
-
-SETTINGS = """
-reporting-enabled = false
-reporting-disabled = true
-bind-address = "127.0.0.1:{backup_port}"
-meta = {{dir = "{folder}/meta"}}
-data = {{dir = "{folder}/data", wal-dir = "{folder}/wal"}}
-monitor = {{store-enabled = false}}
-http = {{bind-address = "127.0.0.1:{port}", log-enabled = false}}
-"""
-
-
-@contextmanager
-def influxdb(folder, port):
-    program = require_tool(str(ROOT / "build/influxdb/usr/bin/influxd"), "influxd", install="influxdb")
-    settings = folder / "influxdb.conf"
-    settings.write_text(SETTINGS.format(folder=folder, port=port, backup_port=free_port()))
-    client = InfluxDBClient("127.0.0.1", port, database="mqtt", retries=1)
-
-    def is_ready():
-        with suppress(OSError):
-            return client.ping()
-
-    with subprocess.Popen([program, "-config", settings]) as server, client:
-        try:
-            wait_until(is_ready, interval=0.1)
-            client.create_database("mqtt")
-            yield client
-        finally:
-            server.kill()
 
 
 def test_burst_survives_an_outage_and_a_kill(tmp_path):
@@ -50,7 +19,7 @@ def test_burst_survives_an_outage_and_a_kill(tmp_path):
     port = free_port()
     flags = ("--listen", "tcp://127.0.0.1:0", "--set", f"routers={ROOT}/examples/influxdb_router.py:router")
     variables = {
-        "INFLUXDB_URL": f"influxdb://127.0.0.1:{port}/mqtt",
+        "INFLUXDB_URL": f"influxdb://127.0.0.1:{port}/home",
         "PYBROKER_STORE_PATH": str(tmp_path / "broker.db"),
     }
     bad = ["unavailable", "null", "nan", "inf", "", '{"celsius": 2']
@@ -60,10 +29,10 @@ def test_burst_survives_an_outage_and_a_kill(tmp_path):
             [*publish, "-p", str(run.port()), "-t", "sensors/a b/c", "-l"], input=lines, check=True
         )
         run.process.kill()
-    with influxdb(tmp_path, port) as client:
+    with InfluxDb(tmp_path, port) as influx:
 
         def values():
-            return [point["c"] for point in client.query("SELECT c FROM sensors").get_points()]
+            return [point["c"] for point in influx.query("SELECT c FROM sensors")]
 
         for last in (100, 499):
             with daemon(*flags, **variables) as run:

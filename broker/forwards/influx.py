@@ -1,0 +1,128 @@
+"""Post batches of points to InfluxDB, or to another server that reads its line protocol.
+
+A server may save the good points of a request that it refuses, and does not say reliably which those are.
+So a refusal fails the whole call, and the handler tries halves until the refused point is alone. That is
+safe, because a point with the same tags and time replaces itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter
+from collections.abc import Iterator
+from urllib.parse import parse_qsl
+
+from broker.config.forward import Forward
+from broker.errors import ConfigError, Reject, Unavailable
+from broker.forwards.answers import Answer
+from broker.forwards.destination import Destination, split_url
+from broker.forwards.endpoint import HttpApi, HttpEndpoint
+from broker.forwards.points import Point, PointMaker
+from broker.packet.message import Message
+
+BATCH_MESSAGES = 1000
+REQUEST_CHARACTERS = 500_000  # a request ends with the line that reaches this size
+NANOSECONDS = ("n", "ns", "nanosecond")  # as the versions of the API spell that precision
+SAVED = 204  # a login page or the server's own user interface answers 200
+TOO_LARGE = 413
+REFUSAL_STATUSES = (400, 422)
+# A URL without a database gets 400 too, so only these words put the blame on a point.
+REFUSED_POINT = re.compile(
+    rb"partial write|unable to parse '|field type conflict|line protocol|parsing failed"
+)
+NO_POINTS = re.compile(rb"requires points|write was empty")  # from InfluxDB 2 and 3
+LINE_PROTOCOL = HttpApi(
+    content_type="text/plain; charset=utf-8",
+    value_setting="tags",
+    public_parameters=("db", "rp", "org", "bucket", "precision"),
+    answer_characters=700,  # the reason follows a copy of the line
+)
+
+
+class Influx(Destination):
+    def __init__(self, forward: Forward, secret: str, url: str) -> None:
+        super().__init__(forward, secret)
+        for name, value in parse_qsl(split_url(url).query):
+            if name == "precision" and value not in NANOSECONDS:
+                raise ConfigError("times are sent in nanoseconds, so remove `precision` from the URL")
+        self._points = PointMaker(forward, self.record_doubt)
+        self._endpoint = HttpEndpoint(self, url, "InfluxDB", LINE_PROTOCOL)
+        self.skip_empty_calls(self._points.make)
+        self.add_handler(
+            self._save,
+            batch=BATCH_MESSAGES,
+            concurrency=forward.concurrency,
+            on_failure="wait",
+            keep_expired=True,
+        )
+
+    def __str__(self) -> str:
+        return f"the measurement {self._points.measurement} in {self._endpoint}"
+
+    def describe_latest_answer(self) -> str | None:
+        return self._endpoint.describe_latest_answer()
+
+    def inspect(self) -> list[str]:
+        """Post no points. The server still checks the login and the database."""
+        answer = self._endpoint.post_blocking(b"")
+        if answer.status != SAVED and not NO_POINTS.search(answer.body):
+            raise self._outage(answer)
+        return self._endpoint.notes
+
+    async def close(self) -> None:
+        self.is_closed = True
+        await self._endpoint.close()
+
+    async def _save(self, forwarded_messages: list[Message]) -> None:
+        with self.record_call(len(forwarded_messages)) as tally:
+            tally.saved = 0
+            remaining = iter(forwarded_messages)
+            nulls: Counter[str] = Counter()
+            reasons: dict[str, str] = {}
+            is_full = True
+            while is_full:
+                points, is_full = await asyncio.to_thread(self._fill_request, remaining)
+                if written := [each for each in points if each.line]:
+                    await self._endpoint.post(
+                        "".join(each.line for each in written).encode(), {}, self._judge
+                    )
+                    self._record_points(written)
+                    tally.saved += len(written)
+                for point in points:
+                    if point.nulls:
+                        nulls.update(point.nulls.keys())
+                        reasons |= point.nulls
+            for name, reason in reasons.items():  # only now, because a failed call is repeated
+                self.record_nulls(name, reason, nulls[name])
+
+    def _fill_request(self, remaining: Iterator[Message]) -> tuple[list[Point], bool]:
+        """Return the next points, and whether they fill a request. Raise Reject."""
+        points = []
+        size = 0
+        for message in remaining:
+            if point := self._points.make(message):
+                points.append(point)
+                size += len(point.line)
+                if size >= REQUEST_CHARACTERS:
+                    return points, True
+        return points, False
+
+    def _record_points(self, points: list[Point]) -> None:
+        empty = [*self.forward.tags, *self.forward.fields] if self.latest_row is None else self.empty_columns
+        self.empty_columns = [name for name in empty if not any(name in each.row for each in points)]
+        self.latest_row = points[-1].row
+
+    def _judge(self, answer: Answer) -> None:
+        is_refused = answer.status in REFUSAL_STATUSES and REFUSED_POINT.search(answer.body)
+        if is_refused or answer.status == TOO_LARGE:
+            raise Reject(self._endpoint.describe(answer))
+        if answer.status != SAVED:
+            raise self._endpoint.find_pause(answer) or self._outage(answer)
+
+    def _outage(self, answer: Answer) -> Unavailable:
+        text = self._endpoint.describe(answer)
+        if answer.status < 400:
+            text += f"; a write gets {SAVED}, so check that `to` is the whole write URL"
+        may_be_one_point = answer.status in (*REFUSAL_STATUSES, 500)
+        return Unavailable(text, stops_all=not may_be_one_point)
