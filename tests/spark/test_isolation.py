@@ -4,7 +4,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -35,6 +34,10 @@ def read(topic, data):
         time.sleep(1000)
     if word == b"slow":
         time.sleep(0.3)
+    if word == b"brief-sleep":
+        time.sleep(1.8)
+    while word == b"brief-loop" and time.process_time() < 1.5:
+        pass
     if word == b"segfault":
         ctypes.string_at(0)
     if word == b"exit":
@@ -88,11 +91,11 @@ def test_a_repeated_frame_is_not_tried_again_by_later_tasks(tmp_path):
 
 @pytest.mark.parametrize("word", [pytest.param("loop", marks=pytest.mark.full), "sleep"])
 def test_different_bad_frames_get_less_time(tmp_path, word):
-    start = time.monotonic()
-    found = run(function_rule(tmp_path), *(each for n in range(30) for each in (f"{word} {n}", "ok")))
-    assert time.monotonic() - start < 30 * 2
-    assert found[1::2] == [GOOD] * 30
-    assert found[-2].endswith("shortened after earlier timeouts)")
+    """The last frame needs less than the rule's timeout, so only a shorter limit can stop it."""
+    frames = (each for n in range(8) for each in (f"{word} {n}", "ok"))
+    *found, last = run(function_rule(tmp_path), *frames, f"brief-{word}")
+    assert found[1::2] == [GOOD] * 8
+    assert last == "mine.py:read: timed out (timeout = 2 s, shortened after earlier timeouts)"
 
 
 def test_the_shorter_limit_leaves_time_for_slow_good_messages(tmp_path):
