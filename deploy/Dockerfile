@@ -2,7 +2,7 @@
 ARG BASE=python:3.13-slim
 
 FROM ${BASE} AS build
-ARG EXTRAS=auth,sql,webhook
+ARG EXTRAS=auth,kafka,sql,webhook
 ARG PYBROKER_COMPILE=1
 # Only Debian's own Python lacks its headers.
 RUN if [ "$PYBROKER_COMPILE" = 1 ]; then \

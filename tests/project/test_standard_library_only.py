@@ -21,7 +21,7 @@ OPTIONAL = {
     "forwards/databases.py": {"sqlalchemy"},
     "forwards/postgresql.py": {"psycopg", "sqlalchemy"},
     "forwards/sqlite.py": {"sqlalchemy"},
-    "forwards/kafka.py": {"confluent_kafka"},
+    "forwards/kafka_producer.py": {"confluent_kafka"},
     "forwards/endpoint.py": {"aiohttp"},
     "operations/installation/authority.py": {"cryptography"},
     "broadcast/consul/client.py": {"aiohttp"},

@@ -160,6 +160,9 @@ def _describe_omissions(config: Config) -> list[str]:
             notes.append(f"the database {path} of the forward {forward.name} is not included")
         if variable := forward.secret_variable:
             notes.append(f"the variable {variable} of the forward {forward.name} is not included")
+        for name in forward.options:
+            if name.endswith((".location", ".file", ".keytab")):
+                notes.append(f"the file in the option {name} of the forward {forward.name} is not included")
     return notes
 
 
