@@ -28,6 +28,7 @@ nav:
       - tutorials/fastapi.md
       - tutorials/django.md
       - tutorials/sensor-data.md
+      - tutorials/kafka.md
       - Overview and comparison: repository/README.md
       - Migration: operations/migration.md
       - upgrading.md
@@ -50,6 +51,7 @@ nav:
           - operations/deployment.md
           - operations/bridge.md
           - operations/forwards.md
+          - operations/kafka.md
           - operations/cluster.md
           - operations/cluster-data.md
       - Beyond MQTT:
@@ -73,6 +75,7 @@ nav:
       - reference/handler-rules.md
       - reference/hook-rules.md
       - reference/bridge-rules.md
+      - reference/forward-rules.md
       - reference/cluster-rules.md
       - reference/spark-rules.md
       - reference/user-import.md

@@ -9,6 +9,7 @@ from tests.forwards.support import MockWebhook, Plant, forward
 from tests.operations.admin.chromium import MARKUP
 from tests.operations.admin.chromium import browser as browser
 from tests.operations.admin.support import TOKEN
+from tests.support.influxdb import InfluxDb
 from tests.support.peer import Peer
 
 
@@ -217,18 +218,28 @@ def test_forwards_page(browser, tmp_path, width):
 
     columns = {"raw": "payload", "note": f"'{MARKUP}'", "humidity": "$.Humidity"}
     history = forward(f"sqlite:///{tmp_path}/history.db", table=MARKUP, columns=columns)
+    climate = {"name": "climate", "topic": "home/+", "format": "influx", "missing": "skip"}
     with (
         MockWebhook() as webhook,
-        Plant(history, forward(webhook.url, name="chat"), http={"listen": "127.0.0.1:0"}) as plant,
+        InfluxDb(tmp_path) as influx,
+        Plant(
+            history,
+            forward(webhook.url, name="chat"),
+            forward(influx.url, **climate),
+            http={"listen": "127.0.0.1:0"},
+        ) as plant,
     ):
         webhook.answer = lambda request: (request.body["payload"], {}, MARKUP + "x" * 300)
         plant.broker.on("other", name="mine")(lambda: None)
+        plant.publish("home/lamp", '{"state": "ON"}', qos=1)
+        plant.publish("home/hall", '{"celsius": 21.5, "humidity": nan}', qos=1)
         plant.send(b"400", b"404")
         page = browser.new_page(viewport={"width": width, "height": 800})
         page.goto(f"{plant.broker.http_address}/#queues")
         expect(page.locator("#handler-list .mono")).to_have_text(["@app/mine/other"])
         page.get_by_role("link", name="Forwards").click()
-        expect(page.locator("#forward-list .badge")).to_have_text(["working", "failing"])
+        expect(page.locator("#forward-list .badge")).to_have_text(["working", "failing", "working"])
+        expect(page.locator("#forward-list .card").last).to_contain_text("1 with nothing to save")
         expect(page.locator("#forward-list .card")).to_contain_text([f"note {MARKUP}", f"Found: {MARKUP}"])
         expect(page.locator("#forward-list dd .warning")).to_have_text("humidity")
         (tmp_path / "forwards.png").write_bytes(page.screenshot(full_page=True))

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.project.manual import JOURNEYS, ROOT
+from tests.support.influxdb import InfluxDb
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
@@ -27,9 +28,10 @@ class Reader:
     def __init__(self, folder, cleanup):
         self.folder = folder
         self.cleanup = cleanup
-        self.ports = {port: str(free_port()) for port in ("1883", "1884", "8000", "8883", "9883")}
+        self.ports = {port: str(free_port()) for port in ("1883", "1884", "8000", "8086", "8883", "9883")}
         self.environment = os.environ | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "no_proxy": "localhost,127.0.0.1",
             "PYTHONPATH": str(ROOT),
             "STATE_DIRECTORY": str(folder),
         }
@@ -93,6 +95,9 @@ class Reader:
     def follow(self, page):
         steps = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", page.read_text())
         assert "text" in dict(steps)
+        if ":8086/" in page.read_text():
+            (self.folder / "influxdb").mkdir()
+            self.cleanup.enter_context(InfluxDb(self.folder / "influxdb", self.ports["8086"]))
         for language, text in steps:
             if language == "sh":
                 self.output = ""
