@@ -103,8 +103,8 @@ def _brokers(item: pytest.Item) -> dict[str, MqttBroker]:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
-        "mqtt_broker(settings, app, hooks, listen, timeout, real_time, allow_hook_errors): "
-        "configure the mqtt_broker fixture",
+        "mqtt_broker(settings, app, hooks, listen, timeout, real_time, allow_hook_errors, "
+        "start_hooks_with_app): configure the mqtt_broker fixture",
     )
 
 

@@ -61,6 +61,8 @@ class MqttBroker:
         timeout: The number of seconds to wait when a call does not pass `within`.
         real_time: Whether the clock also runs by itself. By default only `clock.advance` moves it.
         allow_hook_errors: Whether the test may pass although a hook or a handler has failed.
+        start_hooks_with_app: Whether the hooks start and stop with the application's `async with broker`, as
+            in production. Outside that block the test broker is offline. `app` must be a `Broker`.
 
     Attributes:
         clock: The broker's `Clock`.
@@ -69,6 +71,7 @@ class MqttBroker:
 
     Raises:
         ConfigError: If a setting is unknown or invalid.
+        ValueError: If `start_hooks_with_app` is set, and `app` is not a `Broker`.
     """
 
     def __init__(
@@ -81,9 +84,13 @@ class MqttBroker:
         timeout: float = 5.0,
         real_time: bool = False,
         allow_hook_errors: bool = False,
+        start_hooks_with_app: bool = False,
     ) -> None:
         hook_list = list(hooks) if isinstance(hooks, Iterable) else [hooks]
-        self._make_driver = partial(Driver, build_config(settings, listen), hook_list, real_time, app)
+        if start_hooks_with_app and not isinstance(app, Broker):
+            raise ValueError(f"start_hooks_with_app needs a Broker as app, got {type(app).__name__}")
+        config = build_config(settings, listen)
+        self._make_driver = partial(Driver, config, hook_list, real_time, app, start_hooks_with_app)
         self._latest_driver: Driver | None = None
         self._calls = Calls()
         self.timeout = to_seconds("timeout", timeout)

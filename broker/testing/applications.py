@@ -84,11 +84,11 @@ class Loan:
         self._cleanup.close()
 
 
-def make_loan(app: object) -> Loan:
+def make_loan(app: object, *, starts_with_app: bool) -> Loan:
     if app is None:
         return Loan()
     if isinstance(app, Broker):
-        return BrokerLoan(app)
+        return BrokerLoan(app, starts_with_app=starts_with_app)
     if isinstance(app, BackgroundBroker):
         return EmbeddedLoan(app)
     if isinstance(app, RemoteBroker | BackgroundRemoteBroker):
@@ -120,9 +120,13 @@ class EmbeddedLoan(Loan):
 class BrokerLoan(EmbeddedLoan):
     """The program chooses the loop of a `Broker`, and so that of its hooks."""
 
+    def __init__(self, app: Broker, *, starts_with_app: bool) -> None:
+        super().__init__(app)
+        self._starts_with_app = starts_with_app
+
     def take(self, move_to: MoveTo) -> None:
         super().take(move_to)
-        self._hooks = HookLoop(self._broker, self._cleanup)
+        self._hooks = HookLoop(self._broker, self._cleanup, starts_with_app=self._starts_with_app)
 
     def create_broker(self, config: Config, hooks: Sequence[HookBase], clock: Clock, wall: Clock) -> Broker:
         recipe = self._recipe.for_test(config, hooks, clock, wall)

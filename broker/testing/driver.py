@@ -37,6 +37,8 @@ MAX_HANDLER_SECONDS = 5.0  # for which a step of the clock waits while handlers 
 COLLECT_SECONDS = 0.2  # a test that waits for its handlers cuts a longer `batch_wait` short
 SETTLE_POLL_SECONDS = 0.001
 ITERATIONS_TO_READ = 3  # for the loop to poll its sockets, read them and start the handlers
+APP_NOT_STARTED = Fault(lambda: None)  # the outage outside the application's `async with broker`
+APP_NOT_STARTED_TEXT = "the test broker is offline outside `async with broker` (start_hooks_with_app=True)"
 
 
 class Driver:
@@ -44,8 +46,11 @@ class Driver:
 
     broker: Broker
 
-    def __init__(self, config: Config, hooks: Sequence[HookBase], real_time: bool, app: object) -> None:
-        self._loan = make_loan(app)
+    def __init__(
+        self, config: Config, hooks: Sequence[HookBase], real_time: bool, app: object, starts_with_app: bool
+    ) -> None:
+        self._loan = make_loan(app, starts_with_app=starts_with_app)
+        self._starts_with_app = starts_with_app
         self._loan.check_settings(config)
         self.note_test_loop = self._loan.note_test_loop
         self.hook_loop = self._loan.hook_loop
@@ -60,7 +65,7 @@ class Driver:
         self._started_at = monotonic()
         self._started_at_wall = time.time()
         self._cleanup = AsyncExitStack()
-        self._outages: set[Fault] = set()
+        self._outages: set[Fault] = {APP_NOT_STARTED} if starts_with_app else set()
 
     # ---- starting and stopping
 
@@ -71,9 +76,10 @@ class Driver:
             cleanup.callback(self._loan.give_back)
             self.config = await choose_ports(self.config, cleanup.enter_context(ExitStack()))
             self._create_broker()
-            await self.broker._lifecycle.start_now()
             cleanup.push_async_callback(self._stop_broker)
-            await self._loan.start_handlers(self.broker.addresses[0], self.history.record_hook_error)
+            if not self._starts_with_app:
+                await self.broker._lifecycle.start_now()
+                await self._loan.start_handlers(self.broker.addresses[0], self.history.record_hook_error)
             cleanup.push_async_callback(self._loan.stop_handlers)
             self._cleanup = cleanup.pop_all()
 
@@ -91,6 +97,9 @@ class Driver:
         """Let calls finish in the old loop, and begin no other until the hooks are ready in the new one."""
         async with self._moving:
             await self.wait_for_handlers(MAX_HANDLER_SECONDS)
+            if self._starts_with_app:
+                await self._follow_app(loop, thread)
+                return
             for runner in self._runners().values():
                 runner.pause()
             try:
@@ -98,6 +107,18 @@ class Driver:
             finally:
                 for runner in self._runners().values():
                     runner.resume()
+
+    async def _follow_app(self, loop: Loop, thread: threading.Thread) -> None:
+        """Start the broker as the application enters its block, or without a *loop* stop the broker."""
+        self._outages.add(APP_NOT_STARTED)
+        await self._stop_broker()
+        await self._loan.move(loop, thread)
+        if loop is not None:
+            try:
+                await self.end_fault(APP_NOT_STARTED)
+            except BaseException:
+                await self._follow_app(None, thread)
+                raise
 
     def _create_broker(self) -> None:
         self.broker = self._loan.create_broker(self.config, self._hooks, self._monotonic, self.wall)
@@ -128,13 +149,16 @@ class Driver:
         await self.broker._lifecycle.stop_now()
 
     async def _start_again(self, keep_state: bool) -> None:
-        if self.broker._core.journal.has_store or not keep_state:
+        journal = self.broker._core.journal
+        if (journal.has_store and journal.started) or not keep_state:
             self._create_broker()
         await self.broker._lifecycle.start_now()
-        self.history.note("the broker restarted")
+        self.history.note("the broker started" if self._starts_with_app else "the broker restarted")
         await self.broker.sweep()
 
     def _check_online(self) -> None:
+        if APP_NOT_STARTED in self._outages:
+            raise BrokerError(APP_NOT_STARTED_TEXT)
         if self._outages:
             raise BrokerError("the test broker is offline; end the offline() fault first")
 
@@ -167,7 +191,11 @@ class Driver:
                 await self._start_again(keep_state=True)
 
     async def begin_test(self) -> None:
-        for fault in [*self.injector.refusals, *self.injector.withholding, *self._outages]:
+        for fault in [
+            *self.injector.refusals,
+            *self.injector.withholding,
+            *self._outages - {APP_NOT_STARTED},
+        ]:
             await self.end_fault(fault)
         await self.clear()
 
@@ -326,6 +354,8 @@ class Driver:
             for client in self._connected(None)
         ]
         heading = f"Connected clients ({len(clients)}):" if clients else "No client is connected."
+        if APP_NOT_STARTED in self._outages:
+            heading = f"No client is connected: {APP_NOT_STARTED_TEXT}."
         return Unmet("\n".join([*lines, self.history.report(), heading, *clients[:MAX_SHOWN_LINES]]))
 
 

@@ -2,7 +2,8 @@
 
 That is the kit's loop, except while the application is inside `async with broker`. The broker itself stays in
 the kit's thread, so that its clients stay connected and a test can block. What `init` opens belongs to one
-loop, so the hooks are stopped in the old loop, and started again in the new one.
+loop, so the hooks are stopped in the old loop, and started again in the new one. With `start_hooks_with_app`,
+the broker is offline at each move, so no hook is restarted.
 
 The broker cannot wait for a plain method, which therefore stays in the kit's thread. Its tasks do move.
 """
@@ -25,17 +26,22 @@ from broker.hook.base import EVENTS, ClientInfo, HookBase
 from broker.hook.eager import await_fully
 from broker.runtime.futures import resolve, start_task
 from broker.runtime.threads import call_in_loop, running_loop
-from broker.testing.threads import waking_from_threads
+from broker.testing.threads import creating_tasks_in, using_task_factory, waking_from_threads
 
 log = logging.getLogger("broker.testing")
 
 BLOCKED_SECONDS = 1.0  # after which the test is taken to block its own loop, as with a blocking MQTT client
+REPEATED_INIT_ADVICE = (
+    "The test broker calls init again when the application enters or leaves `async with broker`. "
+    "To call init once, as in production, pass start_hooks_with_app=True to MqttBroker or the marker."
+)
 
 
 class HookLoop:
     """Wraps the methods that the application has defined in its hooks, until *cleanup* is closed."""
 
-    def __init__(self, broker: Broker, cleanup: ExitStack) -> None:
+    def __init__(self, broker: Broker, cleanup: ExitStack, *, starts_with_app: bool) -> None:
+        self._starts_with_app = starts_with_app
         self._broker = broker
         self._cleanup = cleanup
         self._kit_loop = asyncio.get_running_loop()
@@ -88,6 +94,9 @@ class HookLoop:
             for hook in started:
                 await await_fully(hook.init(self._broker))
                 hooks.caller.contexts.initial = copy_context()
+        except Exception as error:
+            error.add_note(REPEATED_INIT_ADVICE)
+            raise
         finally:
             self._has_moved.set()
 
@@ -105,16 +114,12 @@ class HookLoop:
         def call_plain(*args: Any, **options: Any) -> Any:
             if running_loop() is not self._kit_loop:
                 return method(*args, **options)
-            if name in ("init", "stop"):
+            if name in ("init", "stop") and not self._starts_with_app:
                 return call_async(*args, **options)
             if self.loop is None:
                 return method(*args, **options)
-            factory = self._kit_loop.get_task_factory()
-            self._kit_loop.set_task_factory(self._create_task)
-            try:
+            with creating_tasks_in(self.loop) if name == "init" else using_task_factory(self._create_task):
                 result = method(*args, **options)
-            finally:
-                self._kit_loop.set_task_factory(factory)
             return self._call(lambda: result) if inspect.iscoroutine(result) else result
 
         return call_async if inspect.iscoroutinefunction(method) else call_plain

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from asyncio.tasks import _enter_task, _leave_task  # documented in "Extending asyncio"
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Any
@@ -25,6 +26,33 @@ def waking_from_threads(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
         yield
     finally:
         vars(loop).pop("call_soon", None)
+
+
+@contextmanager
+def using_task_factory(factory: Callable[..., asyncio.Task[Any]]) -> Iterator[None]:
+    loop = asyncio.get_running_loop()
+    previous = loop.get_task_factory()
+    loop.set_task_factory(factory)
+    try:
+        yield
+    finally:
+        loop.set_task_factory(previous)
+
+
+@contextmanager
+def creating_tasks_in(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Give new tasks to *loop*, which needs `waking_from_threads`. The tasks start after the block."""
+    has_ended = threading.Event()
+
+    def create_task(_: object, work: Any, /, **options: Any) -> asyncio.Task[Any]:
+        loop.call_soon_threadsafe(has_ended.wait)
+        return asyncio.Task(work, loop=loop, name=options.get("name"), context=options.get("context"))
+
+    try:
+        with using_task_factory(create_task):
+            yield
+    finally:
+        has_ended.set()
 
 
 def run_other_tasks_until(future: Future[Any]) -> None:
