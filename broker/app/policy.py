@@ -16,6 +16,11 @@ from broker.app.sessions import Delivery
 from broker.app.turns import Lane
 from broker.errors import Reject, Unavailable
 
+WAIT_REMEDY = (
+    'to set such messages aside, remove on_failure="wait"; or run the `pybroker ctl dead ... --reject` '
+    "command that `pybroker ctl status` shows, which needs http.listen"
+)
+
 
 class Entry(NamedTuple):
     lane: Lane
@@ -152,7 +157,7 @@ class WaitPolicy(StatedPolicy):
         lane.deliveries[0].error = describe_error(error)
         self._waiting[lane] = None
         self._schedule.rest(lane)
-        self._log.report_problem(lane, error, self._describe(lane))
+        self._log.report_problem(lane, error, f"{self._describe(lane)}; {WAIT_REMEDY}")
 
     def _describe(self, lane: Lane) -> str:
         count = len(self._waiting)

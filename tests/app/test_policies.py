@@ -273,3 +273,18 @@ def test_error_without_text_is_logged_without_a_colon(policy, error, end, caplog
 def test_invalid_policy_is_refused(options):
     with pytest.raises(ValueError, match="on_failure"):
         Router().on("t", **options)
+
+
+def test_wait_logs_each_kind_of_error_with_a_remedy(caplog):
+    router = Router()
+
+    @router.on("d/+", on_failure="wait")
+    def save(number: int):
+        raise ERRORS[number]
+
+    with MqttBroker(app=router, allow_hook_errors=True, timeout=30) as mqtt:
+        publish(mqtt, enumerate([0, 1, 2, 0, "junk"]))
+
+    records = [each for each in caplog.records if "until it succeeds" in each.getMessage()]
+    assert {each.exc_info and each.exc_info[0] for each in records} == {*ERRORS[:3], None}
+    assert all("--reject" in each.getMessage() and "on_failure" in each.getMessage() for each in records)

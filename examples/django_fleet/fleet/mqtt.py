@@ -26,7 +26,7 @@ def login(user_name: str, password: str) -> Permissions | None:
     return Permissions(publish=[f"devices/{user_name}/#"], subscribe=[f"cmd/{user_name}"])
 
 
-@broker.on("devices/{device}/reading", on_failure="wait")  # retries until the reading is saved
+@broker.on("devices/{device}/reading")
 def save(device: str, measurement: Measurement) -> None:
     Reading.objects.get_or_create(
         device=device, number=measurement.number, defaults={"value": measurement.value}
