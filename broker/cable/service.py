@@ -83,6 +83,10 @@ class CableService(WebService):
         self.hub.sessions.sweep(now)
         yield from super().sweep(now)
 
+    async def revoke_logins(self, user_name: str) -> None:
+        if self.loop is not None:
+            await self.hub.revoke(Revocation("user_name", user_name), reconnect=False)
+
     def problems(self) -> Iterable[Problem]:
         return [Problem(text) for health in self._healths for text in health.problems()]
 

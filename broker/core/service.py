@@ -52,6 +52,9 @@ class Service:
         """
         return ()
 
+    async def revoke_logins(self, user_name: str) -> None:
+        """Delete, on all nodes, whatever would let this user return without logging in."""
+
     def gauges(self) -> Mapping[str, int | str]:
         """Return values to publish, keyed by their topic under `$SYS/broker/`."""
         return {}

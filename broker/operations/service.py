@@ -108,10 +108,14 @@ class Operations(Service):
         return bool((await self.nodes.call_all(("POST", action), arguments))["count"])
 
     async def disconnect_user(self, user_name: str, delete_sessions: bool) -> int:
-        if self.nodes is None:
-            return await self.local.disconnect_user(user_name, delete_sessions)
-        arguments = {"user_name": user_name, "delete_sessions": bool(delete_sessions)}
-        return int((await self.nodes.call_all(("POST", "disconnect_user"), arguments))["count"])
+        try:
+            if self.nodes is None:
+                return await self.local.disconnect_user(user_name, delete_sessions)
+            arguments = {"user_name": user_name, "delete_sessions": bool(delete_sessions)}
+            return int((await self.nodes.call_all(("POST", "disconnect_user"), arguments))["count"])
+        finally:  # also if a node does not answer
+            for service in self._core.services:
+                await service.revoke_logins(user_name)
 
     async def _disconnect_here(self, action: str, **arguments: Any) -> Json:
         return {"count": int(await getattr(self.local, action)(**arguments))}
