@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from functools import partial
 
-from broker.core.grants import Grant, has_own_rules
+from broker.core.grants import UNRESTRICTED, Grant, has_own_rules
 from broker.core.receipt import UNMATCHED, Receipt
 from broker.core.sink import TopicSink
 from broker.core.source import Sender, Source
@@ -57,6 +57,28 @@ def may_request_answer(core: Core, source: Source, response_topic: str) -> bool:
     return core.admission.may_publish(source, response_topic) or _is_personal(core, info, response_topic)
 
 
+def bypasses_publish_hooks(core: Core, source: Source, response_topic: str) -> bool:
+    """Return True if an allowed answer may reach another user, and only publish hooks restrict the sender."""
+    info = source.info
+    grants = core.access.grants
+    if source.origin in ("program", "sys") or info is None or grants is None or not _has_publish_hooks(core):
+        return False
+    if grants.of(info) != UNRESTRICTED or len(core.hooks.may_publish.handlers) > 1:  # `grants` is one of them
+        return False
+    if _is_harmless(core, source, info, response_topic):
+        return False
+    if core.sessions.directory.is_shared or core.sinks.find(response_topic):
+        return True
+    return any(each.user_name != info.user_name for each in _reading_sessions(core, response_topic))
+
+
+def _reading_sessions(core: Core, topic_name: str) -> list[Session]:
+    route = core.router.recipients(topic_name)
+    readers = [subscription.subscriber for subscription in route.direct]
+    readers += [member for group in route.groups for member, _ in group]
+    return [each for each in readers if isinstance(each, Session)]
+
+
 def _has_publish_hooks(core: Core) -> bool:
     """Such a hook may confine clients to some topics, but it can be asked only about a real message."""
     return core.hooks.on_publish.is_handled or core.hooks.on_publish_received.is_handled
@@ -99,11 +121,8 @@ def _is_personal(core: Core, info: ClientInfo, topic_name: str) -> bool:
         return False  # `cmd/#` is rather a tree for all clients than the topics of one called `cmd`
 
     # Other clients may watch it only as they watch the topic of every name.
-    route = core.router.recipients(topic_name)
-    readers = [subscription.subscriber for subscription in route.direct]
-    readers += [member for group in route.groups for member, _ in group]
     return all(
         permissions.would_allow(each.user_name, each.client_id, each.optional.grant, other_topic)
-        for each in readers
-        if isinstance(each, Session) and (each.user_name or each.client_id) != name
+        for each in _reading_sessions(core, topic_name)
+        if (each.user_name or each.client_id) != name
     )

@@ -12,7 +12,7 @@ from typing import Any
 from broker.config.queues import parse_rule
 from broker.core.drop_reporter import FORWARD_CLIENT
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt
-from broker.core.replies import may_request_answer
+from broker.core.replies import bypasses_publish_hooks, may_request_answer
 from broker.core.sink import TopicSink
 from broker.core.source import PROGRAM, Source
 from broker.core.state import Core
@@ -99,6 +99,7 @@ class LogSink(TopicSink):
         self._stream_filters = core.config.streams.topics
         self._has_filters = bool(self._rules or self._stream_filters)
         self._streams: set[str] = set()
+        self._has_reported_bypass = False
         self._warnings = LogLimiter(logging.getLogger("broker.queues"), core.clock)
         # The log names, by topic.
         self._destinations = BoundedCache[str, tuple[str, ...]](MAX_CACHED_TOPICS, MAX_CACHED_TOPIC_LENGTH)
@@ -181,12 +182,8 @@ class LogSink(TopicSink):
         if source is PROGRAM and self._is_invalid_queue(message.topic_name):
             return
         names = self._log_names(message.topic_name)
-        for name in names:
-            policy = self._policies.get(name)
-            if policy is not None and policy.publishers:
-                is_trusted = source.origin in ("program", "sys")
-                if not is_trusted and source.client_id not in policy.publishers:
-                    raise refusal(NotAuthorized, f"this client may not publish to {name}")
+        if name := self._find_forbidden(source, names):
+            raise refusal(NotAuthorized, f"this client may not publish to {name}")
         # In the other cases nothing happens before `write`, which makes the same checks.
         core = self._core
         has_earlier_step = (
@@ -194,6 +191,16 @@ class LogSink(TopicSink):
         )
         if has_earlier_step and not _is_best_effort(message):
             self._logs.check_append(*self._plan_append(source, message, names))
+
+    def _find_forbidden(self, source: Source, names: Sequence[str]) -> str | None:
+        """Return the first of these logs that has a list of publishers without this sender."""
+        for name in names:
+            policy = self._policies.get(name)
+            if policy is not None and policy.publishers:
+                is_trusted = source.origin in ("program", "sys")
+                if not is_trusted and source.client_id not in policy.publishers:
+                    return name
+        return None
 
     def _plan_append(
         self, source: Source, message: Message, names: Sequence[str], is_accepted: bool = False
@@ -234,11 +241,26 @@ class LogSink(TopicSink):
         properties = dict(message.properties)
         response_topic = properties.pop("response_topic")
         if may_request_answer(self._core, source, response_topic):
-            return message
+            logs = () if self._is_invalid_queue(response_topic) else self._log_names(response_topic)
+            if not self._find_forbidden(source, logs):
+                self._warn_about_bypass(source, response_topic)
+                return message
         text = "client %s gets no answer from a handler, because it may not use the Response Topic %s"
         names = (quote(source.client_id), quote(response_topic))
         self._warnings.log(logging.WARNING, "response", source.client_id, text, *names)
         return message.with_(properties=properties)
+
+    def _warn_about_bypass(self, source: Source, response_topic: str) -> None:
+        if self._has_reported_bypass or not bypasses_publish_hooks(self._core, source, response_topic):
+            return
+        self._has_reported_bypass = True
+        text = (
+            "client %s directs a handler's answer to %s, which other users may read. Publish hooks such as "
+            "on_publish do not see answers; to restrict a client's topics, use a may_publish hook"
+        )
+        self._warnings.log(
+            logging.WARNING, "bypass", "", text, quote(source.client_id), quote(response_topic)
+        )
 
     def write(self, source: Source, message: Message) -> tuple[Message | None, Receipt]:
         if type(source) is StreamPublisher and source.transient:

@@ -3,7 +3,7 @@
 import pytest
 
 from broker import Broker, Permissions
-from broker.config import Bridge, BridgeTopic, Config
+from broker.config import Bridge, BridgeTopic, Config, load
 from broker.packet.packets import Puback, Publish, Will
 from tests.app.support import ANY_PORT
 from tests.auth.acl.support import KEEP, leave, login, serving
@@ -137,3 +137,43 @@ async def test_answer_cannot_reach_others_past_a_publish_hook(event, response_to
     async with broker:
         await login(broker, "door", "cmd/#")
         assert await keeps(broker, await login(broker, "pump", "mine"), response_topic) == is_kept
+
+
+@pytest.mark.parametrize("response_topic", ["$queue/bq", "$queue/jobs,bq"])
+@pytest.mark.parametrize("client_id", ["deploy", "pump"])
+@run_async
+async def test_only_its_publishers_direct_an_answer_to_the_broadcast_queue(client_id, response_topic):
+    config = load(environ={}, sets=["broadcast.publishers=deploy"])
+    async with Broker(config, listen="memory:") as broker:
+        peer = await login(broker, None, client_id=client_id)
+        assert await keeps(broker, peer, response_topic) == (client_id == "deploy")
+
+
+@pytest.mark.parametrize(
+    ("verdict", "events", "response_topic", "warnings"),
+    [
+        (True, ["on_publish"], "cmd/valve", 1),
+        (True, ["on_publish"], "$queue/jobs", 1),
+        (True, ["on_publish"], "cmd/pump", 0),
+        (True, ["on_publish"], "$reply/1", 0),
+        (True, ["on_publish"], "answers", 0),
+        (True, [], "cmd/valve", 0),
+        (True, ["on_publish", "may_publish"], "cmd/valve", 0),
+        (Permissions(publish="#", subscribe="#"), ["on_publish"], "cmd/valve", 0),
+    ],
+)
+@run_async
+async def test_answer_past_a_publish_hook_warns_once(verdict, events, response_topic, warnings, caplog):
+    broker = Broker(listen="memory:", hooks=hook(**dict.fromkeys(events, lambda *_: True)))
+    broker.login(lambda: verdict)
+    seen = record_response_topics(broker)
+    async with broker:
+        await login(broker, "valve", "cmd/#")
+        await login(broker, "pump", "answers", client_id="reader")
+        for client_id in ("first", "second"):
+            peer = await login(broker, "pump", client_id=client_id)
+            await peer.publish("ask", qos=1, properties={"response_topic": response_topic})
+        await until(lambda: len(seen) == 2)
+
+    assert seen == [response_topic] * 2
+    assert sum("may_publish" in each for each in caplog.messages) == warnings
