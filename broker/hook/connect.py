@@ -9,7 +9,7 @@ from broker.errors import MqttError, ReasonCode
 from broker.hook.base import ClientInfo, HookBase, LoginHook
 from broker.hook.dispatch import Event, HookCaller
 from broker.hook.restrictions import Permissions, restrict_login
-from broker.hook.validation import HookMethod, check_verdict, hook_failure_error
+from broker.hook.validation import HookMethod, check_verdict, hook_failure_error, is_refusal
 from broker.hook.verdicts import split_verdict
 from broker.packet.packets import Connect
 from broker.runtime.diagnostics import LogLimiter
@@ -36,7 +36,7 @@ class ConnectChain:
             except Exception as error:
                 raise self._report_failure(method, error) from error
             verdict, detail = split_verdict(result)
-            granted = detail if verdict is True else verdict
+            granted = detail if isinstance(detail, Permissions) and not is_refusal(result) else verdict
             if isinstance(granted, Permissions):
                 client.login = restrict_login(client.login, client.user_name or "", granted)
                 result = True

@@ -76,7 +76,10 @@ class CombinedRules(NamedTuple):
 
     def decide(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool | None:
         question = (action, user_name, client_id, topic_name)
-        return bool(self.earlier.decide(*question) and self.later.decide(*question))
+        verdicts = (self.earlier.decide(*question), self.later.decide(*question))
+        if False in verdicts:
+            return False
+        return None if None in verdicts else True
 
 
 @dataclass(frozen=True, init=False)

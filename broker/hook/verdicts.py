@@ -10,9 +10,17 @@ from broker.runtime.diagnostics import quote
 def split_verdict(result: object) -> tuple[Any, object]:
     """Return the parts of a result such as `False, "bad password"`, or else *result* and None.
 
-    A longer or named tuple is a user's record, whose first field may be anything.
+    None with a reason or an exception is a refusal, as in `None, "unknown user"`. A longer or named tuple is
+    a user's record, whose first field may be anything.
     """
-    return result if type(result) is tuple and len(result) == 2 else (result, None)
+    if type(result) is not tuple or len(result) != 2:
+        return result, None
+    verdict, detail = result
+    if verdict is None and isinstance(detail, BaseException):
+        return detail, None
+    if verdict is None and isinstance(detail, str) and detail:
+        return False, detail
+    return verdict, detail
 
 
 def describe_verdict(name: str, result: object) -> str:

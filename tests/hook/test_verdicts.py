@@ -6,7 +6,7 @@ from collections import namedtuple
 
 import pytest
 
-from broker import LoginHook, Message, Permissions, ReasonCode, Unavailable
+from broker import LoginHook, Message, NotAuthorized, Permissions, QuotaExceeded, ReasonCode, Unavailable
 from broker.packet.enums import Version
 from broker.packet.packets import Publish
 from tests.hook.made import QUICK, hangs, hook
@@ -37,7 +37,10 @@ def broker_with_login(form, result, **settings):
     return broker
 
 
-@pytest.mark.parametrize(("form", "result"), [*((each, OWN) for each in LOGINS), ("on_connect", (True, OWN))])
+@pytest.mark.parametrize(
+    ("form", "result"),
+    [*((each, OWN) for each in LOGINS), ("on_connect", (True, OWN)), ("on_connect", ("ann", OWN))],
+)
 @run_async
 async def test_permissions_apply_also_after_a_restart(form, result, tmp_path):
     session = {"user_name": "ann", "clean_start": False, "properties": {"session_expiry_interval": 600}}
@@ -65,6 +68,16 @@ async def test_later_hook_cannot_widen_permissions():
         assert [await peer.publish(each, qos=1) for each in ("own/a", "own/b", "b/a")] == [0x10, 0x87, 0x87]
 
 
+@run_async
+async def test_two_sets_of_permissions_allow_the_groups_of_a_queue():
+    results = [Permissions(subscribe="$queue/jobs"), Permissions(subscribe="$queue/#")]
+    async with memory_broker(hooks=[hook(on_connect=lambda *_, r=each: r) for each in results]) as broker:
+        peer = Peer(broker)
+        await peer.connect("c")
+        suback = await peer.subscribe("$share/g/$queue/jobs", "$share/g/$queue/other", qos=1)
+        assert list(suback.reason_codes) == [1, 0x87]
+
+
 @pytest.mark.parametrize("event", ["on_connect", "on_publish", "on_accepted"])
 @pytest.mark.parametrize(
     ("result", "code"),
@@ -72,6 +85,12 @@ async def test_later_hook_cannot_widen_permissions():
         ((False, "bad password"), 0x87),
         ((False, None), 0x87),
         ((ReasonCode.QUOTA_EXCEEDED, "too many"), 0x97),
+        ((None, "unknown user"), 0x87),
+        ((None, NotAuthorized()), 0x87),
+        ((None, QuotaExceeded("too many")), 0x97),
+        ((False, OWN), 0x87),
+        ((None, None), 0),
+        ((None, ""), 0),
         (0, 0x87),
         ((), 0x87),
         ((True, "welcome"), 0),
