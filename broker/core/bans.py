@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ KINDS: Final[tuple[BanKind, ...]] = get_args(BanKind)
 NOUNS: Final = {"address": "address", "user_name": "user", "client_id": "client ID"}
 MAX_BANS: Final = 100_000
 MAX_TEXT_CHARACTERS: Final = 1000  # of a name or a reason
+WITH_PORT: Final = re.compile(r"^(\[.*\]|[^:/]+):\d+$")  # the form of `ClientInfo.address`
 IPV4_MAPPED_BITS: Final = 96
 
 
@@ -50,8 +52,9 @@ def ban_key(kind: BanKind, value: str) -> str:
 
 
 def _parse_network(text: str) -> IPv4Network | IPv6Network:
+    host = WITH_PORT.sub(r"\1", text.strip())
     try:
-        network = ip_network(text.strip().strip("[]").partition("%")[0], strict=False)
+        network = ip_network(host.strip("[]").partition("%")[0], strict=False)
     except ValueError:
         raise ConfigError(
             f'expected an IP address or a network like "10.1.0.0/16", got {quote(text)}'

@@ -125,3 +125,13 @@ async def test_value_that_a_hook_has_stored_is_also_routed(qos):
         await device.connect("pi")
         device.send(Publish("t", b"stored", qos, retain=True, packet_id=min(qos, 1)), Pubrel(1))
         assert (await watcher.expect(Publish)).payload == b"stored"
+
+
+@pytest.mark.parametrize(
+    ("address", "banned"),
+    [("192.0.2.1:50123", "192.0.2.1"), ("[2001:db8::1]:50123", "2001:db8::1"), ("2001:db8::1:80",) * 2],
+)
+@run_async
+async def test_ban_takes_the_address_of_a_client_with_its_port(address, banned):
+    async with memory_broker() as broker:
+        assert (await broker.ban(address=address)).value == banned
