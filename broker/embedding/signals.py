@@ -11,10 +11,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from broker.runtime import forks, system
+from broker.runtime.timing import monotonic
+
+BLOCKED_SECONDS = 0.25  # a signal that comes twice within this time was probably forwarded by a parent
 
 # A signal has one handler, so all brokers of the process share this state.
 _serving: list[tuple[asyncio.AbstractEventLoop, Callable[[], None]]] = []
 _received: list[int] = []
+_unnoticed: list[float] = []  # the times of the signals since an event loop last ran
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_serving.clear)
@@ -32,6 +36,7 @@ def stop_on_signals(request_stop: Callable[[], None], *, raise_again: bool) -> I
         return
     entry = (asyncio.get_running_loop(), request_stop)
     _serving.append(entry)
+    _unnoticed.clear()
     for number in system.stop_signals():
         if signal.getsignal(number) is signal.SIG_DFL:
             forks.handled_signals.add(number)
@@ -48,11 +53,14 @@ def stop_on_signals(request_stop: Callable[[], None], *, raise_again: bool) -> I
 
 
 def _handle_signal(number: int, frame: object) -> None:
+    """Request a stop. A repeated signal ends the process if the program is blocking its event loop."""
     _received.append(number)
+    _unnoticed.append(monotonic())
     running = [(loop, request_stop) for loop, request_stop in _serving if loop.is_running()]
     for loop, request_stop in running:
         loop.call_soon_threadsafe(request_stop)
-    if not running:
+        loop.call_soon_threadsafe(_unnoticed.clear)
+    if not running or _unnoticed[-1] - _unnoticed[0] > BLOCKED_SECONDS:
         _restore_signals()
 
 

@@ -160,7 +160,7 @@ def test_invalid_grace_time_is_refused(value):
 
 
 PROGRAM = """
-import asyncio, os, signal
+import asyncio, os, signal, time
 from broker import BackgroundBroker, Broker, HookBase, RemoteBroker
 
 def terminate():
@@ -215,6 +215,18 @@ async def own_handler(is_late):
     terminate()
     print(await received.get())
 
+async def twice(seconds):
+    broker = Broker(listen="memory:")
+    async with broker:
+        serving = asyncio.create_task(broker.serve())
+        await asyncio.sleep(0)
+        terminate()
+        if seconds:
+            time.sleep(seconds)
+        terminate()
+        print("alive")
+        await serving
+
 async def after_serve():
     broker = Broker(listen="memory:")
     await asyncio.gather(broker.serve(), broker.stop())
@@ -232,6 +244,8 @@ async def after_serve():
         ("remote().run()", "finished", 0),
         ("asyncio.run(own_handler(is_late=False))", "own own", 0),
         ("asyncio.run(own_handler(is_late=True))", "own own", 0),
+        ("asyncio.run(twice(seconds=0))", "alive", -15),
+        ("asyncio.run(twice(seconds=0.6))", "", -15),
         ("asyncio.run(after_serve())", "SIG_DFL", 0),
     ],
 )
