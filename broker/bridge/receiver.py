@@ -60,12 +60,12 @@ class Undo:
         self._note_key = note_key
         self._is_done = False
 
-    def __call__(self) -> None:
+    def __call__(self, error: BaseException | None = None) -> None:
         if not self._is_done:
             self._is_done = True
             core = self._context.core
             core.notes.delete(self._note_key)
-            core.publishing.revoke(self._context.source, self._message)
+            core.publishing.revoke(self._context.source, self._message, error)
 
 
 class RetriedCommit(FutureWaiter):
@@ -319,5 +319,5 @@ def _digest(packet: Publish) -> bytes:
 
 
 def _undo_if_failed(undo: Undo, outcome: asyncio.Future[None]) -> None:
-    if future_error(outcome) is not None:
-        undo()
+    if (error := future_error(outcome)) is not None:
+        undo(error)

@@ -109,7 +109,7 @@ class PendingPublication:
             except MqttError as refusal:  # the node has left its cluster since the commit
                 self._failure = refusal
         else:
-            self._pipeline.revoke(self._source, self._message)
+            self._pipeline.revoke(self._source, self._message, self._failure)
 
     def _deliver(self) -> None:
         message = self._message

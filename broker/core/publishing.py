@@ -30,7 +30,7 @@ from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_receipts
 from broker.core.router import MessageRouter
 from broker.core.sink import NO_SINKS, SinkRegistry, Sinks, apply_retain_policy
 from broker.core.source import Source
-from broker.errors import AcknowledgeOnly, MqttError, QuotaExceeded, ReasonCode
+from broker.errors import AcknowledgeOnly, Conflict, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.base import Hold
 from broker.hook.hooks import Hooks
 from broker.hook.validation import combine_futures, combine_holds, future_error
@@ -121,9 +121,9 @@ class PublishPipeline:
                 if hold.acknowledgement is not None:
                     # Other publishers may share these futures, so a cancelled caller must not cancel them.
                     await asyncio.shield(hold.acknowledgement)
-            except Exception:
+            except Exception as error:
                 if source.origin == "client":
-                    self.revoke(source, receipt.message)
+                    self.revoke(source, receipt.message, error)
                 raise
         if hold.reading is not None:
             await asyncio.shield(hold.reading)
@@ -563,20 +563,26 @@ class PublishPipeline:
     def _pending_writes(self) -> asyncio.Future[None] | None:
         return combine_futures(self._hooks.still_held(), self.distributor.pending())
 
-    def revoke(self, source: Source, message: Message | None) -> None:
+    def revoke(self, source: Source, message: Message | None, error: BaseException | None) -> None:
         """Undo a `commit` as far as possible, because its batch or its hold has failed."""
         if message is not None:
             self._journal.revoke(message)
-        self._report_unstored(source, message)
+            self._take_back(source, message)
+        self.report_unstored(source, message, error)
 
-    def revoke_held(self, source: Source, session: Session, packet_id: int) -> None:
+    def revoke_held(self, source: Source, session: Session, packet_id: int, error: BaseException) -> None:
         """Undo a `hold`, because its batch or its hold has failed."""
-        self._report_unstored(source, session.release_held(packet_id))
-
-    def _report_unstored(self, source: Source, message: Message | None) -> None:
+        message = session.release_held(packet_id)
         if message is not None:
             self._take_back(source, message)
-        self._context.dropped(source.client_id, message, "store_failed")
+        self.report_unstored(source, message, error)
+
+    def report_unstored(self, source: Source, message: Message | None, error: BaseException | None) -> None:
+        """Log and count a late failure. In a cluster, even a full queue refuses a message this late."""
+        if message is not None and isinstance(error, QuotaExceeded | Conflict):
+            self.report_refusal(source, message, error)
+        else:
+            self._context.dropped(source.client_id, message, "store_failed")
 
 
 def _is_unanswered(source: Source, acknowledged: bool) -> bool:

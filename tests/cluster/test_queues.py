@@ -15,8 +15,10 @@ from broker.cluster.queue_storage import clients
 from tests.cluster.harness import KEPT
 from tests.cluster.support import replay
 from tests.conformance import wire
+from tests.hook.waiting import Record, awaiting
 from tests.queues.helpers import fill, offsets, pairs, progress, take
 from tests.support.nats import WAIT_SECONDS
+from tests.support.peer import SocketPeer
 from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
 
@@ -59,6 +61,30 @@ def test_acknowledgements_carry_positions_and_refusals(cluster):
     both = one.publish("$queue/q,r", "x", 1).properties["user_property"]
     assert [value for name, value in both if name == "offset"] == ["q=3", "r=1"]
     two.publish("$queue/q", "x", 1, reason=0x97)
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+def test_full_queue_is_not_reported_as_a_failed_disk(cluster, qos):
+    record = Record()
+    node = cluster.node({"queues.overflow": "reject", "queues.maximum_messages": 5}, hooks=[record])
+    jobs = [wire.publish("$queue/q", b"x", qos=qos, packet_id=number * qos) for number in range(1, 9)]
+    node.connect("producer").send(b"".join(jobs))
+    wait_until(lambda: len(record.dropped) == 3)
+    assert [reason for _, reason in record.dropped] == ["refused"] * 3
+
+
+@pytest.mark.full
+def test_slow_subscribe_keeps_its_place_in_a_queue(cluster):
+    node = cluster.node(hooks=[awaiting("on_subscribe", lambda: asyncio.sleep(3.5))])
+
+    async def subscribe():
+        peer = await SocketPeer.open(node.port())
+        await peer.connect("worker")
+        suback = await peer.subscribe("$queue/q", *"abcd", qos=1)
+        peer.drop()
+        return list(suback.reason_codes)
+
+    assert asyncio.run(subscribe()) == [1] * 5
 
 
 @pytest.mark.parametrize("loss", [0, 0.2])

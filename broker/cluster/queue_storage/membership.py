@@ -31,7 +31,8 @@ from broker.queues.storage.registry import LOGS_PER_STEP
 from broker.runtime.timing import sleep
 
 SAVE_COMMAND = "queues-save"
-RESERVATION_SECONDS = 10.0  # a lease is given up if `join` has not followed `prepare` by then
+# A lease is given up if `join` has not followed `prepare` by then. A stalled node drops its clients sooner.
+RESERVATION_SECONDS = 60.0
 RETRY_SECONDS = 1.0
 
 Request = tuple[Member, ReadOptions]

@@ -65,7 +65,7 @@ class SharedSink(LogSink):
             stored = asyncio.get_running_loop().create_future()
             append.done.add_done_callback(partial(self._finish_release, source, message, stored))
         elif not message.qos or source.origin == "will":
-            stored.add_done_callback(partial(self._count_failure, message))
+            stored.add_done_callback(partial(self._count_failure, source, message))
         if source.origin == "will":
             self.unstored_wills[source.client_id] = stored
             stored.add_done_callback(lambda _: self.unstored_wills.pop(source.client_id, None))
@@ -85,6 +85,6 @@ class SharedSink(LogSink):
             return
         result.set_result(None)
 
-    def _count_failure(self, message: Message, done: asyncio.Future[None]) -> None:
+    def _count_failure(self, source: Source, message: Message, done: asyncio.Future[None]) -> None:
         if done.exception() is not None:
-            self._core.dropped(message.client_id, message, "store_failed")
+            self._core.publishing.report_unstored(source, message, done.exception())

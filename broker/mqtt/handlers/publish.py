@@ -367,9 +367,9 @@ def reject_unstored_publish(
     body_start = packet_bounds(acknowledgement, 0)[0]
     packet_id = int.from_bytes(acknowledgement[body_start : body_start + 2], "big")
     if first_byte == PUBACK:
-        core.publishing.revoke(client, message)
+        core.publishing.revoke(client, message, failure)
     elif first_byte == PUBREC and client.session is not None:
-        core.publishing.revoke_held(client, client.session, packet_id)
+        core.publishing.revoke_held(client, client.session, packet_id, failure)
         if client.optional.inbound_qos2_ids is not None:
             client.optional.inbound_qos2_ids.discard(packet_id)
     if first_byte == PUBCOMP or client.version is not Version.MQTT_5:
