@@ -168,6 +168,7 @@ async def test_postgresql_users(postgresql, monkeypatch) -> None:
 async def test_redis_retained(redis, monkeypatch) -> None:
     monkeypatch.setenv("REDIS_URL", redis.url)
     example = load("redis_retained")
+    redis.call("SET", "retained:unlisted", example.encode(example.Message("unlisted", b"on")))
     properties = {"correlation_data": b"\xff", "user_property": [("hex", "1"), ("hex", "2")]}
     async with Broker(hooks=[example.RedisRetained()], listen="tcp://127.0.0.1:0") as broker:
         for options in ("-t lamp -m on", "-t lamps -m on", "-t gone -m on", "-t gone -n"):
@@ -187,6 +188,9 @@ async def test_redis_retained(redis, monkeypatch) -> None:
         packet = await peer.expect(Publish)
         assert (packet.payload, packet.qos, packet.retain) == (b"\0\xff", 1, True)
         assert {name: packet.properties[name] for name in properties} == properties
+        redis.call("DEL", "retained:lamps")  # as at its expiry
+        assert len(await broker.list_retained("#")) == int(redis.call("ZCARD", "retained-topics")) == 203
+        assert "cmdstat_scan:calls=1," in redis.call("INFO", "commandstats")
         redis.kill()
         assert await peer.publish("lamp", b"off", qos=1, retain=True) == 0x83
         redis.start()
