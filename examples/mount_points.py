@@ -4,7 +4,13 @@
     mosquitto_sub -u ada -P lovelace -t '#' -v
     mosquitto_pub -u alan -P turing -t lamp -m on
 
-ClientIDs are not mounted, so they must be unique among all tenants.
+Limits:
+
+- ClientIDs are not mounted, so they must be unique among all tenants.
+- Tenants have no queues. `$queue/jobs` is mounted too, and becomes an ordinary topic.
+- A tenant gets no answer on a Response Topic under `$reply/`. Let it name one of its own topics.
+- If you narrow `publish`, a Response Topic is still judged with its mount point. For answers on `answers/1`,
+  grant `acme/answers/#`. A grant of `+/+/status` lets a client direct an answer to `door/status`.
 """
 
 import hmac

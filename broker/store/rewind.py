@@ -53,6 +53,7 @@ class Rewind(NamedTuple):
         return (
             f"the store may have gone back in time, because {EXPLANATIONS.get(self.cause, self.cause)}: "
             f"{lost} may be missing, and jobs and messages that were finished in that time may be repeated; "
+            "subscriptions may be missing too, so clients must subscribe again; "
             "a subscriber that was receiving at QoS 2 can miss new messages until it begins a new session"
         )
 
