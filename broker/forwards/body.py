@@ -30,7 +30,7 @@ class Body:
     def __init__(self, forward: Forward, secret: str) -> None:
         self._levels = forward.topic.replace(":path}", "}").split("/")
         self._secret = secret
-        self.sources = Sources(forward)
+        self.sources = Sources(forward, needs_key=False)
         self._build = self._compile(forward.body)
 
     def encode(self, message: Message) -> bytes:

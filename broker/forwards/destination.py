@@ -153,7 +153,7 @@ class Destination(ABC):
     def describe_latest_row(self) -> dict[str, str | None] | None:
         row = self.latest_row
         if row is not None and row is not self._described_row:  # a large JSON value is slow to encode
-            self._description = {name: self._describe_cell(value) for name, value in row.items()}
+            self._description = {shorten(name): self._describe_cell(value) for name, value in row.items()}
             self._described_row = row
         return self._description
 

@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from broker.forwards.values import CONVERTERS, Kind, to_text
+from broker.forwards.values import CONVERTERS, NUMBER_TYPES, Kind, to_text
 
 MAX_NAME_CHARACTERS = 256
 TAG_RULE = "text without control characters, and with a backslash only before a letter or digit"
@@ -52,7 +52,7 @@ def _format_int64(number: int) -> str:
 
 
 def _format_float(value: Any) -> str:
-    number = float(CONVERTERS[Kind.NUMBER](value))
+    number = float(value if type(value) in NUMBER_TYPES else CONVERTERS[Kind.NUMBER](value))
     if not math.isfinite(number):
         raise ValueError
     return repr(number)

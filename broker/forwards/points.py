@@ -75,7 +75,7 @@ class PointMaker:
         self._check_names()
         self._check_tags()
         self._check_types()
-        self._sources = Sources(forward)
+        self._sources = Sources(forward, needs_key=False)
         self._sources.add(self._time, "`time`", is_content=False)
         for name, source in self._tags.items():
             self._sources.add(source, f"the tag {quote(name)}", is_content=False)
@@ -205,6 +205,8 @@ class PointMaker:
 
     def _format_time(self, values: Values) -> str:
         value = values[self._time]
+        if self._time == TIME:
+            return format_time(value)
         if value is Absent.FIELD:
             raise Reject(f"the payload has no {self._time}, which is the point's time")
         try:

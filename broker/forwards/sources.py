@@ -52,15 +52,15 @@ def is_field(source: str) -> bool:
 class Sources:
     """Reads the sources that a forward's columns, body, tags or fields name."""
 
-    def __init__(self, forward: Forward) -> None:
+    def __init__(self, forward: Forward, needs_key: bool = True) -> None:
+        self._name = forward.name
         self._topic = forward.topic
-        self._readers: dict[str, Callable[[Message], Any]] = {
-            KEY: partial(_make_key, forward.name),
-            TIME: attrgetter(ATTRIBUTES[TIME]),
-        }
+        self._readers: dict[str, Callable[[Message], Any]] = {TIME: attrgetter(ATTRIBUTES[TIME])}
         self._paths: dict[str, Path] = {}
         self._content: dict[str, None] = {}  # the fields of which a message needs one
         self._skips = forward.missing == "skip"
+        if needs_key:
+            self.add(KEY, "the key")
 
     def add(self, source: str, place: str, is_content: bool = True) -> None:
         """Raise ConfigError, which names the *place* in the settings."""
@@ -74,7 +74,9 @@ class Sources:
             self._readers[source] = lambda message: source[1:-1]
         elif re.fullmatch(r"\{[^{}]+\}", source):
             self._readers[source] = partial(_read_levels, _find_levels(self._topic, source))
-        elif source != KEY:
+        elif source == KEY:
+            self._readers[source] = partial(_make_key, self._name)
+        else:
             raise ConfigError(
                 f"{place} must be {SOURCES}, got {quote(source)}; for conditions or calculations, {OWN_CODE}"
             )
