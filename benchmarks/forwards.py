@@ -30,17 +30,18 @@ from broker.packet.packets import Publish
 BATCH_SECONDS = 0.05  # as long as a forward collects
 QUIET_SECONDS = 5.0  # a set-up that inserts nothing for this long has no more
 PUBACK = b"\x40\x02\0\1"
-SETTINGS = """
-listen = "tcp://127.0.0.1:{port}"
+FORWARD = """
 store.path = "broker.db"
 log.level = "error"
 
 [[forwards]]
 name = "history"
-topic = "plant/{{machine}}/state"
+topic = "plant/{machine}/state"
+"""
+TO_SQLITE = """
 to = "sqlite:///history.db"
 table = "states"
-columns = {{ machine = "{{machine}}", number = "$.number", celsius = "$.sensor.temperature" }}
+columns = { machine = "{machine}", number = "$.number", celsius = "$.sensor.temperature" }
 """
 MOSQUITTO_SETTINGS = """
 listener {port} 127.0.0.1
@@ -89,12 +90,19 @@ def run_script(port: int, folder: str) -> None:
 class SetUp:
     """A broker, its way into the database, and its devices. It numbers the messages from 0."""
 
-    def __init__(self, stack: contextlib.ExitStack, is_forward: bool, checkout: str = "") -> None:
+    def __init__(
+        self,
+        stack: contextlib.ExitStack,
+        is_forward: bool,
+        checkout: str = "",
+        settings: str = FORWARD + TO_SQLITE,
+    ) -> None:
         self.title = "A forward" if is_forward else "mosquitto and paho"
         if checkout:
             self.title += f" of {checkout}"
         self._environ = {"PYTHONPATH": checkout, "PYTHONSAFEPATH": "1"} if checkout else {}
         self._stack = stack
+        self._settings = settings
         self._is_forward = is_forward
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=Path(__file__).parent)))
         self._port = free_port()
@@ -103,12 +111,13 @@ class SetUp:
 
     def start(self) -> None:
         settings = self._folder / "settings.toml"
-        text = SETTINGS if self._is_forward else MOSQUITTO_SETTINGS
-        settings.write_text(text.format(port=self._port, folder=self._folder))
+        text = f'listen = "tcp://127.0.0.1:{self._port}"\n{self._settings}'
         commands = [[sys.executable, "-m", "broker", "-c", str(settings)]]
         if not self._is_forward:
+            text = MOSQUITTO_SETTINGS.format(port=self._port, folder=self._folder)
             script = [sys.executable, "-m", __spec__.name, "--at", str(self._port), str(self._folder)]
             commands = [[find_program("mosquitto"), "-c", str(settings)], script]
+        settings.write_text(text)
         self.processes: list[subprocess.Popen[str]] = [
             self._stack.enter_context(started(*command, **self._environ)) for command in commands
         ]
@@ -123,16 +132,20 @@ class SetUp:
         for process in self.processes:
             process.wait()
 
+    def make_payload(self, number: int) -> bytes:
+        return b'{"number": %d, "sensor": {"temperature": 21.5}}' % number
+
     def send(self, rate: int, seconds: float) -> int:
         """Let the devices publish in turn at QoS 1. Return the count once all are acknowledged."""
         count = max(1, int(rate * seconds))
         began = time.perf_counter()
         for index in range(count):
-            time.sleep(max(0, began + index / rate - time.perf_counter()))
+            if (pause := began + index / rate - time.perf_counter()) > 0:
+                time.sleep(pause)
             device = self._devices[index % DEVICES]
             if index >= DEVICES:
                 expect(device, PUBACK)
-            payload = b'{"number": %d, "sensor": {"temperature": 21.5}}' % (self.sent + index)
+            payload = self.make_payload(self.sent + index)
             device.sendall(
                 encode(Publish(f"plant/{index % DEVICES}/state", payload, 1, packet_id=1), VERSION)
             )
@@ -204,8 +217,6 @@ def main() -> None:
         for setup, cost in zip(setups, costs, strict=True):
             lost, repeated = setup.measure_kills(options.rate, options.kills)
             print(f"| {setup.title} | {cost:,.0f} | {cost / costs[1]:.2f} | {lost:,} | {repeated:,} |")
-    if not options.against:
-        print("goal: a ratio of at most 1.3")
 
 
 if __name__ == "__main__":

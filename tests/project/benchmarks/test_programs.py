@@ -179,6 +179,13 @@ def test_forwards_measures_the_cpu_time_and_the_losses() -> None:
 
 
 @pytest.mark.full
+def test_destinations_measures_each_part() -> None:
+    arguments = "-m benchmarks.destinations cpu backlog refusals --turns 4 --rate 400 --backlog 1000"
+    output = subprocess.check_output([sys.executable, *arguments.split()], text=True, cwd=BENCHMARKS.parent)
+    assert output.count("| influxdb |") == 2 and "| 500 | 495 |" in output
+
+
+@pytest.mark.full
 def test_handlers_measures_each_part() -> None:
     require_tool("mosquitto")
     command = [sys.executable, "-m", "benchmarks.handlers", "--turns", "1", "--rates", "100"]
