@@ -7,7 +7,8 @@
 # make test          run the checks, the core's tests and the main path of every feature, installing what they need
 # make test-more     run all other short tests; CI runs both targets
 # make test-full     run everything; docs/development/testing.md lists its parts
-# make test-rest     run the parts of test-full that have failed or not run yet
+# make test-rest     run the parts of test-full that have not passed on this commit
+# make release-check check a commit that has passed CI for a release; it resumes after an interruption
 # make test-previous run the short tests and examples of the previous release against this code
 # make coverage      report the lines that the short tests run, also in build/coverage/index.html
 # make docs          build the manual in build/site
@@ -63,11 +64,19 @@ SUBMAKE := $(MAKE)
 # Empty if ARGS names another command, which may not take --http.
 SERVES := $(filter -% serve,$(firstword $(ARGS) serve))
 FULL := test test-more test-matrix test-long test-faults test-cluster test-spark test-compiled test-readable test-lowest test-newest
+# The likeliest failures come first.
+RELEASE := $(addprefix release-,compiled cluster faults previous manual long spark matrix readable lowest newest)
+VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
+SEEDED = --hypothesis-seed $(VERSION) --durations 10
+# The files with tests that read a page of the manual.
+MANUAL_TESTS = $(shell git grep -lE '\.md"|project\.manual' 'tests/*/test_*.py')
+sample = $(BIN)/python -m pytest $(1) $(PYTEST_ARGS) --full --suite release $(SEEDED)
+sample_folders = $(call sample,$(filter-out $(MANUAL_TESTS),$(sort $(wildcard $(1:%=tests/%/test_*.py)))))
 
 # The test processes share the modules that pytest has rewritten.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run demo check test-core test-full test-rest test-previous coverage $(FULL) test-env-quick test-env test-env-full compiled docs constraints wheel clean
+.PHONY: run demo check test-core test-full test-rest test-previous coverage $(FULL) release-check $(RELEASE) test-env-quick test-env test-env-full compiled docs constraints wheel clean
 .DEFAULT_GOAL := run
 .NOTPARALLEL:
 
@@ -115,7 +124,7 @@ test-matrix: test-env
 	$(BIN)/python $(call pytest,) --full -m 'not full' -k 'conformance or hypothesis'
 
 # These tests wait more than the others, so they take more processes to keep two cores busy.
-test-faults test-cluster: PYTEST_ARGS = -n 5 --dist loadgroup
+test-faults test-cluster release-faults release-cluster: PYTEST_ARGS = -n 5 --dist loadgroup
 
 test-long: test-env-full
 	$(BIN)/python $(call pytest,$(filter-out $(FAULTS) cluster spark,$(ALL))) --full -m full
@@ -147,6 +156,32 @@ test-lowest: test-env
 
 test-newest: test-env
 	$(PINNED) tests/newest.sh $(PYTEST_ARGS)
+
+# A missing tool is a failure here, as in CI.
+release-check:
+	@CI=true MAKE='$(SUBMAKE)' tests/parts.sh --release $(RELEASE)
+
+release-cluster release-spark: release-%: test-env-full
+	@$(call sample_folders,$*)
+
+release-faults: test-env-full
+	@$(call sample_folders,$(FAULTS))
+
+release-long: test-env-full
+	@$(call sample_folders,$(filter-out $(FAULTS) cluster spark,$(ALL)))
+
+release-manual: test-env-full
+	@$(call sample,$(MANUAL_TESTS))
+
+release-previous: test-env
+	$(BIN)/python -m tests.project.previous_release $(PREVIOUS_RELEASE) --changed $(PYTEST_ARGS) -rfEx
+
+# CI has run the conformance tests over TCP.
+release-matrix: test-env
+	$(BIN)/python $(call pytest,) --full -m 'not full' -k '(conformance and not [tcp) or hypothesis' $(SEEDED)
+
+release-compiled release-readable release-lowest release-newest: release-%:
+	@$(MAKE) --no-print-directory test-$* PYTEST_ARGS='$(PYTEST_ARGS) --suite quick'
 
 # The Python packages are installed meanwhile, and again afterwards if they needed a system package.
 test-env-quick:

@@ -94,7 +94,9 @@ def test_backlogs_spill_only_when_no_older_node_is_left(cluster, release):
     assert received == sorted(set(received)) and received[kept:] == list(range(40, 80))
 
 
-@pytest.mark.parametrize("commit", ["61cd20dc", "863af706", "046ac704"], ids=["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize(
+    "commit", ["61cd20dc", "863af706", "046ac704", "22855fe0"], ids=["0.4.0", "0.5.0", "0.6.0", "0.7.0"]
+)
 def test_handler_keeps_its_backlog_and_order_beside_an_earlier_release(cluster, tmp_path, commit):
     old, new = serve(cluster, unpack_release(commit, tmp_path / "release")), serve(cluster, ROOT)
     seen = []

@@ -1,8 +1,11 @@
 """Run an earlier release's short tests, with its examples and manual, against the current packages.
 
-    python -m tests.project.previous_release COMMIT [PYTEST_ARGUMENT...]
+    python -m tests.project.previous_release COMMIT [--changed] [PYTEST_ARGUMENT...]
 
-This file is also the pytest plugin of that run. It leaves out the tests that use a private name.
+--changed leaves out the test files that CI still runs unchanged.
+
+This file is also the pytest plugin of that run. It leaves out the tests that use a private name, and expects
+the failures in differences.txt.
 """
 
 import inspect
@@ -19,13 +22,25 @@ PACKAGES = ("_pybroker", "broker", "pytest_pybroker", "spark")
 STORE_SAMPLES = "tests/store/formats"  # the tests expect one for each format that the package knows
 PRIVATE_NAME = re.compile(r"(?<!self)\._[a-z]")
 MISSING_IMPORT = re.compile(r"(No module named|cannot import name '\w+' from) '(broker|spark)\.")
+DIFFERENCES = Path(__file__).with_name("differences.txt")
 
 
+def read_differences():
+    lines = [line for line in DIFFERENCES.read_text().splitlines() if line and not line.startswith("#")]
+    pairs = (line.split(maxsplit=1) for line in lines)
+    return {"tests/" + re.escape(pattern).replace(r"\*", ".*"): reason for pattern, reason in pairs}
+
+
+@pytest.hookimpl(tryfirst=True)  # before xdist adds its groups to the IDs
 def pytest_collection_modifyitems(config, items):
     functions = {item.function for item in items}
     private = {each for each in functions if PRIVATE_NAME.search(inspect.getsource(each))}
     config.hook.pytest_deselected(items=[item for item in items if item.function in private])
     items[:] = [item for item in items if item.function not in private]
+    for pattern, reason in read_differences().items():
+        for item in items:
+            if re.fullmatch(pattern, item.nodeid):
+                item.add_marker(pytest.mark.xfail(reason=reason))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -38,12 +53,47 @@ def pytest_make_collect_report(collector):
     return report
 
 
+def find_changed_files(commit, root):
+    """Renaming a test is no change, and neither is a mere addition to a support file, page or example."""
+    command = ["git", "diff", "-U0", "--no-renames", "--no-prefix", "--no-color", "--diff-filter=MD"]
+    command += ["-I", "def test_", commit, "--", "tests", "examples", "deploy", "*.md"]
+    patch = subprocess.check_output(command, cwd=root, text=True, errors="replace")
+    for part in re.split(r"^diff --git ", patch, flags=re.MULTILINE)[1:]:
+        path = Path(part.split()[0])
+        hunks = part.partition("\n@@")[2]
+        if "\n-" in hunks or (hunks and path.name.startswith("test_")):
+            yield path
+
+
+def uses(user, text, path):
+    """Return True if the module *user*, whose source is *text*, depends on the file *path*."""
+    if path.name == "conftest.py":
+        return user.is_relative_to(path.parent) and path.parent.name != "tests"
+    if path.parts[0] == "examples":
+        return Path(path.parts[1]).stem in text
+    if path.suffix != ".py":
+        return f'{path.name}"' in text or (path.parent.name == "tutorials" and "JOURNEYS" in text)
+    package = ".".join(path.parent.parts)
+    return re.search(rf"{package}(\.| import (\([^)]*|.*))\b{path.stem}\b", text) is not None
+
+
+def find_affected_tests(commit, root, tree):
+    """Return the test files in the release's *tree* that have changed in *root*, or use a changed file."""
+    sources = {each.relative_to(tree): each.read_text() for each in (tree / "tests").rglob("*.py")}
+    changed = list(find_changed_files(commit, root))
+    for path in changed:  # grows during the loop
+        changed += [user for user, text in sources.items() if user not in changed and uses(user, text, path)]
+    return sorted(each for each in changed if each in sources and each.name.startswith("test_"))
+
+
 def main(commit, *arguments):
     from tests.support.releases import ROOT, unpack_release
 
     tree = ROOT / "build" / "previous"
     shutil.rmtree(tree, ignore_errors=True)
     unpack_release(commit, tree, packages=())
+    if arguments[:1] == ("--changed",):
+        arguments = (*find_affected_tests(commit, ROOT, tree), *arguments[1:])
     for name in PACKAGES:
         shutil.rmtree(tree / name, ignore_errors=True)
         shutil.copytree(ROOT / name, tree / name)
@@ -58,6 +108,7 @@ def main(commit, *arguments):
         link.parent.mkdir(parents=True, exist_ok=True)
         link.symlink_to(tool)
     shutil.copy(__file__, tree)
+    shutil.copy(DIFFERENCES, tree)
     return subprocess.call([sys.executable, "-m", "pytest", "-p", Path(__file__).stem, *arguments], cwd=tree)
 
 

@@ -72,6 +72,21 @@ def test_each_short_test_is_in_exactly_one_suite(run_pytest):
     assert more != sorted(more, key=lambda name: name.partition("::")[0])
 
 
+def test_version_chooses_the_long_tests_of_a_release(run_pytest):
+    storms = MATRIX.replace("def test_storm()", "@pytest.mark.parametrize('n', range(50))\ndef test_storm(n)")
+    files = dict.fromkeys(["test_a.py", "test_b.py", "test_c.py"], storms)
+    files["release.txt"] = ". 4 total\ntest_a.py 3"
+
+    def sample(version):
+        files["conftest.py"] = f"from tests.support import suites\nsuites.VERSION = {version!r}"
+        return with_outcome("PASSED", run_pytest(files, "--full", "--suite", "release"))
+
+    first = sample("1.0")
+    assert [name.startswith("test_a") for name in first] == [True] * 3 + [False] * 4
+    assert all("test_storm" in name for name in first)
+    assert first == sample("1.0") != sample("1.10")
+
+
 def test_line_that_selects_no_test_is_an_error(run_pytest):
     files = {"test_a.py": MATRIX, "quick.txt": "test_a.py\ntest_a.py::test_renamed"}
     result = run_pytest(files, "--suite", "quick", "-p", "xdist.plugin", "-n", "1")

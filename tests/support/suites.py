@@ -2,6 +2,7 @@
 
 The *short* tests are all those without the mark `full`. `tests/quick.txt` divides them into two suites:
 `--suite quick` runs the listed tests, and `--suite more` runs the others.
+`--full --suite release` runs the sample of long tests in `tests/release.txt`.
 """
 
 import random
@@ -12,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
-QUICK_LIST = "tests/quick.txt"
+from broker.config import VERSION
+
+LISTS = {"quick": "tests/quick.txt", "more": "tests/quick.txt", "release": "tests/release.txt"}
 
 
 @dataclass(frozen=True)
@@ -23,6 +26,7 @@ class Entry:
     path: Path
     name_pattern: str
     maximum_cases: int | None
+    is_total: bool  # the maximum is for all matching functions together
 
 
 ENTRIES = pytest.StashKey[list[Entry]]()
@@ -34,7 +38,9 @@ def read_entries(file):
         if words := line.partition("#")[0].split():
             path, _, name_pattern = words[0].partition("::")
             maximum_cases = int(words[1]) if words[1:] else None
-            entries.append(Entry(line, file.parent / path, name_pattern or "*", maximum_cases))
+            entries.append(
+                Entry(line, file.parent / path, name_pattern or "*", maximum_cases, "total" in words)
+            )
     return entries
 
 
@@ -44,25 +50,26 @@ def needs_postgresql(item):
     return "postgresql" in (*item.fixturenames, parameters.get("database"))
 
 
-def split_quick(items, entries):
+def select(items, entries, seed=""):
     """Return the items that *entries* select, and the entries that decide on no test."""
     functions = defaultdict(list)
     for item in items:
-        if not needs_postgresql(item):
-            functions[item.path, item.originalname].append(item)
+        functions[item.path, item.originalname].append(item)
     files = {path for path, _ in functions}
     by_file = {path: [each for each in entries if path.is_relative_to(each.path)] for path in files}
-    quick = set()
-    used = set()
+    pools = defaultdict(list)
     for (path, name), cases in functions.items():
         if matches := [each for each in by_file[path] if fnmatchcase(name, each.name_pattern)]:
             entry = matches[-1]
-            used.add(entry)
-            if entry.maximum_cases is not None and entry.maximum_cases < len(cases):
-                # The name is the seed, so that the functions of one matrix get different cases.
-                cases = random.Random(name).sample(cases, entry.maximum_cases)
-            quick.update(cases)
-    return quick, [each for each in entries if each not in used]
+            pools[(entry, None, "") if entry.is_total else (entry, path, name)] += cases
+    selected = set()
+    for (entry, _, name), cases in pools.items():
+        if entry.maximum_cases is not None and entry.maximum_cases < len(cases):
+            # The name is part of the seed, so that the functions of one matrix get different cases.
+            cases = random.Random(seed + name).sample(cases, entry.maximum_cases)
+        selected.update(cases)
+    used = {entry for entry, _, _ in pools}
+    return selected, [each for each in entries if each not in used]
 
 
 def pytest_addoption(parser):
@@ -71,12 +78,21 @@ def pytest_addoption(parser):
         action="store_true",
         help="also run tests marked `full`, every transport, and property tests with more, random examples",
     )
-    parser.addoption("--suite", choices=["quick", "more"], help=f"the tests in {QUICK_LIST}, or the others")
+    parser.addoption(
+        "--suite", choices=LISTS, help="the tests in quick.txt, the others, or those in release.txt"
+    )
     parser.addoption("--shuffle", type=int, metavar="SEED", help="run the tests in a random order")
 
 
 def pytest_configure(config):
-    config.stash[ENTRIES] = read_entries(config.rootpath / QUICK_LIST) if config.getoption("--suite") else []
+    suite = config.getoption("--suite")
+    config.stash[ENTRIES] = read_entries(config.rootpath / LISTS[suite]) if suite else []
+
+
+def pytest_runtest_call(item):
+    """Storms and soaks draw their seeds from `random`, so a release repeats its own."""
+    if item.config.getoption("--suite") == "release":
+        random.seed(VERSION + item.name)
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -100,11 +116,20 @@ def pytest_collection_modifyitems(session, config, items):
     if not config.getoption("--full"):
         keep_only(config, items, lambda item: not item.get_closest_marker("full"))
     if suite := config.getoption("--suite"):
-        quick, unused = split_quick(items, config.stash[ENTRIES])
-        keep_only(config, items, lambda item: (item in quick) == (suite == "quick"))
-        if unused and config.args == ["tests"]:
+        entries = config.stash[ENTRIES]
+        if suite == "release":
+            listed, unused = select([x for x in items if x.get_closest_marker("full")], entries, VERSION)
+        else:
+            listed, unused = select([x for x in items if not needs_postgresql(x)], entries)
+        keep_only(config, items, lambda item: (item in listed) == (suite != "more"))
+        if config.args != ["tests"]:  # each part of a release check names whole files
+            files = {config.rootpath / each for each in config.args}
+            unused = [x for x in unused if suite == "release" and (x.path in files or not x.path.exists())]
+        if unused:
             problem = f"these lines select no test: {[each.line for each in unused]}"
-            session.ihook.pytest_collectreport(report=pytest.CollectReport(QUICK_LIST, "failed", problem, []))
+            session.ihook.pytest_collectreport(
+                report=pytest.CollectReport(LISTS[suite], "failed", problem, [])
+            )
     yield
     if (seed := config.getoption("--shuffle")) is not None:
         random.Random(seed).shuffle(items)

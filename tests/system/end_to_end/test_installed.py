@@ -6,8 +6,10 @@ Each case installs the project and its extras into a new virtual environment, so
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -17,8 +19,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.project.manual import blocks
 from tests.spark import jvm
+from tests.support.ports import free_port
 from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 from tests.system.end_to_end.secured_daemon import check_secured_daemon
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(2400)]
@@ -167,12 +172,43 @@ def check_tables(shell, layout):
     assert_same(read_column(out / "silver" / "points", layout, "number"), range(MESSAGES))
 
 
+def check_readme(shell):
+    """Run the README's programs, client commands and Spark lines, on a free port instead of 1883."""
+    port = free_port()
+    address = f"tcp://127.0.0.1:{port}"
+    _, clients, pipeline = blocks(ROOT / "README.md", "sh")
+    record, update = (shlex.split(line, comments=True) for line in pipeline.splitlines())
+
+    def is_listening():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    def serve_clients(*command):
+        with shell.start(*command) as server:
+            wait_until(is_listening, command[0])
+            script = clients.replace(" -P ", f" -h 127.0.0.1 -p {port} -P ")
+            assert shell.run("sh", "-ec", script) == "greetings/first hello\n"
+            server.send_signal(signal.SIGINT)
+            output = server.communicate()[0]
+            assert server.returncode == 0
+            return output
+
+    for program, text in zip(blocks(ROOT / "README.md", "python"), ["hello,", "first hello"], strict=True):
+        (shell.folder / "app.py").write_text(program.replace("Broker(", f"Broker(listen={address!r}, "))
+        assert text in serve_clients("python", "app.py")
+    serve_clients(*record, "--listen", address)
+    assert "Warning" not in shell.run("sh", "-c", shlex.join(update) + " 2>&1")
+    assert "greetings/first" in (shell.folder / "tables/report.html").read_text()
+    shutil.rmtree(shell.folder / "log")
+
+
 @pytest.mark.parametrize(
     ("origin", "protocol", "layout"), [("wheel", "5", "parquet"), ("git", "311", "delta")]
 )
 @pytest.mark.long
 def test_installed_daemon_and_pipeline_lose_no_messages(shell, origin, protocol, layout):
     install(shell, origin)
+    check_readme(shell)
     check_delivery(shell, protocol)
     check_tables(shell, layout)
 

@@ -23,8 +23,11 @@ from tests.support.releases import ROOT, unpack_release
 from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
 
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
+
 WAIT_SECONDS = 240
-RELEASES = {"0.4.0": "61cd20dc", "0.5.0": "863af706", "0.6.0": "046ac704"}
+RELEASES = {"0.4.0": "61cd20dc", "0.5.0": "863af706", "0.6.0": "046ac704", "0.7.0": "22855fe0"}
+*OLDER_RELEASES, LAST_RELEASE = RELEASES
 READINGS_PER_STEP = 20
 SETTINGS = """
 [message_log]
@@ -234,7 +237,7 @@ def restore_elsewhere(plant):
     plant.start_broker()
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture
 def plant(request):
     with ExitStack() as cleanup:
         base = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
@@ -243,9 +246,18 @@ def plant(request):
         yield Plant(base, cleanup, cleanup.enter_context(run_postgresql()), request.param)
 
 
-@pytest.mark.full
-@pytest.mark.timeout(1800)
-def test_every_acknowledged_reading_arrives_everywhere(plant):
+@pytest.mark.long
+@pytest.mark.parametrize("plant", [LAST_RELEASE], indirect=True)
+def test_no_reading_is_lost_from_the_last_release(plant):
+    check_life(plant)
+
+
+@pytest.mark.parametrize("plant", OLDER_RELEASES, indirect=True)
+def test_no_reading_is_lost_from_an_older_release(plant):
+    check_life(plant)
+
+
+def check_life(plant):
     install_the_earlier_release(plant)
     plant.send("press")
     plant.send("retired")
