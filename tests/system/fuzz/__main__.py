@@ -10,6 +10,7 @@ from tests.system.fuzz import hunt
 parser = argparse.ArgumentParser(prog="python -m tests.system.fuzz", description=__doc__)
 parser.add_argument("target", choices=hunt.NAMES)
 parser.add_argument("--seconds", type=int, default=60, help="how long to fuzz (default: 60)")
+parser.add_argument("--inputs", type=int, default=0, help="stop after this many new inputs instead")
 parser.add_argument("--found", type=Path, help="where new inputs and crashes go (default: .fuzz/TARGET)")
 parser.add_argument("--lines", action="store_true", help="print the line coverage of the corpus and exit")
 parser.add_argument("--grow", action="store_true", help="merge new inputs into the corpus and exit")
@@ -21,4 +22,4 @@ if asked.lines:
 elif asked.grow:
     hunt.grow(asked.target, found)
 else:
-    hunt.hunt(asked.target, found, asked.seconds, for_the_fuzzer)
+    hunt.hunt(asked.target, found, asked.seconds, for_the_fuzzer, asked.inputs)

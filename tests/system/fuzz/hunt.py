@@ -6,6 +6,7 @@ Only `hunt` needs atheris. Coverage leads it, so the broker must be imported by 
 from __future__ import annotations
 
 import functools
+import itertools
 import random
 import resource
 import shutil
@@ -27,6 +28,7 @@ NAMES = ("packets", "frames", "heads", "topics", "conversations", "files", "live
 MEMORY = 1024  # MiB by which one process may grow
 TOO_LONG = 25  # seconds for one input
 SEEDS_PER_SECOND = 4  # a short run starts from the corpus and a sample of the seeds
+SAMPLED_SEEDS = 32  # for a run with a fixed number of inputs
 OPTIMIZED = 0x1  # a code object of a function; class bodies and modules run at import
 
 
@@ -35,15 +37,19 @@ def load(name: str) -> Target:
     return target
 
 
-def hunt(name: str, found: Path, seconds: int, more: Sequence[str] = ()) -> None:
-    """Look for *seconds* from the corpus and *found* on, and exit. New inputs and crashes go to *found*."""
+def hunt(name: str, found: Path, seconds: int, more: Sequence[str] = (), inputs: int = 0) -> None:
+    """Look for *seconds* from the corpus and *found* on, and exit. New inputs and crashes go to *found*.
+
+    With *inputs*, stop after that many mutations instead, however long they take.
+    """
     import atheris  # type: ignore[import-not-found,unused-ignore]
 
     with atheris.instrument_imports(include=["broker"]):
         target = load(name)
     arguments = [f"{sys.executable} -m tests.system.fuzz {name}", *_flags(target, found), *more]
     if not any(argument.startswith("-merge") for argument in more):
-        arguments += _folders(target, found, SEEDS_PER_SECOND * seconds)
+        arguments += _folders(target, found, SAMPLED_SEEDS if inputs else SEEDS_PER_SECOND * seconds)
+    mutations = itertools.count()
 
     @functools.cache
     def deadline() -> float:
@@ -51,7 +57,8 @@ def hunt(name: str, found: Path, seconds: int, more: Sequence[str] = ()) -> None
         return time.monotonic() + seconds
 
     def mutate(data: bytes, most: int, seed: int) -> bytes:
-        if time.monotonic() > deadline():
+        is_over = next(mutations) >= inputs if inputs else time.monotonic() > deadline()
+        if is_over:
             signal.raise_signal(signal.SIGUSR1)  # libFuzzer exits before its next input
         return target.mutate(data, most, seed, atheris.Mutate)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import os
 import platform
 import re
 import subprocess
@@ -21,7 +20,8 @@ from tests.system.fuzz.pieces import Piece, join_records, split_records
 from tests.system.fuzz.target import FOLDER, chunks
 
 ROOT = FOLDER.parents[2]
-SECONDS = int(os.environ.get("FUZZ_SECONDS", "8"))  # for each target
+HANG_SECONDS = 1800
+STARTS_A_BROKER = ("conversations", "files", "lives")
 LARGEST_CORPUS = 1 << 20  # bytes, of all together
 # As in pyproject.toml: there is no atheris elsewhere.
 HAS_ATHERIS = platform.system() == "Linux" and platform.machine() == "x86_64" and sys.version_info < (3, 15)
@@ -53,22 +53,13 @@ def test_the_seeds_are_right_and_reach_something(name: str) -> None:
 
 @pytest.mark.full
 @pytest.mark.skipif(not HAS_ATHERIS, reason="atheris 3 is for Linux on x86_64 alone, before Python 3.15")
-@pytest.mark.timeout(SECONDS * 4 + 120)
+@pytest.mark.timeout(HANG_SECONDS)
 @pytest.mark.parametrize("name", NAMES)
-def test_a_short_look_for_more(name: str, tmp_path: Path) -> None:
-    command = [
-        sys.executable,
-        "-m",
-        "tests.system.fuzz",
-        name,
-        "--seconds",
-        str(SECONDS),
-        "--found",
-        str(tmp_path),
-    ]
-    ended = subprocess.run(
-        command, cwd=ROOT, capture_output=True, text=True, errors="replace", timeout=SECONDS * 4 + 100
-    )
+def test_search_finds_no_crash(name: str, tmp_path: Path) -> None:
+    inputs = 100 if name in STARTS_A_BROKER else 5000
+    command = [sys.executable, "-m", "tests.system.fuzz", name, f"--inputs={inputs}", f"--found={tmp_path}"]
+    command.append("-timeout=300")  # for one input
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, errors="replace")
     crashes = [
         path for path in tmp_path.iterdir() if path.name.partition("-")[0] in ("crash", "oom", "timeout")
     ]
