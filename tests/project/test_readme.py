@@ -2,12 +2,15 @@
 
 import os
 import signal
+import sqlite3
 import subprocess
 import sys
 import time
+from contextlib import closing
 
 import pytest
 
+from broker.testing import MqttBroker
 from tests.project.manual import ROOT, blocks
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
@@ -60,3 +63,13 @@ def test_hook_greets_a_client_and_stops_quietly(tmp_path, stop, exit_code):
         finally:
             server.send_signal(stop)
         assert server.communicate() == ("", "") and server.returncode == exit_code
+
+
+def test_forward_fills_its_table(tmp_path):
+    [settings] = blocks(ROOT / "README.md", "toml")
+    (tmp_path / "broker.toml").write_text(settings)
+    with MqttBroker(tmp_path / "broker.toml", timeout=60) as mqtt:
+        mqtt.publish("sensors/attic", json={"temperature": 21.5}, qos=1)
+        mqtt.wait_for_handlers()
+    with closing(sqlite3.connect(tmp_path / "readings.db")) as database:
+        assert database.execute("SELECT device, celsius FROM climate").fetchall() == [("attic", 21.5)]
