@@ -1,11 +1,12 @@
 """Measure a bystander's longest wait while something happens to a whole fleet at once.
 
-    python benchmarks/crowds.py [wills] [expiry] [fan-out] [users] [--release FOLDER] [--scale 0.1]
+    python benchmarks/crowds.py [wills] [expiry] [fan-out] [users] [floods] [--release FOLDER] [--scale 0.1]
 
 wills    15,000 persistent clients with wills lose their connections.
 expiry   100,000 offline sessions, each with a queued message, expire in the same sweep.
 fan-out  One QoS 2 message is queued for 100,000 offline sessions.
 users    Among 50,000 users with rules, 5,000 of them connected, one is added, changed, banned and removed.
+floods   One, four and sixteen clients send pings as fast as they can, and read no answer.
 
 The bystander sends one ping after the other. Needs Linux and two idle cores.
 """
@@ -17,6 +18,7 @@ import contextlib
 import multiprocessing
 import os
 import resource
+import select
 import socket
 import sqlite3
 import sys
@@ -43,6 +45,8 @@ USERS = 50_000
 USER_FLAGS = "--set auth.password_file=passwords --set auth.anonymous=loopback --set acl.file=rules"
 CONNECTS_AT_ONCE = 500
 CONNACK_BYTES = 4
+FLOODERS = (1, 4, 16)
+FLOOD_SECONDS = 3.0
 PING_PAUSE_SECONDS = 0.002
 SETTLE_SECONDS = 0.5  # covers the commit and the garbage collection that follow an event
 START_ALLOWANCE = 1.5  # the sessions expire after this many times the duration of the previous start
@@ -214,10 +218,35 @@ def users(server: Server, scale: float) -> Result:
         return measure(change)
 
 
+def flood(server: Server, count: int, scale: float) -> Result:
+    """The broker closes each flooding connection, so the event includes the input that is cut off."""
+    pings = encode(Pingreq(), VERSION) * 16_384
+    with server.running(), bystander(server) as measure, contextlib.ExitStack() as fleet:
+
+        def connect(number: int) -> socket.socket:
+            stream = socket.create_connection(("127.0.0.1", server.port), TIMEOUT_SECONDS)
+            fleet.enter_context(stream).sendall(encode(Connect(f"flood-{number}", VERSION), VERSION))
+            return stream
+
+        def send() -> None:
+            sent = dict.fromkeys(map(connect, range(count)), 0)
+            deadline = time.monotonic() + FLOOD_SECONDS * scale
+            while time.monotonic() < deadline:
+                for stream in select.select([], sent, [], 0.1)[1]:
+                    sent[stream] += stream.send(pings[sent[stream] % 2 :])
+            for number in range(count):
+                control.call("DELETE", f"/clients/flood-{number}")
+
+        control = fleet.enter_context(contextlib.closing(RemoteBroker(f"unix:{server.folder}/b.db-ctl")))
+        return measure(send)
+
+
 def measure_all(daemon: peers.Daemon, folder: Path, parts: list[str], scale: float) -> dict[str, Result]:
     results = {}
     if "wills" in parts:
         results["wills"] = wills(Server(daemon, folder), scale)
+    for count in FLOODERS if "floods" in parts else ():
+        results[f"flood of {count}"] = flood(Server(daemon, folder), count, scale)
     if "users" in parts:
         results["users"] = users(Server(peers.from_source(daemon.title, USER_FLAGS), folder), scale)
     if "fan-out" in parts or "expiry" in parts:
@@ -233,7 +262,7 @@ def describe(result: Result) -> str:
 
 
 def main() -> int:
-    names = ["wills", "expiry", "fan-out", "users"]
+    names = ["wills", "expiry", "fan-out", "users", "floods"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
     parser.add_argument(
@@ -262,9 +291,9 @@ def main() -> int:
         ]
     print("| Event | Broker | Longest wait, ms | Duration, s | Growth of peak memory | Ratio of waits |")
     print("| --- | --- | ---: | ---: | ---: | --- |")
-    for part in parts:
+    for part in results[0]:
         verdict = ""
-        if args.release and part in released_parts:
+        if args.release and part in results[1]:
             ratio = results[0][part].wait_seconds / results[1][part].wait_seconds
             verdict = f"{ratio:.3f}"
         for daemon, result in zip(daemons, results, strict=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import closing, suppress
 
@@ -10,13 +11,21 @@ from broker.packet.packets import Packet
 from broker.packet.reader import PacketReader
 from broker.transport.base import Connection
 
+ACKS_AND_PINGS = re.compile(rb"(?:\x40\x02..|\xc0\0)++", re.DOTALL)
+
 
 def unhandled_packets(data: bytes, connection: Connection, reader: PacketReader) -> Iterator[Packet]:
-    """Yield the valid packets in *data* and in the buffers of *connection*, which the caller must close."""
+    """Yield the valid packets in *data* and in the buffers of *connection*, which the caller must close.
+
+    Skip PUBACK and PINGREQ. A flood leaves so many of them that decoding would hold up all other clients.
+    """
     data = b"".join([reader.take_partial(), data, *iter(lambda: _read_now(connection), b"")])
     offset = 0
     with suppress(MqttError):
         while offset < len(data):
+            if skipped := ACKS_AND_PINGS.match(data, offset):
+                offset = skipped.end()
+                continue
             packet, offset = reader.decode(data, offset)
             if packet is None:
                 return

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import cached_property, partial
@@ -19,6 +18,7 @@ from broker.hook.context import is_context_of
 from broker.hook.eager import ResumedCoroutine
 from broker.mqtt.client import Client, ClientContext, no_fast_lane
 from broker.mqtt.client_state import Pause, Phase
+from broker.mqtt.cut_off import ACKS_AND_PINGS
 from broker.mqtt.fastlane.lane import FastLane
 from broker.mqtt.handlers.deadlines import check_deadlines, is_at_rest, keep_alive_deadline
 from broker.mqtt.handlers.disconnect import serve_client
@@ -46,8 +46,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("broker")
 
-# Input that consists of PUBACK and PINGREQ packets, for which no coroutine hook runs.
-ACKS_AND_PINGS = re.compile(rb"(?:\x40\x02..|\xc0\0)++", re.DOTALL)
 # This many connections above the maximum are still read, so that a CONNACK can explain the refusal.
 MAX_OVERFLOW_CONNECTIONS = 64
 # A stopping broker still handles these, so that it neither repeats a delivery nor publishes a withdrawn will.
@@ -300,6 +298,7 @@ class MqttServer(Service):
         caller = hooks.caller
         if self._precheck.active_client is not None:  # a hook has caused this read
             self._precheck.flush_pending()
+        # No coroutine hook runs for PUBACK and PINGREQ packets.
         needs_task = hooks.has_async_hooks and not (client.reader is None and ACKS_AND_PINGS.fullmatch(data))
         if needs_task and not caller.spare_task.enter(client):
             return Pause(None, data)

@@ -9,6 +9,7 @@ from broker.packet.packets import (
     Connack,
     Connect,
     Disconnect,
+    Pingreq,
     Puback,
     Publish,
     Pubrel,
@@ -135,3 +136,21 @@ async def test_value_that_a_hook_has_stored_is_also_routed(qos):
 async def test_ban_takes_the_address_of_a_client_with_its_port(address, banned):
     async with memory_broker() as broker:
         assert (await broker.ban(address=address)).value == banned
+
+
+@run_async
+async def test_pings_that_are_cut_off_are_not_decoded_one_by_one(caplog):
+    async def disconnect_later():
+        await asyncio.sleep(0.001)
+        await broker.disconnect("pi")
+
+    record = Record()
+    hook = awaiting("on_publish", disconnect_later)
+    async with memory_broker(hooks=[hook, record]) as broker:
+        device = Peer(broker)
+        await device.connect("pi")
+        device.send(Publish("t"), *[Pingreq(), Puback(1)] * 1000, *[Publish("t", b"last"), Pingreq()] * 2)
+        await until(lambda: record.dropped)
+
+    assert record.dropped == [(b"last", "cut_off")] * 2
+    assert ": 2 packets behind" in caplog.text

@@ -142,7 +142,8 @@ def test_churn_samples_the_memory() -> None:
 @pytest.mark.full
 def test_crowds_measures_each_event_for_both_trees() -> None:
     _, _, *body = rows(run("crowds", "--scale", "0.02", "--release", str(BENCHMARKS.parent)))
-    assert [row[0] for row in body] == ["wills", "wills", "expiry", "expiry", "fan-out", "fan-out", "users"]
+    events = ["wills", "expiry", "fan-out", "flood of 1", "flood of 4", "flood of 16"]
+    assert sorted(row[0] for row in body) == sorted([*events, *events, "users"])
     assert all(float(row[4]) >= 1 for row in body)
 
 
