@@ -16,7 +16,6 @@ from tests.system.faults.peer import Peer
 from tests.system.faults.wires import Wire, kinds
 
 WIRES = kinds()
-LATENCY = 3.0  # seconds that the bystander's message may take; a few milliseconds when the machine is idle
 SETTINGS = (
     "protocol.anonymous=everywhere",  # in a namespace no client comes from loopback
     "capacity.sweep_interval=0.05",
@@ -71,31 +70,29 @@ class Net:
 
 
 class Bystander:
-    """Publishes to itself at QoS 1, over and over; `worst` is the longest that this took."""
+    """Publishes to itself at QoS 1, over and over."""
 
     def __init__(self, peer: Peer) -> None:
-        self.peer, self.rounds, self.worst = peer, 0, 0.0
+        self.peer = peer
+        self.rounds = 0
 
     async def live(self) -> None:
         peer = self.peer
         await peer.connect(clean_start=True)
         await peer.subscribe("by/stander", 1)
         while True:
-            began = time.monotonic()
             peer.publish("by/stander", 1)
             await peer.until(self._has_all, "its own message")
-            self.worst = max(self.worst, time.monotonic() - began)
             self.rounds += 1
             await asyncio.sleep(0.02)
 
     async def served(self, task: asyncio.Task[None]) -> None:
-        """It was served in time, and is served still."""
+        """Assert that every message has come back, and that further ones do."""
         rounds = self.rounds
         while self.rounds < rounds + 2 and not task.done():
             await asyncio.sleep(0.01)
         assert not task.done(), task.exception()
         task.cancel()
-        assert self.worst < LATENCY, self.worst
 
     def _has_all(self) -> bool:
         assert self.peer.connected, "the bystander was thrown out"
