@@ -209,3 +209,19 @@ async def test_queue_that_starts_over_its_limit_keeps_every_waiting_job(tmp_path
         await sweep_until_sizes(machine, {"mail": (30, 0)})
         async with machine.broker.queues.subscribe("w", "mail", group="mailers", in_flight=100) as jobs:
             assert len(await take(jobs, 30)) == 30
+
+
+@run_async
+async def test_full_queue_refuses_a_job_while_a_delayed_one_moves_between_logs(tmp_path):
+    """A delay of 100 s is spent in the log for 64 s, and then in the one for 32 s."""
+    async with Machine(tmp_path, settings(maximum_messages=1)) as machine:
+        queues = machine.broker.queues
+        await queues.publish("p", "q", "first", delay=100)
+        await sweep_until_sizes(machine, {"q": (0, 1)})
+        await machine.advance(65)
+        for _ in range(200):
+            with pytest.raises(QuotaExceeded):
+                await queues.publish("p", "q", "second", delay=100)
+            await asyncio.sleep(0.001)
+        await machine.advance(35)
+        await sweep_until_sizes(machine, {"q": (1, 0)})
