@@ -28,6 +28,7 @@ from spark.gold.tables import GOLD_TABLES
 from spark.hours import HOUR_FORMAT, hour_key, period_keys, time_ago
 from spark.page.document import document
 from spark.page.file import check_replaceable, write_report
+from spark.page.numbers import counted
 from spark.page.text import outcomes, text, warnings
 from spark.schema import KINDS
 from spark.session import (
@@ -256,7 +257,7 @@ class Pipeline:
                 report = summary(gold, *period, series, explorer=format == "html")
         if output is not None:
             write_report(Path(output), render(report, format))
-        spent = f"{len(gold.computed)} hours computed in {time.monotonic() - began:.1f} s"
+        spent = f"{counted(len(gold.computed), 'hour', str)} computed in {time.monotonic() - began:.1f} s"
         if not (IS_BRIEF.get() and gold.ok):
             print(f"{spent}, audit {'OK' if gold.ok else 'FAILED'}", file=sys.stderr, flush=True)
         self._unreported_hours.clear()
@@ -385,7 +386,11 @@ class Pipeline:
         if report["readings"]["points"] and not IS_BRIEF.get():
             self._say("readings", outcomes(report["readings"]))
         if found := report["doubts"]:
-            serious = [(each["topics"], each["kind"], each["rule"]) for each in found if each["warning"]]
+            serious = [
+                (each["topics"], each["kind"], each["rule"], len(each["figures"]))
+                for each in found
+                if each["warning"]
+            ]
             self._say("doubts", warnings(found), serious)
 
     def _say(self, subject: str, message: str, content: object = None) -> None:

@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 import traceback
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
@@ -32,6 +33,7 @@ from spark.errors import LOSS as LOSS
 from spark.errors import UNREADABLE as UNREADABLE
 from spark.errors import USAGE as USAGE
 from spark.errors import Refused as Refused
+from spark.page.numbers import counted
 
 ROOT = Path(__file__).parent.parent
 
@@ -299,7 +301,7 @@ def announce(said: Mapping[str, Any], *more: str, as_json: bool = True) -> None:
     rows, seconds = said["rows"], said["seconds"]
     name = f"{said['kind']} batch" if "kind" in said else "batch"
     rate = f" ({rows / seconds:,.0f}/s)" if seconds else ""
-    words = [f"{name} {said['batch']}: {rows:,} rows in {seconds:.1f} s{rate}"]
+    words = [f"{name} {said['batch']}: {counted(rows, 'row')} in {seconds:.1f} s{rate}"]
     words += [f"newest {said['age']:.1f} s old"] if said.get("age") is not None else []
     words += [f"{said['bad']:,} bad"] if said.get("bad") else []
     print(", ".join([*words, *more]), file=sys.stderr, flush=True)
@@ -312,6 +314,8 @@ def age_of(newest: int | None) -> float | None:
 
 def carried_out(name: str, job: Callable[[], int]) -> int:
     """The exit code of *job*; why it could not go on is said in one line."""
+    # The jobs use pandas only to pass numbers to `meters.steps`, which works with pandas 3.
+    warnings.filterwarnings("ignore", "PySpark does not yet fully support pandas", FutureWarning)
     try:
         return job()
     except Refused as refused:

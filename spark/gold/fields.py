@@ -18,8 +18,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.gold.glitches import HUGE_STEPS
+from spark.gold.intervals import IS_MISMATCH, RESULTS
 from spark.gold.readings import SERIES, classify, with_sql
-from spark.silver.facts import EXACT_LABELS, RECENT_NUMBERS
+from spark.silver.facts import EXACT_LABELS, MAX_LISTED_METERS, RECENT_NUMBERS
 from spark.silver.marks import QUALITY_TAG
 from spark.silver.suggestions import MAX_TEMPLATE_CHARACTERS
 from spark.silver.times import CURRENT_SECONDS, MAX_AHEAD_SECONDS
@@ -155,7 +156,7 @@ def merge(summaries: DataFrame, *keys: str) -> DataFrame:
 
 def by_topic(summaries: DataFrame, latest: DataFrame) -> DataFrame:
     """Return `rule`, `topic`, `repeats` and `keys`, each of which has the fields of `silver.facts.Key`."""
-    of_meters = ("number", "meter", "assumed_resets", "ignored_readings", "doubtful_step", "usual_step")
+    of_meters = ("number", "meter", *RESULTS, "doubtful_step", "usual_step")
     rows = merge(summaries).join(latest.select(*SERIES, *of_meters), list(SERIES), "left")
     strides = "transform(firsts, (each, i) -> coalesce(abs(each - get(firsts, i - 1)), 0D))"
     travel = f"aggregate({strides}, 0D, (total, stride) -> total + stride)"
@@ -169,6 +170,7 @@ def by_topic(summaries: DataFrame, latest: DataFrame) -> DataFrame:
     is_asleep = f"number = 0 AND doubtful_step > {HUGE_STEPS} * usual_step"
     is_meter = f"(meter IS NOT NULL OR number IS NULL OR number = max_number OR {is_asleep})"
     step = f"struct({is_meter} AS is_meter, doubtful_step AS size, series)"
+    mismatch = f"if(doubtful_step IS NOT NULL AND {IS_MISMATCH}, struct(series, increase, unexplained), NULL)"
     measures = TOTALS | {
         "series": "max(series)",
         "series_count": "count(*)",
@@ -184,7 +186,9 @@ def by_topic(summaries: DataFrame, latest: DataFrame) -> DataFrame:
         "assumed_resets": "coalesce(sum(assumed_resets), 0)",
         "ignored_readings": "coalesce(sum(ignored_readings), 0)",
         "dips": f"sum(if(assumed_resets = 0 AND {has_risen} AND {has_dip}, ignored_readings, 0))",
-        "step": f"max(if(doubtful_step IS NULL, NULL, {step}))",
+        "step": f"max(if(doubtful_step IS NULL OR {IS_MISMATCH}, NULL, {step}))",
+        # One more shows that the list is incomplete.
+        "mismatches": f"slice(sort_array(collect_list({mismatch})), 1, {MAX_LISTED_METERS + 1})",
     }
     keys = _bounded(_aggregate(rows, ("rule", "topic", "field"), measures))
     columns = ", ".join(name for name in measures if name not in ("hashes", "repeats"))

@@ -24,9 +24,16 @@ LINKS = "struct(previous_value, hash_before, hash_after)"  # all that depends on
 STORED_STEPS = ", ".join(
     f"{name} - zeros AS {name}" if name == "ignored_readings" else name for name in Steps._fields
 )
-STORED = f"struct(numbers, meter, max_per_hour, carried, {LINKS} AS links, struct({STORED_STEPS}) AS steps)"
+CARRIED = {
+    "increase": "carried",
+    "unexplained": "carried_unexplained",
+}  # each amount's part from deleted days
+STORED = f"""struct(
+    numbers, meter, max_per_hour, {", ".join(CARRIED.values())},
+    {LINKS} AS links, struct({STORED_STEPS}) AS steps)"""
 # Aggregates that give the evidence about a meter: of a day from its intervals, and of a series from its days.
-SUMS = ("assumed_resets", "ignored_readings", "steady_increase", "small_falls", "excess_rise")
+RESULTS = ("increase", "unexplained", "assumed_resets", "ignored_readings")
+SUMS = (*RESULTS, "steady_increase", "small_falls", "excess_rise")
 MAXIMA = ("assumed", "partial_reset", "unexpected_fall", "largest_excess", "usual_step")
 TYPICAL_STEPS = "sort_array(collect_list(typical_step))"
 EVIDENCE = (
@@ -34,13 +41,16 @@ EVIDENCE = (
     *(f"max({name}) AS {name}" for name in MAXIMA),
     f"get({TYPICAL_STEPS}, int((count(typical_step) - 1) / 2)) AS typical_step",
 )
+UNEXPLAINED_SHARE = 0.01
+ROUNDING_ERROR = 1e-6  # the steps of an idle meter's spikes may not cancel exactly
+IS_MISMATCH = f"abs(unexplained) > {UNEXPLAINED_SHARE} * abs(increase) + {ROUNDING_ERROR}"
 # The step that puts the increase of a series in doubt. A series that also has many small falls is no meter.
 # If a partial reset was a dip, the jump back is the largest increase, so the typical step is the yardstick.
 # Other assumed steps must dwarf the largest increase: a kettle's daily counter often leaps from near zero.
 DOUBT = f"""CASE
     WHEN {IS_GAUGE} THEN NULL
+    WHEN {IS_MISMATCH} THEN largest_excess
     WHEN unexpected_fall.step > 0 THEN unexpected_fall
-    WHEN excess_rise > 0 THEN largest_excess
     WHEN small_falls >= {RESET_FRACTION} * steady_increase THEN NULL
     WHEN usual_step < {RESET_FRACTION} * assumed.step THEN assumed
     WHEN typical_step < {RESET_FRACTION} * partial_reset.step THEN partial_reset END"""
@@ -125,13 +135,15 @@ def _with_context(intervals: DataFrame, other_days: DataFrame | None) -> DataFra
     return rows.where("event_time IS NOT NULL")
 
 
-def _with_results(rows: DataFrame, increase: str = "_steps.increase", **others: str) -> DataFrame:
+def _with_results(rows: DataFrame, **carried: str) -> DataFrame:
     columns = {name: f"_steps.{name}" for name in Steps._fields} | {
-        "increase": f"if({IS_GAUGE} OR count + zeros = 0, NULL, {increase})",
         "ignored_readings": "_steps.ignored_readings + zeros",
         "mean_by_time": MEAN_BY_TIME,
     }
-    return _without_helpers(with_sql(rows, **columns | others))
+    for name, part in CARRIED.items():
+        amount = f"_steps.{name} + coalesce({carried.get(part, 'NULL')}, 0)"
+        columns[name] = f"if({IS_GAUGE} OR count + zeros = 0, NULL, {amount})"
+    return _without_helpers(with_sql(rows, **columns | carried))
 
 
 def updated(
@@ -161,20 +173,23 @@ def updated(
         rows = rows.where(f"_is_new OR NOT {is_linked}")
     has_same_rule = "_old.meter <=> meter AND _old.max_per_hour <=> max_per_hour"
     is_same = f"count > 0 AND _old.numbers <=> numbers AND {has_same_rule} AND {is_linked}"
-    is_plain = "_old.carried IS NULL AND _old.steps.excess_rise IS NOT NULL"  # null up to 0.6.0
-    rows = with_sql(rows, _is_known=f"{is_same} AND {is_plain}")
+    is_plain = " AND ".join(f"_old.{part} IS NULL" for part in CARRIED.values())
+    # `excess_rise` is null up to 0.6.0, and `unexplained` up to 0.7.0.
+    is_current = "if(max_per_hour IS NULL, _old.steps.excess_rise, _old.steps.unexplained) IS NOT NULL"
+    rows = with_sql(rows, _is_known=f"{is_same} AND {is_plain} AND {is_current}")
     rows = rows.withColumn("_steps", steps_column("NOT _is_known"))
-    rows = with_sql(rows, _steps="if(_is_known, _old.steps, _steps)")
-    carried = "if(_old.links.hash_before = hash_before, _old.carried, NULL)"
-    if keeps_increases:
-        is_first = f"size(_before) < {CONTEXT} AND _old.numbers = numbers"
-        carried = f"if({is_first}, nullif(_old.steps.increase - _steps.increase, 0), {carried})"
-    return _with_results(
+    rows = with_sql(
         rows,
-        carried=carried,
-        increase=f"_steps.increase + coalesce({carried}, 0)",
+        _steps="if(_is_known, _old.steps, _steps)",
         date="date_from_unix_date(int(floor(unix_seconds(event_time) / 86400)))",
     )
+    is_first = f"size(_before) < {CONTEXT} AND _old.numbers = numbers"
+    carried = {}
+    for name, part in CARRIED.items():
+        kept = f"if(_old.links.hash_before = hash_before, _old.{part}, NULL)"
+        lost = f"nullif(_old.steps.{name} - _steps.{name}, 0)"
+        carried[part] = f"if({is_first}, {lost}, {kept})" if keeps_increases else kept
+    return _with_results(rows, **carried)
 
 
 def _dated(step: str, *, is_fall: bool) -> str:
@@ -203,7 +218,7 @@ def by_day(intervals: DataFrame) -> DataFrame:
         assumed=_dated("assumed_step", is_fall=False),
         partial_reset=_dated("partial_reset", is_fall=False),
         unexpected_fall=_dated("unexpected_fall", is_fall=True),
-        largest_excess=_dated("excess_rise", is_fall=False),
+        largest_excess=_dated("abs(unexplained)", is_fall=False),
         usual_step="steady_increase",
     )
     days = rows.groupBy(*SERIES, F.col("date").alias("day")).agg(*map(F.expr, measures))
@@ -247,5 +262,5 @@ def latest(days: DataFrame) -> DataFrame:
         doubtful_step=f"({DOUBT}).step",
         doubtful_at=f"({DOUBT}).time",
     )
-    evidence = {*SUMS, *MAXIMA, "typical_step"} - {"assumed_resets", "ignored_readings", "usual_step"}
+    evidence = {*SUMS, *MAXIMA, "typical_step"} - {*RESULTS, "usual_step"}
     return sensors.drop("span", "pauses", *evidence)

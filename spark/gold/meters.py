@@ -7,6 +7,7 @@
 | counter     | nothing            | a reset to zero | a negative step |
 
 A total with `max_per_hour` needs no guess: a faster step adds nothing, and every other step counts.
+The faster steps add up to `unexplained`, so `increase + unexplained` is the difference of the readings.
 
 A step is *assumed* if it is right only for a meter that has really started again: a reset, or a rise from
 near zero.
@@ -36,9 +37,10 @@ class Interval(NamedTuple):
 
 
 class Steps(NamedTuple):
-    """The result for one interval. The fields after the counts are evidence for `intervals.DOUBT`."""
+    """The result for one interval. The fields after the counts are evidence for doubts."""
 
     increase: float = 0.0
+    unexplained: float | None = None  # only with a rate
     assumed_resets: int = 0
     ignored_readings: int = 0
     steady_increase: float = 0.0  # without the assumed steps
@@ -76,6 +78,7 @@ def _steps_within_rate(interval: Interval, max_per_hour: float) -> Steps:
     numbers: list[float] = interval.numbers.tolist()
     seconds: list[float] = interval.seconds.tolist()
     increase = 0.0
+    unexplained = 0.0
     excesses = []
     far_falls = []  # after a long silence, even the step to an exchanged meter is slow enough
     for index in range(max(interval.own.start, 1), interval.own.stop):
@@ -87,9 +90,11 @@ def _steps_within_rate(interval: Interval, max_per_hour: float) -> Steps:
             if numbers[index] > 0 and falls_far(numbers[index - 1], numbers[index]):
                 far_falls.append(-step)
         else:
+            unexplained += step
             excesses.append(step - limit)
     return Steps(
         increase,
+        unexplained,
         ignored_readings=len(excesses),
         steady_increase=increase,
         unexpected_fall=max(far_falls, default=None),

@@ -14,8 +14,10 @@ from typing import Any, NamedTuple
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from spark.gold.intervals import IS_MISMATCH
 from spark.gold.readings import SERIES
 from spark.gold.values import INTERVAL_SECONDS, IS_MEASUREMENT, SPAN_MERGES
+from spark.page.text import MISMATCH_ADVICE, mismatch
 from spark.silver.times import CURRENT_SECONDS
 from spark.silver.values import MAX_EXACT_INTEGER
 from spark.tables.guest import cached
@@ -222,19 +224,23 @@ class Plots:
         rows = intervals.where(f"{days} AND meter IN ('total', 'counter') AND increase IS NOT NULL")
         rows = rows.withColumn("bar", F.expr(f"floor(unix_seconds(event_time) / {width})"))
         rows = rows.where(f"bar BETWEEN {first // width} AND {last // width}").where(self._is_match)
-        bars = rows.groupBy(*SERIES, "bar").agg(F.expr("sum(increase) AS sum"), F.expr("max(meter) AS meter"))
+        measures = ("sum(increase) AS increase", "sum(unexplained) AS unexplained", "max(meter) AS meter")
+        bars = rows.groupBy(*SERIES, "bar").agg(*map(F.expr, measures))
         meters = bars.groupBy(*SERIES).agg(
-            F.expr("sort_array(collect_list(struct(bar, sum))) AS bars"), F.expr("max(meter) AS meter")
+            F.expr("sort_array(collect_list(struct(bar, increase))) AS bars"), *map(F.expr, measures)
         )
         ranked = meters.where("size(bars) > 1").orderBy(F.desc("meter"), F.size("bars").desc(), *SERIES)
         result = []
-        for *key, numbers, sums in ranked.limit(MAX_METERS).select(*SERIES, "bars.bar", "bars.sum").collect():
+        columns = (*SERIES, "bars.bar", "bars.increase", f"if({IS_MISMATCH}, unexplained, NULL)")
+        for *key, numbers, sums, unexplained in ranked.limit(MAX_METERS).selectExpr(*columns).collect():
             if tuple(key) in plotted and math.isfinite(sum(sums)):
                 row: Row = dict(zip(SERIES, map(_shortened, key), strict=True))
                 row["field"] += f": increase per {unit}"
                 row |= {"count": len(sums), "min": min(sums), "max": max(sums), "sum": sum(sums)}
                 row |= {"start": numbers[0] * width * 1000, "bar": width * 1000, "means": sums}
                 row["at"] = [(number - numbers[0]) * width * 1000 for number in numbers]
+                if unexplained is not None:
+                    row["mismatch"] = f"The pipeline {mismatch(sum(sums), unexplained)}. {MISMATCH_ADVICE}"
                 result.append(row)
         return result
 

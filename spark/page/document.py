@@ -200,12 +200,18 @@ def values(report: dict[str, Any]) -> str:
 def doubts(report: dict[str, Any]) -> str:
     parts = [
         f'<div class="doubt"><h3>{escape(topics_of(each))}</h3><p>{escape(each["message"])}</p>'
-        f'<p class="note">For example: <code>{escape(each["sample"])}</code></p>'
+        + evidence(each)
         + (f"<pre>{escape(rules_of(each))}</pre>" if rules_of(each) else "")
         + "</div>"
         for each in report.get("doubts", ())
     ]
     return card("Check these topics", DOUBT_ADVICE, "".join(parts), wide=True) if parts else ""
+
+
+def evidence(doubt: dict[str, Any]) -> str:
+    if items := "".join(f"<li>{escape(line)}</li>" for line in doubt.get("figures", ())):
+        return f"<ul>{items}</ul>"
+    return f'<p class="note">For example: <code>{escape(doubt["sample"])}</code></p>'
 
 
 def unmatched(report: dict[str, Any]) -> str:
@@ -251,7 +257,10 @@ def latency(report: dict[str, Any]) -> str:
     for share, color in zip(shares, ("c1", "c4", "c2"), strict=True):
         seconds = [None if value is None else max(value, lowest) / 1e6 for value in series[share]]
         lines.append(plots.Line(share, color, seconds, [n.microseconds(value) for value in series[share]]))
-    counts = [f"{n.count(point.get(kind, {}).get('count', 0))} deliveries" for point in every]
+    counts = [
+        n.counted(point.get(kind, {}).get("count", 0), "delivery", n.count, plural="deliveries")
+        for point in every
+    ]
     picture = plots.over_time("latency", [point["at"] for point in every], step * 60, lines, counts)
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
         ("", lambda row: KINDS[row["kind"]]),
@@ -314,7 +323,7 @@ def size_label(bar: int) -> str:
 
 def size_title(bar: int, count: int, whole: int) -> str:
     width = "empty" if bar == 0 else f"{bar:,} to {2 * bar - 1:,} bytes"
-    return f"{width}: {n.count(count)} payloads, {n.percent(count / whole)}"
+    return f"{width}: {n.counted(count, 'payload', n.count)}, {n.percent(count / whole)}"
 
 
 def top(report: dict[str, Any]) -> str:
@@ -328,7 +337,8 @@ def top(report: dict[str, Any]) -> str:
         for row in report["top"][by][:10]:
             share = n.percent(row["messages"] / whole)
             said = (
-                f"{n.name(row['name'], LONG)}: {row['messages']:,} messages, {share}, {n.size(row['bytes'])}"
+                f"{n.name(row['name'], LONG)}: {n.counted(row['messages'], 'message')}, "
+                f"{share}, {n.size(row['bytes'])}"
             )
             shown = f"{n.count(row['messages'])} · {share}"
             rows.append((n.name(row["name"], 34), row["messages"], shown, said))
@@ -433,7 +443,7 @@ def audit(report: dict[str, Any]) -> str:
 
 def book(each: dict[str, Any]) -> str:
     ranges = [(hole["first"], hole["last"]) for hole in each["missing_ranges"]]
-    said = [f"{n.count(each['rows'])} rows"]
+    said = [n.counted(each["rows"], "row", n.count)]
     texts = {
         "quarantined": "lines in quarantine",
         "gap_markers": "gaps marked by the log",

@@ -139,6 +139,7 @@ for (const canvas of document.querySelectorAll(".timeline")) {
     const amount = each.bar ? `${number(each.sum)} in all` : `${each.count.toLocaleString("en")} ${range}`;
     const note = `${each.series} · ${amount}`;
     figure.append(element("h3", each.field), element("p", note, "note"), canvas);
+    if (each.mismatch) figure.append(element("p", each.mismatch, "note mismatch"));
     plots.prepend(figure);
     figures.set(each, { figure, canvas, line });
     draw(each, canvas, line);

@@ -14,6 +14,9 @@ DOUBT_ADVICE = (
     "true, above other rules, and pass it with --schemas (in Python, rules=). "
     "If a topic already had a rule, add --redo once."
 )
+MISMATCH_ADVICE = (
+    "The second figure is right, unless the meter was exchanged or its first or last reading is false."
+)
 
 
 def text(report: dict[str, Any]) -> str:
@@ -42,18 +45,23 @@ def text(report: dict[str, Any]) -> str:
 
 def doubts(found: Sequence[dict[str, Any]]) -> str:
     """Return the doubts as TOML comments above their rules, so that the whole can be pasted."""
-    parts = [
-        f"# {topics_of(each)}: {each['message']}\n# For example: {each['sample']}\n{rules_of(each)}".rstrip()
-        for each in found
-    ]
+    parts = []
+    for each in found:
+        details = [f"#   {line}" for line in each.get("figures", ())] or [f"# For example: {each['sample']}"]
+        lines = [f"# {topics_of(each)}: {each['message']}", *details, rules_of(each)]
+        parts.append("\n".join(lines).rstrip())
     return "\n\n".join([f"# Check these topics. {DOUBT_ADVICE}", *parts]) if parts else ""
+
+
+def mismatch(increase: float, unexplained: float) -> str:
+    return f"counted {n.amount(increase)}, but the meter moved by {n.amount(increase + unexplained)}"
 
 
 def warnings(found: Sequence[dict[str, Any]]) -> str:
     """Return what a run prints: the doubts that are warnings, and the number of the others."""
     parts = [doubts([each for each in found if each["warning"]])]
     if others := sum(each["topic_count"] for each in found if not each["warning"]):
-        parts.append(f"# The report lists {others:,} lesser doubt{'s' * (others > 1)}.")
+        parts.append(f"# The report lists {n.counted(others, 'lesser doubt')}.")
     return "\n\n".join(filter(None, parts))
 
 
@@ -84,8 +92,9 @@ def headline(report: dict[str, Any]) -> str:
         return "Report: nothing yet"
     lines = [
         f"Report: {n.moment(period['first'])} to {n.moment(period['last'])} UTC",
-        f"  {n.count(totals['messages'])} messages, {n.size(totals['bytes'])} of payload, "
-        f"{n.count(totals['topics'])} topics, {n.count(totals['publishers'])} publishers",
+        f"  {n.counted(totals['messages'], 'message', n.count)}, {n.size(totals['bytes'])} of payload, "
+        f"{n.counted(totals['topics'], 'topic', n.count)}, "
+        f"{n.counted(totals['publishers'], 'publisher', n.count)}",
         f"  QoS 0/1/2: {n.count(totals['qos0'])} / {n.count(totals['qos1'])} / {n.count(totals['qos2'])}, "
         f"{n.count(totals['retained'])} retained, {n.count(totals['dup'])} sent again",
         f"  payload p50 {n.size(sizes['p50'])}, p95 {n.size(sizes['p95'])}, p99 {n.size(sizes['p99'])}",
@@ -109,7 +118,8 @@ def balance(counts: dict[str, Any]) -> str:
     """The equation of the decoding audit, and how to repair hours that fail it."""
     names = ["decoded", "quarantined", "unmatched", *(["pending"] if counts["pending"] else [])]
     sign = "=" if counts["bronze"] == sum(counts[name] for name in names) else "!="
-    line = f"{counts['bronze']:,} messages {sign} " + " + ".join(f"{counts[name]:,} {name}" for name in names)
+    line = f"{n.counted(counts['bronze'], 'message')} {sign} "
+    line += " + ".join(f"{counts[name]:,} {name}" for name in names)
     if failed := counts["failed_hours"]:
         hours = ", ".join(failed[:6]) + (" and later" if len(failed) > 6 else "")
         line += f". FAILED: rows are missing or repeated in {hours}; run spark.decode --redo"
@@ -118,10 +128,10 @@ def balance(counts: dict[str, Any]) -> str:
 
 def outcomes(counts: dict[str, Any]) -> str:
     """Return the equation of the points, and name the topics of those that were left out."""
-    words = {"repeated": "repeated", "bad": "of bad quality", "commands": "commands"}
-    line = (
-        f"{counts['points']:,} points = {counts['used']:,} used ({counts['by_arrival']:,} placed by arrival)"
-    )
+    commands = "command" if counts["commands"] == 1 else "commands"
+    words = {"repeated": "repeated", "bad": "of bad quality", "commands": commands}
+    line = f"{n.counted(counts['points'], 'point')} = {counts['used']:,} used"
+    line += f" ({counts['by_arrival']:,} placed by arrival)"
     line += "".join(f" + {counts[name]:,} {word}" for name, word in words.items() if counts[name])
     topics = [f"{n.name(row['topic'])} ({row['repeated'] + row['bad']:,})" for row in counts["topics"][:3]]
     return f"{line}. Most left out: {', '.join(topics)}" if topics else line

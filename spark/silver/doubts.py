@@ -9,7 +9,7 @@ from difflib import get_close_matches
 from functools import cache
 from typing import Any, NamedTuple
 
-from spark.silver.facts import RuleFacts, paths_of
+from spark.silver.facts import MAX_LISTED_METERS, RuleFacts, paths_of
 from spark.silver.findings import Finding
 from spark.silver.rules import DEFAULT, read_rules
 from spark.silver.suggestions import Settings, printable, quoted, shortened, toml_lines
@@ -32,6 +32,7 @@ class Doubt(NamedTuple):
     settings: str  # the TOML lines of a rule without its name and filter; empty if none is known to help
     possible: str = ""  # the same for a rule that only the user can confirm
     is_warning: bool = True  # otherwise only the report lists the doubt
+    figures: Sequence[str] = ()  # a line for each series
 
 
 def doubts_of(topic: str, rule: RuleFacts, findings: Sequence[Finding], example: Example) -> list[Doubt]:
@@ -57,9 +58,8 @@ def doubts_of(topic: str, rule: RuleFacts, findings: Sequence[Finding], example:
         if possible and settings != rule.settings:
             message += " Only one rule reads a topic: to use this one, take the topic out of its other rule."
         rules = (certain, _lines(possible or {}))
-        doubts.append(
-            Doubt(topic, finding.kind, message, shortened(finding.sample), *rules, finding.is_warning)
-        )
+        doubt = Doubt(topic, finding.kind, message, shortened(finding.sample), *rules, finding.is_warning)
+        doubts.append(doubt._replace(figures=tuple(finding.figures)))
     return doubts
 
 
@@ -131,7 +131,11 @@ def _one_for_each_rule(doubts: Sequence[Doubt]) -> list[Doubt]:
         key = (doubt.topic, doubt.settings or doubt.possible or doubt.kind)
         if earlier := joined.get(key):
             message = f"{earlier.message} {doubt.message}"
-            joined[key] = earlier._replace(message=message, possible=earlier.possible or doubt.possible)
+            joined[key] = earlier._replace(
+                message=message,
+                possible=earlier.possible or doubt.possible,
+                figures=(*earlier.figures, *doubt.figures),
+            )
         else:
             joined[key] = doubt
     return list(joined.values())
@@ -143,6 +147,9 @@ def _advice_for(group: Sequence[Doubt]) -> dict[str, Any]:
     rule = _rule_for(topics, first.kind, first.settings)
     # The other topics of such a series would stay with the old rule.
     spans_topics = "\nseries = " in rule and SPARKPLUG not in rule
+    figures = [line for doubt in group for line in doubt.figures]
+    if len(figures) > MAX_LISTED_METERS:
+        figures[MAX_LISTED_METERS:] = ["gold/latest has the others"]
     return {
         "kind": first.kind,
         "warning": first.is_warning,
@@ -150,6 +157,7 @@ def _advice_for(group: Sequence[Doubt]) -> dict[str, Any]:
         "topic_count": len(topics),
         "message": printable(first.message),
         "sample": printable(first.sample),
+        "figures": figures,
         "rule": "" if spans_topics else rule,
         "possible_rule": _rule_for(topics, first.kind, first.possible) or (rule if spans_topics else ""),
     }

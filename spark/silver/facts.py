@@ -18,6 +18,7 @@ from spark.silver.times import MAX_AGE_SECONDS, MAX_AHEAD_SECONDS, MAX_ZONE_SECO
 from spark.silver.trials import are_quantities
 
 MAX_LISTED_KEYS = 200
+MAX_LISTED_METERS = 50
 EXACT_LABELS = 256  # more distinct labels are estimated, with a standard error of 6 %
 RECENT_NUMBERS = 32
 CURVE_STEPS = 8  # a curve needs more mean steps than these to cross its range
@@ -91,6 +92,7 @@ class Key(NamedTuple):
     ignored_readings: int = 0
     dips: int = 0  # the ignored readings of series that otherwise rise
     step: Mapping[str, Any] | None = None  # the largest doubtful step: is_meter, size and series
+    mismatches: Sequence[Mapping[str, Any]] = ()  # the totals that are off: series, increase and unexplained
     start: Mapping[str, Any] | None = None  # the first message: node, epoch, offset and arrival
 
     @property

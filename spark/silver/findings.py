@@ -3,7 +3,7 @@
 A finding is *certain* if the data shows that its proposal is right. Where only the user can know, as with a
 number that could be a meter or a motor's speed, the rule is offered as a possibility.
 
-A run prints the *warnings*: certain findings, names of sensors that share a series, and doubts about the
+A run prints the *warnings*: certain misreadings, names of sensors that share a series, and doubts about the
 increase of a meter. Only the report lists the other findings.
 """
 
@@ -15,10 +15,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC
 from typing import Any, NamedTuple
 
+from spark.page.text import MISMATCH_ADVICE, mismatch
 from spark.silver.facts import EXACT_LABELS, INDEX, Key, Topic
 from spark.silver.marks import by_field, declared
 from spark.silver.shapes import VALUE_KEY, words
-from spark.silver.suggestions import Settings, quoted
+from spark.silver.suggestions import Settings, quoted, shortened
 from spark.silver.times import MAX_AHEAD_SECONDS, MAX_ZONE_SECONDS, parse_time
 from spark.silver.trials import NO_NUMBER, advise_on_text
 
@@ -28,6 +29,9 @@ MIN_RUN_MESSAGES = 5  # to call a clock stuck, or a series a meter
 MAX_PERIOD = 4  # of sensors that take turns without a name
 RHYTHM_FACTOR = 10  # the steps between such sensors are this much larger than those of each sensor
 SERIAL = re.compile(r"[-+\d.:TZ ]+|[\da-f-]{32,36}")  # a count, a time or a UUID
+# The lists in which LoRaWAN servers say which gateways heard a message, and on which channel.
+RECEPTION = re.compile(r"(?i)\b(rx_?info|rx_?metadata|gateways|hotspots)\[")
+MAX_SERIES_CHARACTERS = 200
 
 
 class Finding(NamedTuple):
@@ -38,11 +42,12 @@ class Finding(NamedTuple):
     proposal: Settings | None = None
     is_certain: bool = False
     place: Sequence[Any] | None = None  # of a message to try the proposal on
+    figures: Sequence[str] = ()  # a line for each series
     is_warning: bool = False
 
 
 def findings_of(topic: Topic) -> list[Finding]:
-    checks = (_text, _sparkplug, _address, _times, _split, _units, _names, _repeats, _meters)
+    checks = (_text, _sparkplug, _address, _times, _split, _units, _names, _repeats, _mismatches, _meters)
     found = [finding for check in checks for finding in check(topic)] if topic.keys else []
     return found or [*_positions(topic), *_levels(topic)]
 
@@ -54,7 +59,9 @@ def _about(
     needs_trial = proposal and proposal.keys() & {"add_names", "use_time"}
     place = [key.start[name] for name in ("node", "epoch", "offset", "arrival")] if key.start else None
     message = f"{quoted(key.field)} {message}"
-    return Finding(kind, message, sample, proposal, is_certain, place if needs_trial else None, is_certain)
+    return Finding(
+        kind, message, sample, proposal, is_certain, place if needs_trial else None, is_warning=is_certain
+    )
 
 
 def _is_guessed(topic: Topic) -> bool:
@@ -116,7 +123,12 @@ def _address(topic: Topic) -> Iterator[Finding]:
             key = topic.keys[0]
             finding = _about(key, "split", "", {"add_names": [eui], "drop_name": address}, is_certain=True)
             message = f"{quoted(address)} names the sensor, so each new address starts a new series."
-            yield finding._replace(message=message, sample=key.series)
+            is_split = any(
+                each.series_count > each.distinct_labels for each in topic.keys if each.field == eui
+            )
+            if eui in topic.names:  # the values of a tag are not counted
+                is_split = key.series_count > 1
+            yield finding._replace(message=message, sample=key.series, is_warning=is_split)
 
 
 def _times(topic: Topic) -> Iterator[Finding]:
@@ -241,9 +253,13 @@ def _names(topic: Topic) -> Iterator[Finding]:
     certain, likely, possible, unclear = [], [], [], []
     for key in (each for each in topic.possible_names if each.field not in units):
         is_frequent = _is_returning(key) and key.changes >= max(6, key.labels / 3)
-        if key.field in identities:
+        if RECEPTION.search(key.field):
+            if key.is_named_as_label:
+                unclear.append(key)
+        elif key.field in identities:
             is_serial = key.changes + key.series_count >= 0.9 * key.labels and not _is_returning(key)
-            if _is_returning(key) and key.changes >= key.labels / 3:
+            may_be_cause = key.words.endswith("source")  # a relay names what switched it, such as a timer
+            if _is_returning(key) and key.changes >= key.labels / 3 and not may_be_cause:
                 certain.append(key)
             elif is_serial and not key.parent and all(map(SERIAL.fullmatch, key.examples)):
                 unclear.append(key)
@@ -313,9 +329,25 @@ def _meter_advice(settings: Settings, field: str) -> tuple[str, Settings | None]
         advice = 'Set max_per_hour: replace "RATE" by the fastest true rise between two messages, per hour.'
         return advice, {"max_per_hour": rates | {field: "RATE"}}
     if declared(kinds, field):
-        return 'List false values in faults. Declare a counter that runs backwards as a "gauge".', None
+        advice = "A counter's dip counts as a reset, so use the device's lifetime total if it sends one."
+        return f'{advice} Declare a counter that runs backwards as a "gauge".', None
     advice = 'Declare its KIND: a "total" (with max_per_hour), a "counter" that resets, or a "gauge".'
     return advice, {"meters": kinds | {field: "KIND"}}
+
+
+def _mismatches(topic: Topic) -> Iterator[Finding]:
+    if keys := [key for key in topic.numeric if key.mismatches]:
+        figures = [
+            f"{quoted(key.field)} of {shortened(each['series'], MAX_SERIES_CHARACTERS)}: "
+            + mismatch(each["increase"], each["unexplained"])
+            for key in keys
+            for each in key.mismatches
+        ]
+        message = (
+            f"has steps that exceed max_per_hour, and are missing from its increase. {MISMATCH_ADVICE}"
+            " In the tables, that figure is increase + unexplained."
+        )
+        yield _about(keys[0], "meter", message)._replace(figures=figures, is_warning=True)
 
 
 def _meters(topic: Topic) -> Iterator[Finding]:
@@ -331,6 +363,7 @@ def _meters(topic: Topic) -> Iterator[Finding]:
         finding = _about(key, "meter" if step["is_meter"] else "unclear", f"{message} {advice}", proposal)
         yield finding._replace(is_warning=step["is_meter"])
     dipping = [key for key in topic.numeric if 0 < MIN_RUN_MESSAGES * key.dips <= key.points]
-    for key in [] if doubtful else dipping[:MAX_ADDED_TAGS]:
+    is_named = doubtful or any(key.mismatches for key in topic.numeric)
+    for key in [] if is_named else dipping[:MAX_ADDED_TAGS]:
         message = "has dips that its increase ignores, but they lower the minimum and the mean."
         yield _about(key, "meter", f"{message} List false values in faults.", _without_dip(topic, key))

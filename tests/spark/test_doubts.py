@@ -147,3 +147,8 @@ def test_advice_merges_topics_and_is_bounded():
     assert [each["kind"] for each in found] == ["mixed"] * 12 + ["text"]
     assert (len(found[-1]["topics"]), found[-1]["topic_count"]) == (20, 30)
     assert len(pasted(doubts)[12].other_filters) == 29
+
+
+def test_a_fleet_of_meters_shares_one_doubt_with_a_bounded_list_of_figures():
+    [found] = advice([Doubt(f"t{n:02}", "meter", "is off", "", "", figures=[f"m{n}"]) for n in range(80)])
+    assert found["figures"] == [*(f"m{n}" for n in range(50)), "gold/latest has the others"]

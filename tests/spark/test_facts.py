@@ -73,6 +73,11 @@ MISREAD = {
         [("t q=a", "t", 20, None)],
     ),
     "integer label": ("mixed?", lambda n: {"k": 3 + n % 2, "t": two(n)}, [("t k=3", "t", 20.5, None)]),
+    "source": (
+        "mixed?",
+        lambda n: {"source": ("button", "timer")[n % 2], "wh": 500 + n},
+        [("t source=button", "wh", 500, None)],
+    ),
     "plain id": ("mixed", lambda n: {"id": n % 2, "t": two(n)}, [("t id=0", "t", 20.5, None)]),
     "nested label": (
         "mixed?",
@@ -176,6 +181,7 @@ NAMED = {
     "stuck": ("stands still", lambda n: {"ts": T, "v": 20 + n % 2}),
     "inverter": ('value = "KIND"', lambda n: 0 if 10 < n < 20 else 8000 + n),
     "stuck later": ("stands still", lambda n: {"ts": T + min(n, 9), "v": 20 + n % 2}),
+    "inputs": ("If it names", lambda n: {"b": 3, "inputs": [{"channel": n % 2, "t": two(n)}]}),
     "levels": ("between levels", two),
     "random turns": ('payload_tags = ["hive"]', lambda n: hive(n, 3)),
     "one inverter": ('v = "KIND"', lambda n: among_thermometers(n, [8000, 8001, *[0] * 6, 8002, 8003])),
@@ -230,6 +236,25 @@ ORDINARY = {
 }
 
 
+def chirpstack_uplink(n):
+    reception = {
+        "gatewayId": pick(n, "0016c001f153a14c", "0016c001f153a2ff"),
+        "uplinkId": pick(n, *range(65_536)),
+        "channel": pick(n + 50, *range(8)),
+        "rssi": -70 - n % 3,
+    }
+    return {
+        "deduplicationId": str(uuid.UUID(int=n)),
+        "time": datetime.fromtimestamp(T + n, UTC).isoformat(),
+        "deviceInfo": {"deviceName": "cellar", "devEui": "a84041000181c61b"},
+        "devAddr": "00189a40",
+        "fCnt": n,
+        "object": {"temperature": 20 + noise(n)},
+        "rxInfo": [reception],
+        "txInfo": {"frequency": 867_100_000 + 200_000 * reception["channel"]},
+    }
+
+
 def doubts_by_topic(result):
     found = {}
     for doubt in result["doubts"]:
@@ -265,6 +290,7 @@ def survey(shared_session, tmp_path_factory):
     lake.publish(sparkplug("NBIRTH", "birth"), sparkplug("NDATA", "quality"))
     records = [{"timestamp": T * 1000 + n, "data": [{"name": "core", "value": "19"}]} for n in (0, 200)]
     lake.publish(("nested", {"metrics": records, "request_id": "a"}))
+    lake.publish(*(("chirpstack", each) for each in run(chirpstack_uplink)))
     lake.publish(*(("random fleet", hive(n, 500)) for n in range(1500)))
     lake.publish(
         *(("two rules", {"room": "ab"[n % 2], "t": two(n), "taken": T - 200_000 + n}) for n in range(9))
@@ -294,7 +320,7 @@ def test_pasting_changes_nothing_that_only_the_user_can_judge(survey, name):
 
 
 def test_ordinary_data_raises_no_warning(survey):
-    others = {"nested", "random fleet", "two rules", "stopped", *MISREAD, *NAMED}
+    others = {"nested", "random fleet", "two rules", "stopped", "chirpstack", *MISREAD, *NAMED}
     ordinary = {topic: found for topic, found in survey[1].items() if topic not in others}
     assert others <= survey[1].keys()
     assert not any(doubt["warning"] for found in ordinary.values() for doubt in found)
@@ -307,9 +333,15 @@ def test_ordinary_data_raises_no_warning(survey):
     }
 
 
+def test_gateways_and_an_address_that_has_not_changed_are_left_to_the_report(survey):
+    found = survey[1]["chirpstack"]
+    assert not any(doubt["warning"] for doubt in found), printed(found)
+    assert any("deviceInfo.devEui" in doubt["rule"] for doubt in found)
+
+
 def test_certain_doubts_named_fleets_and_meters_are_warnings(survey):
     certain = [name for name, (kind, *_) in MISREAD.items() if not kind.endswith("?")]
-    for name in (*certain, "nested label", "tele/probes/SENSOR", "inverter", "senml", "stopped"):
+    for name in (*certain, "nested label", "tele/probes/SENSOR", "inverter", "senml", "stopped", "inputs"):
         assert any(doubt["warning"] for doubt in survey[1][name]), name
 
 

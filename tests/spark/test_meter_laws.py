@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from spark.gold.meters import CONTEXT, Interval, steps
+from tests.spark.totals import untidy_total
 
 GAP_SECONDS = 120
 MAX_STEP = 1
@@ -41,7 +42,7 @@ def meter(seed, faults, count=3):
     return levels, readings, marks
 
 
-def results(readings, kind=None, max_per_hour=None, cuts=()):
+def results(readings, kind=None, max_per_hour=None, cuts=(), seconds=None):
     """Cut the series before these indexes, and give each part only the neighbours that the tables keep."""
     usable = [n for n, number in enumerate(readings) if number or kind != "total"]
     parts = []
@@ -49,9 +50,8 @@ def results(readings, kind=None, max_per_hour=None, cuts=()):
         before = [n for n in usable if n < start][-CONTEXT:]
         indexes = np.array([*before, *range(start, stop), *[n for n in usable if n >= stop][:CONTEXT]])
         own = range(len(before), len(before) + stop - start)
-        parts.append(
-            Interval(np.array(readings, float)[indexes], indexes * GAP_SECONDS, own, kind, max_per_hour)
-        )
+        times = np.array(seconds)[indexes] if seconds else indexes * GAP_SECONDS
+        parts.append(Interval(np.array(readings, float)[indexes], times, own, kind, max_per_hour))
     return steps(parts)
 
 
@@ -106,13 +106,28 @@ def test_any_cuts_give_the_result_of_the_whole_series(rule):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_with_a_rate_a_fault_costs_at_most_two_steps_or_the_total_is_named(fault):
+def test_with_a_rate_a_fault_costs_at_most_two_steps_and_the_loss_is_unexplained(fault):
     for seed in SEEDS:
         levels, readings, marks = meter(seed, [fault], count=1)
         [result] = results(readings, "total", MAX_PER_HOUR)
-        error = abs(result.increase - (levels[marks[-1]] - levels[0]))
+        error = levels[marks[-1]] - levels[0] - result.increase
+        assert result.unexplained == error, readings
         # The consumption behind a value that stands still arrives in one step, which is too fast.
-        assert error <= 2 * MAX_STEP or (fault == "stale" and result.excess_rise > 0), readings
+        assert abs(error) <= 2 * MAX_STEP or fault == "stale", readings
+
+
+def test_increase_and_unexplained_add_up_to_the_difference_of_the_readings_in_any_parts():
+    signs = set()
+    for rng in map(random.Random, SEEDS):
+        seconds, readings = zip(*untidy_total(rng), strict=True)
+        cuts = sorted(rng.sample(range(1, len(readings)), rng.randrange(15)))
+        parts = results(readings, "total", MAX_PER_HOUR, cuts, seconds)
+        sums = accumulate(each.increase + each.unexplained for each in parts)
+        for stop, moved in zip([*cuts, None], sums, strict=True):
+            numbers = [each for each in readings[:stop] if each] or [0]
+            assert moved == numbers[-1] - numbers[0], readings
+        signs.update(np.sign([each.unexplained for each in parts]))
+    assert signs == {-1, 0, 1}
 
 
 @pytest.mark.parametrize("max_per_hour", [None, MAX_PER_HOUR])

@@ -4,6 +4,8 @@ import pandas as pd
 import pytest
 
 from spark.errors import Refused
+from spark.frames import summarize
+from spark.page.text import warnings
 from spark.session import ROOT
 from tests.project.manual import blocks
 from tests.spark.decoding import NOON, SECOND
@@ -27,8 +29,8 @@ CASES = [  # the kind and the readings; the increase, assumed resets, ignored re
     ("total", (900, 901, 850, 850, 902, 903), 3, 0, 0, None),
     ("total", (0.42, 5000, 5001), 5000.58, 0, 0, 4999.58),
     ("total", DIP, 303, 0, 0, 300),
-    ("rated", DIP, 2, 0, 2, None),
-    ("rated", (5000, 5001, 0, *range(3, 11), 9), 7, 0, 2, None),
+    ("rated", DIP, 2, 0, 2, 301),
+    ("rated", (5000, 5001, 0, *range(3, 11), 9), 7, 0, 2, 4998),
     ("unknown", DIP, 904, 1, 0, 601),
     ("unknown", (*DIP, 903, 903, *(4 + each for each in DIP)), 1813, 2, 0, 605),
     ("counter", (0.5, 0.4, 0.3, 0.2, 0.1), 1, 0, 0, 0.1),
@@ -46,6 +48,20 @@ CASES = [  # the kind and the readings; the increase, assumed resets, ignored re
     ("unknown", (0, 1, 1, 0), 1, 1, 0, None),
 ]
 GAPS = (60, 600, 86_400)
+SILENCE = (None,) * 720
+RATED = {  # a reading each minute; the increase, the meter's movement, and whether the run names the total
+    "dip": ((900, 901, 450, 903, 904), 2, 4, True),
+    "dip_before_silence": ((900, 901, 601, *SILENCE, 902, 903), 303, 3, True),
+    "dip_before_zeros": ((900, 901, 601, *[0] * 360, 902, 903), 303, 3, True),
+    "spike_after_silence": ((900, 901, *SILENCE, 1201, 902, 903), 302, 3, True),
+    "exchange_and_late_rise": ((5000, 5001, 3, 3, 3, 9, 10), 2, -4990, True),
+    "over_the_limit": ((*range(900, 1100), 1101), 199, 201, True),
+    "at_the_limit": ((*range(900, 1101), 1102), 200, 202, False),
+    "clean": ((900, 901, 902), 2, 2, False),
+    "backwards": ((902, 901, 900), -2, -2, False),
+    "asleep": ((0, 900, 901, *[0] * 30, "unavailable", *SILENCE, 902, 0), 2, 2, False),
+    "idle_with_spikes": ((92.8, 68_258.2, 333.3, 92.8), 0, 0, False),
+}
 
 
 def rule(name, **settings):
@@ -68,10 +84,19 @@ def lake(shared_session, tmp_path_factory):
         *((topic, {"ts": NOW, "pieces": 1}) for topic in ("kept", "equal") * 3),
         *(("total/house", {"ts": NOW - n * 86_400, "energy": 900 - n * n}) for n in range(3)),
         *(("rated/coarse", {"ts": NOW - 600 + n, "kwh": 900 + n // 30}) for n in range(60)),
+        *(
+            ("rated/fleet", {"ts": NOW - 30 * 86_400 + 60 * n, "device": name, "energy": level})
+            for name, (levels, *_) in RATED.items()
+            for n, level in enumerate(levels)
+            if level is not None
+        ),
     )
     declared = [rule(kind, meters=kind) for kind in ("total", "counter", "gauge")]
     declared.append(rule("rated", meters="total", max_per_hour=60))
-    lake.decode(*declared, rule("kept", repeats="keep"), rule("others", filter="#")).update_sensors()
+    fleet = rule("fleet", filter="rated/fleet", payload_tags=["device"])
+    fleet |= {"meters": {"energy": "total"}, "max_per_hour": 60}
+    pipeline = lake.decode(fleet, *declared, rule("kept", repeats="keep"), rule("others", filter="#"))
+    lake.doubts = pipeline.update_sensors()["doubts"]
     return lake
 
 
@@ -96,6 +121,34 @@ def test_a_total_that_loses_rises_to_its_rate_is_named(lake):
     assert row["ignored_readings"] == 1 and row["doubtful_step"] > 0.9
 
 
+@pytest.mark.parametrize("source", ["gold/intervals", "gold/sensor_days", "gold/latest", "summarize"])
+def test_the_steps_that_a_rate_ignores_are_unexplained(lake, source):
+    if source == "summarize":
+        rows = [row.asDict() for row in summarize(lake.pipeline().table("gold/readings"), "1 day").collect()]
+    else:
+        rows = lake.rows(source)
+    assert all(row["unexplained"] is None for row in rows if row["rule"] not in ("rated", "fleet"))
+    sums = pd.DataFrame(rows).query("field == 'energy'").groupby("series")[["increase", "unexplained"]]
+    for name, (_, counted, moved, _) in RATED.items():
+        found = sums.sum(min_count=1).loc[f"rated/fleet device={name}"]
+        assert list(found) == pytest.approx([counted, moved - counted], abs=1e-9), name
+
+
+def test_a_run_prints_both_figures_of_each_total_that_is_off_by_over_one_percent(lake):
+    text = warnings(lake.doubts)
+    assert {line for line in text.splitlines() if "device=" in line} == {
+        f'#   "energy" of rated/fleet device={name}: counted {counted:,}, but the meter moved by {moved:,}'
+        for name, (_, counted, moved, is_named) in RATED.items()
+        if is_named
+    }
+    assert "The second figure is right, unless the meter was exchanged" in text
+
+
+def test_a_doubtful_counter_gets_the_advice_to_use_a_total(lake):
+    [doubt] = (each for each in lake.doubts if each["warning"] and each["topics"][0].startswith("counter"))
+    assert "lifetime total" in doubt["message"]
+
+
 @pytest.mark.full
 def test_the_advice_leads_to_the_right_increase_and_chooses_nothing(spark, tmp_path):
     lake = Lake(spark, tmp_path)
@@ -111,7 +164,8 @@ def test_the_advice_leads_to_the_right_increase_and_chooses_nothing(spark, tmp_p
         path.write_text(doubt["possible_rule"].replace(blank, answer))
         pipeline = lake.pipeline(rules=path)
         pipeline.redo()
-    assert pipeline.update_sensors()["doubts"] == []
+    [doubt] = pipeline.update_sensors()["doubts"]
+    assert doubt["figures"] == [f'"{name}" of solar: counted 2, but the meter moved by 3' for name in "ab"]
     sums = pd.DataFrame(lake.rows("gold/intervals")).groupby("field").increase.sum()
     assert dict(sums) == {"a": 2, "b": 2}
 
@@ -127,6 +181,9 @@ def test_the_manual_gives_consumption_and_the_mean_by_time(lake):
         query = query.replace("current_timestamp()", f"timestamp_seconds({NOW - 1})")
         return lake.spark.sql(query, rows=lake.pipeline().table("gold/intervals")).collect()
 
-    yesterday, hourly = map(run, blocks(ROOT / "docs/analytics/spark.md", "sql"))
+    yesterday, billing, hourly = map(run, blocks(ROOT / "docs/analytics/spark.md", "sql"))
     assert yesterday == [("total/house", 3)]
+    assert {row.series: round(row.consumption, 9) for row in billing} == {
+        f"rated/fleet device={name}": moved for name, (_, _, moved, _) in RATED.items()
+    }
     assert [(row.series, row.mean) for row in hourly] == [("kettle", 100)]

@@ -160,3 +160,21 @@ def test_totals_are_corrected_and_checksums_leave_the_tags(spark, tmp_path, layo
     assert sum("_record" in each for each in tags()) == 1
     pipeline.redo()
     assert tags() == ["None"] * 4
+
+
+@pytest.mark.parametrize("layout", ["parquet", pytest.param("delta", marks=FULL)])
+def test_totals_with_a_rate_gain_their_unexplained_steps_without_a_new_message(spark, tmp_path, layout):
+    extract("rates-0.7.0", tmp_path)
+    (tmp_path / layout).rename(tmp_path / "out")
+    lake = Lake(spark, tmp_path, rules=tmp_path / "rules.toml")
+    released = {
+        name: set(lake.rows(name)[0]) for name in ("gold/intervals", "gold/sensor_days", "gold/latest")
+    }
+    [doubt] = lake.decode(adopts_rules=True).update_sensors()["doubts"]
+    assert doubt["figures"] == ['"kwh" of dipped: counted 310, but the meter moved by 10']
+    for name, columns in released.items():
+        rows = lake.rows(name)
+        assert columns < set(rows[0])
+        totals = [row for row in rows if row["field"] == "kwh"]
+        assert [sum(row[each] for row in totals) for each in ("increase", "unexplained")] == [320, -300]
+        assert {row["unexplained"] for row in rows if row["field"] == "watts"} == {None}
