@@ -108,6 +108,7 @@ class Kafka(Destination):
 
     def _make_record(self, message: Message) -> Record:
         values = self._sources.read(message)
+        assert values is not None  # a record needs no field
         message_id = values[KEY]
         headers = [
             ("message_id", message_id),

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
@@ -137,6 +138,8 @@ class Producer:
 
     def close(self) -> None:
         self._client.purge(blocking=False)
+        with suppress(KafkaException):
+            self._client.poll(0)  # only a delivery report frees its callback
         del self._client  # unlike its `close`, this waits for no delivery
 
     def is_cut_off(self) -> bool:
@@ -153,12 +156,11 @@ class Producer:
         self._begin_wait()
         seconds = POLL_SECONDS
         while True:
-            try:
+            with suppress(KafkaException):
                 topic = self._client.list_topics(name, timeout=seconds).topics[name]
                 break
-            except KafkaException:
-                self._flush(0)
-                self._check_wait()
+            self._flush(0)
+            self._check_wait()
             # The library reports errors only between the attempts, but a distant server needs a long one.
             seconds = max(POLL_SECONDS, min(1.5 * seconds, self._deadline - monotonic()))
         self._flush(0)

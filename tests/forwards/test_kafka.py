@@ -114,7 +114,7 @@ def test_other_error_is_an_outage(kafka, codes, cause, caplog):
         assert (plant.errors(), kafka.values()) == ([], [b"1", b"2"])
 
 
-def test_messages_wait_through_an_outage_and_a_reload(kafka):
+def test_messages_wait_through_an_outage_and_a_reload(kafka, caplog):
     with Plant(forward(kafka.url())) as plant:
         plant.send(b"1")
         kafka.kill()
@@ -126,6 +126,7 @@ def test_messages_wait_through_an_outage_and_a_reload(kafka):
         plant.wait()
         assert (plant.problems(), kafka.values()) == ("", [b"1", b"2", b"3"])
         assert kafka.read()[-1].timestamp()[1] <= 1000 * received_by
+    assert "Traceback" not in caplog.text
 
 
 def test_stop_does_not_wait_for_a_silent_server_and_the_repeat_keeps_its_id(kafka, tmp_path):
