@@ -33,7 +33,8 @@ BURST_MESSAGES = 250
 TO_INFLUXDB = """
 format = "influx"
 tags = { machine = "{machine}" }
-fields = { number = "$.number", celsius = "$.sensor.temperature", mode = "$.mode" }
+fields.number = "$.number"
+fields.celsius = "$.sensor.temperature"
 """
 
 
@@ -158,7 +159,7 @@ def measure_backlog(stack: contextlib.ExitStack, options: argparse.Namespace) ->
 def measure_refusals(stack: contextlib.ExitStack, options: argparse.Namespace) -> None:
     server, settings = start_influxdb(stack)
     server.request("/write?db=home", 'history mode="text"')
-    broker = FaultyForwarder(stack, settings)
+    broker = FaultyForwarder(stack, settings + 'fields.mode = "$.mode"')
     backlogs = []
     began = time.monotonic()
     for _ in range(options.turns):
