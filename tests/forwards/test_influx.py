@@ -18,6 +18,7 @@ CLIMATE = {"tags": {"machine": "{machine}"}, "fields": {"celsius": "$.sensor.tem
 ONE_FIELD = {"fields": {"v": "$.v"}}
 TRAPS = ["", "a\nother v=1", "a\\", "a\\,b=c", "a\\\\b", "C:\\dir", 'a",b="c', "a,b=c d", "#", " ", "\ud800"]
 PLAIN = set(string.ascii_letters + string.digits + " ,=#é")  # never a reason for a dead letter
+RENAMED = ("time", "_time", "topic")
 TEXTS = st.text('a ,="\\#é', max_size=5) | st.text(max_size=5) | st.sampled_from(TRAPS)
 
 
@@ -127,7 +128,7 @@ def test_time_is_that_of_the_arrival(influx):
 
 
 @settings(max_examples=examples(50), suppress_health_check=list(HealthCheck), deadline=None)
-@given(texts=st.lists(TEXTS, min_size=5, max_size=20))
+@given(texts=st.lists(TEXTS.filter(lambda text: text not in RENAMED), min_size=5, max_size=20))
 @example(texts=TRAPS)
 def test_any_text_is_read_back_unchanged_or_is_a_dead_letter(influx, texts):
     empty(influx)
