@@ -49,14 +49,14 @@ def test_json_is_one_object_with_the_extras() -> None:
     }
 
 
-def test_an_extra_does_not_replace_what_every_line_has() -> None:
+def test_extra_field_cannot_replace_a_standard_field() -> None:
     line = json.loads(FORMATTERS["json"]().format(record("text", level="x", time="x", logger="x")))
     assert (line["level"], line["logger"], line["time"][:4]) == ("warning", "broker.client", "2026")
 
 
 @pytest.mark.parametrize("client_id", ["a\nb", "a\x1b[2Kb", "a\x85b", "a\u2028b", "a\ud800b", "a\0b"])
 @pytest.mark.parametrize("form", ["text", "json"])
-def test_a_peer_cannot_begin_a_line(form: str, client_id: str) -> None:
+def test_peer_cannot_inject_a_log_line(form: str, client_id: str) -> None:
     line = FORMATTERS[form]().format(record("connected: %s", client_id, client_id=client_id))
     assert len(line.splitlines()) == 1
     assert "\x1b" not in line

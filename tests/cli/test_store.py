@@ -119,7 +119,7 @@ def test_store_salvage_with_damage(capsys: pytest.CaptureFixture[str], store: Pa
 
 
 @pytest.mark.parametrize("command", ["compact", "salvage"])
-def test_store_that_is_in_use(
+def test_commands_on_a_store_in_use(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, store: Path, command: str
 ) -> None:
     monkeypatch.setattr("broker.store.files.LOCK_TIMEOUT_SECONDS", 0.0)
@@ -144,7 +144,7 @@ def test_store_that_is_in_use(
         (["verify", "--fast", "a.db"], "unrecognized arguments: --fast"),
     ],
 )
-def test_bad_flags_of_store(capsys: pytest.CaptureFixture[str], argv: list[str], words: str) -> None:
+def test_store_rejects_invalid_flags(capsys: pytest.CaptureFixture[str], argv: list[str], words: str) -> None:
     with pytest.raises(SystemExit) as caught:
         main(["store", *argv])
     error = capsys.readouterr().err

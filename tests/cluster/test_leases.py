@@ -57,7 +57,7 @@ def test_nodes_that_hear_each_other_outlast_their_leases_and_write_nothing_meanw
 
 
 @pytest.mark.full
-def test_patience_has_an_end(cluster, monkeypatch):
+def test_wait_for_a_lease_is_bounded(cluster, monkeypatch):
     stuck, healthy = cluster.node(lease=2), cluster.node()
     watcher = watch_for_death(stuck, healthy)
     lose_renewals(monkeypatch, stuck)

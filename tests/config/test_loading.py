@@ -182,7 +182,7 @@ def test_a_file(tmp_path: Path) -> None:
         ("a = \xe9", "line 1"),
     ],
 )
-def test_an_error_in_a_file_names_it(tmp_path: Path, text: str, message: str) -> None:
+def test_error_names_the_settings_file(tmp_path: Path, text: str, message: str) -> None:
     path = write(tmp_path, text)
     with pytest.raises(ConfigError, match=message) as caught:
         load(path, {})

@@ -74,7 +74,7 @@ def test_b01__in_connect_too(serve: Serve, what: str) -> None:
 # ------------------------------------------------------------------------------- B01 what happens then
 
 
-def test_b01__connack_before_it(server: Server) -> None:
+def test_b01__error_before_connack_is_reported_in_connack(server: Server) -> None:
     """5.0: CONNACK with the code, Session Present 0 though there is a session, the end."""
     server.connect("c", session_expiry_interval=60).disconnect()
     for packet, code in ((wire.connect("c", clean_start=False, tail=b"\0"), 0x81),
@@ -158,7 +158,7 @@ def flooded(server: Server) -> tuple[Raw, int]:
 
 
 @pytest.mark.tcp_only("about the buffers of a socket")
-def test_b01__what_is_queued_is_dropped(server: Server) -> None:
+def test_b01__queued_packets_are_dropped(server: Server) -> None:
     """It would have to leave before DISCONNECT does."""
     client, waiting = flooded(server)
     client.send(wire.packet(0x00))

@@ -141,7 +141,7 @@ def test_b02__the_later_connect_keeps_the_session(serve: Serve, version: int) ->
 
 
 @pytest.mark.parametrize("interval", [0, 60])
-def test_b02__many_at_once_leave_one(serve: Serve, interval: int) -> None:
+def test_b02__concurrent_connects_leave_one_connection(serve: Serve, interval: int) -> None:
     gate = Gate("c")
     server = serve(hooks=[gate])
     clients = [server.client() for _ in range(10)]

@@ -13,7 +13,7 @@ from tests.conformance.server import Server
 
 
 @pytest.mark.parametrize(("name", "level"), [("MQTT", 4), ("MQTT", 5), ("MQIsdp", 3)])
-def test_b03__what_is_served(server: Server, name: str, level: int) -> None:
+def test_b03__supported_versions_are_accepted(server: Server, name: str, level: int) -> None:
     client = server.client(level)
     client.send(wire.connect("c", version=level, protocol_name=name, level=level))
     client.expect("CONNACK", reason_code=0)
@@ -114,7 +114,7 @@ def test_b03__3_1_has_no_session_present(server: Server) -> None:
             server.connect("p").publish("t", b"x", qos=1, reason=0)
 
 
-def test_b03__3_1_is_granted_what_it_is_refused(serve: Serve) -> None:
+def test_b03__refused_3_1_subscription_is_reported_as_granted(serve: Serve) -> None:
     server = serve(hooks=[Policy(subscribe={"no": 0x87})])
     client = server.connect("c", version=3)
     client.subscribe(("no", 1), ("yes", 1), ("no", 0), granted=[1, 1, 0])

@@ -51,7 +51,7 @@ def test_b04__control_characters(serve: Serve, version: int) -> None:
         lenient.connect(f"c{text}", version).expect_nothing()
 
 
-def test_b04__who_gets_an_id_assigned(server: Server) -> None:
+def test_b04__empty_client_id_is_assigned_or_refused(server: Server) -> None:
     for clean_start in (True, False):
         client = server.client()
         assert "assigned_client_identifier" in client.connect("", clean_start=clean_start).properties

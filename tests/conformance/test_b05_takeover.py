@@ -166,7 +166,7 @@ def test_b05__connections_that_fight_over_one_client_id_are_slowed(
     holder.expect_close(0x8E)
 
 
-def test_b05__a_client_id_that_nobody_holds_is_free_even_in_a_storm(serve: Serve) -> None:
+def test_b05__unused_client_id_is_free_during_a_takeover_storm(serve: Serve) -> None:
     server = serve(maximum_takeovers=1, takeover_period=60)
     server.connect("c")
     server.connect("c").drop()

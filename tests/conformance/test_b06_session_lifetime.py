@@ -24,7 +24,7 @@ def ends_after(server: Server, seconds: float, leave: Callable[[], None], versio
 
 
 @pytest.mark.parametrize(("asked", "held"), [(99, 99), (100, 100), (101, 100), (NEVER, 100)])
-def test_b06__the_interval_is_capped_and_told_if_changed(serve: Serve, asked: int, held: int) -> None:
+def test_b06__capped_interval_is_reported_in_connack(serve: Serve, asked: int, held: int) -> None:
     server = serve(session_expiry_interval=100)
 
     def leave() -> None:
@@ -67,7 +67,7 @@ def test_b06__the_new_connects_interval_replaces_the_old_one(
     ends_after(server, new, leave)
 
 
-def test_b06__the_new_connect_without_an_interval_ends_it(server: Server) -> None:
+def test_b06__new_connect_without_an_interval_ends_the_session(server: Server) -> None:
     server.connect("c", session_expiry_interval=50).drop()
     returned(server).drop()
     returned(server, present=False).expect_nothing()
@@ -111,7 +111,7 @@ def test_b06__the_clock_starts_when_the_connection_closes(server: Server) -> Non
     ends_after(server, 30, leave)
 
 
-def test_b06__a_deadline_counts_before_anyone_looks_at_it(server: Server) -> None:
+def test_b06__session_expires_even_before_the_sweep(server: Server) -> None:
     client = server.connect("c", session_expiry_interval=30)
     client.subscribe("t", qos=1)
     client.drop()

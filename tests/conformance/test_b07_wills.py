@@ -154,7 +154,7 @@ def test_b07__a_resumed_session_gets_it_unless_no_local(server: Server, no_local
     new.expect_messages(*[b"gone"] * (not no_local), qos=1, dup=False)
 
 
-def test_b07__its_owner_may_not_publish_there(serve: Serve) -> None:
+def test_b07__will_on_a_forbidden_topic(serve: Serve) -> None:
     server = serve(hooks=[Policy(publish={"w": 0x87})])
     watcher = server.watch()
     will = wire.will("w", b"gone", qos=1, retain=True)

@@ -40,7 +40,7 @@ def listening(server: Server, client_id: str = "c", version: int = 5, **connect:
 
 @pytest.mark.parametrize("version", [5, 4])
 @pytest.mark.parametrize("keep_alive", [1, 2, 10, 65535])
-def test_b08__one_and_a_half_times_and_never_early(server: Server, keep_alive: int, version: int) -> None:
+def test_b08__timeout_is_one_and_a_half_keep_alives(server: Server, keep_alive: int, version: int) -> None:
     client = listening(server, version=version, keep_alive=keep_alive)
     server.advance(1.5 * keep_alive - 0.01)
     expect_alive(server, client)
@@ -48,7 +48,7 @@ def test_b08__one_and_a_half_times_and_never_early(server: Server, keep_alive: i
     client.expect_close(0x8D)
 
 
-def test_b08__zero_means_none(server: Server) -> None:
+def test_b08__zero_disables_keep_alive(server: Server) -> None:
     client = listening(server, keep_alive=0)
     server.advance(10**7, step=10**6)
     expect_alive(server, client)
@@ -83,7 +83,7 @@ def test_b08__any_complete_packet_counts(server: Server, raw: bytes) -> None:
     client.expect_close(0x8D, skip=("PINGRESP", "SUBACK", "UNSUBACK", "PUBCOMP"))
 
 
-def test_b08__what_the_server_sends_does_not_count(server: Server) -> None:
+def test_b08__outgoing_packets_do_not_reset_keep_alive(server: Server) -> None:
     client = listening(server, keep_alive=10)
     for _ in range(3):
         server.advance(4.9)

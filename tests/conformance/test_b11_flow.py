@@ -30,7 +30,7 @@ def test_b11__outbound_window(serve: Serve, qos: int, version: int, asked: int |
 
 
 @pytest.mark.parametrize("version", [4, 5])
-def test_b11__what_counts(serve: Serve, version: int) -> None:
+def test_b11__packets_that_count_against_receive_maximum(serve: Serve, version: int) -> None:
     """QoS 1 until PUBACK, QoS 2 until PUBCOMP, and no acknowledgement adds to the initial value."""
     server = serve(outbound_receive_maximum=2)
     client = subscribed(server, qos=2, version=version)
@@ -107,7 +107,7 @@ def test_b11__counted_before_authorization(serve: Serve) -> None:
     client.expect_close(0x93)
 
 
-def test_b11__3_1_1_clients_are_not_closed_for_it(serve: Serve) -> None:
+def test_b11__receive_maximum_does_not_disconnect_3_1_1_clients(serve: Serve) -> None:
     """They know no Receive Maximum. One packet is handled at a time; PUBREL must get through, so reading
     goes on, and what is held is bounded by the identifiers and by the byte budget of the broker."""
     watcher_of = serve(receive_maximum=2)
@@ -240,7 +240,7 @@ def read_to_the_end(client: Raw) -> bytes:
 
 
 @both_qos
-def test_b11__a_slow_subscriber_slows_nobody(server: Server, qos: int) -> None:
+def test_b11__slow_subscriber_does_not_delay_other_clients(server: Server, qos: int) -> None:
     slow = server.connect("slow", receive_maximum=1)
     slow.subscribe("t", qos=qos)
     quick = server.connect("quick")

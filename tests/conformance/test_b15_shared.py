@@ -146,7 +146,7 @@ def test_b15__then_one_that_is_away(server: Server) -> None:
     assert sorted(found) == [[b"0", b"2"], [b"1", b"3"]]
 
 
-def test_b15__nobody_is_left(server: Server) -> None:
+def test_b15__group_without_members(server: Server) -> None:
     (member,) = members(server, "a", qos=0, session_expiry_interval=60)
     member.disconnect()
     publish(server, b"x", qos=2, reason=0x00)  # QoS 0 for a member that is away
@@ -154,7 +154,7 @@ def test_b15__nobody_is_left(server: Server) -> None:
     again.expect_nothing()
 
 
-def test_b15__who_is_away_swallows_nothing(server: Server) -> None:
+def test_b15__offline_member_is_skipped(server: Server) -> None:
     away = members(server, *(f"away{n}" for n in range(5)), session_expiry_interval=60)
     (here,) = members(server, "here")
     for client in away:
@@ -187,7 +187,7 @@ def laden(server: Server, **connect: Any) -> tuple[Raw, Raw]:
     return member, other
 
 
-def test_b15__member_goes_away_what_was_sent_waits_what_was_not_moves(server: Server) -> None:
+def test_b15__departed_member_keeps_sent_messages_and_passes_on_queued_ones(server: Server) -> None:
     member, other = laden(server, session_expiry_interval=60)
     member.drop()
     other.expect_messages(b"3", b"4", dup=False)
@@ -196,7 +196,7 @@ def test_b15__member_goes_away_what_was_sent_waits_what_was_not_moves(server: Se
     other.expect_nothing()
 
 
-def test_b15__member_goes_away_and_nobody_else_is_there(server: Server) -> None:
+def test_b15__only_member_disconnects(server: Server) -> None:
     member, other = laden(server, session_expiry_interval=60)
     other.disconnect()
     member.drop()
@@ -206,7 +206,7 @@ def test_b15__member_goes_away_and_nobody_else_is_there(server: Server) -> None:
     again.expect_messages(b"3", b"4", dup=False)
 
 
-def test_b15__member_goes_away_what_was_sent_at_qos_1_moves_by_setting(serve: Serve) -> None:
+def test_b15__setting_moves_a_departed_members_sent_qos_1_messages(serve: Serve) -> None:
     server = serve(shared_unacknowledged="move")
     member, other = laden(server, session_expiry_interval=60)
     member.drop()
@@ -251,7 +251,7 @@ def test_b15__session_ends_after_pubrec(server: Server) -> None:
     other[0].expect_nothing()
 
 
-def test_b15__member_unsubscribes_and_what_waits_for_that_group_moves(server: Server) -> None:
+def test_b15__unsubscribe_moves_the_groups_queued_messages(server: Server) -> None:
     member = server.connect("m", receive_maximum=1)
     member.subscribe("$share/g/t", qos=1)
     publish(server, b"sent", b"g")
@@ -266,7 +266,7 @@ def test_b15__member_unsubscribes_and_what_waits_for_that_group_moves(server: Se
     member.expect_messages(b"h", dup=False)
 
 
-def test_b15__what_was_sent_is_completed_after_unsubscribe(server: Server) -> None:
+def test_b15__sent_messages_are_completed_after_unsubscribe(server: Server) -> None:
     member, other = laden(server, session_expiry_interval=60)
     member.unsubscribe("$share/g/t")
     other.expect_messages(b"3", b"4", dup=False)
@@ -332,7 +332,9 @@ BAD_SHARES = ["$share", "$share/", "$share/g", "$share/g/", "$share//t", "$share
 
 @pytest.mark.parametrize("topic_filter", BAD_SHARES)
 @pytest.mark.parametrize("version", [5, 4])
-def test_b15__the_same_rules_of_syntax(server: Server, topic_filter: str, version: int) -> None:
+def test_b15__shared_filters_follow_the_filter_syntax(
+    server: Server, topic_filter: str, version: int
+) -> None:
     server.expect_breach(wire.subscribe(1, topic_filter, version=version), codes=0x8F, version=version)
 
 

@@ -65,7 +65,7 @@ def test_b16__waiting_for_a_shared_member(server: Server) -> None:
 
 @both_versions
 @pytest.mark.parametrize("qos", [1, 2])
-def test_b16__not_dropped_once_sent(server: Server, version: int, qos: int) -> None:
+def test_b16__sent_message_does_not_expire(server: Server, version: int, qos: int) -> None:
     """Before PUBACK or PUBREC and over a reconnect; no flow is broken off."""
     client = subscribed(server, "t", qos=qos, version=version)
     server.connect("p").publish("t", b"x", qos, message_expiry_interval=5)

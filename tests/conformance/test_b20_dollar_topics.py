@@ -16,7 +16,7 @@ RESERVED = ["$SYS/broker/x", "$SYS", "$share/g/t", "$other/t", "$", "$app", "$ap
 
 @both_versions
 @pytest.mark.parametrize("topic_name", RESERVED)
-def test_b20__clients_do_not_publish_there(serve: Serve, version: int, topic_name: str) -> None:
+def test_b20__clients_cannot_publish_to_dollar_topics(serve: Serve, version: int, topic_name: str) -> None:
     server = serve(dollar_topics=("$app/",))
     filters = ["$other/#", "$SYS/broker/x", "$SYS", "$", "$app", "$apple/#"]
     watcher = server.connect("watcher")

@@ -68,7 +68,7 @@ def test_b21__every_disallowed_code_point_is_rejected(server: Server, version: i
 
 
 @pytest.mark.parametrize("point", [0x01, 0x1F, 0x7F, 0x9F, 0xFDD0, 0xFFFF, 0x10FFFF])
-def test_b21__one_answer_for_all_strings(server: Server, point: int) -> None:
+def test_b21__all_string_fields_get_the_same_reason_code(server: Server, point: int) -> None:
     text = f"a{chr(point)}b".encode()
     for version in (5, 4):
         expect_text_refused(server, text, version)
@@ -80,7 +80,7 @@ def test_b21__every_other_code_point_is_accepted(server: Server, version: int) -
 
 
 @pytest.mark.parametrize("version", [5, 4])
-def test_b21__all_are_accepted_by_setting(serve: Serve, version: int) -> None:
+def test_b21__setting_accepts_disallowed_code_points(serve: Serve, version: int) -> None:
     expect_all(serve(disallowed_code_points="accept"), DISALLOWED, version)
 
 

@@ -114,7 +114,7 @@ def test_b24__disconnect_meanwhile(two_steps: Server, code: int | None) -> None:
     watcher.expect_nothing()
 
 
-def test_b24__its_time_out_applies_and_keep_alive_does_not(two_steps: Server) -> None:
+def test_b24__authentication_timeout_applies_instead_of_keep_alive(two_steps: Server) -> None:
     client = challenged(two_steps, keep_alive=1)
     two_steps.advance(29.9)
     client.send(auth(CONTINUE, b"proof"))

@@ -71,7 +71,7 @@ def test_b26__publish_closes_by_setting(
 @pytest.mark.parametrize(
     "settings", [{"refused_publish_qos_0": "disconnect"}, {"refused_publish_3x": "close"}]
 )
-def test_b26__settings_that_do_not_concern_it(serve: Serve, settings: dict[str, str]) -> None:
+def test_b26__unrelated_settings_do_not_change_a_refusal(serve: Serve, settings: dict[str, str]) -> None:
     """5.0 has codes for QoS 1 and 2."""
     server, _ = guarded(serve, **settings)
     client = server.connect("c")

@@ -208,7 +208,7 @@ def test_b28__an_end_without_disconnect_is_abnormal(server: Server, way: str) ->
 
 @web_only
 @pytest.mark.parametrize("mqtt", [False, True])
-def test_b28__websocket_pings_are_no_sign_of_life(server: Server, mqtt: bool) -> None:
+def test_b28__websocket_pings_do_not_reset_keep_alive(server: Server, mqtt: bool) -> None:
     client, websocket = web_connected(server, keep_alive=2)
     for n in range(3):
         server.advance(1.4)

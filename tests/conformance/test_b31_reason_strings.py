@@ -67,7 +67,7 @@ def test_b31__nothing_of_an_exception_leaks(serve: Serve) -> None:
     assert len(set(texts)) == 1 and not {"boom", "Failing", "RuntimeError", "purpose"} & set(texts[0].split())
 
 
-def test_b31__success_has_none(server: Server) -> None:
+def test_b31__success_has_no_reason_string(server: Server) -> None:
     client = server.connect("c")
     client.send(wire.subscribe(1, ("t", 2)), wire.publish("u", b"x", qos=1), wire.unsubscribe(2, "t"))
     client.send(wire.publish("u", b"x", qos=2), wire.pubrel(1))
@@ -76,24 +76,24 @@ def test_b31__success_has_none(server: Server) -> None:
     assert not [one for one in found if one is None or "reason_string" in one.properties]
 
 
-def test_b31__none_if_the_client_wants_none(serve: Serve) -> None:
+def test_b31__client_can_decline_reason_strings(serve: Serve) -> None:
     found = reason_strings(refusals(refusing(serve, "no"), request_problem_information=0))
     assert found.keys() == {"CONNACK", "DISCONNECT"}
     found = reason_strings(refusals(refusing(serve, "no"), request_problem_information=1))
     assert found.keys() == ALL
 
 
-def test_b31__none_above_the_maximum_packet_size(serve: Serve) -> None:
+def test_b31__reason_string_is_omitted_above_the_maximum_packet_size(serve: Serve) -> None:
     found = refusals(refusing(serve, "no", reason_string="x" * 60), maximum_packet_size=20)
     assert reason_strings(found) == {}
 
 
-def test_b31__none_when_switched_off(serve: Serve) -> None:
+def test_b31__setting_disables_reason_strings(serve: Serve) -> None:
     found = refusals(refusing(serve, "no", reason_string="why", reason_strings=False))
     assert reason_strings(found) == {}
 
 
-def test_b31__none_in_auth_when_switched_off(serve: Serve) -> None:
+def test_b31__setting_disables_reason_strings_in_auth(serve: Serve) -> None:
     server = serve(hooks=[EnhancedAuth(steps=2, reason_string="why")], reason_strings=False)
     client = server.client()
     client.send(wire.connect("c", properties=METHOD))

@@ -32,7 +32,7 @@ def test_b34__checked_before_it_is_owned(
     assert server.retained() == [("kept", b"x")]
 
 
-def test_b34__what_is_owned_is_stored(serve: Serve) -> None:
+def test_b34__accepted_message_is_stored(serve: Serve) -> None:
     """A QoS 2 message that was accepted is retained at PUBREL, even if others took the last place since."""
     server = serve(maximum_retained_messages=1)
     client = server.connect("p")

@@ -119,6 +119,6 @@ def test_ids_in_names(name: str, key: tuple[str, str] | None) -> None:
         ("def test_a(c):\n    expect_will(c)\ndef expect_will(c):\n    c.publish('t')", False),
     ],
 )
-def test_what_counts_as_looking(source: str, outcome: bool) -> None:
+def test_assertions_are_recognized(source: str, outcome: bool) -> None:
     local = {one.name: one for one in ast.parse(source).body if isinstance(one, ast.FunctionDef)}
     assert looks(local["test_a"], local, set()) is outcome

@@ -84,7 +84,7 @@ def test_a_breach_is_noticed(raw: str, version: int) -> None:
 
 
 @pytest.mark.parametrize(("raw", "version", "name"), GOOD)
-def test_what_is_right_passes(raw: str, version: int, name: str) -> None:
+def test_valid_exchange_passes(raw: str, version: int, name: str) -> None:
     assert wire.parse(bytes.fromhex(raw), version).name == name
 
 
@@ -228,7 +228,7 @@ def test_an_error_that_does_not_come_fails_the_test(loop_thread: LoopThread) -> 
         server.close()
 
 
-def test_a_breach_that_is_no_breach_fails_the_test(loop_thread: LoopThread) -> None:
+def test_expected_violation_that_is_valid_fails_the_test(loop_thread: LoopThread) -> None:
     server = _server(loop_thread)
     with pytest.raises(AssertionError):
         server.expect_breach(wire.pingreq(), codes=0x81)
@@ -242,7 +242,7 @@ def test_an_unknown_setting_is_an_error() -> None:
         configure(None, {"recieve_maximum": 5})
 
 
-def test_time_moves_when_the_test_says_so(loop_thread: LoopThread) -> None:
+def test_clock_moves_only_when_advanced(loop_thread: LoopThread) -> None:
     server = _server(loop_thread)
     client = server.connect("c", keep_alive=2)
     server.advance(2.9, step=0.5)

@@ -174,13 +174,13 @@ def test_mqtt311_3_1_2_8__will_is_published(server: Server, way: Callable[[Serve
     watcher.expect_nothing()
 
 
-def test_mqtt311_3_1_2_8__not_after_disconnect(server: Server) -> None:
+def test_mqtt311_3_1_2_8__no_will_after_disconnect(server: Server) -> None:
     watcher = server.watch()
     server.connect("c", 4, will=WILL).disconnect()
     watcher.expect_nothing()
 
 
-def test_mqtt311_3_1_2_8__not_for_a_refused_connect(serve: Serve) -> None:
+def test_mqtt311_3_1_2_8__no_will_for_a_refused_connect(serve: Serve) -> None:
     server = serve(hooks=[Policy(connect={"c": 0x87})])
     server.expect_refused(connect(will=WILL), codes=5, version=4)
 

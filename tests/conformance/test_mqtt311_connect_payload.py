@@ -64,7 +64,7 @@ def test_mqtt311_3_1_3_3__no_client_identifier(server: Server) -> None:
     refuse_all(server, "no client identifier")
 
 
-def test_mqtt311_3_1_3_4__not_utf8(server: Server) -> None:
+def test_mqtt311_3_1_3_4__invalid_utf8(server: Server) -> None:
     refuse_all(server, "client identifier")
 
 

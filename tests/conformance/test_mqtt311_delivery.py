@@ -119,7 +119,7 @@ def test_mqtt311_4_3_2_2__puback_means_owned(server: Server) -> None:
     resume(server, version=4).expect_messages(b"x")
 
 
-def test_mqtt311_4_3_2_2__the_same_identifier_again(server: Server) -> None:
+def test_mqtt311_4_3_2_2__packet_id_is_reused(server: Server) -> None:
     watcher, publisher = server.watch("t"), server.connect("p", 4)
     for dup in (False, True):
         publisher.send(wire.publish("t", b"x", qos=1, packet_id=7, dup=dup, version=4))

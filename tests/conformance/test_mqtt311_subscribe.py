@@ -38,7 +38,7 @@ def test_mqtt311_3_8_1_1__flags(server: Server) -> None:
     expect_breach_of_session(server, *raws, subscribed_before=False)
 
 
-def test_mqtt311_3_8_3_1__not_utf8(server: Server) -> None:
+def test_mqtt311_3_8_3_1__invalid_utf8(server: Server) -> None:
     raws = [
         wire.subscribe(1, ("t", 1), (b"\xff", 1), version=4),
         wire.subscribe(1, (b"\xff", 1), ("t", 1), version=4),
@@ -58,7 +58,7 @@ def test_mqtt311_3_8_3_2__wildcards(serve: Serve, available: bool) -> None:
     client.expect_messages(*[b"exact", b"wild"][: 1 + available])
 
 
-def test_mqtt311_3_8_3_3__nothing_in_it(server: Server) -> None:
+def test_mqtt311_3_8_3_3__subscribe_without_filters(server: Server) -> None:
     raws = [
         wire.subscribe(1, version=4),
         wire.subscribe(1, version=4, tail=wire.string("t")),
@@ -76,7 +76,7 @@ def test_mqtt311_3_8_3_4__reserved_bits_and_qos_3(server: Server) -> None:
     expect_breach_of_session(server, *raws, subscribed_before=False)
 
 
-def test_mqtt311_3_8_4_1__one_suback_each(serve: Serve) -> None:
+def test_mqtt311_3_8_4_1__each_subscribe_gets_one_suback(serve: Serve) -> None:
     server = serve(hooks=[Policy(subscribe={"no": 0x87})])
     client = server.connect("c", 4)
     for packet_id, topic_filter, code in ((1, "t", 1), (2, "no", 0x80), (3, "t", 1)):
@@ -209,7 +209,7 @@ def test_mqtt311_3_10_3_1__not_utf8_or_not_contiguous(server: Server) -> None:
     expect_breach_of_session(server, *raws, subscribed_before=True)
 
 
-def test_mqtt311_3_10_3_2__nothing_in_it(server: Server) -> None:
+def test_mqtt311_3_10_3_2__unsubscribe_without_filters(server: Server) -> None:
     expect_breach_of_session(server, wire.unsubscribe(1, version=4), subscribed_before=True)
 
 

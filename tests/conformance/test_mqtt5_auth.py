@@ -129,7 +129,7 @@ def test_mqtt5_4_12_0_4__refused_in_the_first_step(serve: Serve) -> None:
         server.expect_refused(wire.connect("c", properties=METHOD | data), codes=0x87)
 
 
-def test_mqtt5_4_12_0_5__the_same_method_everywhere(two_steps: Server) -> None:
+def test_mqtt5_4_12_0_5__authentication_method_stays_the_same(two_steps: Server) -> None:
     client = two_steps.client()
     client.send(wire.connect("c", properties=METHOD))
     client.expect("AUTH", authentication_method="X-TEST")

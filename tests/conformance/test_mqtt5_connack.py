@@ -29,7 +29,7 @@ def refused(serve: Serve, refusal: Refusal) -> wire.Packet:
 # ---- 3.2: when it comes
 
 
-def test_mqtt5_3_2_0_1__connack_before_what_waited(server: Server) -> None:
+def test_mqtt5_3_2_0_1__connack_precedes_queued_messages(server: Server) -> None:
     publisher = server.connect("p")
     publisher.publish("r", b"retained", retain=True)
     client = server.connect("c", **KEPT)
@@ -62,13 +62,13 @@ def test_mqtt5_3_2_0_1__auth_may_come_before_connack(serve: Serve) -> None:
     client.expect("PINGRESP")
 
 
-def test_mqtt5_3_2_0_2__none_for_a_second_connect(server: Server) -> None:
+def test_mqtt5_3_2_0_2__no_connack_for_a_second_connect(server: Server) -> None:
     client = server.connect("c")
     client.send(wire.connect("c"), wire.connect("d"), wire.pingreq())
     client.expect_close(PROTOCOL_ERROR)
 
 
-def test_mqtt5_3_2_0_2__none_for_a_re_authentication(serve: Serve) -> None:
+def test_mqtt5_3_2_0_2__no_connack_for_a_re_authentication(serve: Serve) -> None:
     client = serve(hooks=[EnhancedAuth(steps=1)]).client()
     proof = {**METHOD, "authentication_data": b"proof"}
     client.connect("c", **proof)
@@ -78,7 +78,7 @@ def test_mqtt5_3_2_0_2__none_for_a_re_authentication(serve: Serve) -> None:
         client.expect_nothing()
 
 
-def test_mqtt5_3_2_0_2__none_in_a_long_session(server: Server) -> None:
+def test_mqtt5_3_2_0_2__no_further_connack_in_a_long_session(server: Server) -> None:
     client = server.connect("c", keep_alive=60)
     for number in range(10):
         client.subscribe("t", qos=2)
@@ -206,7 +206,7 @@ def announced(server: Server, name: str, **kwargs: object) -> object:
 
 
 @pytest.mark.parametrize(("limit", "value"), [(0, 0), (1, 1), (2, None)])
-def test_mqtt5_3_2_2_9__maximum_qos_is_told(serve: Serve, limit: int, value: int | None) -> None:
+def test_mqtt5_3_2_2_9__connack_announces_maximum_qos(serve: Serve, limit: int, value: int | None) -> None:
     client = serve(maximum_qos=limit).client()
     connack = client.connect("c")
     assert connack.properties.get("maximum_qos") == value
@@ -287,7 +287,7 @@ def test_mqtt5_3_2_2_15__a_packet_of_the_maximum_size(serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
-def test_mqtt5_3_2_2_15__one_byte_more(serve: Serve, qos: int) -> None:
+def test_mqtt5_3_2_2_15__packet_one_byte_over_the_limit(serve: Serve, qos: int) -> None:
     server = serve(maximum_packet_size=1000)
     server.expect_breach(wire.publish_of(1001, qos=qos), wire.publish("t", b"x"), codes=0x95)
 

@@ -61,7 +61,7 @@ def test_mqtt5_3_1_3_2__from_another_address(server: Server) -> None:
         client.drop()
 
 
-def test_mqtt5_3_1_3_3__the_client_id_is_there(server: Server) -> None:
+def test_mqtt5_3_1_3_3__client_id_is_required(server: Server) -> None:
     for payload in (b"", b"\x00", b"\x00\x02c", b"\xff\xffc", b"\x01\x00" + b"c" * 255):
         server.expect_refused(wire.connect(payload=payload), codes=MALFORMED)
 

@@ -40,7 +40,7 @@ def test_mqtt5_4_9_0_1__receive_maximum_0(server: Server) -> None:
     server.expect_refused(wire.connect("c", properties={"receive_maximum": 0}), codes=0x82)
 
 
-def test_mqtt5_4_9_0_2__one_puback_lets_one_publish_go(server: Server) -> None:
+def test_mqtt5_4_9_0_2__each_puback_frees_one_publish(server: Server) -> None:
     client = subscribed(server, qos=1, receive_maximum=2)
     publish_numbers(server, 5)
     waiting = client.expect_messages("0", "1")
@@ -131,7 +131,7 @@ def expect_answers(client: Raw) -> None:
     client.expect("PINGRESP")
 
 
-def test_mqtt5_4_9_0_3__all_else_goes_on_at_quota_zero(server: Server) -> None:
+def test_mqtt5_4_9_0_3__other_packets_flow_at_quota_zero(server: Server) -> None:
     client = subscribed(server, qos=2, receive_maximum=1)
     publish_numbers(server, 3, qos=2)
     (packet,) = client.expect_messages("0")

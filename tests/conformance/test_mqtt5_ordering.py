@@ -25,7 +25,9 @@ TOPICS = ("a", "a/b", "a/b/c", "a/c", "b/b", "b")
 
 @pytest.mark.parametrize("keep_qos_0", [False, True])
 @pytest.mark.parametrize("qos", [0, 1, 2])
-def test_mqtt5_4_5_0_1__every_matching_session_gets_it(serve: Serve, qos: int, keep_qos_0: bool) -> None:
+def test_mqtt5_4_5_0_1__every_matching_session_gets_the_message(
+    serve: Serve, qos: int, keep_qos_0: bool
+) -> None:
     server = serve(queue_qos_0=keep_qos_0)
     filters = ["t/x", "t/+", "#", "+/x"]
     clients = [server.connect(f"c{n}", session_expiry_interval=60) for n in range(16)]

@@ -241,7 +241,7 @@ def test_mqtt5_3_14_4_3__disconnect_0x00_deletes_the_will(server: Server, raw: s
 
 @pytest.mark.parametrize("delay", [0, 5])
 @pytest.mark.parametrize("raw", ["E0 01 04", "E0 02 04 00"])
-def test_mqtt5_3_14_4_3__disconnect_0x04_keeps_it(server: Server, raw: str, delay: int) -> None:
+def test_mqtt5_3_14_4_3__disconnect_0x04_keeps_the_will(server: Server, raw: str, delay: int) -> None:
     watcher = server.watch()
     client = dying(server, delay=delay, interval=60)
     client.send(bytes.fromhex(raw))

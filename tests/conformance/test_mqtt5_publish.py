@@ -168,7 +168,7 @@ def test_mqtt5_3_3_2_3__topics_match_the_filters(serve: Serve, aliases: int) -> 
 
 
 @pytest.mark.parametrize(("topic_name", "code"), [("heard", 0x00), ("unheard", 0x10), ("no", 0x87)])
-def test_mqtt5_3_3_4_1__one_answer_by_qos(serve: Serve, topic_name: str, code: int) -> None:
+def test_mqtt5_3_3_4_1__acknowledgement_matches_the_qos(serve: Serve, topic_name: str, code: int) -> None:
     server = serve(hooks=[Policy(publish={"no": 0x87})])
     server.connect("s").subscribe("heard", qos=2)
     client = server.connect("p")
@@ -268,13 +268,13 @@ def full_client(serve: Serve) -> Raw:
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-def test_mqtt5_3_3_4_7__one_above_the_receive_maximum(serve: Serve, qos: int) -> None:
+def test_mqtt5_3_3_4_7__publish_beyond_the_receive_maximum(serve: Serve, qos: int) -> None:
     client = full_client(serve)
     client.send(wire.publish("t", b"x", qos=qos, packet_id=4))
     client.expect_close(0x93)
 
 
-def test_mqtt5_3_3_4_7__what_is_not_counted(serve: Serve) -> None:
+def test_mqtt5_3_3_4_7__packets_outside_the_receive_maximum(serve: Serve) -> None:
     client = full_client(serve)
     client.publish("t", b"qos 0 is not counted")
     client.send(wire.publish("t", b"x", qos=2, packet_id=2, dup=True))

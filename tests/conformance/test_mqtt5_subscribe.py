@@ -24,7 +24,7 @@ def test_mqtt5_3_8_1_1__other_flags_are_malformed(server: Server, first: int) ->
 
 
 @pytest.mark.parametrize("text", BAD_UTF_8)
-def test_mqtt5_3_8_3_1__filter_that_is_no_utf_8(server: Server, text: bytes) -> None:
+def test_mqtt5_3_8_3_1__filter_with_invalid_utf_8(server: Server, text: bytes) -> None:
     for filters in ([text], [("good", 1), (text, 1)], [(text, 1), ("good", 1)]):
         raw = wire.subscribe(1, *filters)
         without_effect(server, raw, MALFORMED, "good")
@@ -132,7 +132,7 @@ def test_mqtt5_3_8_3_5__reserved_bits(server: Server, options: int, code: int) -
 # ---- SUBACK
 
 
-def test_mqtt5_3_8_4_1__one_suback_each(serve: Serve) -> None:
+def test_mqtt5_3_8_4_1__each_subscribe_gets_one_suback(serve: Serve) -> None:
     client = serve(hooks=[Policy(subscribe={"no": 0x87})]).connect("c")
     for packet_id, topic_filter, code in ((1, "t", 1), (2, "no", 0x87), (3, "t", 1), (4, "$share/g/t", 1)):
         client.send(wire.subscribe(packet_id, (topic_filter, 1)))
@@ -148,7 +148,7 @@ def test_mqtt5_3_8_4_2__identifiers_of_a_pipeline(server: Server) -> None:
     client.expect_nothing()
 
 
-def test_mqtt5_3_8_4_3__the_same_filter_replaces(server: Server) -> None:
+def test_mqtt5_3_8_4_3__identical_filter_replaces_the_subscription(server: Server) -> None:
     client, publisher = server.connect("c"), server.connect("p")
     client.subscribe("t", subscription_identifier=1)
     client.subscribe("t", qos=1, no_local=True, retain_as_published=True, subscription_identifier=2)

@@ -33,7 +33,7 @@ def test_mqtt5_3_10_1_1__other_flags_are_malformed(server: Server, first: int) -
 
 
 @pytest.mark.parametrize("text", BAD_UTF_8)
-def test_mqtt5_3_10_3_1__filter_that_is_no_utf_8(server: Server, text: bytes) -> None:
+def test_mqtt5_3_10_3_1__filter_with_invalid_utf_8(server: Server, text: bytes) -> None:
     without_effect(server, wire.unsubscribe(1, "t", text), MALFORMED)
 
 
@@ -91,7 +91,7 @@ def test_mqtt5_3_10_4_2__nothing_new_is_queued(server: Server) -> None:
     again.expect_messages(b"y", qos=1)
 
 
-def test_mqtt5_3_10_4_3__what_was_sent_is_completed(server: Server) -> None:
+def test_mqtt5_3_10_4_3__sent_messages_are_completed(server: Server) -> None:
     client, publisher = server.connect("c", session_expiry_interval=60), server.connect("p")
     client.subscribe("t", qos=2)
     publisher.publish("t", b"1", qos=1)
@@ -113,7 +113,7 @@ def test_mqtt5_3_10_4_3__what_was_sent_is_completed(server: Server) -> None:
     again.expect_nothing()
 
 
-def test_mqtt5_3_10_4_4__one_unsuback_each(server: Server) -> None:
+def test_mqtt5_3_10_4_4__each_unsubscribe_gets_one_unsuback(server: Server) -> None:
     client = server.connect("c")
     client.subscribe("t")
     for packet_id, topic_filter, code in ((1, "t", 0x00), (2, "t", 0x11), (3, "never", 0x11)):

@@ -154,7 +154,7 @@ NOT_OFFERED = [None, "foo", "foo, bar", "xmqtt", "mqtt5", "mqttv5", "mqtt v5", "
 
 
 @pytest.mark.parametrize("protocols", NOT_OFFERED)
-def test_mqtt5_6_0_0_3__not_offered(server: Server, protocols: str | None) -> None:
+def test_mqtt5_6_0_0_3__mqtt_subprotocol_is_not_offered(server: Server, protocols: str | None) -> None:
     client, websocket, status = upgraded(server, protocols)
     assert status == 400 and websocket.header("Sec-WebSocket-Accept") == []
     client.transport.close()

@@ -82,7 +82,7 @@ def test_mqtt5_3_1_2_8__when(server: Server, delay: int, interval: int, after: i
 @pytest.mark.parametrize("delay", [0, 2])
 @pytest.mark.parametrize("interval", [0, 60])
 @pytest.mark.parametrize("code", [None, 0x00])
-def test_mqtt5_3_1_2_8__not_after_a_normal_disconnection(
+def test_mqtt5_3_1_2_8__no_will_after_a_normal_disconnection(
     server: Server, delay: int, interval: int, code: int | None
 ) -> None:
     watcher = server.watch()
@@ -96,7 +96,7 @@ FIELDS = [wire.string("c"), wire.encode_properties({"will_delay_interval": 1}), 
 
 
 @pytest.mark.parametrize("flags", [0x06, 0x0E, 0x16, 0x26])
-def test_mqtt5_3_1_2_9__the_will_fields_are_there(server: Server, flags: int) -> None:
+def test_mqtt5_3_1_2_9__will_fields_are_required(server: Server, flags: int) -> None:
     whole = b"".join(FIELDS)
     for count in range(1, len(FIELDS)):
         start = len(b"".join(FIELDS[:count]))

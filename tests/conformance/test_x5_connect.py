@@ -117,13 +117,13 @@ def interval_told(server: Server, asked: int | None) -> object:
 
 
 @pytest.mark.parametrize("cap", [0, 100, 7 * 86400, NEVER])
-def test_x5_28__the_interval_in_force_is_told_if_it_is_another(serve: Serve, cap: int) -> None:
+def test_x5_28__connack_reports_a_changed_interval(serve: Serve, cap: int) -> None:
     server = serve(session_expiry_interval=cap)
     for asked in (None, 0, 1, 99, 100, 101, 7 * 86400, 7 * 86400 + 1, NEVER - 1, NEVER):
         assert interval_told(server, asked) == (cap if (asked or 0) > cap else None)
 
 
-def test_x5_28__the_interval_told_is_the_one_in_force(serve: Serve) -> None:
+def test_x5_28__reported_interval_applies(serve: Serve) -> None:
     server = serve(session_expiry_interval=100)
     for waited, present in ((99.9, True), (100.1, False)):
         client = server.connect("c", session_expiry_interval=1000)

@@ -71,7 +71,7 @@ def test_x5_39__validation_on(serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
-def test_x5_39__validation_on_what_passes(serve: Serve, qos: int) -> None:
+def test_x5_39__valid_payloads_pass_validation(serve: Serve, qos: int) -> None:
     """UTF-8 that is claimed to be UTF-8, and anything that is not."""
     server = serve(validate_payload_format=True)
     watcher, client = server.watch(), server.connect("c")

@@ -88,7 +88,7 @@ def leave(client: Raw, interval: int) -> None:
 
 
 @pytest.mark.parametrize("interval", [1, 60, 0xFFFFFFFF])
-def test_x5_20__no_life_for_a_session_that_had_none(server: Server, interval: int) -> None:
+def test_x5_20__disconnect_cannot_raise_a_zero_expiry_interval(server: Server, interval: int) -> None:
     raw = wire.disconnect(0, {"session_expiry_interval": interval})
     server.expect_breach(raw, codes=PROTOCOL_ERROR)
     server.expect_breach(raw, codes=PROTOCOL_ERROR, session_expiry_interval=0)

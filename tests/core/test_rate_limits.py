@@ -51,7 +51,7 @@ def test_refusal_does_not_delay_the_refill() -> None:
     st.floats(0.1, 50),
     st.lists(st.floats(0, 2, allow_subnormal=False), min_size=1, max_size=200),
 )
-def test_never_more_than_the_rate_and_one_burst(per_second: float, pauses: list[float]) -> None:
+def test_limiter_allows_the_rate_plus_one_burst(per_second: float, pauses: list[float]) -> None:
     rate, now, allowed = RateLimiter(per_second), 1000.0, 0
     for pause in pauses:
         now += pause
@@ -99,7 +99,7 @@ def test_takeover_storm_is_logged_once_and_ends_after_a_quiet_period() -> None:
     assert takeovers.should_log_refusal("c") and not takeovers.should_log_refusal("c")
 
 
-def test_refusals_do_not_make_a_storm_longer() -> None:
+def test_refused_takeovers_do_not_extend_the_limit() -> None:
     takeovers = TakeoverLimiter(1, 60)
     assert takeovers.allow("c", 0.0)
     assert not any(takeovers.allow("c", float(second)) for second in range(60))

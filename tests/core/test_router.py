@@ -269,7 +269,7 @@ def test_redistribution_starts_from_the_original_message() -> None:
     assert other.payloads() == [b"x for other"], "and not what the hooks made of it for somebody else"
 
 
-def test_own_messages_go_through_the_hooks_as_well() -> None:
+def test_programs_messages_pass_the_hooks_too() -> None:
     bench = Bench(Censor())
     a = bench.add("a", "t", no_local=True)
     bench.subscribe(a, "#")
@@ -319,7 +319,7 @@ async def test_message_over_the_retained_quota_is_not_routed() -> None:
 
 
 @run_async
-async def test_an_owned_message_is_stored_above_the_limit() -> None:
+async def test_acknowledged_message_is_retained_above_the_limit() -> None:
     bench = Bench(messages=1)
     bench.router.retain_builtin(Message("t", b"1", retain=True))
     bench.router.retain_builtin(Message("u", b"2", retain=True))

@@ -78,9 +78,7 @@ BAD_PUBLISHES: list[tuple[dict[str, Any], type[Exception]]] = [
 
 @pytest.mark.parametrize(("fields", "error"), BAD_PUBLISHES, ids=repr)
 @run_async
-async def test_publish_refuses_what_no_publish_can_carry(
-    fields: dict[str, Any], error: type[Exception]
-) -> None:
+async def test_publish_rejects_invalid_messages(fields: dict[str, Any], error: type[Exception]) -> None:
     async with memory_broker(config()) as broker:
         peer = Peer(broker)
         await peer.connect("c")
@@ -92,7 +90,7 @@ async def test_publish_refuses_what_no_publish_can_carry(
 
 
 @run_async
-async def test_properties_of_a_client_alone_do_not_travel() -> None:
+async def test_client_only_properties_are_not_forwarded() -> None:
     async with memory_broker(config()) as broker:
         local = broker.subscribe("t")
         await broker.publish(
@@ -102,7 +100,7 @@ async def test_properties_of_a_client_alone_do_not_travel() -> None:
 
 
 @run_async
-async def test_what_cannot_be_retained_is_not_published() -> None:
+async def test_message_that_cannot_be_retained_is_not_published() -> None:
     async with memory_broker(config(maximum_retained_messages=1)) as broker:
         local = broker.subscribe("#")
         await broker.publish("a", b"1", retain=True)
@@ -144,7 +142,7 @@ async def test_a_subscription_starts_with_the_retained_messages_and_is_live() ->
 
 
 @run_async
-async def test_it_takes_part_in_a_group() -> None:
+async def test_subscription_joins_a_shared_group() -> None:
     async with memory_broker(config()) as broker:
         await broker.publish("t", b"kept", retain=True)
         members = [broker.subscribe("$share/g/t") for _ in range(2)]
@@ -175,7 +173,7 @@ async def test_a_full_member_is_passed_over() -> None:
 
 
 @run_async
-async def test_one_that_does_not_keep_up_is_counted() -> None:
+async def test_slow_subscription_counts_its_drops() -> None:
     drops: list[tuple[str, str]] = []
 
     class Watch(HookBase):
@@ -192,7 +190,7 @@ async def test_one_that_does_not_keep_up_is_counted() -> None:
 
 @pytest.mark.parametrize("topic_filter", ["", "a/#/b", "a+", "$share/g", "$share//t", "$share/+/t", "a\0"])
 @run_async
-async def test_a_filter_that_cannot_be(topic_filter: str) -> None:
+async def test_subscribe_rejects_an_invalid_filter(topic_filter: str) -> None:
     async with memory_broker(config()) as broker:
         with pytest.raises(TopicFilterInvalid):
             broker.subscribe(topic_filter)
@@ -237,7 +235,7 @@ async def test_disconnect(code: int | None, said: int) -> None:
 
 
 @run_async
-async def test_disconnect_of_what_is_no_code() -> None:
+async def test_disconnect_rejects_an_invalid_reason_code() -> None:
     async with memory_broker(config()) as broker:
         peer = Peer(broker)
         await peer.connect("c")

@@ -31,7 +31,7 @@ from tests.support.wire import Wire, turns
 
 
 @run_async
-async def test_a_will_that_waits_for_a_hook_holds_up_no_other_and_no_new_will() -> None:
+async def test_will_waiting_for_a_hook_delays_no_other_will() -> None:
     """Two wills are due; a hook lets the first one wait. The second client comes back meanwhile."""
     entered = asyncio.Event()
 
@@ -161,7 +161,7 @@ async def test_sweep_ends_sessions_and_forgets_retained_messages() -> None:
 
 
 @run_async
-async def test_it_looks_at_deadlines_by_itself() -> None:
+async def test_sweep_runs_periodically() -> None:
     clock = Clock()
     async with memory_broker(config(sweep_interval=0.01), clock=clock) as broker:
         peer = Peer(broker)
@@ -228,7 +228,7 @@ async def test_sys_on_demand() -> None:
 
 
 @run_async
-async def test_sys_at_an_interval_to_whoever_subscribes() -> None:
+async def test_sys_is_published_periodically_to_subscribers() -> None:
     clock = Clock()
     async with memory_broker(config(sys_interval=10), clock=clock) as broker:
         peer = Peer(broker)
@@ -245,7 +245,7 @@ async def test_sys_at_an_interval_to_whoever_subscribes() -> None:
 
 
 @run_async
-async def test_sys_says_what_happened() -> None:
+async def test_sys_counters_reflect_activity() -> None:
     async with memory_broker(config()) as broker:
         peer = Peer(broker)
         await peer.connect("c", properties=KEPT)
@@ -296,7 +296,7 @@ ENDINGS = {
 
 
 @pytest.mark.parametrize("name", [*WAYS_TO_LEAVE])
-def test_one_line_for_each_connect_and_each_disconnect(name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_each_connect_and_disconnect_logs_one_line(name: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
     async def run() -> None:
@@ -324,7 +324,7 @@ def test_one_line_for_each_connect_and_each_disconnect(name: str, caplog: pytest
         (b"\x10\x0c\x00\x04MQTT\x06\x02\x00\x00\x00\x00", "refused memory '': "),
     ],
 )
-def test_one_line_for_each_refusal(packet: bytes, why: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_each_refusal_logs_one_line(packet: bytes, why: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
     async def run() -> None:
@@ -340,7 +340,7 @@ def test_one_line_for_each_refusal(packet: bytes, why: str, caplog: pytest.LogCa
     assert not lines(caplog, "connected") and not lines(caplog, "disconnected")
 
 
-def test_the_password_is_in_no_line_and_not_kept(caplog: pytest.LogCaptureFixture) -> None:
+def test_password_is_neither_logged_nor_kept(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
 
     async def run() -> None:

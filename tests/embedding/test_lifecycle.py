@@ -66,7 +66,7 @@ async def test_start_and_stop() -> None:
 
 
 @run_async
-async def test_it_can_be_started_again() -> None:
+async def test_broker_can_restart() -> None:
     broker = memory_broker(config())
     for _ in range(3):
         async with broker:
@@ -78,7 +78,7 @@ async def test_it_can_be_started_again() -> None:
 
 
 @run_async
-async def test_the_block_ends_it_whatever_happens() -> None:
+async def test_leaving_the_block_always_stops_the_broker() -> None:
     broker = memory_broker(config())
     with pytest.raises(ZeroDivisionError):
         async with broker as entered:
@@ -88,7 +88,7 @@ async def test_the_block_ends_it_whatever_happens() -> None:
 
 
 @run_async
-async def test_serve_starts_and_request_stop_ends_it() -> None:
+async def test_serve_runs_until_request_stop() -> None:
     broker = memory_broker(config())
     broker.request_stop()  # before there is anything to stop
     serving = asyncio.create_task(broker.serve())
@@ -128,7 +128,7 @@ async def test_cancelling_serve_is_a_clean_stop(version: Version) -> None:
 
 
 @run_async
-async def test_cancelled_while_it_starts() -> None:
+async def test_cancellation_during_the_start() -> None:
     hook = hangs("init")
     broker = memory_broker(config(), hooks=[hook])
     serving = asyncio.create_task(broker.serve())
@@ -140,7 +140,7 @@ async def test_cancelled_while_it_starts() -> None:
 
 
 @run_async
-async def test_cancelled_twice_it_waits_for_nobody() -> None:
+async def test_second_cancellation_skips_the_grace_time() -> None:
     broker = memory_broker(config(grace_time=60))
     serving = asyncio.create_task(broker.serve())
     await until(lambda: broker.addresses, interval=0)
@@ -185,7 +185,7 @@ async def test_a_port_in_use_leaves_nothing_open() -> None:
 
 
 @run_async
-async def test_who_came_in_while_the_start_failed_is_let_go() -> None:
+async def test_failed_start_disconnects_accepted_clients() -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as taken:
         listen = ["memory:", f"tcp://127.0.0.1:{taken.getsockname()[1]}"]
         broker = Broker(config(), listen=listen)
@@ -203,7 +203,7 @@ async def test_who_came_in_while_the_start_failed_is_let_go() -> None:
 
 @pytest.mark.parametrize("url", ["tls://127.0.0.1:0", "tcp://127.0.0.1:99999", "http://x"])
 @run_async
-async def test_an_address_that_cannot_be_is_an_error_of_the_settings(url: str) -> None:
+async def test_invalid_address_is_a_config_error(url: str) -> None:
     with pytest.raises(ConfigError):
         await Broker(listen=["memory:", url]).start()
     assert not others()
@@ -302,7 +302,7 @@ async def test_a_will_that_waits_for_a_hook_does_not_hold_up_the_stop_either() -
 
 
 @run_async
-async def test_nobody_comes_in_after_stop() -> None:
+async def test_no_client_is_accepted_after_stop() -> None:
     broker = memory_broker(config())
     await broker.start()
     listener = broker.listeners[0]
@@ -320,7 +320,7 @@ def sessions_in_memory() -> list[Session]:
 
 
 @pytest.mark.parametrize("name", [*WAYS_TO_LEAVE])
-def test_nothing_of_a_client_stays(name: str) -> None:
+def test_departed_client_leaves_no_state(name: str) -> None:
     async def run() -> None:
         # Such as the log of the test before holds yet.
         before, of_others = clients_in_memory(), sessions_in_memory()

@@ -42,7 +42,7 @@ async def rest(messages: AsyncIterator[Message]) -> list[bytes]:
 
 
 @run_async
-async def test_messages_in_order_those_that_wait_first() -> None:
+async def test_buffered_messages_come_first_and_in_order() -> None:
     bench = Bench()
     bench.deliver(b"1", b"2")
     messages = aiter(bench.local)
@@ -70,7 +70,7 @@ async def test_a_program_that_does_not_keep_up_loses_the_newest() -> None:
 
 
 @run_async
-async def test_what_waits_counts_in_the_byte_budget() -> None:
+async def test_buffered_messages_count_in_the_byte_budget() -> None:
     bench = Bench(maximum=100, budget=10)
     bench.deliver(b"123", b"4567", b"x")
     assert (bench.budget.used, bench.drops) == (9, [("$local/1", b"x", "memory")])
@@ -93,7 +93,7 @@ def test_turn(waiting: int) -> None:
 
 
 @run_async
-async def test_close_gives_what_waits_and_then_ends() -> None:
+async def test_close_delivers_buffered_messages_and_then_ends() -> None:
     bench = Bench()
     bench.deliver(b"1", b"2")
     bench.local.close()
@@ -105,7 +105,7 @@ async def test_close_gives_what_waits_and_then_ends() -> None:
 
 
 @run_async
-async def test_close_wakes_whoever_waits() -> None:
+async def test_close_wakes_a_waiting_reader() -> None:
     bench = Bench()
     waiting = asyncio.create_task(rest(aiter(bench.local)))
     await turns()
@@ -114,7 +114,7 @@ async def test_close_wakes_whoever_waits() -> None:
 
 
 @run_async
-async def test_leaving_its_block_ends_it() -> None:
+async def test_leaving_the_block_ends_the_subscription() -> None:
     bench = Bench()
     with pytest.raises(ZeroDivisionError):
         async with bench.local as local:
@@ -124,7 +124,7 @@ async def test_leaving_its_block_ends_it() -> None:
 
 
 @run_async
-async def test_leaving_the_loop_ends_it() -> None:
+async def test_leaving_the_loop_ends_the_subscription() -> None:
     bench = Bench()
     bench.deliver(b"1", b"2")
     async for _ in bench.local:
@@ -136,7 +136,7 @@ async def test_leaving_the_loop_ends_it() -> None:
 
 
 @run_async
-async def test_closing_the_iterator_ends_it() -> None:
+async def test_closing_the_iterator_ends_the_subscription() -> None:
     bench = Bench()
     bench.deliver(b"1")
     messages = aiter(bench.local)
@@ -146,7 +146,7 @@ async def test_closing_the_iterator_ends_it() -> None:
 
 
 @run_async
-async def test_a_task_that_is_cancelled_while_it_waits_ends_it() -> None:
+async def test_cancelling_a_waiting_task_ends_the_subscription() -> None:
     bench = Bench()
     waiting = asyncio.create_task(rest(aiter(bench.local)))
     await turns()
@@ -157,7 +157,7 @@ async def test_a_task_that_is_cancelled_while_it_waits_ends_it() -> None:
 
 
 @run_async
-async def test_a_timeout_for_one_message_and_the_next_one() -> None:
+async def test_subscription_continues_after_a_timeout() -> None:
     """The pattern `wait_for(anext(...))` ends the iteration, as with every async generator."""
     bench = Bench()
     messages = aiter(bench.local)

@@ -97,7 +97,7 @@ def test_sequence_numbers_distinguish_duplicates_new_messages_and_gaps() -> None
     assert (dedup.routed, dedup.duplicates, dedup.gaps, len(dedup)) == (4, 2, 3, 2)
 
 
-def test_whatever_is_refused_and_repeated_every_message_is_routed_once() -> None:
+def test_each_message_is_routed_once_despite_refusals_and_repeats() -> None:
     """Messages are taken back at random while those behind them come; the producer begins its batch again."""
     for seed in range(30):
         rng = random.Random(seed)
@@ -219,7 +219,7 @@ def test_copies_from_the_middle_are_not_compared() -> None:
     assert [send(dedup, f"q/0:1:{n}", str(n)) for n in range(5)] == ["copy"] * 4 + ["routed"]
 
 
-def test_two_tries_at_once_are_not_compared() -> None:
+def test_concurrent_attempts_are_not_compared() -> None:
     dedup = Dedup()
     for n in (0, 1, 2, 3):
         send(dedup, f"q/0:1:{n}", str(n))

@@ -110,7 +110,7 @@ async def test_a_message_of_each_kind(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_what_was_refused_is_not_logged_and_qos_2_is_logged_once(tmp_path: Path) -> None:
+async def test_refused_messages_are_not_logged_and_qos_2_is_logged_once(tmp_path: Path) -> None:
     class Refuses(HookBase):
         def on_publish(self, client: Any, message: Any) -> None:  # type: ignore[override]
             if message.topic_name == "no":
@@ -168,7 +168,7 @@ async def test_filters_cuts_and_redaction(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_a_redaction_that_gives_rubbish_refuses_its_message_alone(
+async def test_invalid_redaction_refuses_only_its_message(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def redact(record: MessageRecord) -> Any:
@@ -197,7 +197,7 @@ def test_settings_are_checked(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_the_settings_of_a_file_make_one(tmp_path: Path) -> None:
+async def test_settings_file_creates_the_message_log(tmp_path: Path) -> None:
     config = load(None, {}, [f"message_log.path={tmp_path}", "message_log.compress=no"])
     async with memory_broker(config) as broker:
         peer = Peer(broker)
@@ -210,7 +210,7 @@ async def test_the_settings_of_a_file_make_one(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_a_path_that_cannot_be_is_named(tmp_path: Path) -> None:
+async def test_error_names_an_unusable_path(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("no folder")
     with pytest.raises(ConfigError, match=r"message_log\.path: \S+/file\S*: Not a directory"):
         async with logging_broker(tmp_path / "file" / "log"):
@@ -230,7 +230,7 @@ async def test_log_two_writers_in_one_program(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_no_password_is_in_any_file_and_nobody_else_may_read_them(tmp_path: Path) -> None:
+async def test_log_files_are_private_and_contain_no_password(tmp_path: Path) -> None:
     root = tmp_path / "log"
     async with logging_broker(root) as (broker, log):
         for method in ({}, {"authentication_method": "M", "authentication_data": b"s3cret"}):
@@ -269,7 +269,7 @@ async def test_each_start_is_an_epoch(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_the_events_of_a_life(tmp_path: Path) -> None:
+async def test_connection_and_session_events_are_logged(tmp_path: Path) -> None:
     async with logging_broker(tmp_path, deliveries="all") as (broker, _):
         peer, other = Peer(broker), Peer(broker, Version.MQTT_3_1_1)
         kept = {"session_expiry_interval": 60}
@@ -319,7 +319,7 @@ async def test_the_events_of_a_life(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_who_was_refused_taken_over_or_shut_out(tmp_path: Path) -> None:
+async def test_refusals_takeovers_and_forced_disconnects_are_logged(tmp_path: Path) -> None:
     async with logging_broker(tmp_path) as (broker, _):
         bad, first, second, stays = (Peer(broker) for _ in range(4))
         bad.send(Connect("bad", properties={"authentication_method": "M"}))
@@ -347,7 +347,7 @@ async def test_who_was_refused_taken_over_or_shut_out(tmp_path: Path) -> None:
     ],
 )
 @run_async
-async def test_deliveries_are_as_many_as_asked_for(tmp_path: Path, deliveries: str, seen: set[str]) -> None:
+async def test_deliveries_are_logged_as_configured(tmp_path: Path, deliveries: str, seen: set[str]) -> None:
     async with logging_broker(tmp_path, deliveries=deliveries, sample=3) as (broker, _):
         peer = Peer(broker)
         await peer.connect("c", properties={"maximum_packet_size": 60})
@@ -426,9 +426,7 @@ async def test_many_publishers_share_a_sync(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("error", "code"), [(errno.ENOSPC, 0x97), (errno.EIO, 0x83)])
 @run_async
-async def test_a_disk_that_takes_nothing_gives_no_acknowledgement(
-    tmp_path: Path, error: int, code: int
-) -> None:
+async def test_failing_disk_prevents_the_acknowledgement(tmp_path: Path, error: int, code: int) -> None:
     disk = trouble()
     async with logging_broker(tmp_path, disk=disk, fsync="ack") as (broker, log):
         peer, old, watcher = Peer(broker), Peer(broker, Version.MQTT_3_1_1), Peer(broker)
@@ -455,7 +453,7 @@ async def test_a_disk_that_takes_nothing_gives_no_acknowledgement(
 
 
 @run_async
-async def test_a_copy_is_acknowledged_when_the_disk_is_well_again(tmp_path: Path) -> None:
+async def test_repeat_is_acknowledged_after_the_disk_recovers(tmp_path: Path) -> None:
     """Nobody else has to publish for that."""
     disk = trouble()
     async with logging_broker(tmp_path, Dedup(), disk=disk, fsync="ack") as (broker, log):
@@ -511,9 +509,7 @@ def notes_in(store: Path) -> list[Any]:
 
 
 @run_async
-async def test_a_disk_that_hangs_keeps_the_folder_from_others(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_hanging_disk_keeps_the_folder_locked(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     disk = trouble()
     with mock.patch.object(hook_module, "STOP_TIMEOUT_SECONDS", 0.02):
         async with logging_broker(tmp_path, disk=disk) as (broker, log):
@@ -553,7 +549,7 @@ async def test_log_overflow_marks_gap_in_a_broker(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_with_ack_what_cannot_be_taken_is_refused_and_leaves_no_gap(tmp_path: Path) -> None:
+async def test_ack_mode_refuses_on_overflow_and_leaves_no_gap(tmp_path: Path) -> None:
     disk = trouble()
     async with logging_broker(tmp_path, disk=disk, maximum_records=10, fsync="ack") as (broker, _):
         peer = Peer(broker)
@@ -601,7 +597,7 @@ async def test_block_stops_reading_and_loses_nothing(tmp_path: Path, fsync: str)
 
 
 @run_async
-async def test_a_client_that_is_not_read_can_be_ended(tmp_path: Path) -> None:
+async def test_paused_client_can_be_disconnected(tmp_path: Path) -> None:
     disk = trouble()
     async with logging_broker(tmp_path, disk=disk, maximum_records=5, overflow="block") as (broker, log):
         peer = Peer(broker)

@@ -103,7 +103,7 @@ def expected(offset: int, record: MessageRecord) -> dict[str, Any]:
 
 
 @given(st.integers(0, 10**19), records)
-def test_any_message_comes_back(offset: int, record: MessageRecord) -> None:
+def test_any_message_survives_a_round_trip(offset: int, record: MessageRecord) -> None:
     line = format_message(offset, record)
     said = json.loads(line)
     crc = said.pop("k")
@@ -114,14 +114,14 @@ def test_any_message_comes_back(offset: int, record: MessageRecord) -> None:
 
 
 @given(st.integers(0, 10**19), records)
-def test_keys_have_one_order_and_no_spaces_stand_between(offset: int, record: MessageRecord) -> None:
+def test_json_is_compact_with_a_fixed_key_order(offset: int, record: MessageRecord) -> None:
     line = format_message(offset, record)
     keys = list(json.loads(line))
     assert keys == [key for key in KEYS if key in keys]
     assert line[:-1].decode() == json.dumps(json.loads(line), separators=(",", ":"))
 
 
-def test_what_a_message_with_nothing_looks_like() -> None:
+def test_line_of_an_empty_message() -> None:
     line = format_message(7, (AT, "a/b", 0, Publisher("c", 1, 4), b"", None, None, None, 0))
     assert line == (
         b'{"o":7,"ts":1700000000000000,"t":"a/b","q":0,"r":0,"d":0,"c":"c","cn":1,"v":4,"p":"","k":"%08x"}\n'
@@ -154,7 +154,7 @@ def lines(first: int, count: int) -> list[bytes]:
 
 
 @given(st.integers(0, 400), st.binary(max_size=300))
-def test_any_prefix_and_garbage_gives_the_longest_sound_prefix(cut: int, garbage: bytes) -> None:
+def test_damaged_input_yields_the_longest_valid_prefix(cut: int, garbage: bytes) -> None:
     whole = lines(5, 4)
     data = b"".join(whole)[:cut]
     kept, count = sound_prefix(data + garbage, 5)
@@ -167,7 +167,7 @@ def test_any_prefix_and_garbage_gives_the_longest_sound_prefix(cut: int, garbage
 
 
 @pytest.mark.parametrize("at", [0, 1, 5, 30, -2, -5, -12, -18])
-def test_a_bit_that_flipped_is_seen(at: int) -> None:
+def test_flipped_bit_is_detected(at: int) -> None:
     line = bytearray(lines(0, 1)[0])
     line[at] ^= 1
     assert not is_intact(bytes(line)) or offset_of(bytes(line)) != 0
@@ -176,7 +176,7 @@ def test_a_bit_that_flipped_is_seen(at: int) -> None:
 @pytest.mark.parametrize(
     "line", [b"", b"\n", b"{}\n", b'{"o":0}\n', b',"k":"00000000"}\n', b"\0" * 100 + b"\n"]
 )
-def test_what_is_no_line(line: bytes) -> None:
+def test_invalid_lines_are_rejected(line: bytes) -> None:
     assert not is_intact(line)
 
 

@@ -94,7 +94,7 @@ def test_a_segment_is_closed_when_it_is_old(tmp_path: Path) -> None:
     assert offsets(tmp_path) == [0, 1]
 
 
-def test_what_is_written_can_be_read_before_the_segment_is_closed(tmp_path: Path) -> None:
+def test_open_segment_is_readable(tmp_path: Path) -> None:
     with recording(tmp_path) as made:
         made.put(record(0))
         wait_until(lambda: made.written == 1)
@@ -163,7 +163,7 @@ def test_the_queue_is_bounded_by_bytes_as_well(tmp_path: Path) -> None:
         wait_until(lambda: not made.full)
 
 
-def test_whoever_waits_for_room_is_told(tmp_path: Path) -> None:
+def test_waiter_is_woken_when_there_is_room(tmp_path: Path) -> None:
     disk, told = trouble(), []
     disk.held.clear()
     with recording(tmp_path, disk=disk, maximum_records=10, room=lambda: told.append(made.waiting)) as made:
@@ -241,9 +241,7 @@ def test_a_rename_that_fails_is_tried_again(tmp_path: Path) -> None:
     assert offsets(tmp_path) == [0]
 
 
-def test_a_stop_with_a_disk_that_takes_nothing_says_what_is_lost(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_stop_on_a_failing_disk_reports_the_loss(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     disk = trouble()
     disk.write_error = errno.EIO
     with recording(tmp_path, disk=disk) as made:
@@ -254,7 +252,7 @@ def test_a_stop_with_a_disk_that_takes_nothing_says_what_is_lost(
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_synced_is_never_said_too_early(tmp_path: Path, seed: int) -> None:
+def test_sync_is_never_reported_early(tmp_path: Path, seed: int) -> None:
     """Whenever it says that records are synced, so many bytes of them are."""
     disk, claims = trouble(), []
 
@@ -271,7 +269,7 @@ def test_synced_is_never_said_too_early(tmp_path: Path, seed: int) -> None:
     assert claims[-1][0] == 500
 
 
-def test_trouble_is_the_disk_of_one_test_alone() -> None:
+def test_disk_fault_affects_only_its_own_test() -> None:
     one, other = trouble(), trouble()
     one.room = 5
     assert other.room is None and Trouble.room is None

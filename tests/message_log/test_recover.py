@@ -64,7 +64,7 @@ garbage = st.one_of(
 
 @settings(max_examples=examples(60))
 @given(st.integers(0, 8), st.integers(0, 200), garbage, st.booleans())
-def test_the_longest_sound_prefix_is_published(whole: int, part: int, tail: bytes, gz: bool) -> None:
+def test_longest_valid_prefix_is_published(whole: int, part: int, tail: bytes, gz: bool) -> None:
     written = lines(9)
     data = b"".join(written[:whole]) + written[whole][: min(part, len(written[whole]) - 1)] + tail
     with tempfile.TemporaryDirectory() as folder:
@@ -79,7 +79,7 @@ def test_the_longest_sound_prefix_is_published(whole: int, part: int, tail: byte
         assert recover(root, "n", gz) == []
 
 
-def test_a_bit_that_flipped_keeps_what_is_behind_it_for_a_person(tmp_path: Path) -> None:
+def test_data_behind_a_flipped_bit_is_kept_for_inspection(tmp_path: Path) -> None:
     written = lines(5)
     rotten = written[2].replace(b"t/5", b"t/6")
     left_open(tmp_path, b"".join([*written[:2], rotten, *written[3:]]))
@@ -96,7 +96,7 @@ def test_files_of_others_are_left_alone(tmp_path: Path) -> None:
     assert path.exists() and foreign.exists()
 
 
-def test_half_of_a_compressed_file_is_made_anew(tmp_path: Path) -> None:
+def test_partial_compressed_file_is_rebuilt(tmp_path: Path) -> None:
     path = left_open(tmp_path, b"".join(lines(2)))
     path.with_name(path.name + PART_SUFFIX).write_bytes(b"half of it")
     recover(tmp_path, "n", True)
@@ -115,7 +115,7 @@ def test_killed_between_the_rename_and_the_removal(tmp_path: Path, gz: bool) -> 
     assert list(open_folder(tmp_path, "messages").iterdir()) == []
 
 
-def test_a_recovery_that_is_killed_is_begun_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_killed_recovery_starts_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever step is the last one."""
     data = b"".join(lines(4)) + b"torn"
     calls, died = ["fsync", "rename", "unlink"], set[str]()
@@ -163,7 +163,7 @@ def test_log_two_writers(tmp_path: Path) -> None:
     os.close(lock(tmp_path, "n"))
 
 
-def test_a_file_system_without_locks_is_not_another_broker(tmp_path: Path) -> None:
+def test_missing_lock_support_is_not_mistaken_for_another_broker(tmp_path: Path) -> None:
     without = mock.patch("fcntl.flock", side_effect=OSError(errno.ENOLCK, "No locks available"))
     with without, pytest.raises(OSError, match="No locks available"):
         lock(tmp_path, "n")
@@ -199,7 +199,7 @@ def test_a_wiped_folder_has_a_higher_epoch(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_power_loss_takes_nothing_that_was_synced(tmp_path: Path, seed: int) -> None:
+def test_power_loss_keeps_synced_records(tmp_path: Path, seed: int) -> None:
     """At some moment all is copied, and of each open file what no sync covered becomes anything at all."""
     rng, disk = random.Random(seed), trouble()
     root, copy = tmp_path / "log", tmp_path / "copy"
@@ -251,7 +251,7 @@ def lose(path: Path, safe: int, rng: random.Random) -> None:
     path.write_bytes(data[:end] + rng.choice([b"", bytes(700), rng.randbytes(90)]))
 
 
-def test_the_power_may_go_between_the_rename_and_its_sync(tmp_path: Path) -> None:
+def test_power_loss_between_rename_and_sync(tmp_path: Path) -> None:
     """Then the file has its old name, its new one, or both: the same in the end."""
     (place,) = write_segments(tmp_path, "messages", [record(n) for n in range(3)], node="n", epoch=7)
     raw = place.read_bytes()
@@ -268,7 +268,7 @@ def test_the_power_may_go_between_the_rename_and_its_sync(tmp_path: Path) -> Non
         assert offsets(root) == [0, 1, 2]
 
 
-def test_a_segment_that_is_open_needs_no_room_but_its_own(tmp_path: Path) -> None:
+def test_recovering_an_open_segment_needs_no_extra_space(tmp_path: Path) -> None:
     segment = Segment(tmp_path, "messages", OPEN, AT)
     segment.append(b"".join(lines(2)), 2)
     assert segment.next == 5

@@ -51,22 +51,22 @@ def left(root: Path, **terms: float) -> list[int]:
     return hours(root)
 
 
-def test_nothing_goes_without_a_limit(root: Path) -> None:
+def test_nothing_is_deleted_without_a_limit(root: Path) -> None:
     assert left(root) == list(range(10))
 
 
-def test_by_age_counted_from_the_end_of_its_hour(root: Path) -> None:
+def test_age_counts_from_the_end_of_the_segments_hour(root: Path) -> None:
     assert left(root, seconds=3 * 3600) == [7, 8, 9]  # the last one ended just now
 
 
-def test_by_bytes_the_oldest_first(root: Path) -> None:
+def test_size_limit_deletes_the_oldest_first(root: Path) -> None:
     size = next(path.stat().st_size for path, _ in closed_segments(root, "messages"))
     assert left(root, most_bytes=4 * size) == [6, 7, 8, 9]
     assert left(root, most_bytes=1) == []
     assert list((root / "v1/closed/kind=messages").iterdir()) == []
 
 
-def test_of_other_nodes_nothing_goes(root: Path) -> None:
+def test_other_nodes_segments_are_kept(root: Path) -> None:
     write_segments(root, "messages", [MessageRecord(AT, "t", 0, WHO, b"")], node="other", epoch=7)
     assert left(root, seconds=1) == [0, 9]
 
@@ -81,7 +81,7 @@ def test_log_retention_waits_for_consumer(root: Path) -> None:
     assert left(root, most_bytes=1) == list(range(5, 10))
 
 
-def test_a_consumer_that_has_not_seen_the_node_needs_all_of_it(root: Path) -> None:
+def test_consumer_without_a_position_keeps_all_of_a_nodes_segments(root: Path) -> None:
     consumer(root, kind="messages", offsets={"other": {"e": 9, "o": 9}})
     assert left(root, seconds=1) == list(range(10))
 
@@ -91,13 +91,13 @@ def test_a_consumer_of_events_needs_no_messages(root: Path) -> None:
     assert left(root, seconds=1) == [9]
 
 
-def test_hard_retention_waits_for_nobody(root: Path) -> None:
+def test_hard_retention_ignores_consumers(root: Path) -> None:
     consumer(root, kind="messages", offsets={"n": {"e": 7, "o": 1}})
     assert left(root, seconds=1, hard_seconds=6 * 3600) == [4, 5, 6, 7, 8, 9]
 
 
 @pytest.mark.parametrize("said", ["", "[]", "{}", '{"offsets":5}', '{"offsets":{"n":{"e":"x"}}}'])
-def test_what_cannot_be_understood_keeps_everything(root: Path, said: str) -> None:
+def test_unreadable_consumer_position_keeps_everything(root: Path, said: str) -> None:
     (root / "v1/consumers/odd.json").write_text(said)
     assert left(root, seconds=1) == list(range(10))
     assert left(root, hard_seconds=1) == [9]

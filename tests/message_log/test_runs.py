@@ -42,7 +42,7 @@ others = st.sampled_from([Pingreq(), Puback(7)])
 
 @settings(deadline=None)
 @given(st.lists(publishes | others, min_size=1, max_size=8), st.booleans(), st.sampled_from([0, 5]))
-def test_a_run_is_the_lines_of_its_messages(packets: list[Any], five: bool, most: int) -> None:
+def test_run_gives_the_same_lines_as_single_messages(packets: list[Any], five: bool, most: int) -> None:
     version = Version.MQTT_5 if five else Version.MQTT_3_1_1
     found = [packet for packet in packets if isinstance(packet, Publish)]
     if not five:
@@ -61,7 +61,7 @@ def test_a_run_is_the_lines_of_its_messages(packets: list[Any], five: bool, most
     assert all(is_intact(line) for line in lines)
 
 
-def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_caches_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_CACHED_TEXTS", 10)
     made = RunFormatter()
     for n in range(100):
@@ -118,7 +118,7 @@ def test_both_lanes_write_the_same_log(packets: list[Publish], five: bool, at_on
 
 
 @run_async
-async def test_a_run_without_room_is_a_gap(tmp_path: Path) -> None:
+async def test_run_that_overflows_is_marked_as_a_gap(tmp_path: Path) -> None:
     disk = trouble()
     hook = MessageLog(tmp_path, compress=False, disk=disk, maximum_records=10)
     config = Config(capacity=Capacity(fast_lane=True))

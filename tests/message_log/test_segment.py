@@ -54,7 +54,7 @@ def test_foreign_names(name: str) -> None:
 
 
 @pytest.mark.parametrize("gz", [False, True])
-def test_a_closed_segment_says_what_it_holds(tmp_path: Path, gz: bool) -> None:
+def test_closed_segment_describes_its_contents(tmp_path: Path, gz: bool) -> None:
     records = [record(n) for n in range(100)]
     (place,) = write_segments(tmp_path, "messages", records, node="n", epoch=7, first=5, gz=gz)
     raw = b"".join(line_of("messages", n + 5, each) for n, each in enumerate(records))
@@ -108,7 +108,7 @@ class Full(Disk):
         return written
 
 
-def test_a_line_that_did_not_fit_is_taken_back(tmp_path: Path) -> None:
+def test_partly_written_line_is_truncated(tmp_path: Path) -> None:
     first, second = (line_of("messages", n, record(n)) for n in range(2))
 
     class Little(Full):
@@ -127,7 +127,7 @@ def test_a_line_that_did_not_fit_is_taken_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("again", [True, False])
-def test_a_piece_of_a_line_that_could_not_be_cut_off_is_cut_off_later(tmp_path: Path, again: bool) -> None:
+def test_failed_truncation_is_retried(tmp_path: Path, again: bool) -> None:
     first, second = (line_of("messages", n, record(n)) for n in range(2))
 
     class Little(Full):

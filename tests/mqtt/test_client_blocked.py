@@ -126,7 +126,7 @@ async def test_qos_0_for_a_blocked_socket_is_dropped_when_the_byte_budget_is_spe
 
 
 @run_async
-async def test_a_peer_that_does_not_read_its_answers_is_not_read() -> None:
+async def test_reading_pauses_for_a_peer_that_ignores_replies() -> None:
     async with memory_broker(BY_HAND) as broker:
         peer, bystander = Peer(broker), Peer(broker)
         await bystander.connect("good")

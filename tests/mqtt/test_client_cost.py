@@ -28,7 +28,7 @@ from tests.support.wire import Wire, turns
 
 
 @run_async
-async def test_an_unfinished_packet_is_in_the_byte_budget_until_it_is_whole_or_the_end() -> None:
+async def test_partial_packet_counts_in_the_budget_until_completion_or_close() -> None:
     whole = encode(Publish("t", b"1" * 1000), V5)
     async with running() as (bench, _):
         bench.wire.incoming.put_nowait(whole[:600])
@@ -72,7 +72,7 @@ async def test_protocol_error_releases_buffered_input(connected: bool) -> None:
 
 @pytest.mark.parametrize("end", ["drop", "breach", "disconnect", "no CONNECT"])
 @run_async
-async def test_a_connection_that_is_gone_needs_no_garbage_collector(end: str) -> None:
+async def test_closed_connection_leaves_no_reference_cycle(end: str) -> None:
     gc.collect()
     gc.disable()
     try:

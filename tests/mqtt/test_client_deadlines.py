@@ -31,7 +31,7 @@ async def test_connect_timeout_closes_the_connection(beginning: bytes) -> None:
 
 
 @run_async
-async def test_connect_timeout_is_over_with_connect() -> None:
+async def test_connect_ends_the_connect_timeout() -> None:
     async with timed(connect_timeout=10) as (broker, clock, peer):
         await passes(broker, clock, 9.999)
         await peer.connect("c")
@@ -148,7 +148,7 @@ async def test_memory_pressure_shortens_the_partial_packet_timeout(connected: bo
 
 
 @run_async
-async def test_send_timeout_ends_a_socket_that_takes_nothing() -> None:
+async def test_send_timeout_closes_a_blocked_socket() -> None:
     async with timed(send_timeout=30) as (broker, clock, peer):
         await peer.connect("c", will=Will("will", b""))
         await peer.subscribe("big")

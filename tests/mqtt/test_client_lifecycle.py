@@ -81,7 +81,7 @@ async def test_second_close_changes_nothing(first: str, second: str, version: Ve
 
 @pytest.mark.parametrize("end", [*ENDS])
 @run_async
-async def test_after_the_end_nothing_is_sent(end: str) -> None:
+async def test_nothing_is_sent_after_close(end: str) -> None:
     bench = Bench()
     bench.connected()
     ENDS[end](bench.client)

@@ -126,7 +126,7 @@ class SlowStore(HookBase):
 
 
 @run_async
-async def test_suback_comes_before_all_that_the_subscription_brings() -> None:
+async def test_suback_precedes_the_subscriptions_messages() -> None:
     store = SlowStore()
     async with memory_broker(hooks=[store]) as broker:
         subscriber = Peer(broker)

@@ -69,7 +69,7 @@ async def test_packets_of_one_loop_iteration_share_one_write() -> None:
 
 
 @run_async
-async def test_a_packet_alone_is_written_as_it_is() -> None:
+async def test_single_packet_is_written_unchanged() -> None:
     async with running() as bench:
         packet = b"x" * 1000
         bench.output.put(packet)
@@ -105,7 +105,7 @@ async def test_socket_slow_for_one_iteration_is_not_marked_blocked() -> None:
 
 
 @run_async
-async def test_flush_writes_now_and_nothing_twice() -> None:
+async def test_flush_writes_pending_output_once() -> None:
     async with running() as bench:
         bench.output.put(b"a")
         bench.output.put(b"b")
@@ -323,7 +323,7 @@ async def test_close_ends_the_wait_to_resume_reading() -> None:
 
 
 @run_async
-async def test_drained_waits_until_all_is_taken() -> None:
+async def test_drained_waits_for_all_output() -> None:
     async with running() as bench:
         await asyncio.wait_for(bench.output.wait_drained(), 1)
         await bench.block()
@@ -343,7 +343,7 @@ async def test_drained_waits_until_all_is_taken() -> None:
 
 
 @run_async
-async def test_stalled_when_nothing_is_taken_for_the_whole_send_timeout() -> None:
+async def test_output_stalls_after_the_send_timeout_without_progress() -> None:
     async with running(send_timeout=30) as bench:
         assert not bench.output.is_stalled(bench.clock() + 1e9, 30), "nothing waits, nothing stalls"
         await bench.block(b"x" * 100)
@@ -415,7 +415,7 @@ class Feeding:
 
 
 @run_async
-async def test_a_feed_is_sent_little_by_little_and_others_run_between() -> None:
+async def test_feed_is_sent_in_slices() -> None:
     async with running() as bench:
         feeding = Feeding(bench, "a", 10 * FEED_COST_PER_ITERATION).start()
         seen = []

@@ -262,7 +262,7 @@ async def test_unresolved_holds_pause_reading_until_the_connection_ends(how: str
 
 
 @run_async
-async def test_puback_and_pubrec_are_refused_in_their_place() -> None:
+async def test_negative_puback_and_pubrec_keep_their_order() -> None:
     """The order of acknowledgements is that of the messages [MQTT-4.6.0-2, MQTT-4.6.0-3]."""
     async with running() as bench:
         batch = bench.change()
@@ -324,7 +324,7 @@ async def test_failed_commit_does_not_refuse_a_later_batch() -> None:
 
 
 @run_async
-async def test_a_refusal_that_ends_the_connection_harms_nobody_else() -> None:
+async def test_refusal_closes_only_its_own_connection() -> None:
     """3.x: all of its messages are taken back, nothing more is sent, and the journal goes on."""
     async with running(ends=True) as bench:
         batch = bench.change()

@@ -128,7 +128,7 @@ class LeaksCancellation(HookBase):
 
 
 @run_async
-async def test_a_hook_that_is_cancelled_from_inside_refuses_as_one_that_fails() -> None:
+async def test_self_cancelled_hook_refuses_like_a_failed_hook() -> None:
     async with memory_broker(config(), hooks=[LeaksCancellation()]) as broker:
         assert (await Peer(broker).connect("bad")).reason_code == 0x83
         peer = Peer(broker)
@@ -242,7 +242,7 @@ class Slow(HookBase):
 @pytest.mark.parametrize("event", ["on_session_created", "on_connected"])
 @pytest.mark.parametrize("kept", [True, False])
 @run_async
-async def test_a_takeover_takes_no_notification_from_the_old_connection(kept: bool, event: str) -> None:
+async def test_takeover_keeps_the_old_connections_notifications(kept: bool, event: str) -> None:
     slow, diary = Slow(event), Diary()
     async with memory_broker(config(), hooks=[slow, diary]) as broker:
         old, new = Peer(broker), Peer(broker)
@@ -413,7 +413,7 @@ class EndsWait(HookBase):
 
 @pytest.mark.parametrize("limit", ["maximum_connections", "maximum_connections_per_user"])
 @run_async
-async def test_clients_that_come_in_at_once_do_not_get_past_a_limit(limit: str) -> None:
+async def test_concurrent_connects_cannot_exceed_a_limit(limit: str) -> None:
     """Each had room when it came; then the end of its old session waits for a hook."""
     hook, names = EndsWait(), [f"c{number}" for number in range(5)]
     async with memory_broker(config(**{limit: 2}), hooks=[hook]) as broker:
@@ -449,7 +449,7 @@ class Swallows(HookBase):
 
 @pytest.mark.parametrize("error", [NotAuthorized("no"), ZeroDivisionError("a bug of the hook")])
 @run_async
-async def test_a_hook_that_answers_a_cancellation_with_an_error_subscribes_nobody(error: Exception) -> None:
+async def test_hook_that_fails_on_cancellation_adds_no_subscription(error: Exception) -> None:
     hook = Swallows(error)
     async with memory_broker(config(hook_timeout=0.05), hooks=[hook]) as broker:
         old, new = Peer(broker), Peer(broker)
@@ -502,7 +502,7 @@ async def test_serve_cancelled_twice_still_stops_hooks_and_ends_every_task() -> 
 
 
 @run_async
-async def test_serve_and_every_stop_return_when_it_has_stopped() -> None:
+async def test_serve_and_stop_return_after_the_broker_has_stopped() -> None:
     hook = Leaving()
     broker = memory_broker(config(), hooks=[hook])
     serving = asyncio.create_task(broker.serve())

@@ -189,7 +189,7 @@ def test_unknown_protocol_gets_no_connack() -> None:
 
 @pytest.mark.parametrize("version", [V311, V5])
 @pytest.mark.parametrize("code", FAILURES)
-def test_silent_refusal_is_silent_about_credentials_alone(code: int, version: Version) -> None:
+def test_silent_refusal_applies_only_to_credentials(code: int, version: Version) -> None:
     silent = Protocol(silent_refusal=True)
     answer = encode_connack_refusal(MqttError("", code), version, None, silent)
     if code in (0x86, 0x87):

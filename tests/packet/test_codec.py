@@ -50,23 +50,21 @@ def read_back(raw: bytes, version: Version, from_client: bool) -> Packet:
 
 @pytest.mark.parametrize("version", Version)
 @given(data=st.data())
-def test_decode_undoes_encode_of_a_client(version: Version, data: st.DataObject) -> None:
+def test_client_packets_survive_a_round_trip(version: Version, data: st.DataObject) -> None:
     packet = data.draw(make.client_packets(version))
     assert read_back(encode(packet, version), version, True) == packet
 
 
 @pytest.mark.parametrize("version", Version)
 @given(data=st.data())
-def test_decode_undoes_encode_of_a_server(version: Version, data: st.DataObject) -> None:
+def test_server_packets_survive_a_round_trip(version: Version, data: st.DataObject) -> None:
     packet = data.draw(make.server_packets(version))
     assert read_back(encode(packet, version), version, False) == packet
 
 
 @pytest.mark.parametrize("version", Version)
 @given(data=st.data())
-def test_every_truncation_and_every_extra_byte_is_no_other_exception(
-    version: Version, data: st.DataObject
-) -> None:
+def test_truncated_or_padded_packets_raise_only_mqtt_errors(version: Version, data: st.DataObject) -> None:
     from_client = data.draw(st.booleans())
     packets = make.client_packets(version) if from_client else make.server_packets(version)
     raw = encode(data.draw(packets), version)
@@ -121,7 +119,7 @@ def outcome(read: Callable[[], Publish]) -> Publish | type[MqttError]:
     st.sampled_from(Version),
     st.booleans(),
 )
-def test_read_publish_agrees_with_the_plain_one(
+def test_read_publish_agrees_with_the_general_decoder(
     flags: int, body: bytes, around: bytes, version: Version, from_client: bool
 ) -> None:
     dialect = Dialect(version, True, from_client, TopicNames())
@@ -227,7 +225,7 @@ def test_encoded(packet: Packet, version: Version, raw: str) -> None:
         pytest.param(Connect("c", V5, keep_alive=65_536), V5, id="Keep Alive too large"),
     ],
 )
-def test_must_not_be_sent(packet: Packet, version: Version) -> None:
+def test_invalid_packets_are_not_encoded(packet: Packet, version: Version) -> None:
     with pytest.raises(ValueError):
         encode(packet, version)
 
@@ -275,7 +273,7 @@ def test_fit(packet: Packet, limit: int | None, left: set[str] | None) -> None:
 
 @pytest.mark.parametrize("version", Version)
 @given(data=st.data())
-def test_fit_keeps_its_limit_and_all_that_counts(version: Version, data: st.DataObject) -> None:
+def test_fit_respects_the_limit_and_keeps_required_fields(version: Version, data: st.DataObject) -> None:
     packet = data.draw(make.server_packets(version).filter(lambda packet: not isinstance(packet, Publish)))
     raw = fit(packet, version, data.draw(st.integers(1, 120)))
     if raw is not None:

@@ -96,7 +96,7 @@ def test_reserved_flags_2_1_3_1(packet_type: PacketType, flags: int) -> None:
         pytest.param(0xE0, V4, False, PROTOCOL, id="DISCONNECT from a 3.1.1 server"),
     ],
 )
-def test_packets_nobody_may_send(
+def test_packets_invalid_in_both_directions(
     first: int, version: Version, from_client: bool, error: type[MqttError]
 ) -> None:
     with pytest.raises(error) as caught:

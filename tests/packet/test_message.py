@@ -37,7 +37,7 @@ def as_packet(message: Message, version: Version, qos: int, retain: bool, packet
 
 
 @given(make.messages(), make.versions, make.qos_levels, st.booleans(), make.packet_ids)
-def test_frame_is_the_packet(
+def test_frame_equals_the_encoded_packet(
     message: Message, version: Version, qos: int, retain: bool, packet_id: int
 ) -> None:
     head, tail = message.frame(version, qos, retain)
@@ -101,7 +101,7 @@ def test_encode_publish_with_all_extras(
 
 
 @given(make.messages(), st.integers(0, 0xFFFFFFFF), st.lists(st.integers(1, 9), max_size=3))
-def test_to_3_1_1_all_properties_vanish(message: Message, remaining: int, identifiers: list[int]) -> None:
+def test_properties_are_omitted_for_3_1_1(message: Message, remaining: int, identifiers: list[int]) -> None:
     raw = encode_publish(
         message, V4, 0, True, message_expiry_interval=remaining, subscription_identifiers=identifiers
     )
@@ -119,7 +119,7 @@ def test_to_3_1_1_all_properties_vanish(message: Message, remaining: int, identi
         pytest.param(0, {"subscription_identifiers": [268_435_456]}, id="Subscription Identifier too large"),
     ],
 )
-def test_must_not_be_sent(qos: int, extras: dict[str, Any]) -> None:
+def test_invalid_messages_are_not_encoded(qos: int, extras: dict[str, Any]) -> None:
     with pytest.raises(ValueError):
         encode_publish(Message("a"), V5, qos, False, **extras)
 
@@ -134,7 +134,7 @@ def same(frame: tuple[bytes, bytes], other: tuple[bytes, bytes] | None) -> bool:
     return other is not None and frame[0] is other[0] and frame[1] is other[1]
 
 
-def test_frames_are_made_once() -> None:
+def test_frames_are_cached() -> None:
     message = Message("a", b"payload")
     for version in (Version.MQTT_3_1, V4, V5):
         for qos in (0, 1, 2):
@@ -147,7 +147,7 @@ def test_frames_are_made_once() -> None:
 
 @pytest.mark.parametrize("properties", [NO_PROPERTIES, {"user_property": [("k", "v")]}])
 @pytest.mark.parametrize("copied", [copy, deepcopy, lambda message: loads(dumps(message))])
-def test_copies_of_the_standard_library(copied: Any, properties: Any) -> None:
+def test_standard_library_can_copy_a_message(copied: Any, properties: Any) -> None:
     message = Message("a", b"payload", 1, True, properties, "client", 5.0)
     message.frame(V5, 1, True)
     made = copied(message)
@@ -166,7 +166,7 @@ def test_with_drops_the_caches() -> None:
     assert replace(message, topic_name="b").frame(V4, 0, False)[0] == b"\x30\x0a\x00\x01bpayload"
 
 
-def test_with_knows_its_fields() -> None:
+def test_with_rejects_unknown_fields() -> None:
     with pytest.raises(AttributeError):
         Message("a").with_(subject="b")
 
@@ -189,7 +189,7 @@ def taken(value: object) -> int:
 
 
 @given(make.messages())
-def test_size_is_no_less_than_what_it_takes_and_not_far_above(message: Message) -> None:
+def test_size_is_a_close_upper_bound_on_memory(message: Message) -> None:
     message.properties = message.properties or NO_PROPERTIES
     objects = sys.getsizeof("") + sys.getsizeof(b"")  # are in the overhead of a message
     real = sum(map(taken, (message.topic_name, message.payload))) - objects
@@ -203,7 +203,7 @@ def test_size_is_no_less_than_what_it_takes_and_not_far_above(message: Message) 
 @pytest.mark.parametrize(
     ("text", "width"), [("x" * 10_000, 1), ("x" * 10_000 + "\U0001f600", 4), ("\u00e9" * 10_000, 4)]
 )
-def test_size_counts_what_characters_take(text: str, width: int) -> None:
+def test_size_accounts_for_wide_characters(text: str, width: int) -> None:
     properties = {"user_property": [(text, text)], "content_type": text}
     for message, texts in (Message(text), 1), (Message("t", properties=properties), 3):
         assert texts * width * len(text) <= message.size <= texts * width * len(text) + 600
@@ -244,7 +244,7 @@ def test_frames_count_down(version: Version, left: int) -> None:
     assert head + b"\x00\x07" + tail == wanted
 
 
-def test_a_frame_holds_for_a_second() -> None:
+def test_cached_frame_is_valid_for_a_second() -> None:
     message = Message("t", properties={"message_expiry_interval": 5}, expires_at=105.0)
     steps = [(100.0, 5), (100.5, 5), (101.0, 4), (101.9, 4), (102.1, 3), (104.0, 1), (104.1, 1)]
     steps += [(105.0, 0), (105.5, 0), (107.0, 0)]
@@ -257,7 +257,7 @@ def test_a_frame_holds_for_a_second() -> None:
         before = frame
 
 
-def test_never_more_is_left_than_the_publisher_said() -> None:
+def test_remaining_expiry_never_exceeds_the_original() -> None:
     message = Message("t", properties={"message_expiry_interval": 5}, expires_at=105.1)
     assert message.count_down(100.0) == 5
     assert message.count_down(100.2) == 5
@@ -266,7 +266,7 @@ def test_never_more_is_left_than_the_publisher_said() -> None:
 
 @pytest.mark.parametrize("interval", [0, 1, 5, 2**32 - 1])
 @pytest.mark.parametrize("raw", [b"", bytes.fromhex("030001 63")])
-def test_expire_after_is_a_deadline_and_what_is_left(interval: int, raw: bytes) -> None:
+def test_expire_after_sets_the_deadline_and_the_interval(interval: int, raw: bytes) -> None:
     block = PropertyBlocks()[raw + b"\x02" + interval.to_bytes(4, "big")]
     for began in (0.0, 0.3, 1e6 + 0.1):
         short = Message("t", b"x", properties=copied(block))
@@ -280,14 +280,14 @@ def test_expire_after_is_a_deadline_and_what_is_left(interval: int, raw: bytes) 
             assert short.frame(V4, 1, False) == plain.frame(V4, 1, False)
 
 
-def test_what_does_not_expire_counts_nothing() -> None:
+def test_message_without_expiry_has_no_countdown() -> None:
     message = Message("t", properties={"message_expiry_interval": 5})
     assert message.count_down(1e9) is None
     assert message.frame(V5, 0, False)[0].endswith(b"\x05\x02\x00\x00\x00\x05")
 
 
 @given(st.floats(0, 1e6), st.integers(0, 2**32 - 1), st.lists(st.floats(0, 1e6), max_size=8))
-def test_counting_down_is_rounding_up(began: float, interval: int, later: list[float]) -> None:
+def test_countdown_rounds_up(began: float, interval: int, later: list[float]) -> None:
     message = Message("t", properties={"message_expiry_interval": interval}, expires_at=began + interval)
     for now in sorted(later):
         exact = began + interval - (began + now)
@@ -296,7 +296,7 @@ def test_counting_down_is_rounding_up(began: float, interval: int, later: list[f
         assert abs(left - min(interval, max(0, math.ceil(exact)))) <= (abs(exact - round(exact)) < 1e-6)
 
 
-def test_bare_keeps_what_is_on_the_wire() -> None:
+def test_bare_keeps_the_wire_fields() -> None:
     message = Message("t", properties={"content_type": "x"})
     assert message.wire == message.bare().wire and message.bare().block is message.block
     assert message.with_(properties={"content_type": "y"}).wire != message.wire
@@ -305,7 +305,7 @@ def test_bare_keeps_what_is_on_the_wire() -> None:
 # ---- what is made of fields that change
 
 
-def test_a_message_that_expires_says_so_without_any_property() -> None:
+def test_deadline_adds_the_expiry_property() -> None:
     message = Message("t", b"x", expires_at=105.0)
     left = message.count_down(100.0)
     assert left == 5
@@ -313,7 +313,7 @@ def test_a_message_that_expires_says_so_without_any_property() -> None:
     assert message.frame(V5, 0, False)[0] == alone and b"\x02\0\0\0\5" in alone
 
 
-def test_what_was_made_of_old_fields_is_forgotten() -> None:
+def test_changed_fields_invalidate_cached_frames() -> None:
     message = Message("t", b"x")
     message.expire_after(60, 100.0)
     before = message.frame(V5, 0, False), message.size
@@ -334,7 +334,7 @@ def test_what_was_made_of_old_fields_is_forgotten() -> None:
         lambda empty: empty.__setitem__("a", 1),
     ],
 )
-def test_no_properties_stay_none(change: Callable[[Any], object]) -> None:
+def test_empty_properties_stay_empty(change: Callable[[Any], object]) -> None:
     """All messages without properties share the mapping: one hook must not give them all its own."""
     with pytest.raises(TypeError, match="read-only"):
         change(Message("t").properties)

@@ -73,7 +73,7 @@ def read(raw: bytes, place: Place, strict: bool = True) -> Any:
     return properties
 
 
-def test_there_are_27() -> None:
+def test_table_has_27_properties() -> None:
     assert len({row.identifier for row in PROPERTIES}) == len({row.name for row in PROPERTIES}) == 27
 
 
@@ -139,7 +139,7 @@ def test_every_property_twice(row: Property, place: Place) -> None:
 
 
 @pytest.mark.parametrize(("row", "place"), [pair for pair in PAIRS if pair.values[1] in pair.values[0].where])
-def test_every_value_cut_off(row: Property, place: Place) -> None:
+def test_truncated_values_are_rejected(row: Property, place: Place) -> None:
     whole = one(row)
     for length in range(1, len(whole)):
         # The bytes that are missing stand right behind the block, where they must not be read.
@@ -203,7 +203,7 @@ def test_block_must_end_within_the_packet() -> None:
     assert read_properties(raw, 0, 6, Place.CONNECT) == ({"session_expiry_interval": 255}, 6)
 
 
-def test_an_empty_block_is_the_shared_one() -> None:
+def test_empty_blocks_share_one_object() -> None:
     properties, at = read_properties(b"\x00\xff", 0, 2, Place.PUBLISH)
     assert properties is NO_PROPERTIES and at == 1
     with pytest.raises(TypeError):
@@ -284,7 +284,7 @@ def agrees(found: PropertyBlock, properties: Properties) -> None:
 
 
 @given(make.properties(Place.PUBLISH))
-def test_a_block_is_what_the_plain_functions_make_of_it(properties: Properties) -> None:
+def test_block_agrees_with_the_plain_codec(properties: Properties) -> None:
     blocks, raw = PropertyBlocks(), property_block(properties, Place.PUBLISH)
     agrees(publish_block(properties), properties)
     agrees(blocks[raw], properties)
@@ -308,11 +308,11 @@ def test_a_block_is_what_the_plain_functions_make_of_it(properties: Properties) 
         pytest.param(b"\x09\x00\x03" + ALIAS + ALIAS, b"\x09\x00\x03" + ALIAS, id="alias in a value"),
     ],
 )
-def test_what_does_not_travel_is_cut_out_of_the_block(raw: bytes, wire: bytes) -> None:
+def test_unforwarded_properties_are_removed_from_the_block(raw: bytes, wire: bytes) -> None:
     assert PropertyBlocks()[raw].wire == wire
 
 
-def test_user_properties_stay_where_they_were() -> None:
+def test_user_properties_keep_their_position() -> None:
     raw = bytes.fromhex("26 0001 61 0000 0101 26 0001 62 0000")
     assert PropertyBlocks()[raw].wire == raw
 
@@ -337,7 +337,7 @@ def test_the_cache_of_blocks_is_bounded() -> None:
     assert blocks[long].properties == {"correlation_data": bytes(128)} and long not in blocks
 
 
-def test_a_copy_is_for_one_message_alone() -> None:
+def test_copied_properties_are_not_shared() -> None:
     found = PropertyBlocks()[bytes.fromhex("0101 26 0001 61 0000")]
     mine: Any = copied(found)
     mine["user_property"].append(("b", ""))

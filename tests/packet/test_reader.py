@@ -59,7 +59,7 @@ def test_chunk_borders_do_not_matter(version: Version, data: st.DataObject) -> N
     assert reader.version == version
 
 
-def test_of_a_long_read_little_is_offered_at_a_time() -> None:
+def test_long_read_is_offered_in_small_parts() -> None:
     """Each offer is a copy of the rest: of half a MiB of small packets that would be gigabytes."""
     offered: list[int] = []
 
@@ -101,7 +101,7 @@ def outcome(chunks: list[bytes]) -> tuple[list[Packet], type[MqttError] | None, 
     st.binary(max_size=80),
     st.lists(st.integers(0, 100), max_size=6),
 )
-def test_any_bytes_end_the_same_however_cut(start: bytes, noise: bytes, borders: list[int]) -> None:
+def test_result_does_not_depend_on_chunking(start: bytes, noise: bytes, borders: list[int]) -> None:
     raw = start + noise
     at_once = outcome([raw])
     assert outcome(cut(raw, borders)) == at_once
@@ -161,7 +161,7 @@ def test_version_comes_from_connect() -> None:
     assert connected(V5).feed(publish) == [Publish("a", b"x")]
 
 
-def test_a_client_reads_5_0_until_told_otherwise() -> None:
+def test_client_reader_defaults_to_5_0() -> None:
     reader = PacketReader(from_client=False)
     assert reader.version == V5
     assert reader.feed(encode(Connack(), V5)) == [Connack()]
@@ -188,7 +188,7 @@ def test_a_client_reads_5_0_until_told_otherwise() -> None:
         pytest.param("32 03 0001 61 0001 00", MalformedPacket, id="identifier runs into the next packet"),
     ],
 )
-def test_a_breach_ends_it(raw: str, error: type[MqttError]) -> None:
+def test_protocol_error_stops_the_reader(raw: str, error: type[MqttError]) -> None:
     reader = connected()
     assert reader.feed(PING + bytes.fromhex(raw)) == [Pingreq()]
     assert type(reader.error) is error
@@ -226,7 +226,7 @@ def test_maximum_packet_size_counts_the_whole_packet() -> None:
     assert type(reader.error) is PacketTooLarge
 
 
-def test_too_large_is_known_from_the_header_alone() -> None:
+def test_oversized_packet_is_detected_from_its_header() -> None:
     reader = connected(maximum_packet_size=200)
     assert reader.feed(b"\x30\xc8") == []
     assert reader.error is None
@@ -271,7 +271,7 @@ def test_many_small_packets_in_one_chunk() -> None:
     assert connected().feed(raw) == packets
 
 
-def test_what_was_read_does_not_hang_on_the_chunk() -> None:
+def test_packets_keep_no_reference_to_the_chunk() -> None:
     reader, chunk = connected(), encode(Publish("a", b"payload"), V5)
     (packet,) = reader.feed(chunk)
     assert isinstance(packet, Publish) and type(packet.payload) is bytes
@@ -338,7 +338,7 @@ def test_a_connect_that_is_too_large_is_refused_by_its_version(cut: int) -> None
 @pytest.mark.parametrize("first", [0x40, 0x50, 0x62, 0x70, 0x41, 0x60, 0x72])
 @pytest.mark.parametrize("packet_id", [0, 1, 255, 256, 0x1234, 65535])
 @pytest.mark.parametrize("version", [V3, V4, V5])
-def test_short_acknowledgements_are_what_the_table_makes_of_them(
+def test_short_acknowledgements_match_the_general_decoder(
     first: int, packet_id: int, version: Version
 ) -> None:
     reader, body = connected(version), packet_id.to_bytes(2, "big")
@@ -351,7 +351,7 @@ def test_short_acknowledgements_are_what_the_table_makes_of_them(
         assert (found, reader.error) == ([wanted], None)
 
 
-def test_after_each_part_the_rest_is_offered_unless_it_begins_with_what_is_never_taken() -> None:
+def test_rest_is_offered_unless_its_first_packet_is_ineligible() -> None:
     publish = encode(Publish("t", b"x" * 5000), V5)
     for apart, offered in ((-1, 3), (3, 1), (12, 2)):
         reader, offers = connected(), []

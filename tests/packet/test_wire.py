@@ -73,7 +73,7 @@ NON_CHARACTERS = [*range(0xFDD0, 0xFDF0), *(p << 16 | low for p in range(17) for
 DISALLOWED = [*range(0x01, 0x20), *range(0x7F, 0xA0), *NON_CHARACTERS]
 
 
-def test_there_are_66_non_characters() -> None:
+def test_table_has_66_non_characters() -> None:
     assert len(NON_CHARACTERS) == 66
 
 
@@ -111,13 +111,13 @@ def test_neighbours_of_disallowed_code_points_are_fine(text: str) -> None:
         pytest.param(wire.STRING_PAIR, ("a", "\0"), id="pair"),
     ],
 )
-def test_no_such_encoding(data_type: DataType, value: object) -> None:
+def test_unencodable_values_are_rejected(data_type: DataType, value: object) -> None:
     with pytest.raises(ValueError):
         data_type.write(bytearray(), value)
 
 
 @given(st.integers(0, wire.VARINT_MAX))
-def test_varint_is_minimal_and_comes_back(value: int) -> None:
+def test_varint_is_minimal_and_survives_a_round_trip(value: int) -> None:
     raw = wire.varint_bytes(value)
     assert len(raw) == 1 + (value > 127) + (value > 16_383) + (value > 2_097_151)
     assert wire.read_varint(raw, 0) == (value, len(raw))
@@ -179,7 +179,7 @@ def test_topic_names_are_bounded() -> None:
     assert b"x" * 1024 in names
 
 
-def test_a_name_that_comes_once_is_not_kept() -> None:
+def test_name_seen_once_is_not_cached() -> None:
     names = TopicNames()
     for number in range(50_000):
         assert names[b"t/%d" % number] == f"t/{number}"
@@ -188,7 +188,7 @@ def test_a_name_that_comes_once_is_not_kept() -> None:
     assert names[b"again"] == names[b"again"] == "again" and b"again" in names
 
 
-def test_seen_forgets_none_before_too_many_have_come() -> None:
+def test_seen_forgets_names_only_at_its_limit() -> None:
     seen = Seen()
     before = [seen.add(b"%d" % number) for number in range(10_000)]
     assert before.count(True) < 1500, "those that it takes for others"

@@ -34,7 +34,7 @@ def name_of(path: Path) -> str:
 
 
 @pytest.mark.parametrize("path", FILES, ids=name_of)
-def test_the_modules_are_those_of_the_build_that_is_meant(path: Path) -> None:
+def test_modules_come_from_the_intended_build(path: Path) -> None:
     module = importlib.import_module(name_of(path))
     compiled = COMPILED and path in LISTED and path.name != "__init__.py"
     assert (module.__file__ or "").endswith(EXTENSIONS) is compiled

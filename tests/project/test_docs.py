@@ -82,7 +82,7 @@ def flat(table: dict[str, object], prefix: str = "") -> Iterator[tuple[str, obje
 # ---- docs/operations/transports.md
 
 
-def test_the_addresses_and_their_ports() -> None:
+def test_documented_addresses_have_their_ports() -> None:
     table = dict(re.findall(r"^\| `(\w+)://.* \| (\d+) \|$", TRANSPORTS.read_text(), re.MULTILINE))
     assert {scheme: int(port) for scheme, port in table.items()} == DEFAULT_PORTS
     assert f"{MAX_UNIX_PATH_BYTES} bytes on Linux" in TRANSPORTS.read_text()

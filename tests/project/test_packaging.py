@@ -23,7 +23,7 @@ def project() -> dict[str, Any]:
     return tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 
-def test_nothing_is_needed_at_run_time(project: dict[str, Any]) -> None:
+def test_package_has_no_runtime_dependencies(project: dict[str, Any]) -> None:
     assert project["project"]["dependencies"] == []
     assert project["project"]["requires-python"] == ">=3.11"
 

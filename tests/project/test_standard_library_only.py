@@ -51,7 +51,7 @@ def is_for_absence(handler: ast.ExceptHandler) -> bool:
 
 
 @pytest.mark.parametrize("file", sorted(BROKER.rglob("*.py")), ids=lambda file: str(file.relative_to(BROKER)))
-def test_a_module_imports_the_standard_library_and_us(file: Path) -> None:
+def test_module_imports_only_the_standard_library_and_the_project(file: Path) -> None:
     tree = ast.parse(file.read_text())
     others = packages(tree) - sys.stdlib_module_names - {"broker"}
     if file == BROKER / "app/functions.py":

@@ -65,7 +65,7 @@ def test_topic_is_sent_only_on_first_use() -> None:
     assert aliases.find("b") == (2, True)
 
 
-def test_find_alone_defines_nothing() -> None:
+def test_find_does_not_define_an_alias() -> None:
     aliases = OutboundAliases(1)
     for name in ("a", "b", "a"):
         assert aliases.find(name) == (1, True), "a packet that was not sent leaves no mapping behind"

@@ -54,7 +54,7 @@ def test_offline_overflow_does_not_disconnect_the_next_client() -> None:
 
 
 @pytest.mark.parametrize("policy", ["drop_newest", "drop_oldest", "disconnect"])
-def test_qos_0_makes_room_first(policy: str) -> None:
+def test_qos_0_is_dropped_first(policy: str) -> None:
     bench = Bench(queue_full=policy, queue_qos_0=True, maximum_queued_messages=3)
     bench.deliver(b"a", qos=0)
     bench.deliver(b"1")
@@ -67,7 +67,7 @@ def test_qos_0_makes_room_first(policy: str) -> None:
     bench.check_balance()
 
 
-def test_drop_oldest_drops_as_many_as_it_takes() -> None:
+def test_drop_oldest_drops_until_the_message_fits() -> None:
     bench = Bench(queue_full="drop_oldest", maximum_queued_bytes=4 * SIZE)
     bench.deliver(b"1", b"2", b"3", b"4")
     bench.deliver(b"five!")  # as large as three of them

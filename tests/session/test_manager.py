@@ -70,7 +70,7 @@ def test_create_replaces_an_existing_session() -> None:
     assert new is not old and manager.get("a") is new and len(manager) == 1
 
 
-def test_delete_is_by_identity() -> None:
+def test_delete_compares_sessions_by_identity() -> None:
     manager = manager_with("a", "b")
     old = manager.get("a")
     assert old is not None

@@ -29,7 +29,7 @@ SIZE = message(b"1").size  # bytes that each one-letter message counts
     ("published", "granted", "sent"),
     [(0, 0, 0), (0, 2, 0), (1, 0, 0), (1, 1, 1), (1, 2, 1), (2, 0, 0), (2, 1, 1), (2, 2, 2)],
 )
-def test_the_qos_is_the_lower_of_the_two(published: int, granted: int, sent: int) -> None:
+def test_delivery_uses_the_lower_qos(published: int, granted: int, sent: int) -> None:
     bench = Bench()
     link = bench.attach()
     bench.deliver(b"x", qos=published, subscribed=granted)
@@ -187,7 +187,7 @@ def test_a_window_of_one_resends_one_by_one() -> None:
     assert bench.budget.used == 0
 
 
-def test_a_new_message_does_not_overtake_what_is_to_be_resent() -> None:
+def test_new_message_does_not_overtake_retransmissions() -> None:
     bench = Bench()
     bench.attach(window=2)
     bench.deliver(b"1", b"2")
@@ -424,7 +424,7 @@ def test_runs_are_linked_in_order() -> None:
     assert [*(table.qos1_runs or ())] == [again], "and nothing of what was before"
 
 
-def test_subscriptions_one_and_several() -> None:
+def test_session_holds_one_or_several_subscriptions() -> None:
     bench = Bench()
     a, b, again = Subscription("a"), Subscription("b"), Subscription("a", 2)
     seen = []

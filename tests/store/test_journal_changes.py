@@ -46,7 +46,7 @@ async def test_row_is_encoded_when_its_batch_closes(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_put_and_deleted_in_one_batch_is_never_written(bench: Bench) -> None:
+async def test_row_added_and_deleted_in_one_batch_is_never_written(bench: Bench) -> None:
     commits = bench.journal.commits
     bench.put(1)
     bench.put(1, "again", new=False)
@@ -110,7 +110,7 @@ async def test_deleted_row_can_be_put_again(bench: Bench) -> None:
     assert bench.stored() == {1: "again"}
 
 
-def test_identifiers_grow_and_are_never_those_of_the_store() -> None:
+def test_new_identifiers_exceed_the_stored_ones() -> None:
     journal = Bench().journal
     journal.mark_id_used(7)
     journal.mark_id_used(3)
@@ -125,7 +125,7 @@ def texts(bench: Bench) -> dict[int, str]:
 
 
 @with_bench()
-async def test_a_message_has_one_row_for_all_that_hold_it(bench: Bench) -> None:
+async def test_shared_message_has_one_row(bench: Bench) -> None:
     message = Message("t", b"once", 1)
     number = bench.journal.add_reference(message)
     assert {bench.journal.add_reference(copy) for copy in (message, message.bare(), message.bare())} == {
@@ -225,7 +225,7 @@ async def test_a_copy_with_other_fields_is_another_message(bench: Bench) -> None
 
 
 @with_bench()
-async def test_a_message_that_another_journal_knows_is_new_to_this_one(bench: Bench) -> None:
+async def test_message_from_another_journal_is_stored_again(bench: Bench) -> None:
     """A hook keeps the objects that it was given, and outlives a broker."""
     message = Message("t", b"x", 1)
     Bench().journal.add_reference(message)

@@ -119,7 +119,7 @@ async def test_waiter_that_outlasts_failures_is_notified_of_the_commit(bench: Be
 
 
 @with_bench()
-async def test_failure_and_recovery_are_told_once(bench: Bench) -> None:
+async def test_failure_and_recovery_are_reported_once(bench: Bench) -> None:
     for _ in range(2):
         bench.failures.clear()
         bench.put(1, new=False)

@@ -256,7 +256,7 @@ async def test_row_that_cannot_be_encoded_does_not_block_other_rows(bench: Bench
 
 
 @with_bench(started=False)
-async def test_the_clock_of_a_new_store_is_the_time_of_day(bench: Bench) -> None:
+async def test_new_store_starts_at_unix_time(bench: Bench) -> None:
     bench.start()
     assert bench.journal.clock_offset == 5000 - 100
     bench.put(1)
@@ -300,7 +300,7 @@ async def test_a_jump_of_the_wall_clock_is_noted_at_once(bench: Bench) -> None:
 
 
 @with_bench()
-async def test_no_timer_runs_while_all_is_well(bench: Bench) -> None:
+async def test_healthy_journal_runs_no_timer(bench: Bench) -> None:
     loop: Any = asyncio.get_running_loop()
     for number in range(20):
         bench.put(number)

@@ -286,7 +286,7 @@ def test_session_without_a_will_is_valid_in_a_store_without_messages(tmp_path: P
     assert verify(str(tmp_path / "broker.db")).problems == []
 
 
-def test_a_will_that_is_lost_does_not_take_the_session_along(fixed: Path, new: Path) -> None:
+def test_lost_will_keeps_its_session(fixed: Path, new: Path) -> None:
     change(fixed, "DELETE FROM message WHERE id IN (20, 21)")
     salvage(str(fixed), str(new))
     expected = as_found(FIXED)

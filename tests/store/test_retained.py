@@ -92,7 +92,7 @@ def test_delete_is_idempotent_and_releases_the_budget() -> None:
     assert (len(kept), kept.size, budget.used) == (0, 0, 0)
 
 
-def test_what_is_stored_is_a_copy_without_cached_frames() -> None:
+def test_stored_message_is_a_copy_without_cached_frames() -> None:
     kept, _ = store()
     live = Message("t", b"x" * 10, 2, True, {"content_type": "c"}, "publisher", 50.0)
     live.frame(Version.MQTT_5, 0, False)
@@ -168,7 +168,7 @@ def test_byte_budget_refuses_growth_but_allows_shrinking() -> None:
     assert budget.used == 58
 
 
-def test_an_owned_message_goes_above_every_limit() -> None:
+def test_acknowledged_message_may_exceed_every_limit() -> None:
     kept, budget = store(messages=1, size=4, budget=8)
     kept.put(message("a", b"123"))
     kept.put(message("b", b"12345"), owned=True)
@@ -182,7 +182,7 @@ def test_an_owned_message_goes_above_every_limit() -> None:
 # ---- expiry
 
 
-def test_find_leaves_out_what_has_expired() -> None:
+def test_find_skips_expired_messages() -> None:
     kept, _ = store()
     kept.put(message("a", expires_at=10))
     kept.put(message("b"))
@@ -220,7 +220,7 @@ def test_replacement_sets_the_expiry_time(moves: list[float | None], alive_at_15
     assert (len(kept), budget.used) == ((1, 2) if alive_at_15 else (0, 0))
 
 
-def test_a_deleted_one_that_comes_again_does_not_expire_by_its_old_deadline() -> None:
+def test_replaced_message_ignores_the_old_deadline() -> None:
     kept, _ = store()
     kept.put(message("a", expires_at=10))
     kept.delete("a")

@@ -87,6 +87,6 @@ def test_impossible_value_is_a_problem(table: Table, column: str, value: Any) ->
     assert find_row_problem(table, 1, changed(table, column, value))
 
 
-def test_a_message_comes_back_as_it_was() -> None:
+def test_message_survives_a_round_trip() -> None:
     message = Message("a", b"x", 1, True, {"content_type": "t", "user_property": [("k", "v")]}, "c", 3000.0)
     assert message_of(message_row(message, 7.0), 7.0) == message

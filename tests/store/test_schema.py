@@ -84,7 +84,7 @@ def test_test_values_cover_every_stored_property() -> None:
 
 
 @given(messages, st.integers(-1 << 40, 1 << 40).map(lambda eighths: eighths / 8))
-def test_a_message_comes_back_as_it_was(message: Message, offset: float) -> None:
+def test_message_survives_a_round_trip(message: Message, offset: float) -> None:
     row = message_row(message, offset)
     assert message_of(row, offset) == message
     assert len(row.blobs) == 2 and len(row.values) == 5

@@ -104,7 +104,7 @@ def test_missing_folder_is_reported(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["DELETE", "WAL"])
-def test_a_database_of_somebody_else_is_left_alone(path: Path, mode: str) -> None:
+def test_foreign_database_is_left_unchanged(path: Path, mode: str) -> None:
     with closing(sqlite3.connect(path)) as db:
         db.execute(f"PRAGMA journal_mode = {mode}")
         db.execute("CREATE TABLE precious (data)")
@@ -134,7 +134,7 @@ def test_store_opens_after_an_interrupted_first_start(path: Path, monkeypatch: p
     assert numbers(path) == [1]
 
 
-def test_nothing_is_left_open_when_it_cannot_be_opened(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_open_leaves_nothing_open(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite, "create_statements", lambda: ["NO STATEMENT"])
     gc.collect()  # garbage of earlier tests may hold descriptors
     before = set(os.listdir("/proc/self/fd"))
@@ -390,7 +390,7 @@ def test_each_batch_sets_its_own_fsync_level(path: Path, lowest: Fsync, asked: F
             assert found == (level if fsync is asked else max(fsync, lowest))
 
 
-def test_the_stop_is_durable_whatever_came_before(path: Path) -> None:
+def test_stop_always_syncs(path: Path) -> None:
     store = SqliteStore(str(path), Fsync.NEVER)
     store.open()
     put(store)
@@ -495,7 +495,7 @@ def full_volume(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("full_volume")
-def test_full_is_told_from_other_errors(path: Path) -> None:
+def test_full_disk_is_distinguished_from_other_errors(path: Path) -> None:
     with opened(path) as store:
         with pytest.raises(StoreError, match="full") as caught:
             put(store, 1, message("x" * 5_000_000))

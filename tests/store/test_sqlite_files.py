@@ -25,7 +25,7 @@ CLOCK = StoreClock(1.5, 2.5)
 pytestmark = pytest.mark.usefixtures("no_wait")
 
 
-def test_the_files_are_for_their_owner_alone(path: Path) -> None:
+def test_files_are_private(path: Path) -> None:
     before = os.umask(0)
     try:
         with opened(path) as store:
@@ -84,7 +84,7 @@ def test_lock_excludes_other_processes_until_its_holder_ends(
         pass  # a lock goes with its process
 
 
-def test_a_process_that_is_just_ending_is_waited_for(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_waits_for_an_exiting_process(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.store.files.LOCK_TIMEOUT_SECONDS", WAIT)
     lock = os.open(f"{path}-lock", os.O_CREAT | os.O_RDWR)
     fcntl.flock(lock, fcntl.LOCK_EX)
@@ -158,7 +158,7 @@ def test_store_survives_repeated_removal_of_its_files(path: Path, tmp_path: Path
         assert numbers(killed(path, tmp_path / "killed")) == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_copy_that_was_left_half_done_is_thrown_away(path: Path) -> None:
+def test_incomplete_copy_is_discarded(path: Path) -> None:
     with opened(path) as store:
         put(store, 1)
         Path(f"{path}-pybroker-tmp").write_bytes(b"half")

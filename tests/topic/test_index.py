@@ -118,14 +118,14 @@ def test_defaults() -> None:
     assert list(index) == ["a"]
 
 
-def test_slices_come_also_where_nothing_matches() -> None:
+def test_find_yields_even_without_matches() -> None:
     index = index_of(*(f"{number}/a" for number in range(1000)))
     slices = list(index.slices("+/b", 100))
     assert len(slices) >= 10
     assert not any(slices)
 
 
-def test_a_find_does_not_look_at_everything() -> None:
+def test_find_skips_unrelated_topics() -> None:
     index = index_of(*(f"{number % 100}/{number}" for number in range(10_000)))
     looked_at = sum(count for count, _ in index._walk("42/#", 16))
     assert looked_at <= 100 + 2

@@ -38,7 +38,7 @@ def test_a_filter(topic_filter: str, matched: list[str], not_matched: list[str])
 
 
 @given(topic_filters, topic_names)
-def test_it_is_a_regular_expression(topic_filter: str, topic_name: str) -> None:
+def test_match_agrees_with_a_regular_expression(topic_filter: str, topic_name: str) -> None:
     """Said another way: + is anything but a slash, /# anything or nothing after a slash."""
     pattern = re.escape(topic_filter).replace(r"\+", "[^/]*").replace(r"/\#", "(/.*)?").replace(r"\#", ".*")
     hidden = topic_name[0] == "$" and topic_filter[0] in "+#"

@@ -38,7 +38,7 @@ NEITHER_NAME_NOR_FILTER = [
 
 
 @pytest.mark.parametrize("topic_name", NAMES_AND_FILTERS)
-def test_a_topic_name_that_is_one(topic_name: str) -> None:
+def test_valid_topic_names(topic_name: str) -> None:
     check_topic_name(topic_name)
 
 
@@ -52,7 +52,7 @@ def test_a_topic_name_that_is_one(topic_name: str) -> None:
         pytest.param("a#b", id="# within a level MQTT-4.7.0-1"),
     ],
 )
-def test_a_topic_name_that_is_none(topic_name: str) -> None:
+def test_invalid_topic_names(topic_name: str) -> None:
     with pytest.raises(TopicNameInvalid) as refusal:
         check_topic_name(topic_name)
     assert refusal.value.reason == ReasonCode.TOPIC_NAME_INVALID
@@ -79,7 +79,7 @@ def test_a_topic_name_that_is_none(topic_name: str) -> None:
         pytest.param("$share/g/$share/h/t", id="a shared ordinary filter MQTT-4.8.2-2"),
     ],
 )
-def test_a_topic_filter_that_is_one(topic_filter: str) -> None:
+def test_valid_topic_filters(topic_filter: str) -> None:
     check_topic_filter(topic_filter)
 
 
@@ -112,7 +112,7 @@ def test_a_topic_filter_that_is_one(topic_filter: str) -> None:
         pytest.param("$share/g/#/a", id="# not last after the ShareName MQTT-4.8.2-2"),
     ],
 )
-def test_a_topic_filter_that_is_none(topic_filter: str) -> None:
+def test_invalid_topic_filters(topic_filter: str) -> None:
     with pytest.raises(TopicFilterInvalid) as refusal:
         check_topic_filter(topic_filter)
     assert refusal.value.reason == ReasonCode.TOPIC_FILTER_INVALID
@@ -132,7 +132,7 @@ def test_a_topic_filter_that_is_none(topic_filter: str) -> None:
         ("#", "", "#"),
     ],
 )
-def test_a_share_prefix_comes_off(topic_filter: str, share_name: str, rest: str) -> None:
+def test_share_prefix_is_split_off(topic_filter: str, share_name: str, rest: str) -> None:
     assert split_share(topic_filter) == (share_name, rest)
 
 
@@ -144,7 +144,7 @@ def test_empty_levels_are_levels(topic: str, count: int) -> None:
 
 
 @given(topic_names, topic_filters)
-def test_what_the_other_tests_draw_is_valid(topic_name: str, topic_filter: str) -> None:
+def test_strategies_generate_valid_topics(topic_name: str, topic_filter: str) -> None:
     check_topic_name(topic_name)
     check_topic_filter(topic_filter)
     check_topic_filter(f"$share/g/{topic_filter}")

@@ -42,7 +42,7 @@ def turns(group: SharedGroup[Peer], count: int) -> str:
         pytest.param([], "------", id="no members"),
     ],
 )
-def test_who_gets_it(says: list[int], order: str) -> None:
+def test_choice_of_the_receiving_member(says: list[int], order: str) -> None:
     peers = [Peer(letter, turn) for letter, turn in zip("abc", says, strict=False)]
     assert turns(group_of(*peers), 6) == order
 
@@ -65,7 +65,7 @@ def test_a_ready_member_is_found_without_asking_the_others() -> None:
     assert {peer.asked for peer in peers} == {1}
 
 
-def test_a_message_given_up_goes_to_another_member() -> None:
+def test_returned_message_goes_to_another_member() -> None:
     a, b = Peer("a"), Peer("b")
     group = group_of(a, b)
     subscription = Subscription("$share/g/t", share_name="g")
@@ -88,9 +88,7 @@ def test_a_replaced_subscription_keeps_its_turn() -> None:
 
 
 @given(st.data(), st.integers(1, 6))
-def test_nobody_has_two_turns_between_two_of_a_member_that_is_always_ready(
-    data: st.DataObject, size: int
-) -> None:
+def test_ready_member_is_never_skipped(data: st.DataObject, size: int) -> None:
     peers = [Peer(str(number)) for number in range(size)]
     group = group_of(*peers)
     since: Counter[Peer] = Counter()

@@ -195,7 +195,7 @@ def test_tree_and_its_cache_follow_the_model() -> None:
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
-def test_one_plain_subscription_is_given_as_it_is(qos: int) -> None:
+def test_single_subscription_is_returned_unchanged(qos: int) -> None:
     peer, asked = Peer("a"), Subscription("a/+", qos, identifiers=(5,))
     (given,) = tree_of((peer, asked)).match("a/b").direct
     assert given is asked and given.subscriber is peer
@@ -240,7 +240,7 @@ NESTED = ["+", "+/#", "+/a", "+/+", "+/a/#", "+/a/b", "#", "a/#", "a/+"]
 
 
 @pytest.mark.parametrize("kept", NESTED)
-def test_a_removed_filter_takes_no_other_with_it(kept: str) -> None:
+def test_removing_a_filter_keeps_the_others(kept: str) -> None:
     peer, other = Peer("a"), Peer("b")
     tree = tree_of((peer, Subscription(kept)), *((other, Subscription(one)) for one in NESTED))
     for each in NESTED:
@@ -252,7 +252,7 @@ def test_a_removed_filter_takes_no_other_with_it(kept: str) -> None:
     assert tree._wildcards._root.plus is None
 
 
-def test_a_name_is_looked_up_once() -> None:
+def test_route_is_cached() -> None:
     tree = tree_of((Peer("a"), Subscription("a/+")))
     route = tree.match("a/b")
     assert tree.match("a/b") is tree.routes["a/b"] is route
@@ -269,7 +269,7 @@ def test_a_name_is_looked_up_once() -> None:
         pytest.param("$share/g/b", {"b"}, id="shared: of the filter"),
     ],
 )
-def test_what_a_change_forgets(topic_filter: str, forgotten: set[str]) -> None:
+def test_change_invalidates_the_affected_routes(topic_filter: str, forgotten: set[str]) -> None:
     tree = tree_of()
     routes = {topic_name: tree.match(topic_name) for topic_name in ("a", "a/b", "a/b/c", "b", "$s")}
     tree.subscribe(Peer("a"), subscription(topic_filter))
@@ -342,7 +342,7 @@ def test_each_node_is_visited_at_most_once() -> None:
 
 
 @given(st.lists(st.tuples(topic_filters, options), min_size=1, max_size=5), topic_names)
-def test_the_order_of_subscribing_does_not_change_who_receives(
+def test_recipients_do_not_depend_on_subscription_order(
     asked: list[tuple[str, Options]], topic_name: str
 ) -> None:
     peers = [Peer(str(number)) for number in range(len(asked))]
@@ -360,7 +360,7 @@ def many_switches() -> Iterator[None]:
     sys.setswitchinterval(before)
 
 
-def test_a_route_is_remembered_once_its_name_came_before() -> None:
+def test_route_is_cached_at_its_second_use() -> None:
     came: list[str] = []
 
     def should_cache(name: str) -> bool:
@@ -426,7 +426,7 @@ def test_threads() -> None:
         pytest.param(lambda tree, peer: tree.unsubscribe(peer, "a/+"), True, id="unsubscribe"),
     ],
 )
-def test_what_waits_for_the_lock(action: Callable[[Any, Peer], object], waits: bool) -> None:
+def test_operations_wait_for_the_lock(action: Callable[[Any, Peer], object], waits: bool) -> None:
     peer = Peer("a")
     tree = tree_of((peer, Subscription("a/+")))
     tree.match("a/b")

@@ -99,7 +99,7 @@ async def test_failed_write_after_end_of_stream_closes_the_connection() -> None:
 
 
 @run
-async def test_a_write_that_fails_drains_though_nobody_reads() -> None:
+async def test_failed_write_ends_the_drain() -> None:
     async with serving(engine="epoll") as server:
         connection, sock = await server.pair()
         sending = asyncio.create_task(send(sock, BIG))
@@ -115,7 +115,7 @@ async def test_a_write_that_fails_drains_though_nobody_reads() -> None:
 
 
 @run
-async def test_no_connection_takes_more_of_a_turn_than_one_full_read() -> None:
+async def test_connection_gets_one_full_read_per_iteration() -> None:
     order: list[int] = []
 
     async with serving(engine="epoll") as server:
@@ -259,7 +259,7 @@ async def test_at_end_uses_the_event_loop_outside_an_iteration() -> None:
 
 
 @run
-async def test_a_turn_ends_though_a_poll_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_iteration_ends_after_a_failed_poll(monkeypatch: pytest.MonkeyPatch) -> None:
     turn = LoopIteration()
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
     async with serving(engine="epoll", loop_iteration=turn) as server:
@@ -502,7 +502,7 @@ async def test_reader_can_close_other_connections_within_an_iteration(
 
 
 @run
-async def test_a_reader_that_raises_harms_no_other(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failing_reader_affects_no_other_connection(caplog: pytest.LogCaptureFixture) -> None:
     def fail(connection: Connection, data: bytes) -> None:
         raise RuntimeError("no")
 
@@ -632,7 +632,7 @@ async def test_a_descriptor_that_cannot_be_watched_is_closed(caplog: pytest.LogC
 
 
 @run
-async def test_a_socket_that_another_process_has_too_is_not_watched_after_its_end() -> None:
+async def test_shared_socket_is_unregistered_at_close() -> None:
     async with serving(engine="epoll") as server:
         connection, sock = await server.pair()
         made: Any = connection
@@ -647,7 +647,7 @@ async def test_a_socket_that_another_process_has_too_is_not_watched_after_its_en
 
 @pytest.mark.parametrize("scheme", ["tcp", "unix"])
 @run_async
-async def test_without_a_descriptor_for_the_epoll_nothing_stays_open(
+async def test_failed_epoll_creation_leaves_nothing_open(
     scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full() -> None:

@@ -185,7 +185,7 @@ def test_chunk_borders_do_not_matter(raw: bytes, data: st.DataObject) -> None:
 
 
 @given(st.binary(max_size=70_000), st.binary(min_size=4, max_size=4))
-def test_decode_undoes_masked_encode(payload: bytes, mask: bytes) -> None:
+def test_masked_frames_survive_a_round_trip(payload: bytes, mask: bytes) -> None:
     assert FrameReader(MAXIMUM).feed(masked(0x82, payload, mask)) == [Binary(payload, True)]
 
 

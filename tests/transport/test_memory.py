@@ -12,7 +12,7 @@ from tests.transport.sockets import run, turns
 
 
 @run
-async def test_what_one_end_writes_the_other_reads() -> None:
+async def test_written_bytes_reach_the_other_end() -> None:
     near, far = pipe()
     near.write(b"one")
     near.write(b"")
@@ -28,7 +28,7 @@ async def test_what_one_end_writes_the_other_reads() -> None:
 
 
 @run
-async def test_what_the_reader_has_no_room_for_is_pending() -> None:
+async def test_bytes_beyond_the_readers_buffer_are_pending() -> None:
     near, far = pipe()
     near.write(b"a" * INBOX_BYTES)
     assert near.pending() == 0
@@ -69,7 +69,7 @@ async def test_close_lets_pending_bytes_arrive_first() -> None:
 
 
 @run
-async def test_a_peer_that_never_reads_is_left_after_the_linger_time() -> None:
+async def test_peer_that_never_reads_is_dropped_after_the_linger_time() -> None:
     near, far = pipe(linger=0.01)
     near.write(b"x" * (INBOX_BYTES + 1))
     near.close()

@@ -368,7 +368,7 @@ async def test_a_reader_needs_no_task(lines: Lines, kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 @run
-async def test_a_reader_has_everything_in_order(lines: Lines, kind: str) -> None:
+async def test_reader_gets_all_bytes_in_order(lines: Lines, kind: str) -> None:
     chance = random.Random(8)
     sent = [os.urandom(chance.choice((1, 30, 400, 20_000))) for _ in range(150)]
     async with lines.open(kind) as (connection, line):
@@ -384,7 +384,7 @@ async def test_a_reader_has_everything_in_order(lines: Lines, kind: str) -> None
 @pytest.mark.parametrize("end", ["close", "abort", "reset"])
 @pytest.mark.parametrize("kind", KINDS)
 @run
-async def test_a_reader_is_told_of_the_end(lines: Lines, kind: str, end: str) -> None:
+async def test_reader_is_notified_at_the_end_of_the_stream(lines: Lines, kind: str, end: str) -> None:
     async with lines.open(kind, linger=0.1) as (connection, line):
         reader = Seldom(connection)
         connection.attach(reader)

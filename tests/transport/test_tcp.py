@@ -100,7 +100,7 @@ async def test_peer_reports_its_transport_address_and_listener(url: str) -> None
 
 
 @run
-async def test_read_gives_what_waits_without_suspending() -> None:
+async def test_read_returns_buffered_data_without_suspending() -> None:
     async with serving() as server:
         connection, sock = await server.pair()
         with sock:
@@ -151,7 +151,7 @@ async def test_a_server_that_does_not_read_stops_the_peer(url: str) -> None:
 
 
 @run
-async def test_a_peer_that_does_not_read_is_seen_in_pending(url: str) -> None:
+async def test_unread_output_counts_as_pending(url: str) -> None:
     async with serving(url) as server:
         connection, sock = await server.pair()
         with sock:
@@ -220,7 +220,7 @@ async def test_close_lets_the_last_bytes_arrive_though_input_is_unread(url: str)
 
 
 @run
-async def test_close_sends_what_is_pending_first(url: str) -> None:
+async def test_close_sends_pending_output_first(url: str) -> None:
     async with serving(url, linger=FOREVER) as server:
         connection, sock = await server.pair()
         with sock:
@@ -231,7 +231,7 @@ async def test_close_sends_what_is_pending_first(url: str) -> None:
 
 
 @run
-async def test_a_peer_that_never_reads_is_left_after_the_linger_time(url: str) -> None:
+async def test_peer_that_never_reads_is_dropped_after_the_linger_time(url: str) -> None:
     async with serving(url, linger=0.1) as server:
         connection, sock = await server.pair()
         with sock:
@@ -245,7 +245,7 @@ async def test_a_peer_that_never_reads_is_left_after_the_linger_time(url: str) -
 
 
 @run
-async def test_a_peer_that_never_closes_is_left_after_the_linger_time(url: str) -> None:
+async def test_peer_that_never_closes_is_dropped_after_the_linger_time(url: str) -> None:
     async with serving(url, linger=0.1) as server:
         connection, sock = await server.pair()
         with sock:
@@ -255,7 +255,7 @@ async def test_a_peer_that_never_closes_is_left_after_the_linger_time(url: str) 
 
 
 @run
-async def test_a_peer_that_talks_on_is_left_after_the_linger_time() -> None:
+async def test_peer_that_keeps_sending_is_dropped_after_the_linger_time() -> None:
     async with serving(linger=0.1) as server:
         connection, sock = await server.pair()
         with sock:
@@ -463,7 +463,7 @@ async def test_a_listener_starts_again_after_stop(url: str) -> None:
 
 
 @run
-async def test_an_accept_that_raises_harms_no_other(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failed_accept_affects_no_other_connection(caplog: pytest.LogCaptureFixture) -> None:
     taken: list[Connection] = []
 
     def accept(connection: Connection) -> None:
@@ -483,7 +483,7 @@ async def test_an_accept_that_raises_harms_no_other(caplog: pytest.LogCaptureFix
 
 
 @run
-async def test_no_descriptors_left_is_a_pause(
+async def test_accept_pauses_without_free_descriptors(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     accept, failures = accept_from, [OSError(errno.EMFILE, "Too many open files")]
@@ -542,7 +542,7 @@ async def test_a_stale_socket_file_is_replaced(tmp_path: Path) -> None:
 
 
 @run
-async def test_a_socket_file_that_answers_is_left_alone(tmp_path: Path) -> None:
+async def test_socket_file_in_use_is_kept(tmp_path: Path) -> None:
     async with serving(f"unix:{tmp_path}/s") as server:
         with pytest.raises(OSError, match="another process is listening") as caught:
             await listen(server.listener.url, TransportOptions(), Connection.abort).start()
@@ -553,7 +553,7 @@ async def test_a_socket_file_that_answers_is_left_alone(tmp_path: Path) -> None:
 
 
 @run
-async def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path) -> None:
+async def test_ordinary_file_at_the_socket_path_is_kept(tmp_path: Path) -> None:
     path = tmp_path / "s"
     path.write_text("precious")
     with pytest.raises(OSError, match="is not a socket"):

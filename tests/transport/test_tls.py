@@ -183,7 +183,7 @@ async def test_alpn_protocol_is_negotiated(files: Files, offered: list[str], cho
 
 
 @run
-async def test_a_peer_that_does_not_read_is_seen_in_pending(files: Files) -> None:
+async def test_unread_output_counts_as_pending(files: Files) -> None:
     async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         reader, writer = await server.streams(client_context(files))
         connection = await server.accepted.get()
@@ -236,7 +236,7 @@ async def test_a_read_is_at_most_64_kib(files: Files) -> None:
 
 
 @run
-async def test_a_peer_that_never_reads_is_left_after_the_linger_time(files: Files) -> None:
+async def test_peer_that_never_reads_is_dropped_after_the_linger_time(files: Files) -> None:
     async with serving("tls://127.0.0.1:0", ssl_context=context(files), linger=0.1) as server:
         sock, _ = await handshaken(server, client_context(files))
         connection = await server.accepted.get()
@@ -342,7 +342,7 @@ async def test_junk_is_refused_quietly(files: Files, junk: bytes, caplog: pytest
 
 
 @run
-async def test_a_silent_peer_is_closed_and_holds_nobody_up(files: Files) -> None:
+async def test_silent_peer_is_closed_without_delaying_others(files: Files) -> None:
     async with serving("tls://127.0.0.1:0", ssl_context=context(files), handshake_timeout=0.3) as server:
         with await server.dial() as silent:
             _, writer = await server.streams(client_context(files))

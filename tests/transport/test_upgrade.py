@@ -219,7 +219,7 @@ async def test_split_head_and_early_frames_are_accepted() -> None:
 
 @pytest.mark.parametrize("sent", [b"", b"GET / HT", upgrade()[:-2]])
 @run
-async def test_a_slow_head_is_closed(sent: bytes) -> None:
+async def test_slow_http_request_is_closed(sent: bytes) -> None:
     async with serving(URL, handshake_timeout=0.1) as server:
         with await server.dial() as sock:
             await send(sock, sent)

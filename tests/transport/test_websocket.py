@@ -232,7 +232,7 @@ async def test_simultaneous_closes_end_the_connection() -> None:
 
 
 @run
-async def test_a_peer_that_never_reads_is_left_after_the_linger_time() -> None:
+async def test_peer_that_never_reads_is_dropped_after_the_linger_time() -> None:
     async with connected(linger=0.1) as (connection, _):
         connection.write(16 * BIG)
         connection.close()

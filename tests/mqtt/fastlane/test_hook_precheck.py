@@ -107,7 +107,7 @@ async def test_packets_between_publishes_are_handled_in_order() -> None:
 
 
 @run_async
-async def test_a_coroutine_is_asked_in_a_task() -> None:
+async def test_coroutine_hook_runs_in_a_task() -> None:
     """It may use what needs one."""
     looks = Waits()
     tasks = []
@@ -123,7 +123,7 @@ async def test_a_coroutine_is_asked_in_a_task() -> None:
 
 
 @run_async
-async def test_plain_hooks_are_asked_in_place() -> None:
+async def test_plain_hooks_run_without_a_task() -> None:
     """What one begins that has to wait begins in a task, all the same."""
     looks = Looks()
 
@@ -146,7 +146,7 @@ async def test_plain_hooks_are_asked_in_place() -> None:
 
 
 @run_async
-async def test_others_have_a_turn_when_hooks_take_long() -> None:
+async def test_slow_hooks_yield_to_other_clients() -> None:
     looks = Looks()
     async with memory_broker(by_hand(), hooks=[looks]) as broker:
         wire = await joined(broker, "s", "#")

@@ -160,7 +160,7 @@ async def test_occasional_message_allocates_no_inflight_table() -> None:
 
 
 @run_async
-async def test_two_subscriptions_of_one_session_take_its_room_twice() -> None:
+async def test_overlapping_subscriptions_count_twice_against_the_session_limit() -> None:
     config = Config(capacity=BY_HAND, protocol=Protocol(overlap="per_subscription"))
     async with memory_broker(config) as broker:
         subscriber, publisher = Peer(broker), Peer(broker)

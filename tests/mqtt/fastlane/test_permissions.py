@@ -169,7 +169,7 @@ async def test_invalid_topic_never_reaches_may_publish() -> None:
 
 
 @run_async
-async def test_a_repeated_publish_is_not_asked_about() -> None:
+async def test_repeated_publish_skips_the_permission_check() -> None:
     rules = Rules()
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
         await joined(broker, "s", "t", qos=2)

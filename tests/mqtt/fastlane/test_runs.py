@@ -128,7 +128,7 @@ def test_count_uniform_never_overcounts(packets: list[bytes], length: int) -> No
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 17, 63, 64, 65, 255, 256, 257, 3000])
-def test_all_of_a_long_run_are_counted(count: int) -> None:
+def test_every_message_of_a_long_run_is_counted(count: int) -> None:
     assert count_uniform(b"-" + b"abcd" * count + b"ab", 1, 4, b"abc") == count
     if count > 256:
         assert count_uniform(b"abcd" * count + b"xxxx", 0, 4, b"abc") == 256

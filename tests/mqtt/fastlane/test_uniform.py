@@ -177,7 +177,7 @@ async def test_run_stops_before_a_packet_of_equal_length_with_properties() -> No
 
 
 @run_async
-async def test_qos_0_waits_behind_what_is_queued() -> None:
+async def test_qos_0_waits_behind_queued_messages() -> None:
     async with memory_broker(by_hand()) as broker:
         await known(broker, 0)
         broker.clients["s"].session.ensure_backlog().qos_0_count = 1  # type: ignore[union-attr]

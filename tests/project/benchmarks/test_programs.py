@@ -147,7 +147,7 @@ def test_crowds_measures_each_event_for_both_trees() -> None:
     assert all(float(row[4]) >= 1 for row in body)
 
 
-def test_the_generator_sees_a_server_that_speaks_something_else() -> None:
+def test_generator_reports_a_server_with_another_protocol() -> None:
     """Plain MQTT where WebSocket is wanted: an answer of the generator's own, and exit status 2."""
     done = subprocess.run(
         [sys.executable, "-c", SPEAKS_PLAIN, str(BENCHMARKS)], capture_output=True, text=True, timeout=30

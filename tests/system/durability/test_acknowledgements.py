@@ -83,9 +83,7 @@ async def test_acknowledgements_of_messages(
 
 @pytest.mark.parametrize("kind", ["qos 1", "retained", "qos 2", "release"])
 @run_async
-async def test_what_was_not_acknowledged_may_be_lost_and_is_not_there_by_half(
-    tmp_path: Path, kind: str
-) -> None:
+async def test_unacknowledged_message_is_stored_whole_or_not_at_all(tmp_path: Path, kind: str) -> None:
     async with Machine(tmp_path) as machine:
         await away(machine, "s", "t", qos=1)
         peer = await lasting(machine, "p")
@@ -158,7 +156,7 @@ async def test_connack(tmp_path: Path, case: str) -> None:
 
 @pytest.mark.parametrize("clean", [True, False])
 @run_async
-async def test_connack_of_a_client_without_anything_to_keep(tmp_path: Path, clean: bool) -> None:
+async def test_connack_of_a_client_without_durable_state(tmp_path: Path, clean: bool) -> None:
     async with Machine(tmp_path) as machine:
         peer = machine.peer()
         async with slow_disk(machine.broker):
@@ -187,7 +185,7 @@ async def test_qos_0_and_reading_do_not_wait(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_qos_1_goes_to_who_is_there_before_it_is_stored_and_qos_2_does_not(tmp_path: Path) -> None:
+async def test_qos_1_is_delivered_before_the_commit_and_qos_2_after_it(tmp_path: Path) -> None:
     async with Machine(tmp_path) as machine:
         peer = await lasting(machine, "c", "+")
         first, second = machine.peer(), machine.peer()
@@ -244,7 +242,7 @@ async def test_publish_of_the_program_returns_after_the_commit(tmp_path: Path) -
 
 
 @run_async
-async def test_the_program_may_publish_while_the_broker_runs_and_not_else(tmp_path: Path) -> None:
+async def test_program_publishes_only_while_the_broker_runs(tmp_path: Path) -> None:
     """What it gave before would be taken for what the file has already."""
     broker = memory_broker(config(), store=tmp_path / "broker.db")
     with pytest.raises(BrokerError):
@@ -265,7 +263,7 @@ class Refusing(HookBase):
 
 
 @run_async
-async def test_a_refused_message_is_answered_in_its_turn(tmp_path: Path) -> None:
+async def test_refusal_keeps_its_place_among_acknowledgements(tmp_path: Path) -> None:
     """PUBACK and PUBREC each come in the order of their PUBLISH [MQTT-4.6.0-2, MQTT-4.6.0-3]."""
     async with Machine(tmp_path, hooks=[Refusing()]) as machine:
         await away(machine, "s", "t", qos=1)
@@ -314,7 +312,7 @@ async def test_a_full_disk_refuses_in_order(tmp_path: Path, version: Any) -> Non
 
 
 @run_async
-async def test_a_refused_message_leaves_what_was_retained_before(tmp_path: Path) -> None:
+async def test_refused_message_keeps_the_previous_retained_value(tmp_path: Path) -> None:
     async with Machine(tmp_path) as machine:
         await machine.broker.publish("r", b"old", qos=1, retain=True)
         peers = [machine.peer() for _ in range(3)]
@@ -356,7 +354,7 @@ def slow_hook(event: str, go_on: asyncio.Event) -> HookBase:
     ],
 )
 @run_async
-async def test_who_keeps_nothing_waits_for_nobody_s_commit(
+async def test_client_without_durable_state_waits_for_no_commit(
     tmp_path: Path, event: str, packet: Packet, answer: type[Packet]
 ) -> None:
     go_on = asyncio.Event()
@@ -393,7 +391,7 @@ def levels(machine: Machine) -> list[Fsync]:
 
 
 @run_async
-async def test_each_topic_has_its_level(tmp_path: Path) -> None:
+async def test_each_topic_has_its_own_fsync_level(tmp_path: Path) -> None:
     settings = config()
     store = Store(fsync="normal", fsync_for=("cheap/#=never", "dear/#=always"))
     settings = Config(store=store, capacity=settings.capacity)
@@ -435,7 +433,7 @@ async def costs(machine: Machine, work: Any) -> tuple[int, dict[str, int]]:
 
 
 @run_async
-async def test_a_message_that_nothing_durable_holds_is_not_written(tmp_path: Path) -> None:
+async def test_message_without_a_durable_recipient_is_not_written(tmp_path: Path) -> None:
     async with Machine(tmp_path) as machine:
         await lasting(machine, "other", "other")
         subscriber, publisher = machine.peer(), machine.peer()
@@ -455,7 +453,7 @@ async def test_a_message_that_nothing_durable_holds_is_not_written(tmp_path: Pat
 
 
 @run_async
-async def test_qos_0_is_not_written_but_for_the_retained_store(tmp_path: Path) -> None:
+async def test_qos_0_is_written_only_if_retained(tmp_path: Path) -> None:
     async with Machine(tmp_path) as machine:
         await away(machine, "away", "#")
         peer = await lasting(machine, "c", "#")
@@ -542,7 +540,7 @@ class Renames(HookBase):
 
 
 @run_async
-async def test_a_user_name_that_changed_on_the_way_is_stored(tmp_path: Path) -> None:
+async def test_changed_user_name_is_stored(tmp_path: Path) -> None:
     from broker.config import Protocol
 
     settings = Config(protocol=Protocol(re_authentication="any"), capacity=config().capacity)
@@ -561,7 +559,7 @@ async def test_a_user_name_that_changed_on_the_way_is_stored(tmp_path: Path) -> 
 
 
 @run_async
-async def test_a_connection_that_waits_for_a_commit_that_fails_ends(tmp_path: Path) -> None:
+async def test_failed_commit_closes_the_waiting_connection(tmp_path: Path) -> None:
     """Without a DISCONNECT: a CONNACK that was not sent would have to come before it."""
     async with Machine(tmp_path) as machine:
         peer = machine.peer()
@@ -575,7 +573,7 @@ async def test_a_connection_that_waits_for_a_commit_that_fails_ends(tmp_path: Pa
 
 @pytest.mark.parametrize("cut", ["taken over", "kicked"])
 @run_async
-async def test_one_that_is_ended_while_its_connack_waits_hears_nothing(tmp_path: Path, cut: str) -> None:
+async def test_client_closed_before_its_connack_gets_no_packet(tmp_path: Path, cut: str) -> None:
     async with Machine(tmp_path) as machine:
         peer = machine.peer()
         async with slow_disk(machine.broker):
@@ -592,7 +590,7 @@ async def test_one_that_is_ended_while_its_connack_waits_hears_nothing(tmp_path:
 
 
 @run_async
-async def test_a_stop_lets_acknowledgements_leave(tmp_path: Path) -> None:
+async def test_stop_sends_pending_acknowledgements(tmp_path: Path) -> None:
     async with Machine(tmp_path) as machine:
         await away(machine, "s", "t", qos=1)
         peer = await lasting(machine, "p")

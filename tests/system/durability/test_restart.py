@@ -47,7 +47,7 @@ def watcher(ended: list[str]) -> HookBase:
 @KINDS
 @pytest.mark.parametrize("version", [V3, V5])
 @run_async
-async def test_a_session_goes_on(tmp_path: Path, kill: bool, version: Any) -> None:
+async def test_session_survives_a_restart(tmp_path: Path, kill: bool, version: Any) -> None:
     async with Machine(tmp_path) as machine:
         properties = LASTING if version is V5 else {}
         peer = machine.peer(version)
@@ -92,7 +92,7 @@ async def test_the_options_of_subscriptions_are_kept(tmp_path: Path, kill: bool)
 @KINDS
 @pytest.mark.parametrize("how", ["clean start", "disconnect", "delete", "expired", "3.1.1"])
 @run_async
-async def test_a_session_that_is_over_stays_over(tmp_path: Path, kill: bool, how: str) -> None:
+async def test_ended_session_is_not_restored(tmp_path: Path, kill: bool, how: str) -> None:
     async with Machine(tmp_path) as machine:
         peer = await lasting(machine, "c", "t")
         if how == "disconnect":
@@ -119,7 +119,7 @@ async def test_a_session_that_is_over_stays_over(tmp_path: Path, kill: bool, how
 
 @KINDS
 @run_async
-async def test_one_that_resumed_with_interval_0_ends_with_its_connection(tmp_path: Path, kill: bool) -> None:
+async def test_session_resumed_with_interval_0_ends_with_its_connection(tmp_path: Path, kill: bool) -> None:
     """Already then: what its client will not come back for is not kept."""
     ended: list[str] = []
     async with Machine(tmp_path, hooks=[watcher(ended)]) as machine:
@@ -134,7 +134,7 @@ async def test_one_that_resumed_with_interval_0_ends_with_its_connection(tmp_pat
 
 @KINDS
 @run_async
-async def test_the_rest_of_a_session_s_life(tmp_path: Path, kill: bool) -> None:
+async def test_session_keeps_its_remaining_expiry(tmp_path: Path, kill: bool) -> None:
     ended: list[str] = []
     async with Machine(tmp_path, hooks=[watcher(ended)]) as machine:
         await away(machine, "short", "t", properties={"session_expiry_interval": 100})
@@ -163,7 +163,7 @@ async def test_a_session_that_ended_while_the_broker_was_down_is_not_resumed(tmp
 
 
 @run_async
-async def test_the_life_of_one_that_was_connected_is_counted_from_the_start(tmp_path: Path) -> None:
+async def test_connected_sessions_expiry_counts_from_the_restart(tmp_path: Path) -> None:
     ended: list[str] = []
     async with Machine(tmp_path, hooks=[watcher(ended)]) as machine:
         await lasting(machine, "c", "t")
@@ -244,7 +244,7 @@ async def test_qos_2_to_a_client_at_each_step(tmp_path: Path, kill: bool, step: 
 
 @KINDS
 @run_async
-async def test_released_and_unreleased_go_on_side_by_side(tmp_path: Path, kill: bool) -> None:
+async def test_released_and_unreleased_qos_2_exchanges_both_resume(tmp_path: Path, kill: bool) -> None:
     async with Machine(tmp_path) as machine:
         peer = await lasting(machine, "c", "t")
         for payload, qos in ((b"a", 2), (b"b", 1), (b"c", 2), (b"d", 2)):
@@ -262,7 +262,7 @@ async def test_released_and_unreleased_go_on_side_by_side(tmp_path: Path, kill: 
 
 @KINDS
 @run_async
-async def test_identifiers_of_what_is_unfinished_are_not_given_again(tmp_path: Path, kill: bool) -> None:
+async def test_unfinished_packet_ids_are_not_reused(tmp_path: Path, kill: bool) -> None:
     async with Machine(tmp_path) as machine:
         peer = await lasting(machine, "c", "t")
         for number in range(3):
@@ -280,7 +280,7 @@ async def test_identifiers_of_what_is_unfinished_are_not_given_again(tmp_path: P
 
 @KINDS
 @run_async
-async def test_what_is_left_of_the_life_of_a_message(tmp_path: Path, kill: bool) -> None:
+async def test_message_keeps_its_remaining_expiry(tmp_path: Path, kill: bool) -> None:
     async with Machine(tmp_path) as machine:
         await away(machine, "c", "t")
         for payload, seconds in ((b"short", 20), (b"long", 60), (b"edge", 22)):
@@ -294,7 +294,7 @@ async def test_what_is_left_of_the_life_of_a_message(tmp_path: Path, kill: bool)
 
 
 @run_async
-async def test_properties_travel_through_the_store(tmp_path: Path) -> None:
+async def test_properties_survive_a_restart(tmp_path: Path) -> None:
     properties = {
         "payload_format_indicator": 1,
         "content_type": "text/plain",
@@ -419,7 +419,7 @@ async def will_seen(machine: Machine, seconds: float) -> None:
 
 @KINDS
 @run_async
-async def test_a_will_that_waits_goes_on_waiting(tmp_path: Path, kill: bool) -> None:
+async def test_delayed_will_keeps_waiting(tmp_path: Path, kill: bool) -> None:
     async with Machine(tmp_path) as machine:
         await away(machine, "s", "w", qos=1)
         will = Will("w", b"gone", 1, properties={"will_delay_interval": 60})
@@ -445,7 +445,7 @@ async def test_a_will_that_fell_due_while_the_broker_was_down(tmp_path: Path, ki
 
 
 @run_async
-async def test_the_delay_of_who_was_connected_counts_from_the_start_after_a_kill(tmp_path: Path) -> None:
+async def test_will_delay_counts_from_the_restart_after_a_kill(tmp_path: Path) -> None:
     async with Machine(tmp_path) as machine:
         await away(machine, "s", "w", qos=1)
         await lasting(machine, "c", will=Will("w", b"gone", 1, properties={"will_delay_interval": 60}))
@@ -454,7 +454,7 @@ async def test_the_delay_of_who_was_connected_counts_from_the_start_after_a_kill
 
 
 @run_async
-async def test_it_counts_from_the_end_of_the_connection_after_a_stop(tmp_path: Path) -> None:
+async def test_will_delay_counts_from_the_disconnect_after_a_stop(tmp_path: Path) -> None:
     async with Machine(tmp_path) as machine:
         await away(machine, "s", "w", qos=1)
         await lasting(machine, "c", will=Will("w", b"gone", 1, properties={"will_delay_interval": 60}))
@@ -464,7 +464,7 @@ async def test_it_counts_from_the_end_of_the_connection_after_a_stop(tmp_path: P
 
 @KINDS
 @run_async
-async def test_one_who_comes_back_in_time_takes_its_will_back(tmp_path: Path, kill: bool) -> None:
+async def test_timely_return_cancels_the_will(tmp_path: Path, kill: bool) -> None:
     async with Machine(tmp_path) as machine:
         await away(machine, "s", "w", qos=1)
         await away(machine, "c", will=Will("w", b"gone", 1, properties={"will_delay_interval": 60}))
@@ -498,7 +498,7 @@ async def test_the_will_of_a_session_that_ends_with_its_connection(
 
 @KINDS
 @run_async
-async def test_a_will_that_disconnect_deleted(tmp_path: Path, kill: bool) -> None:
+async def test_will_withdrawn_by_disconnect_stays_withdrawn(tmp_path: Path, kill: bool) -> None:
     async with Machine(tmp_path) as machine:
         await away(machine, "s", "w", properties={"session_expiry_interval": 0xFFFFFFFF})
         for client_id, properties in (("0", {}), ("n", LASTING)):
@@ -536,7 +536,7 @@ async def test_hooks_are_asked_about_a_will_after_a_restart(tmp_path: Path) -> N
 
 @KINDS
 @run_async
-async def test_a_shared_queue_goes_on_and_is_handed_on(tmp_path: Path, kill: bool) -> None:
+async def test_shared_backlog_survives_and_moves_to_another_member(tmp_path: Path, kill: bool) -> None:
     async with Machine(tmp_path) as machine:
         for client_id in ("one", "two"):
             await away(machine, client_id, "$share/g/t", qos=1)
@@ -567,7 +567,7 @@ async def test_a_session_belongs_to_its_user_after_a_restart(tmp_path: Path) -> 
 
 
 @run_async
-async def test_a_broker_with_nothing_to_keep_keeps_nothing(tmp_path: Path) -> None:
+async def test_broker_without_durable_state_stores_nothing(tmp_path: Path) -> None:
     async with Machine(tmp_path, Config()) as machine:
         peer = machine.peer()
         await peer.connect("c")

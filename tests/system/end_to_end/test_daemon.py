@@ -38,7 +38,7 @@ def read(client: socket.socket, size: int) -> bytes:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("flags", [(), ("--set", "uvloop=true")], ids=["asyncio", "uvloop"])
-def test_a_signal_stops_it_cleanly(number: signal.Signals, flags: tuple[str, ...]) -> None:
+def test_signal_stops_the_daemon_cleanly(number: signal.Signals, flags: tuple[str, ...]) -> None:
     with daemon("serve", *FREE, *flags) as pybroker:
         with connected(pybroker.port()) as client:
             pybroker.process.send_signal(number)
@@ -51,7 +51,7 @@ def test_a_signal_stops_it_cleanly(number: signal.Signals, flags: tuple[str, ...
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("flags", [(), ("--set", "uvloop=true")], ids=["asyncio", "uvloop"])
-def test_a_second_signal_forces_it(number: signal.Signals, flags: tuple[str, ...]) -> None:
+def test_second_signal_forces_the_exit(number: signal.Signals, flags: tuple[str, ...]) -> None:
     """The first one waits: a client takes nothing of what is queued for it, and the grace time is long."""
     patience = ("--set", "capacity.grace_time=3600", "--set", "limits.send_timeout=3600")
     with daemon(*FREE, *patience, *flags) as pybroker:
@@ -69,7 +69,7 @@ def test_a_second_signal_forces_it(number: signal.Signals, flags: tuple[str, ...
             assert pybroker.end()[0] == 128 + number
 
 
-def test_it_prints_each_address_and_a_hint(tmp_path: Path) -> None:
+def test_daemon_prints_each_address_and_a_hint(tmp_path: Path) -> None:
     flags = [*FREE, "--listen", "ws://127.0.0.1:0/mqtt", "--listen", f"unix:{tmp_path}/s"]
     with daemon(*flags) as pybroker:
         lines = [pybroker.out.get(timeout=WAIT) for _ in range(5)]
@@ -83,7 +83,7 @@ def test_it_prints_each_address_and_a_hint(tmp_path: Path) -> None:
         assert pybroker.end()[:2] == (0, "")
 
 
-def test_its_store_is_a_file_in_its_data_folder(tmp_path: Path) -> None:
+def test_default_store_is_in_the_data_folder(tmp_path: Path) -> None:
     environ = {"PYBROKER_STORE_PATH": "", "STATE_DIRECTORY": str(tmp_path / "data")}
     with daemon(*FREE, **environ) as pybroker:
         pybroker.until(pybroker.out, re.escape(f"kept in {tmp_path}/data/broker.db and survive a power loss"))
@@ -98,12 +98,12 @@ def test_its_store_is_a_file_in_its_data_folder(tmp_path: Path) -> None:
         (("--set", "protocol.anonymous=never"), "nobody: protocol.anonymous is never"),
     ],
 )
-def test_it_prints_who_may_connect(flags: tuple[str, ...], words: str) -> None:
+def test_daemon_prints_its_access_rules(flags: tuple[str, ...], words: str) -> None:
     with daemon("--listen", "tcp://0.0.0.0:0", *flags) as pybroker:
         assert words in pybroker.out.get(timeout=WAIT)
 
 
-def test_the_environment_and_a_file_set_it_up(tmp_path: Path) -> None:
+def test_daemon_reads_the_environment_and_a_settings_file(tmp_path: Path) -> None:
     path = tmp_path / "broker.toml"
     path.write_text('listen = ["tcp://127.0.0.1:0", "tcp://127.0.0.1:0"]\n[log]\nlevel = "error"\n')
     with daemon(PYBROKER_CONFIG=str(path), PYBROKER_LOG_LEVEL="info", PYBROKER_LOG_FORMAT="json") as pybroker:
@@ -158,7 +158,7 @@ def test_check_starts_nothing() -> None:
     assert output.startswith(f"would listen on {url} for ")
 
 
-def test_it_uses_as_many_descriptors_as_it_may() -> None:
+def test_daemon_raises_its_descriptor_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 256), hard))
     try:

@@ -36,7 +36,7 @@ def answers(path: Path) -> bool:
         return probe.connect_ex(str(path)) == 0
 
 
-def test_three_lines_are_a_broker(tmp_path: Path) -> None:
+def test_minimal_program_serves_clients(tmp_path: Path) -> None:
     path = tmp_path / "s"
     command = [sys.executable, "-c", THREE_LINES.format(path=path)]
     with subprocess.Popen(command, cwd=ROOT, stderr=subprocess.PIPE, text=True) as process:
@@ -69,7 +69,7 @@ async def client_of(broker: Broker, topic_filter: str) -> AsyncIterator[Client]:
         yield client
 
 
-def test_two_brokers_in_one_loop_know_nothing_of_each_other() -> None:
+def test_two_brokers_in_one_loop_are_independent() -> None:
     async def run() -> None:
         async with (
             Broker(listen=LISTEN["tcp"]) as one,
@@ -92,7 +92,7 @@ def test_two_brokers_in_one_loop_know_nothing_of_each_other() -> None:
 
 
 @pytest.mark.parametrize("scheme", ["ws", "wss"])
-def test_a_browser_is_told_what_is_here(serve: Serve, certificates: Certificates, scheme: str) -> None:
+def test_browser_gets_an_explanation(serve: Serve, certificates: Certificates, scheme: str) -> None:
     running = serve(scheme)
     host, port = "127.0.0.1", running.port(scheme)
     if scheme == "ws":

@@ -86,7 +86,7 @@ def lasting(version: int) -> dict[str, Any]:
 
 
 @VERSIONS
-def test_a_subscriber_gets_again_what_it_did_not_acknowledge(broker: Running, version: int) -> None:
+def test_unacknowledged_messages_are_redelivered(broker: Running, version: int) -> None:
     """Cut by the broker's program, gmqtt comes back by itself."""
 
     async def test() -> None:
@@ -117,7 +117,7 @@ def test_a_subscriber_gets_again_what_it_did_not_acknowledge(broker: Running, ve
 
 @pytest.mark.parametrize("qos", [1, 2])
 @VERSIONS
-def test_a_publisher_that_loses_the_answers(serve: Serve, version: int, qos: int) -> None:
+def test_publisher_with_lost_acknowledgements(serve: Serve, version: int, qos: int) -> None:
     """It sends again over the next connection: QoS 1 at least once, QoS 2 exactly once."""
     recorder = Recorder()
     running = serve(hooks=[recorder])

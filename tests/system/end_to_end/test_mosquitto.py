@@ -85,7 +85,7 @@ def test_messages_at_every_qos(places: dict[str, Place], topic: str, transport: 
         assert subscriber.end() == []
 
 
-def test_every_version_hears_every_other(place: Place, topic: str) -> None:
+def test_messages_pass_between_all_versions(place: Place, topic: str) -> None:
     versions = ["mqttv31", "mqttv311", "mqttv5"]
     for listens, speaks in product(versions, versions):
         with Subscriber(place, "-V", listens, "-q", "1", "-t", topic) as subscriber:

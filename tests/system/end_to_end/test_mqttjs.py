@@ -77,7 +77,7 @@ def test_retained_messages(serve: Serve, version: int, scheme: str) -> None:
 
 @VERSIONS
 @SCHEMES
-def test_a_session_keeps_what_it_missed(serve: Serve, version: int, scheme: str) -> None:
+def test_session_queues_missed_messages(serve: Serve, version: int, scheme: str) -> None:
     got = run(serve(scheme), "session", version, scheme)
     assert got["present"] is True
     assert [int(m["text"]) for m in got["found"]] == list(range(20))
@@ -115,7 +115,7 @@ def test_reason_codes(serve: Serve) -> None:
 
 
 @VERSIONS
-def test_a_publisher_that_loses_the_answers(serve: Serve, version: int) -> None:
+def test_publisher_with_lost_acknowledgements(serve: Serve, version: int) -> None:
     """It comes back by itself and sends again: QoS 2 exactly once."""
     recorder = Recorder()
     running = serve(hooks=[recorder])

@@ -130,7 +130,7 @@ def test_a_will_with_delay_and_properties(broker: Running) -> None:
 
 
 @MODERN
-def test_a_session_keeps_what_it_missed_in_order(broker: Running, version: int) -> None:
+def test_session_queues_missed_messages_in_order(broker: Running, version: int) -> None:
     with connected(broker, "me", version, **lasting(version)) as me:
         assert not me.connack.session_present
         me.subscribe("a/#", 2)
@@ -151,7 +151,7 @@ def test_a_session_keeps_what_it_missed_in_order(broker: Running, version: int) 
 
 
 @MODERN
-def test_a_subscriber_gets_again_what_it_did_not_acknowledge(broker: Running, version: int) -> None:
+def test_unacknowledged_messages_are_redelivered(broker: Running, version: int) -> None:
     """QoS 1 with DUP; QoS 2, whose payload paho had handed over, not a second time."""
     with connected(broker, "me", version, manual_ack=True, **lasting(version)) as me:
         me.subscribe("a/#", 2)
@@ -195,7 +195,7 @@ def test_a_subscriber_whose_acknowledgements_get_lost(broker: Running, version: 
 
 @pytest.mark.parametrize("qos", [1, 2])
 @MODERN
-def test_a_publisher_that_loses_the_answers(serve: Serve, version: int, qos: int) -> None:
+def test_publisher_with_lost_acknowledgements(serve: Serve, version: int, qos: int) -> None:
     """It sends again over the next connection: QoS 1 at least once, QoS 2 exactly once."""
     recorder = Recorder()
     running = serve(hooks=[recorder])
@@ -315,7 +315,7 @@ def test_topic_aliases_both_ways(broker: Running) -> None:
         assert again == [first, second]
 
 
-def test_a_shared_subscription_gives_each_message_to_one(broker: Running) -> None:
+def test_shared_subscription_gives_each_message_to_one_member(broker: Running) -> None:
     with (
         connected(broker, "one") as one,
         connected(broker, "two") as two,
@@ -420,7 +420,7 @@ def test_the_versions_meet(broker: Running, version: int) -> None:
         assert (message.topic, message.payload, message.qos) == ("a/b", b"x", 1)
 
 
-def test_stop_says_so(serve: Serve) -> None:
+def test_stop_sends_server_shutting_down(serve: Serve) -> None:
     running = serve()
     with connected(running, "me") as me:
         running.run(running.broker.stop())

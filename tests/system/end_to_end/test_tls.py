@@ -108,7 +108,7 @@ def test_both_versions_of_tls(serve: Serve, certificates: Certificates, version:
 
 
 @SCHEMES
-def test_neither_silence_nor_plain_text_keeps_others_out(
+def test_silent_and_plaintext_clients_do_not_block_others(
     serve: Serve, certificates: Certificates, scheme: str
 ) -> None:
     """A peer that never begins its handshake, and one that does not speak TLS at all."""

@@ -253,13 +253,13 @@ GOOD: dict[str, list[Event]] = {
         for what, history in histories.items()
     ],
 )
-def test_a_breach_is_found(name: str, history: list[Event]) -> None:
+def test_checker_finds_a_violation(name: str, history: list[Event]) -> None:
     found = check(history)
     assert any(breach.startswith(f"{name}: ") for breach in found), found
 
 
 @pytest.mark.parametrize("history", GOOD.values(), ids=GOOD)
-def test_what_is_right_is_left_alone(history: list[Event]) -> None:
+def test_checker_accepts_a_valid_history(history: list[Event]) -> None:
     assert check(history) == []
 
 

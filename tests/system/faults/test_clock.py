@@ -85,7 +85,7 @@ def watch(tmp_path: Path) -> Iterator[Watch]:
 
 
 @pytest.mark.full
-def test_jumps_while_it_runs_change_nothing(watch: Watch) -> None:
+def test_clock_jumps_do_not_affect_a_running_broker(watch: Watch) -> None:
     watch.lay_out()
     for ahead in (YEAR, TO_1970, 0):
         watch.set(ahead)
@@ -107,7 +107,7 @@ def test_jumps_while_it_runs_change_nothing(watch: Watch) -> None:
         pytest.param(TO_1970, "kill", id="back and kill"),
     ],
 )
-def test_nor_do_they_if_it_ends_then(watch: Watch, ahead: int, end: str) -> None:
+def test_clock_jumps_before_a_stop_change_nothing(watch: Watch, ahead: int, end: str) -> None:
     """Nobody does anything in between that would be stored."""
     watch.lay_out()
     watch.set(ahead)
@@ -118,7 +118,7 @@ def test_nor_do_they_if_it_ends_then(watch: Watch, ahead: int, end: str) -> None
 
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
-def test_the_time_that_it_was_down_counts(watch: Watch, end: str) -> None:
+def test_downtime_counts_towards_expiry(watch: Watch, end: str) -> None:
     watch.lay_out()
     getattr(watch.broker, end)()
     watch.set(2 * HOUR)
@@ -130,7 +130,7 @@ def test_the_time_that_it_was_down_counts(watch: Watch, end: str) -> None:
 
 
 @pytest.mark.full
-def test_a_clock_that_went_back_meanwhile_counts_as_no_time(watch: Watch) -> None:
+def test_clock_set_back_during_downtime_counts_as_zero(watch: Watch) -> None:
     watch.lay_out()
     watch.broker.kill()
     watch.set(TO_1970)

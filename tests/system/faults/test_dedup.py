@@ -115,7 +115,7 @@ def test_a_kill_at_each_step(point: str, tmp_path: Path) -> None:
     assert not broker.complaints, broker.complaints
 
 
-def test_the_places_are_known() -> None:
+def test_kill_points_exist() -> None:
     assert set(PLACES_OF_A_PUBLISH) <= set(PLACES)
 
 
@@ -170,7 +170,7 @@ def test_an_acknowledged_message_is_in_the_log(point: str, tmp_path: Path) -> No
 
 @pytest.mark.full
 @pytest.mark.parametrize("point", [p for p in POINTS_OF_QOS_2 if reachable(p)])
-def test_a_pubrec_speaks_of_a_message_that_is_in_the_log(point: str, tmp_path: Path) -> None:
+def test_pubrec_means_the_message_is_in_the_log(point: str, tmp_path: Path) -> None:
     """If its identifier is in the store the PUBLISH that is repeated gets its PUBREC, and no other line."""
     packets = [wire.publish("t", b"%d" % n, qos=2, packet_id=n) for n in range(1, 6)]
     with contextlib.closing(with_log(tmp_path / "log", point, tmp_path)) as broker:

@@ -91,7 +91,7 @@ def move_all(store: Path) -> None:
 @pytest.mark.parametrize(
     "change", quick_first(2, [remove_database, remove_wal, remove_index, remove_all, move_all])
 )
-def test_what_is_removed_is_written_anew(scene: Scene, change: Callable[[Path], None], kill: bool) -> None:
+def test_removed_store_file_is_recreated(scene: Scene, change: Callable[[Path], None], kill: bool) -> None:
     sender = filled(scene)
     change(scene.store)
     for _ in range(10):
@@ -103,7 +103,7 @@ def test_what_is_removed_is_written_anew(scene: Scene, change: Callable[[Path], 
     assert scene.holder(len(sender.taken)) == sender.taken
 
 
-def test_an_acknowledgement_means_that_the_file_was_there(scene: Scene) -> None:
+def test_acknowledgement_requires_an_existing_store_file(scene: Scene) -> None:
     """The next message after the removal is the first that must not be lost with it."""
     sender = filled(scene)
     for _ in range(3):
@@ -114,7 +114,7 @@ def test_an_acknowledgement_means_that_the_file_was_there(scene: Scene) -> None:
     assert scene.holder(len(sender.taken)) == sender.taken
 
 
-def test_another_file_in_its_place_is_not_written_to(scene: Scene) -> None:
+def test_replaced_store_file_is_not_overwritten(scene: Scene) -> None:
     sender = filled(scene)
     other = scene.store.with_name("other")
     with closing(sqlite3.connect(other)) as db:
@@ -131,7 +131,7 @@ def test_another_file_in_its_place_is_not_written_to(scene: Scene) -> None:
     assert scene.holder(len(sender.taken)) == sender.taken
 
 
-def test_its_folder_may_go_and_come_back(scene: Scene) -> None:
+def test_store_recovers_when_its_folder_returns(scene: Scene) -> None:
     sender = filled(scene)
     shutil.rmtree(scene.store.parent)
     sender.until(0x83)
@@ -149,7 +149,7 @@ ORDINARY = ("setpriv", "--bounding-set=-dac_override,-dac_read_search") if os.ge
 
 
 @pytest.mark.parametrize("what", ["file", "folder", "wal"])
-def test_what_may_not_be_written_is_said(scene: Scene, what: str) -> None:
+def test_missing_write_permission_is_reported(scene: Scene, what: str) -> None:
     filled(scene)
     scene.broker.kill()
     place = {"file": scene.store, "folder": scene.store.parent, "wal": Path(f"{scene.store}-wal")}[what]
@@ -163,21 +163,21 @@ def test_what_may_not_be_written_is_said(scene: Scene, what: str) -> None:
         place.chmod(mode)
 
 
-def test_a_place_where_no_file_can_be_is_said(tmp_path: Path) -> None:
+def test_unusable_store_path_is_reported(tmp_path: Path) -> None:
     refused(tmp_path)
     (tmp_path / "file").write_text("")
     refused(tmp_path / "file" / "broker.db", names=tmp_path / "file")
 
 
 @pytest.mark.parametrize("content", [b"not a database, but a long text. " * 300, b"\x7fELF" + bytes(5000)])
-def test_a_file_of_another_kind_stays_as_it_is(tmp_path: Path, content: bytes) -> None:
+def test_file_of_another_type_is_left_unchanged(tmp_path: Path, content: bytes) -> None:
     store = tmp_path / "file"
     store.write_bytes(content)
     refused(store)
     assert store.read_bytes() == content
 
 
-def test_a_database_of_somebody_else_stays_as_it_is(tmp_path: Path) -> None:
+def test_foreign_database_is_left_unchanged(tmp_path: Path) -> None:
     store = tmp_path / "file"
     with closing(sqlite3.connect(store)) as db:
         db.execute("create table precious (data)")
@@ -194,7 +194,7 @@ def test_a_newer_format_is_refused(scene: Scene) -> None:
     assert "999" in refused(scene.store)
 
 
-def test_one_process_at_a_time(scene: Scene) -> None:
+def test_store_is_locked_to_one_process(scene: Scene) -> None:
     sender = filled(scene)
     assert str(scene.broker.pid) in refused(scene.store)
     assert sender.send() == 0
@@ -203,7 +203,7 @@ def test_one_process_at_a_time(scene: Scene) -> None:
     assert scene.holder(len(sender.taken)) == sender.taken
 
 
-def test_a_link_is_the_file_that_it_points_to(scene: Scene, tmp_path: Path) -> None:
+def test_symbolic_link_resolves_to_its_store(scene: Scene, tmp_path: Path) -> None:
     """Two names of one file are one store."""
     filled(scene)
     link = tmp_path / "link.db"
@@ -264,7 +264,7 @@ def damage(store: Path, seed: int) -> None:
     spoil(store, random.Random(seed), PAGE * random.Random(seed).randrange(1, pages), PAGE)
 
 
-def test_damage_is_found_and_the_way_out_named(store: Path) -> None:
+def test_damage_is_reported_with_a_remedy(store: Path) -> None:
     damage(store, 1)
     said = refused(store)
     assert f"pybroker store salvage {store}" in said
@@ -274,7 +274,7 @@ OF_A_SESSION = {"session", "subscription", "delivery", "held", "run", "part", "b
 
 
 @pytest.mark.parametrize("seed", quick_first(1, range(16)))
-def test_what_is_readable_is_salvaged(
+def test_readable_rows_are_salvaged(
     store: Path, scene: Scene, capsys: pytest.CaptureFixture[str], seed: int
 ) -> None:
     whole = rows(store)

@@ -50,7 +50,7 @@ Fault = Callable[[Disk], None]
 
 
 @faults
-def test_what_needs_the_store_is_refused_and_taken_again_later(
+def test_durable_requests_are_refused_until_the_disk_recovers(
     scene: Trouble, fault: Fault, code: int
 ) -> None:
     scene.session("holder", "t/#")
@@ -86,9 +86,7 @@ def test_a_client_of_3_1_1_is_closed_without_an_acknowledgement(
 
 
 @faults
-def test_a_retained_message_that_is_refused_leaves_the_one_before(
-    scene: Trouble, fault: Fault, code: int
-) -> None:
+def test_refused_retained_message_keeps_the_previous_value(scene: Trouble, fault: Fault, code: int) -> None:
     sender = scene.sender("shelf")
     assert sender.send(retain=True) == 0
     fault(scene.disk)
@@ -108,7 +106,7 @@ def test_a_retained_message_that_is_refused_leaves_the_one_before(
 
 
 @faults
-def test_what_needs_no_store_goes_on(scene: Trouble, fault: Fault, code: int) -> None:
+def test_traffic_without_storage_continues(scene: Trouble, fault: Fault, code: int) -> None:
     scene.session("holder", "t")
     bystander, sender = scene.client("bystander"), scene.sender()
     bystander.subscribe("live", qos=2)
@@ -140,7 +138,7 @@ def test_a_queue_can_be_read(scene: Trouble, fault: Fault, code: int) -> None:
 
 
 @faults
-def test_the_state_can_be_seen(scene: Trouble, fault: Fault, code: int) -> None:
+def test_store_failure_is_visible(scene: Trouble, fault: Fault, code: int) -> None:
     scene.session("holder", "t")
     watcher, sender = scene.client("watcher"), scene.sender()
     watcher.subscribe(STATE)
@@ -209,7 +207,7 @@ def test_a_stop_loses_nothing(scene: Trouble, fault: Fault, code: int) -> None:
 
 
 @faults
-def test_a_start_says_what_is_wrong(scene: Trouble, fault: Fault, code: int) -> None:
+def test_start_reports_the_full_disk(scene: Trouble, fault: Fault, code: int) -> None:
     scene.session("holder", "t")
     assert scene.sender().send() == 0
     scene.broker.kill()

@@ -327,7 +327,7 @@ async def _message(
 
 
 @pytest.mark.parametrize("name", PLACES)
-def test_every_place_is_there_and_used(name: str) -> None:
+def test_every_kill_point_exists_and_is_used(name: str) -> None:
     find(PLACES[name])
     levels = [points for each in MESSAGES.values() for points in each.values()]
     rows = [*levels, *RUNS.values(), *STATES.values()]
@@ -335,7 +335,7 @@ def test_every_place_is_there_and_used(name: str) -> None:
     assert name in used or name in dedup.PLACES_OF_A_PUBLISH
 
 
-def test_a_place_that_is_gone_is_no_silent_success(tmp_path: Path) -> None:
+def test_missing_kill_point_is_an_error(tmp_path: Path) -> None:
     with contextlib.closing(Restartable(tmp_path / "point.db", SETTINGS)) as broker:
         broker.launch(module="tests.system.faults.killer", **{VARIABLE: "commit of something: after"})
         assert broker.ended() == MISSING

@@ -24,7 +24,7 @@ def run(store: str | Path, plan: Plan) -> Report:
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("paging", [False, True])
-def test_what_was_acknowledged_survives(tmp_path: Path, rounds: int, paging: bool) -> None:
+def test_acknowledged_messages_survive(tmp_path: Path, rounds: int, paging: bool) -> None:
     plan = Plan(rounds, random.randrange(1 << 32), paging=paging)
     report = run(tmp_path / "storm.db", plan)
     assert not report.breaches, f"seed {plan.seed}: {report}"
@@ -54,7 +54,7 @@ def test_broken_connections_alone_do_no_harm() -> None:
 
 
 @pytest.mark.full
-def test_the_storm_is_noticed_where_nothing_is_stored() -> None:
+def test_storm_detects_losses_without_a_store() -> None:
     """The same storm over a broker without a store: the checker must not be content."""
     report = run(MEMORY, Plan(3, 1, early=0, stops=0, shortest=0.8, patience=2.0))
     assert any(breach.startswith("session_present_says_the_truth") for breach in report.breaches), report

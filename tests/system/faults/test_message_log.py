@@ -153,7 +153,7 @@ def mosquitto_pub(port: int, *more: str) -> None:
     subprocess.run(command, check=True, timeout=20)
 
 
-def test_mosquitto_pub_makes_lines_on_the_disk(logged: Callable[..., Logged]) -> None:
+def test_mosquitto_pub_messages_reach_the_log_file(logged: Callable[..., Logged]) -> None:
     daemon = logged("message_log.fsync=ack", "message_log.deliveries=acked")
     properties = ["-V", "mqttv5", "-D", "publish", "user-property", "unit", "C"]
     mosquitto_pub(daemon.broker.port, "-t", "a/b", "-m", "21.5", "-q", "1", *properties)
@@ -216,7 +216,7 @@ def log_events(root: Path) -> list[dict[str, Any]]:
     return [line for line in lines if line.get("ev") == "log"]
 
 
-def test_a_lock_goes_with_its_process(logged: Callable[..., Logged]) -> None:
+def test_lock_is_released_when_its_process_dies(logged: Callable[..., Logged]) -> None:
     daemon = logged()
     daemon.broker.kill()
     os.close(lock(daemon.root, "broker"))

@@ -141,7 +141,7 @@ async def test_acknowledgements_of_a_subscriber_are_lost(kind: str, version: int
 @pytest.mark.full
 @every_wire
 @run_async
-async def test_a_wire_that_fails_again_and_again(kind: str, tmp_path: Path) -> None:
+async def test_repeated_network_failures(kind: str, tmp_path: Path) -> None:
     """Both ways in turn, for moments: TCP repeats what it must, and nobody has to connect again."""
     async with net(kind, tmp_path / STORE) as here:
         await watcher_of(here, "t/#")
@@ -164,7 +164,7 @@ async def test_a_wire_that_fails_again_and_again(kind: str, tmp_path: Path) -> N
 @pytest.mark.full
 @every_wire
 @run_async
-async def test_a_reader_that_stops(kind: str, tmp_path: Path) -> None:
+async def test_subscriber_stops_reading(kind: str, tmp_path: Path) -> None:
     """It is given up after `send_timeout`, and has everything when it comes back."""
     async with net(kind, tmp_path / STORE, "limits.send_timeout=1.5") as here:
         watcher = await watcher_of(here, "will/#")
@@ -196,7 +196,7 @@ def narrow(sock: socket.socket) -> socket.socket:
 @every_wire
 @both_versions
 @run_async
-async def test_killed_while_nobody_can_hear_it(kind: str, version: int, tmp_path: Path) -> None:
+async def test_kill_during_a_network_outage(kind: str, version: int, tmp_path: Path) -> None:
     """The client's connection is half-open now: its next packet meets nobody, and its session is there."""
     async with net(kind, tmp_path / STORE, bystander=False) as here:
         watcher = await watcher_of(here)
@@ -223,7 +223,7 @@ async def test_killed_while_nobody_can_hear_it(kind: str, version: int, tmp_path
 
 @pytest.mark.full
 @run_async
-async def test_a_broker_that_stood_still(tmp_path: Path) -> None:
+async def test_broker_resumes_after_a_pause(tmp_path: Path) -> None:
     """It was stopped for longer than any Keep Alive: that was its silence, not that of its clients."""
     async with net("proxy", tmp_path / STORE) as here:
         peers = [here.peer(f"peer{number}", 4 + number % 2, near=True, keep_alive=1) for number in range(4)]

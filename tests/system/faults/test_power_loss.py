@@ -140,7 +140,7 @@ def problems(folder: Path, before: History) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", quick_first(1, [1, 2]))
-def test_with_always_nothing_acknowledged_is_lost(tmp_path: Path, seed: int, cuts: int) -> None:
+def test_fsync_always_loses_nothing_acknowledged(tmp_path: Path, seed: int, cuts: int) -> None:
     recording = record(tmp_path, "always", seed)
     assert judge(Wrecks(recording, tmp_path / "found", seed, cuts // 3)) == []
 
@@ -155,7 +155,7 @@ def test_delay_retained_costs_only_the_latest_retained_values(tmp_path: Path, cu
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", [3, 4])
-def test_nor_on_a_disk_that_fails_now_and_then(tmp_path: Path, seed: int, cuts: int) -> None:
+def test_fsync_always_loses_nothing_on_a_flaky_disk(tmp_path: Path, seed: int, cuts: int) -> None:
     recording = record(tmp_path, "always", seed, failing)
     assert any(entry.kind == "E" and entry.size for entry in recording.entries), "no sync has failed"
     # A will that was given while the store could not be written is in memory alone. A refusal that is lost
@@ -168,14 +168,14 @@ def test_nor_on_a_disk_that_fails_now_and_then(tmp_path: Path, seed: int, cuts: 
 
 @pytest.mark.full
 @pytest.mark.parametrize("fsync", ["never", "normal"])
-def test_a_kill_loses_nothing_whatever_is_synced(tmp_path: Path, fsync: str, cuts: int) -> None:
+def test_kill_loses_nothing_at_any_fsync_level(tmp_path: Path, fsync: str, cuts: int) -> None:
     """Between any two writes: what the kernel has taken stays."""
     recording = record(tmp_path, fsync, 4)
     assert judge(Wrecks(recording, tmp_path / "found", 4, cuts // 6), Folder.now) == []
 
 
 @pytest.mark.full
-def test_with_normal_the_end_alone_is_lost(tmp_path: Path, cuts: int) -> None:
+def test_fsync_normal_loses_only_the_latest_commits(tmp_path: Path, cuts: int) -> None:
     recording = record(tmp_path, "normal", 5)
     wrecks, lost = Wrecks(recording, tmp_path / "found", 5, cuts // 6), 0
     for cut, before in wrecks.all():
@@ -189,7 +189,7 @@ def test_with_normal_the_end_alone_is_lost(tmp_path: Path, cuts: int) -> None:
 
 
 @pytest.mark.full
-def test_topics_can_be_safer_than_others(tmp_path: Path, cuts: int) -> None:
+def test_topics_can_have_a_stricter_fsync_level(tmp_path: Path, cuts: int) -> None:
     recording = record(tmp_path, "normal,a/#=always", 6)
     wrecks, lost = Wrecks(recording, tmp_path / "found", 6, cuts), 0
     for cut, before in wrecks.all():

@@ -80,7 +80,7 @@ def fate(folder: Path, files: dict[str, bytes], noted: list[str]) -> str:
         pytest.param("delete", "full", {"whole", "lost"}, id="without its name: it may be back"),
     ],
 )
-def test_what_a_power_loss_leaves(
+def test_possible_states_after_a_power_loss(
     disk: Disk, tmp_path: Path, journal: str, synchronous: str, fates: set[str]
 ) -> None:
     run(disk, WRITER, str(disk.folder / "db"), journal, synchronous, record=True)
@@ -93,7 +93,7 @@ def test_what_a_power_loss_leaves(
     assert found - {"no table"} == fates
 
 
-def test_without_a_loss_the_recording_holds_the_folder_as_it_is(disk: Disk) -> None:
+def test_recording_matches_the_folder_without_a_power_loss(disk: Disk) -> None:
     run(disk, WRITER, str(disk.folder / "db"), "wal", "full", record=True)
     recording = Recording(disk.recording)
     *_, last = recording.folders([len(recording.entries)])
@@ -103,7 +103,7 @@ def test_without_a_loss_the_recording_holds_the_folder_as_it_is(disk: Disk) -> N
     assert last.notes == [str(row) for row in range(1, 121)]
 
 
-def test_a_sync_that_failed_makes_nothing_safe_and_neither_does_the_next() -> None:
+def test_data_of_a_failed_sync_stays_unsafe_after_the_next_sync() -> None:
     file = File()
     for number, data in enumerate((b"a", b"b")):
         file.write(number, number * 4096, data * 4096)
@@ -115,7 +115,7 @@ def test_a_sync_that_failed_makes_nothing_safe_and_neither_does_the_next() -> No
     assert {bytes(4096), b"a" * 4096} <= found
 
 
-def test_a_sector_holds_what_was_there_at_one_moment() -> None:
+def test_sector_writes_are_atomic() -> None:
     file = File(bytearray(1024), size=1024)
     for number, data in enumerate((b"1", b"2", b"3")):
         file.write(number, 100, data * 800)
@@ -145,7 +145,7 @@ def test_names_are_lost_until_their_folder_is_synced() -> None:
     assert all(folder.after_loss(random.Random(seed)) == {"old": b"new"} for seed in range(20))
 
 
-def test_a_file_that_was_cut_and_grew_again_is_zero_between() -> None:
+def test_truncated_and_extended_file_reads_as_zeros() -> None:
     file = File(bytearray(b"x" * 10), size=10)
     file.truncate(0, 2)
     file.write(1, 6, b"y")
@@ -206,7 +206,7 @@ def writer(disk: Disk) -> Iterator[Writer]:
     writer.process.communicate(timeout=30)
 
 
-def test_a_full_disk_refuses_what_grows_and_takes_it_when_there_is_room(disk: Disk, writer: Writer) -> None:
+def test_full_disk_refuses_growth_until_there_is_room(disk: Disk, writer: Writer) -> None:
     disk.fill()
     assert writer.add(10_000) == "database or disk is full"
     assert writer.add(10) == "database or disk is full"
@@ -220,14 +220,14 @@ def test_a_full_disk_refuses_what_grows_and_takes_it_when_there_is_room(disk: Di
 
 
 @pytest.mark.parametrize("fault", ["write_error", "sync_error"])
-def test_an_io_error_is_one_as_long_as_it_lasts(disk: Disk, writer: Writer, fault: str) -> None:
+def test_io_error_lasts_until_it_is_cleared(disk: Disk, writer: Writer, fault: str) -> None:
     setattr(disk, fault, errno.EIO)
     assert writer.add(10) == "disk I/O error"
     disk.free()
     assert writer.add(10) == "done"
 
 
-def test_a_sync_that_is_held_ends_when_it_may(disk: Disk, writer: Writer) -> None:
+def test_held_sync_finishes_when_released(disk: Disk, writer: Writer) -> None:
     disk.sync_delay = HELD
     before = disk.syncs
     writer.ask(10)

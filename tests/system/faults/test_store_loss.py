@@ -41,7 +41,7 @@ def record(folder: Path, seed: int, fails: bool = False) -> Recording:
 @pytest.mark.full
 @pytest.mark.parametrize("seed", quick_first(1, [1, 2]))
 @pytest.mark.parametrize("fails", [False, True], ids=["syncs work", "some syncs fail"])
-def test_what_was_reported_is_there(tmp_path: Path, seed: int, fails: bool) -> None:
+def test_reported_commits_survive(tmp_path: Path, seed: int, fails: bool) -> None:
     recording, rng = record(tmp_path, seed, fails), random.Random(seed)
     assert fails == any(entry.kind == "E" and entry.size for entry in recording.entries)
     cuts, found = recording.cuts(150, rng), tmp_path / "found"
@@ -94,7 +94,7 @@ def test_the_power_may_go_during_a_stop_that_follows_a_failed_sync(tmp_path: Pat
 
 
 @pytest.mark.parametrize("loss", ["power", "kill"])
-def test_a_new_store_may_end_at_any_moment(tmp_path: Path, loss: str) -> None:
+def test_new_store_survives_a_power_loss_at_any_point(tmp_path: Path, loss: str) -> None:
     """Every moment until it is open, several times each: the next start makes a whole one."""
     recording, rng, found = record(tmp_path, 3), random.Random(3), tmp_path / "found"
     for folder in recording.folders(sorted([*range(1, 200)] * 2)):
@@ -108,7 +108,7 @@ def test_a_new_store_may_end_at_any_moment(tmp_path: Path, loss: str) -> None:
 
 
 @pytest.mark.parametrize("seed", quick_first(1, range(3)))
-def test_the_power_may_go_again_while_it_recovers(tmp_path: Path, seed: int) -> None:
+def test_power_loss_during_recovery(tmp_path: Path, seed: int) -> None:
     first, rng = record(tmp_path, seed), random.Random(seed)
     second, found = tmp_path / "second", tmp_path / "found"
     *_, folder = first.folders([rng.randrange(len(first.entries) // 2, len(first.entries))])

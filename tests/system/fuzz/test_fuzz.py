@@ -29,7 +29,7 @@ HAS_ATHERIS = platform.system() == "Linux" and platform.machine() == "x86_64" an
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", NAMES)
-def test_what_was_found_stays_right(name: str) -> None:
+def test_saved_inputs_still_pass(name: str) -> None:
     target = load(name)
     inputs = target.inputs()
     assert len(inputs) > 10, "the corpus is missing"
@@ -43,7 +43,7 @@ def test_what_was_found_stays_right(name: str) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", NAMES)
-def test_the_seeds_are_right_and_reach_something(name: str) -> None:
+def test_seed_inputs_pass(name: str) -> None:
     target = load(name)
     seeds = list(target.seeds())
     assert len(seeds) > 10
@@ -86,7 +86,7 @@ BROKEN: dict[str, tuple[str, Any]] = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", NAMES)
-def test_a_target_sees_what_is_broken(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_target_detects_an_injected_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     target = load(name)
     where, instead = BROKEN[name]
     monkeypatch.setattr(where, instead)
@@ -110,7 +110,7 @@ def test_the_corpus_stays_small() -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_pieces_join_to_what_was_split(name: str) -> None:
+def test_split_pieces_join_to_the_original(name: str) -> None:
     """So that a mutation which changes one piece leaves the others as they are."""
     target = load(name)
     for seed in target.seeds():
@@ -119,7 +119,7 @@ def test_pieces_join_to_what_was_split(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_mutations_stay_within_the_bounds_and_come_from_their_number_alone(name: str) -> None:
+def test_mutations_are_bounded_and_deterministic(name: str) -> None:
     def change(data: bytes, most: int) -> bytes:
         return (data[::-1] + b"\x07")[:most]
 
@@ -139,13 +139,13 @@ def test_mutations_stay_within_the_bounds_and_come_from_their_number_alone(name:
         (b"\x05\x02ab\x06\x00\x07\x09xy", [(b"\x05", b"ab"), (b"\x06", b""), (b"\x07", b"xy")]),
     ],
 )
-def test_any_bytes_are_records(data: bytes, pieces: list[Piece]) -> None:
+def test_any_bytes_split_into_records(data: bytes, pieces: list[Piece]) -> None:
     assert split_records(data) == pieces
     assert split_records(join_records(pieces)) == pieces
 
 
 @pytest.mark.parametrize("pattern", [0, 1, 0x21, 0xFF])
-def test_chunks_are_the_whole(pattern: int) -> None:
+def test_chunks_join_to_the_original(pattern: int) -> None:
     data = bytes(range(256))
     assert b"".join(chunks(data, pattern)) == data
     assert len(chunks(data, pattern)) == 1 or pattern

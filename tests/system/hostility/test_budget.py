@@ -138,7 +138,7 @@ CEILINGS = {
 
 
 @pytest.mark.parametrize("fill", FILLINGS, ids=lambda fill: fill.__name__)
-def test_what_the_budget_counts_is_what_the_process_takes(fill: Filling) -> None:
+def test_budget_matches_the_process_memory(fill: Filling) -> None:
     budget = 8 * MIB if fill is idle else BUDGET  # as many connections as a process may have
     level = CEILINGS.get(fill, 15 / 16) - 0.02
     with scene(capacity__maximum_bytes=budget, limits__stall_timeout=0.2, newcomers=False) as s:
@@ -154,7 +154,7 @@ def test_what_the_budget_counts_is_what_the_process_takes(fill: Filling) -> None
             assert s.memory() - before > budget // 3, "far less than is counted"
 
 
-def test_the_reserve_for_those_who_keep_up_is_limited() -> None:
+def test_reserve_for_fast_subscribers_is_limited() -> None:
     """Two thousand wait until the budget is spent; then each is sent a message, and acknowledges none."""
     with scene(capacity__maximum_bytes=BUDGET, newcomers=False) as s:
         publisher = s.line().connect("publisher")
@@ -174,7 +174,7 @@ def test_the_reserve_for_those_who_keep_up_is_limited() -> None:
         assert s.peak() < bound(BUDGET) + 2000 * 4500
 
 
-def test_what_is_shed_in_which_order() -> None:
+def test_load_is_shed_in_order() -> None:
     """Retained messages, QoS 0, new clients, then all that can be refused; what was acknowledged never."""
     budget = 16 * MIB
     with scene(capacity__maximum_bytes=budget, newcomers=False) as s:

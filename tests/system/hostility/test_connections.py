@@ -87,7 +87,7 @@ def test_more_connections_than_there_are_descriptors() -> None:
         s.wait_until(lambda: s.accepts("afterwards"), "room for others")
 
 
-def test_connections_that_say_nothing() -> None:
+def test_silent_connections() -> None:
     with scene(limits__connect_timeout=1) as s:
         lines = [s.line() for _ in range(3000)]
         for line in lines:
@@ -155,7 +155,7 @@ def test_unfinished_packets_do_not_keep_a_client_alive() -> None:
         s.wait_until(lambda: s.sys()["clients/connected"] <= 3, "the end of all")
 
 
-def test_pings_without_an_end_and_without_a_reader() -> None:
+def test_ping_flood_without_reading() -> None:
     """Who reads no answers is not read any more; who only pings is served, among others."""
     with scene(limits__send_timeout=2) as s:
         lines = [s.line(receive_buffer=4096).connect(f"ping-{n}", keep_alive=1) for n in range(4)]

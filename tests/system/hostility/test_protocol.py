@@ -73,7 +73,7 @@ def test_more_filters_than_the_memory_has_room_for(kind: str) -> None:
 BAD_FILTERS = ("+/" * 128 + "+", "+/" * 30_000, "x+/y", "#/x", "$share/+/x", "")
 
 
-def test_filters_that_nobody_may_have() -> None:
+def test_flood_of_invalid_filters() -> None:
     """Refused in SUBACK, or a breach; in any case they leave nothing behind."""
     with scene() as s:
         for bad in BAD_FILTERS:
@@ -147,7 +147,7 @@ def test_clients_that_break_a_rule_again_and_again() -> None:
 # ---- Packet Identifiers and QoS 2
 
 
-def test_acknowledgements_that_nobody_waits_for() -> None:
+def test_flood_of_unexpected_acknowledgements() -> None:
     kinds = (wire.puback, wire.pubrec, wire.pubrel, wire.pubcomp)
     raw = b"".join(kind(number) for number in (1, 7, 65535) for kind in kinds)
     with scene() as s:
@@ -157,7 +157,7 @@ def test_acknowledgements_that_nobody_waits_for() -> None:
         assert s.peak() < s.at_rest + 20 * MIB
 
 
-def test_one_packet_identifier_for_everything() -> None:
+def test_flood_with_one_packet_id() -> None:
     """It is held by a QoS 2 message, and used for all else meanwhile."""
     raw = (
         wire.publish("t", b"x", qos=2, packet_id=9, dup=True) + wire.publish("t", b"y", qos=1, packet_id=9)
@@ -180,7 +180,7 @@ def test_one_packet_identifier_for_everything() -> None:
         assert [packet.payload for packet in watcher.fence()] == [b"first"]
 
 
-def test_qos_2_without_pubrel_from_those_who_are_told_the_limit() -> None:
+def test_qos_2_without_pubrel_from_mqtt_5_clients() -> None:
     with scene() as s:
         for number in range(20):
             line = s.line().connect(f"hoarder-{number}", properties={"session_expiry_interval": 0})
@@ -190,7 +190,7 @@ def test_qos_2_without_pubrel_from_those_who_are_told_the_limit() -> None:
         assert s.peak() < s.at_rest + 20 * MIB
 
 
-def test_qos_2_without_pubrel_from_those_who_cannot_be_told() -> None:
+def test_qos_2_without_pubrel_from_mqtt_3_clients() -> None:
     """3.x knows no Receive Maximum: what a session and what all may hold are the limits."""
     with scene(capacity__maximum_bytes=64 * MIB, limits__maximum_queued_bytes=8 * MIB, newcomers=False) as s:
         packets = [wire.publish("t", b"x" * 10_000, qos=2, packet_id=n, version=4) for n in range(1, 1001)]
@@ -204,7 +204,7 @@ def test_qos_2_without_pubrel_from_those_who_cannot_be_told() -> None:
         assert s.peak() < bound(64 * MIB)
 
 
-def test_qos_2_to_those_who_never_answer() -> None:
+def test_qos_2_to_subscribers_that_never_acknowledge() -> None:
     """Without PUBREC, and with PUBREC but without PUBCOMP: window, then queue, then drops with a reason."""
     with scene(limits__maximum_queued_messages=100, limits__outbound_receive_maximum=1024) as s:
         mute, half = s.line().connect("mute"), s.line().connect("half")

@@ -19,7 +19,7 @@ BUDGET = 256 * MIB
 
 @pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize(("qos", "reason"), [(0, "outbound_full"), (1, "queue_full"), (2, "queue_full")])
-def test_one_reader_that_never_reads(version: int, qos: int, reason: str) -> None:
+def test_subscriber_that_never_reads(version: int, qos: int, reason: str) -> None:
     """It costs what one client may cost, is given up after `send_timeout`, and is all that loses messages."""
     with scene(limits__send_timeout=2, limits__stall_timeout=0.2, limits__maximum_queued_bytes=8 * MIB) as s:
         reader = s.line(version, receive_buffer=SMALL).connect("reader")
@@ -35,7 +35,7 @@ def test_one_reader_that_never_reads(version: int, qos: int, reason: str) -> Non
 BATCH = 20  # packets that are published at once
 
 
-def test_a_thousand_that_read_slowly() -> None:
+def test_thousand_slow_subscribers() -> None:
     """Each gets what it can take, and waits with no more than its limit; the rest is dropped and counted.
 
     What one turn of the loop brought before the socket was found to be full is there besides: BATCH packets.
@@ -98,7 +98,7 @@ def test_a_fan_out_beyond_the_budget(qos: int) -> None:
 
 
 @pytest.mark.parametrize("qos", [0, 1])
-def test_as_many_bytes_of_messages_that_are_all_different(qos: int) -> None:
+def test_distinct_messages_beyond_the_budget(qos: int) -> None:
     """Nothing is shared here: what the budget counts is what the process takes."""
     with scene(capacity__maximum_bytes=BUDGET, limits__stall_timeout=0.5, newcomers=False) as s:
         lines = blocked_readers(s, 100, qos, "flood/{}")

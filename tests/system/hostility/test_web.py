@@ -80,7 +80,7 @@ JUNK: dict[str, tuple[bytes, bytes]] = {
 }
 
 
-def test_http_that_is_no_upgrade_again_and_again() -> None:
+def test_flood_of_http_requests_without_an_upgrade() -> None:
     with scene(schemes=("tcp", "ws")) as s:
         for name, (raw, answer) in JUNK.items():
             for _ in range(TIMES):
@@ -93,7 +93,7 @@ def test_http_that_is_no_upgrade_again_and_again() -> None:
         check_peace(s)
 
 
-def test_heads_that_come_byte_by_byte() -> None:
+def test_http_headers_sent_byte_by_byte() -> None:
     """There is one time for all of it, and no memory beyond the largest head."""
     with scene(schemes=("tcp", "ws"), tls__handshake_timeout=1.5) as s:
         lines = [s.line(scheme="ws") for _ in range(500)]

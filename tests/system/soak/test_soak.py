@@ -152,7 +152,7 @@ def subject(store: Path) -> Iterator[Subject]:
 @pytest.mark.full
 @pytest.mark.long
 @pytest.mark.timeout(36_000)
-def test_everything_goes_back_to_its_start(soak_seconds: float, tmp_path: Path) -> None:
+def test_resource_use_returns_to_its_baseline(soak_seconds: float, tmp_path: Path) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     with subject(tmp_path / "soak.db") as running:
@@ -191,7 +191,7 @@ class Outer:
         self.method = self.single.__init__
 
 
-def test_no_table_is_forgotten() -> None:
+def test_soak_measures_every_table() -> None:
     assert census(Outer()) == {
         "Outer": 1,
         "Outer.parts": 2,
