@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,13 +12,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.spark.minio import BUCKET, minio_server
-from tests.spark.shared_session import SharedSession
+from tests.spark.shared_session import SharedSession, kill_jvm
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 HERE = Path(__file__).parent
 TIMEOUT_SECONDS = 900  # any test may be the one that starts the JVM, on a busy machine
+TIMED_OUT = pytest.StashKey[bool]()
 
 
 @pytest.hookimpl(tryfirst=True)  # before xdist looks for groups
@@ -28,6 +30,32 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             if "shared_session" in getattr(item, "fixturenames", ()):
                 item.add_marker(pytest.mark.xdist_group("spark"))
             item.add_marker(pytest.mark.timeout(TIMEOUT_SECONDS))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer(item: pytest.Item):
+    """Kill the JVM before a timeout is raised: an interrupted call puts py4j's answers out of step."""
+    result = yield
+    raise_timeout = signal.getsignal(signal.SIGALRM)
+
+    def on_timeout(*arguments) -> None:
+        item.stash[TIMED_OUT] = True
+        kill_jvm()
+        raise_timeout(*arguments)
+
+    if "shared_session" in getattr(item, "fixturenames", ()) and callable(raise_timeout):
+        signal.signal(signal.SIGALRM, on_timeout)
+    return result
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Function):
+    """After a timeout, end the fixtures that rest on the session, so that the next test builds them again."""
+    try:
+        return (yield)
+    finally:
+        if TIMED_OUT in item.stash:
+            item._fixtureinfo.name2fixturedefs["shared_session"][-1].finish(item._request)
 
 
 @pytest.fixture(scope="session")
@@ -43,8 +71,9 @@ def spark(shared_session: SharedSession) -> Iterator[SparkSession]:
     """Provide a working session, and stop any streaming queries that the test leaves running."""
     session = shared_session.get()
     yield session
-    for query in session.streams.active:
-        query.stop()
+    if shared_session.is_alive():
+        for query in session.streams.active:
+            query.stop()
 
 
 @pytest.fixture(scope="session")

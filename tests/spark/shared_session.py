@@ -14,6 +14,15 @@ if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 
+def kill_jvm() -> None:
+    """End the JVM of this process without calling it."""
+    from pyspark import SparkContext
+
+    if gateway := SparkContext._gateway:
+        gateway.proc.kill()
+        gateway.proc.wait()
+
+
 class SharedSession:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -35,6 +44,8 @@ class SharedSession:
     def is_alive(self) -> bool:
         from py4j.protocol import Py4JError
 
+        if self.session and self.session.sparkContext._gateway.proc.poll() is not None:
+            return False
         context = self.session and self.session.sparkContext._jsc
         try:
             return context is not None and not context.sc().isStopped()
@@ -51,9 +62,8 @@ class SharedSession:
             with suppress(Py4JError, OSError):
                 self.session.stop()
         self.session = None
+        kill_jvm()
         if gateway := SparkContext._gateway:
-            gateway.proc.kill()
-            gateway.proc.wait()
             gateway.shutdown()
         SparkContext._gateway = SparkContext._jvm = SparkContext._active_spark_context = None
         SparkSession._instantiatedSession = SparkSession._activeSession = None
