@@ -24,7 +24,6 @@ from broker.packet.packets import Connect, Publish, Subscribe, SubscribeRequest
 from broker.transport.base import Connection
 from broker.transport.memory import MemoryListener
 
-GOAL = 0.9
 VERSION = Version.MQTT_3_1_1
 PASSWORD = b"benchmark"
 MESSAGES_PER_READ = 250
@@ -100,7 +99,7 @@ async def measure(config: Config, qos: int, topics: int, rounds: int) -> list[tu
 
 def main(arguments: Sequence[str]) -> None:
     rounds = int(arguments[0]) if arguments else 101
-    print(f"| Messages per CPU second | Open | With rules | Ratio (goal {GOAL}) | Ratio in the first round |")
+    print("| Messages per CPU second | Open | With rules | Ratio | Ratio in the first round |")
     print("|---|---:|---:|---:|---:|")
     with tempfile.TemporaryDirectory() as folder:
         config = secured_config(Path(folder))

@@ -87,7 +87,7 @@ def compare_throughput(rounds: int) -> None:
         pairs = [(message_rate(plain, []), message_rate(monitored, OVERVIEW)) for _ in range(rounds)]
         watched = message_rate(monitored, TOPICS)
     baseline, polled = sorted(pairs, key=lambda pair: pair[1] / pair[0])[rounds // 2]  # the median ratio
-    print_row("messages/s, scraped with the overview open (goal: >= 0.95)", baseline, polled)
+    print_row("messages/s, scraped with the overview open", baseline, polled)
     print_row("messages/s, with the topics page watching #", baseline, watched)
 
 
@@ -131,7 +131,7 @@ async def compare_pages(largest: int) -> None:
             for name, cost in (await asyncio.to_thread(measure_pages, broker.http_address, entries)).items():
                 costs[name].append(cost * 1e6)
         for name, (small, large) in costs.items():
-            print_row(f"CPU us, {name}: {largest // 10:,} and {largest:,} (goal: <= 2)", small, large)
+            print_row(f"CPU us, {name}: {largest // 10:,} and {largest:,}", small, large)
 
 
 def main() -> None:

@@ -4,7 +4,7 @@
 
 A client publishes to a topic that it has subscribed to, so each message crosses the server twice, as an echo
 does. Every message has a WebSocket frame of its own. The load alternates between the two paths every quarter
-second, and the result is the median of the turns' ratios. The goal is 0.5 or more.
+second, and the result is the median of the turns' ratios.
 
 The server's memory is then measured while it is sent messages for a subscriber that has stopped reading.
 """

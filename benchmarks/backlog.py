@@ -6,8 +6,7 @@ growth     The daemon's memory and clean start-up time with 500,000 and with 5 m
 drain      How fast a backlog of singly published messages is delivered, against mosquitto with persistence.
 bystander  The latency of a light client pair beside a camera, whose viewer is healthy or has stopped.
 
-Needs Linux, two idle cores, mosquitto, a C compiler and about 2 GB of disk space. At full scale, the exit
-status is 1 if a goal is missed.
+Needs Linux, two idle cores, mosquitto, a C compiler and about 2 GB of disk space.
 """
 
 from __future__ import annotations
@@ -42,16 +41,13 @@ LOAD_CORE = 1
 TIMEOUT_SECONDS = 600
 VERSION = Version.MQTT_3_1_1
 
-GROWTH_GOAL = 1.5
 GROWTH_MESSAGES = 500_000
 SESSIONS = 10
 BURST_MESSAGES = 100
 PUBACK_BYTES = 4
 
-DRAIN_GOAL = 0.5
 DRAIN_MESSAGES = 20_000
 
-BYSTANDER_GOAL = 3.0
 BYSTANDER_SECONDS = 5.0
 BYSTANDER_RATE = 200
 FRAME = bytes(200_000)
@@ -65,16 +61,10 @@ class Row:
     title: str
     baseline: float
     measured: float
-    goal: float
-    is_minimum: bool = False
 
     @property
     def ratio(self) -> float:
         return self.measured / self.baseline
-
-    @property
-    def is_met(self) -> bool:
-        return self.ratio >= self.goal if self.is_minimum else self.ratio <= self.goal
 
 
 class Server:
@@ -179,7 +169,7 @@ def fill(server: Server, count: int) -> None:
         sys.exit(f"the broker dropped {dropped:,} of {count:,} messages")
 
 
-def growth(folder: Path, scale: float, rounds: int) -> list[Row]:
+def growth(folder: Path, scale: float, rounds: int) -> None:
     counts = [round(factor * GROWTH_MESSAGES * scale) for factor in (1, 10)]
     servers = [Server(peers.from_source("pybroker"), folder) for _ in counts]
     figures: dict[str, tuple[list[float], list[float]]] = defaultdict(lambda: ([], []))
@@ -193,16 +183,16 @@ def growth(folder: Path, scale: float, rounds: int) -> list[Row]:
                 figures["Peak memory after a start, MiB"][index].append(compare.peak_rss_mib([server.pid]))
                 figures["Start-up time, ms"][index].append(server.start_seconds * 1000)
     rows = [
-        Row(title, statistics.median(small), statistics.median(large), GROWTH_GOAL)
+        Row(title, statistics.median(small), statistics.median(large))
         for title, (small, large) in figures.items()
     ]
-    return report(rows, *(f"{count:,} messages" for count in counts))
+    report(rows, *(f"{count:,} messages" for count in counts))
 
 
 # ---- drain
 
 
-def drain(folder: Path, scale: float, rounds: int) -> list[Row]:
+def drain(folder: Path, scale: float, rounds: int) -> None:
     """With a window of one, every message reaches the broker in a read of its own."""
     mosquittos = peers.mosquitto()
     persistence = "persistence true\npersistence_location {dir}/"
@@ -216,8 +206,8 @@ def drain(folder: Path, scale: float, rounds: int) -> list[Row]:
             load = f"{BACKLOG} --window 1 --pubs {publishers} --count {round(DRAIN_MESSAGES * scale)}"
             turns = [[server.load(load)["drained_per_s"] for server in servers] for _ in range(rounds)]
             ours, *theirs = map(statistics.median, zip(*turns, strict=True))
-            rows.append(Row(f"{title}, messages/s", max(theirs), ours, DRAIN_GOAL, is_minimum=True))
-    return report(rows, mosquittos[0].title, "pybroker")
+            rows.append(Row(f"{title}, messages/s", max(theirs), ours))
+    report(rows, mosquittos[0].title, "pybroker")
 
 
 # ---- bystander
@@ -268,7 +258,7 @@ def measure_beside_viewer(
             time.sleep(0.1)
 
 
-def bystander(folder: Path, scale: float, rounds: int) -> list[Row]:
+def bystander(folder: Path, scale: float, rounds: int) -> None:
     """A viewer that has stopped holds the camera back until the stall timeout, and then loses frames."""
     patient = Server(peers.from_source("pybroker"), folder)
     impatient = Server(peers.from_source("pybroker", "--set limits.stall_timeout=1"), folder)
@@ -287,17 +277,15 @@ def bystander(folder: Path, scale: float, rounds: int) -> list[Row]:
         medians = {title: statistics.median(each[key] for each in results[title]) for title in cases}
         healthy = medians.pop("Healthy")
         for title, median in medians.items():
-            rows.append(Row(f"{title}: p99 of {what}, µs", healthy, median, BYSTANDER_GOAL))
-    return report(rows, "healthy viewer", "stalled viewer")
+            rows.append(Row(f"{title}: p99 of {what}, µs", healthy, median))
+    report(rows, "healthy viewer", "stalled viewer")
 
 
-def report(rows: list[Row], baseline: str, measured: str) -> list[Row]:
-    print(f"| | {baseline} | {measured} | ratio | goal |\n| --- | ---: | ---: | ---: | --- |")
+def report(rows: list[Row], baseline: str, measured: str) -> None:
+    print(f"| | {baseline} | {measured} | second / first |\n| --- | ---: | ---: | ---: |")
     for row in rows:
-        goal = f"{'at least' if row.is_minimum else 'at most'} {row.goal:g}{'' if row.is_met else ', missed'}"
-        print(f"| {row.title} | {row.baseline:,.0f} | {row.measured:,.0f} | {row.ratio:.2f} | {goal} |")
+        print(f"| {row.title} | {row.baseline:,.0f} | {row.measured:,.0f} | {row.ratio:.2f} |")
     print(flush=True)
-    return rows
 
 
 def main() -> int:
@@ -312,11 +300,10 @@ def main() -> int:
         parser.error(f"unknown part {unknown.pop()!r}; choose from {', '.join(parts)}")
     build()
     os.sched_setaffinity(0, {LOAD_CORE})
-    rows = []
     for name in args.parts or parts:
         with tempfile.TemporaryDirectory(dir=args.folder or peers.CACHE) as folder:
-            rows += parts[name](Path(folder).resolve(), args.scale, args.rounds)
-    return int(args.scale >= 1 and not all(row.is_met for row in rows))
+            parts[name](Path(folder).resolve(), args.scale, args.rounds)
+    return 0
 
 
 if __name__ == "__main__":

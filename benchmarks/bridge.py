@@ -192,7 +192,7 @@ async def compare(folder: Path, stack: contextlib.ExitStack, args: argparse.Name
 
     def row(name: str, pairs: list[list[float]]) -> list[str]:
         medians = [f"{statistics.median(values):.1f}" for values in zip(*pairs, strict=True)]
-        return [name, *medians, f"{statistics.median(ours / theirs for theirs, ours in pairs):.2f}"]
+        return [name, *medians, f"{statistics.median(theirs / ours for theirs, ours in pairs):.2f}"]
 
     remote_port = free_port()
     stack.enter_context(running(mosquitto(folder, remote_port), cores[-1]))
@@ -209,7 +209,7 @@ async def compare(folder: Path, stack: contextlib.ExitStack, args: argparse.Name
     round_trip = await measure_round_trip(link_port)
     filled = await measure_window(port, remote, round_trip)
     await remote.close()
-    print(markdown(["CPU µs per message", "mosquitto", "pybroker", "pybroker / mosquitto"], rows))
+    print(markdown(["CPU µs per message", "mosquitto", "pybroker", "mosquitto / pybroker"], rows))
     delay = f"{round_trip * 1000:.0f} ms"
     print(f"\npybroker sends {filled:.1f} messages per round trip of {delay}, with a window of {WINDOW}.")
 

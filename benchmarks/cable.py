@@ -114,7 +114,7 @@ def compare(count: int, rounds: int, messages: int, durable: bool) -> None:
             rate, cpu, node_rate, node_cpu = map(median, zip(*runs[1:], strict=True))  # after a warm-up
             print(
                 f"  {count:,} clients, {batch} per request: pybroker {rate:,.0f}/s ({cpu:.1f} us CPU), "
-                f"Node {node_rate:,.0f}/s ({node_cpu:.1f} us CPU), ratio {rate / node_rate:.2f} (goal >= 1)"
+                f"Node {node_rate:,.0f}/s ({node_cpu:.1f} us CPU), ratio {rate / node_rate:.2f}"
             )
 
 
@@ -123,7 +123,7 @@ def measure_idle(count: int, streams: int) -> None:
         before = server.resident_bytes()
         with subscribers(server, (f"user/{number % streams}" for number in range(count))):
             each = (server.resident_bytes() - before) / count
-    print(f"{count:,} idle clients on {streams:,} stream(s): {each:,.0f} bytes each (goal <= 10,000)")
+    print(f"{count:,} idle clients on {streams:,} stream(s): {each:,.0f} bytes each")
 
 
 def main() -> None:

@@ -73,7 +73,7 @@ def compare(rounds: int, total: int) -> None:
             rate, cpu, node_rate, node_cpu = map(median, zip(*runs, strict=True))
             print(
                 f"{driver}, {pairs} pairs, {window} in flight: pybroker {rate:,.0f}/s ({cpu:.0f} us CPU), "
-                f"Node {node_rate:,.0f}/s ({node_cpu:.0f} us CPU), ratio {rate / node_rate:.2f} (goal >= 1)"
+                f"Node {node_rate:,.0f}/s ({node_cpu:.0f} us CPU), ratio {rate / node_rate:.2f}"
             )
 
 
@@ -86,7 +86,7 @@ async def measure_idle(count: int) -> None:
         for first in range(0, count, 100):
             await asyncio.gather(*(client.connect("idle") for client in clients[first : first + 100]))
         each = (server.resident_bytes() - before) / count
-        print(f"{count:,} idle clients: {each:,.0f} bytes each (goal <= 10,000)")
+        print(f"{count:,} idle clients: {each:,.0f} bytes each")
         await asyncio.gather(*(client.close() for client in clients))
 
 

@@ -76,7 +76,7 @@ def local(options: argparse.Namespace) -> None:
     """Compare the local engine with that of another source tree."""
     if not options.before:
         return
-    heading("Local engine, messages per CPU second", "Ratio to --before (goal 0.98)", "Range")
+    heading("Local engine, messages per CPU second", "Ratio to --before", "Range")
     with new_cluster() as cluster:
         nodes = [single_broker(cluster), single_broker(cluster, root=options.before.resolve())]
         for node in nodes:
@@ -93,7 +93,7 @@ def local(options: argparse.Namespace) -> None:
 
 
 def throughput(options: argparse.Namespace) -> None:
-    heading("Messages a second", "One broker, no fast lane", "Between two nodes", "Ratio (goal 0.5)")
+    heading("Messages a second", "One broker, no fast lane", "Between two nodes", "Ratio")
     with new_cluster() as cluster:
         single = single_broker(cluster, "--set=capacity.fast_lane=false")
         source, destination = cluster.start_daemons(2)
@@ -154,7 +154,7 @@ def sessions(options: argparse.Namespace) -> None:
 
 
 def failures(options: argparse.Namespace) -> None:
-    heading("Failure", "Result", "Goal")
+    heading("Failure", "Result")
     with new_cluster() as cluster:
         survivor, *nodes = cluster.start_daemons(4)
         traffic = Traffic(survivor, survivor)  # gives the claim something to replay
@@ -166,13 +166,15 @@ def failures(options: argparse.Namespace) -> None:
             started = time.perf_counter()
             survivor.connect("device", session_present=True, **KEPT)
             times.append((time.perf_counter() - started) * 1000)
-        row("CONNACK after `kill -9` at 750 messages a second, worst of 3", f"{max(times):.0f} ms", "100 ms")
+        row("CONNACK after `kill -9` at 750 messages a second, worst of 3", f"{max(times):.0f} ms")
     for qos in (0, 1):
         with new_cluster() as cluster:
             node = cluster.daemon({"capacity.maximum_bytes": BUDGET_MIB << 20})
             growth, _ = flood(node, cluster.server.pause, qos, size=1000)
-            title = f"Memory growth in a QoS {qos} flood while NATS is frozen"
-            row(title, f"{growth / 2**20:.0f} MiB", f"the budget, {BUDGET_MIB} MiB")
+            title = (
+                f"Memory growth in a QoS {qos} flood while NATS is frozen, with a budget of {BUDGET_MIB} MiB"
+            )
+            row(title, f"{growth / 2**20:.0f} MiB")
 
 
 def recovery_seconds(count: int, has_wills: bool, delay: float) -> float:
@@ -193,7 +195,7 @@ def recovery_seconds(count: int, has_wills: bool, delay: float) -> float:
 
 
 def recovery(options: argparse.Namespace) -> None:
-    heading("Return after `kill -9`", "Without wills, s", "With retained wills, s", "Ratio (goal 2)")
+    heading("Return after `kill -9`", "Without wills, s", "With retained wills, s", "Ratio")
     few = options.sessions // 10
     growth = []
     for delay in (0, 0.01):
@@ -202,9 +204,9 @@ def recovery(options: argparse.Namespace) -> None:
         for count in (few, 10 * few):
             plain = recovery_seconds(count, False, delay)
             wills = seconds[count] = recovery_seconds(count, True, delay)
-            row(f"{count:,} devices, {link}", f"{plain:.1f}", f"{wills:.1f}", f"{wills / plain:.2f}")
+            row(f"{count:,} devices, {link}", f"{plain:.1f}", f"{wills:.1f}", f"{plain / wills:.2f}")
         growth.append((link, f"{seconds[10 * few] / seconds[few]:.1f}"))
-    heading("Ten times the devices, with wills", "Ratio of the times (goal 12)")
+    heading("Ten times the devices, with wills", "Growth of the time")
     for cells in growth:
         row(*cells)
 

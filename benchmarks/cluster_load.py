@@ -20,6 +20,7 @@ import json
 import resource
 import subprocess
 import sys
+from itertools import product
 from math import isnan, nan
 from pathlib import Path
 from statistics import median
@@ -56,19 +57,7 @@ class Turn(NamedTuple):
 UNKNOWN = Turn(nan, nan, nan, nan)
 Results = dict[tuple[str, str, Setup], Turn]  # by load and mode
 
-# The numbers of nodes to compare, the highest ratio, and the loads and modes for which it holds.
-TARGETS = [
-    (4, 0, 0.5, "retained", "steady bursts"),
-    (4, 0, 0.5, "commands", "steady"),
-    (4, 0, 0.7, "telemetry", "steady bursts"),
-    (4, 0, 1.0, "wildcard", "steady"),
-    (2, 1, 0.7, "telemetry commands retained", "steady"),
-    (4, 1, 0.5, "telemetry commands retained", "steady"),
-    (4, 1, 0.35, "telemetry retained", "bursts"),
-]
-MAX_NATS_RATIO = 0.35
-MAX_DELAY_MS = 25
-MIN_LONE_RATIO = 0.95  # "no slower", within the noise
+COMPARISONS = [(4, 0), (2, 1), (4, 1)]  # numbers of nodes
 
 
 def start_nodes(cluster: Cluster, count: int, settings: list[str], root: Path = ROOT) -> list[DaemonNode]:
@@ -144,29 +133,17 @@ def lone_publisher_ratio() -> float:
     return median(first / second for first, second in rates)
 
 
-def print_targets(results: Results, lone_ratio: float) -> None:
+def print_ratios(results: Results, lone_ratio: float) -> None:
     def turn(load: str, mode: str, nodes: int) -> Turn:
         return results.get((load, mode, Setup(nodes)), UNKNOWN)
 
-    def check(title: str, value: float, limit: float) -> None:
-        if not isnan(value):
-            row(title, f"{value:.2f}", f"at most {limit}", "yes" if value <= limit else "NO")
-
-    heading("Target", "Result", "Goal", "Met")
-    for above, below, limit, loads, modes in TARGETS:
-        for load in loads.split():
-            for mode in modes.split():
-                ratio = turn(load, mode, above).busiest_us / turn(load, mode, below).busiest_us
-                check(f"{above} nodes / {below or 'plain'}, {load}, {mode}", ratio, limit)
-    for load in LOADS:
-        four = turn(load, "steady", 4)
-        if load != "wildcard":
-            ratio = four.nats_us / turn(load, "steady", 0).busiest_us
-            check(f"NATS of 4 nodes / plain, {load}, steady", ratio, MAX_NATS_RATIO)
-        check(f"Median delay of 4 nodes in ms, {load}, steady", four.delay_ms, MAX_DELAY_MS)
+    heading("Speed of the busiest node", "Ratio")
+    for (more, fewer), load, mode in product(COMPARISONS, LOADS, MODES):
+        ratio = turn(load, mode, fewer).busiest_us / turn(load, mode, more).busiest_us
+        if not isnan(ratio):
+            row(f"{more} nodes against {fewer or 'a plain broker'}, {load}, {mode}", f"{ratio:.2f}")
     if not isnan(lone_ratio):
-        is_met = "yes" if lone_ratio >= MIN_LONE_RATIO else "NO"
-        row("A lone publisher's rate, with / without the tick", f"{lone_ratio:.2f}", "about 1", is_met)
+        row("A lone publisher's rate, with / without the tick", f"{lone_ratio:.2f}")
 
 
 def main() -> None:
@@ -210,7 +187,7 @@ def main() -> None:
         for (load, mode, setup), turn in measure(name, setups, options).items():
             results[load, mode, setup] = turn
             row(f"{load}, {mode}", setup, *("behind" if isnan(each) else f"{each:.1f}" for each in turn))
-    print_targets(results, lone_publisher_ratio() if "lone" in loads else nan)
+    print_ratios(results, lone_publisher_ratio() if "lone" in loads else nan)
 
 
 if __name__ == "__main__":

@@ -130,7 +130,7 @@ def measure_cpu(stack: contextlib.ExitStack, options: argparse.Namespace) -> Non
         costs[name] = 1e6 * (broker.read_cpu_seconds() - seconds) / (broker.sent - sent)
     print("| Destination | The broker's CPU time, µs per message | Ratio |\n| --- | ---: | ---: |")
     for name, cost in costs.items():
-        print(f"| {name} | {cost:,.0f} | {cost / costs['sqlite']:.2f} |")
+        print(f"| {name} | {cost:,.0f} | {costs['sqlite'] / cost:.2f} |")
 
 
 def measure_backlog(stack: contextlib.ExitStack, options: argparse.Namespace) -> None:

@@ -125,14 +125,14 @@ def main() -> None:
     system.raise_descriptor_limit()
     small = medians(args.devices // 10, args.rounds)
     large = medians(args.devices, args.rounds)
-    for step, other, goal in (
-        ("import", "mosquitto_passwd -U", 10),
-        ("return", "mosquitto, own hashes", 5),
-        ("return", "mosquitto, same hashes", 5),
+    for step, other in (
+        ("import", "mosquitto_passwd -U"),
+        ("return", "mosquitto, own hashes"),
+        ("return", "mosquitto, same hashes"),
     ):
-        print(f"{step} / {other}: {large[step] / large[other]:.1f} (goal: at most {goal})")
+        print(f"{other} / {step}: {large[other] / large[step]:.2f}")
     for step in ("import", "return"):
-        print(f"{step} of ten times the devices: {large[step] / small[step]:.1f} (goal: at most 12)")
+        print(f"{step} of ten times the devices: {large[step] / small[step]:.1f}")
 
 
 if __name__ == "__main__":

@@ -216,7 +216,7 @@ def main() -> None:
         print("| --- | ---: | ---: | ---: | ---: |")
         for setup, cost in zip(setups, costs, strict=True):
             lost, repeated = setup.measure_kills(options.rate, options.kills)
-            print(f"| {setup.title} | {cost:,.0f} | {cost / costs[1]:.2f} | {lost:,} | {repeated:,} |")
+            print(f"| {setup.title} | {cost:,.0f} | {costs[1] / cost:.2f} | {lost:,} | {repeated:,} |")
 
 
 if __name__ == "__main__":

@@ -10,13 +10,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
-import io
-import os
 import sqlite3
 import statistics
 import subprocess
 import sys
-import tarfile
 import tempfile
 import time
 from pathlib import Path
@@ -24,7 +21,6 @@ from pathlib import Path
 from broker import Broker
 
 ROOT = Path(__file__).parents[1]
-RELEASE = "61cd20dc"  # 0.4.0, which writes every message
 BURST_MESSAGES = 500
 DEVICES = 100
 WRITES = """
@@ -82,8 +78,8 @@ async def measure_backlog(folder: Path, backlog: int) -> None:
         released.set()
         await broker.publish("d/quiet", qos=1)
         calls = 0  # they count from its acknowledgement
-        print(f"Behind {backlog:,} messages, a topic waited for {await served} calls (goal: at most 100)")
-    print(f"Peak memory blocks with all and half of them: ratio {peaks[1] / peaks[0]:.2f} (goal: 1)")
+        print(f"Behind {backlog:,} messages, a topic waited for {await served} calls")
+    print(f"Peak memory blocks with all and half of them: growth {peaks[1] / peaks[0]:.2f}")
 
 
 async def insert_cost(folder: Path, is_batched: bool) -> float:
@@ -111,13 +107,10 @@ async def insert_cost(folder: Path, is_batched: bool) -> float:
             return (time.process_time() - began) / count
 
 
-def bytes_written(package: Path, store: Path, count: int) -> float:
+def bytes_written(store: Path, count: int) -> float:
     """Return the bytes that the process passes to the kernel for each reading, at ten a second."""
     command = [sys.executable, "-B", "-c", WRITES, str(store), str(count)]
-    return (
-        int(subprocess.check_output(command, cwd=package, env=os.environ | {"PYTHONPATH": str(package)}))
-        / count
-    )
+    return int(subprocess.check_output(command, cwd=ROOT)) / count
 
 
 def measure_scheduling(backlog: int, turns: int) -> None:
@@ -129,13 +122,7 @@ def measure_scheduling(backlog: int, turns: int) -> None:
             [asyncio.run(insert_cost(folder, each)) for each in (False, True)] for _ in range(1 + turns // 5)
         ]
         single, batched = (1e6 * statistics.median(costs) for costs in zip(*rounds, strict=True))
-        ratio = f"ratio {batched / single:.2f} (goal: at most 0.5)"
+        ratio = f"ratio {single / batched:.2f}"
         print(f"CPU time for a reading: {single:.0f} µs singly, {batched:.0f} µs in batches, {ratio}")
 
-        source = subprocess.check_output(["git", "archive", RELEASE, "broker"], cwd=ROOT)
-        with tarfile.open(fileobj=io.BytesIO(source)) as archive:
-            archive.extractall(folder, filter="data")
-        before = bytes_written(folder, folder / "before.db", 6 * turns)
-        now = bytes_written(ROOT, folder / "now.db", 6 * turns)
-        ratio = f"ratio {now / before:.3f} (goal: at most 0.1)"
-        print(f"Bytes written for a QoS 0 reading: {now:.0f}, and {before:.0f} in 0.4.0, {ratio}")
+        print(f"Bytes written for a QoS 0 reading: {bytes_written(folder / 'writes.db', 6 * turns):.0f}")

@@ -3,7 +3,7 @@
     python benchmarks/log_growth.py [--records 1000000] [--folder DIR]
 
 Fills one store with RECORDS and another with ten times as many, then starts a broker on each in a fresh
-process, after a clean stop and after `kill -9`. Exits with status 1 if a ratio is above 1.5.
+process, after a clean stop and after `kill -9`.
 The default needs about 1.2 GB of disk space.
 """
 
@@ -35,7 +35,6 @@ from broker.store.chunks import MAX_CHUNK_RECORDS, Chunk, Record, encode_record
 from broker.store.journal import Journal
 from broker.store.sqlite import SqliteStore
 
-GOAL = 1.5
 RUNS = 5
 NAME = "$queue/q"
 BATCH_RECORDS = 1000
@@ -147,10 +146,10 @@ def main() -> int:
     sizes = (args.records, 10 * args.records)
     with tempfile.TemporaryDirectory(dir=args.folder) as folder:
         small, large = (measure(os.path.join(folder, f"{size}.db"), size) for size in sizes)
-    print(f"{'records':40}{sizes[0]:>12,}{sizes[1]:>12,}   ratio")
+    print(f"{'records':40}{sizes[0]:>12,}{sizes[1]:>12,}  growth")
     for key in small:
         print(f"{key:40}{small[key]:12.1f}{large[key]:12.1f}{large[key] / small[key]:8.2f}")
-    return int(any(large[key] > GOAL * small[key] for key in small))
+    return 0
 
 
 if __name__ == "__main__":

@@ -309,18 +309,18 @@ def main() -> None:
     print('pybroker: store.fsync = "normal". NATS: file storage, which syncs in the background.')
     for name, rate in rates.items():
         print(f"{name}: {rate:,.0f} messages/s")
-    for name, base, goal in (
-        ("append", "NATS append", 1),
-        ("consume", "NATS consume", 1),
-        ("append beside delayed jobs", "append", 0.95),
-        ("consume beside delayed jobs", "consume", 0.95),
-        ("replay", "live", 0.5),
+    for name, base in (
+        ("append", "NATS append"),
+        ("consume", "NATS consume"),
+        ("append beside delayed jobs", "append"),
+        ("consume beside delayed jobs", "consume"),
+        ("replay", "live"),
     ):
-        print(f"{name} / {base}: {rates[name] / rates[base]:.2f} (goal: at least {goal})")
-    print(f"{WORKERS} workers, {JOBS} jobs: {pool:.2f} of the ideal time (goal: at most 1.25)")
+        print(f"{name} / {base}: {rates[name] / rates[base]:.2f}")
+    print(f"{WORKERS} workers, {JOBS} jobs: {1 / pool:.2f} of the ideal speed")
     for lane in ("on", "off"):
         ratio = asyncio.run(overhead(lane == "on", 60 * options.turns))
-        print(f"CPU on topics without a log, fast lane {lane}: {ratio:.3f} (goal: at most 1.03)")
+        print(f"Speed on topics without a log, fast lane {lane}: {1 / ratio:.3f}")
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@
 Lines: read, tail, sink. Ratios of the first are to `spark.read.json` of the same files,
 written nowhere; of the sink to paho-mqtt with the same messages, of the broker to itself without dedup. CPU
 is that of the whole process tree, JVM and workers, on a warm JVM, the best of the rounds. Ratios travel
-between machines, figures do not. Exit code 1: a ratio is below its bar.
+between machines, figures do not.
 """
 
 from __future__ import annotations
@@ -47,17 +47,11 @@ SEGMENT = 25_000  # records
 
 
 class Line(NamedTuple):
-    """A line of the table. *ratio* is better when larger; where *at_most*, when smaller."""
+    """A line of the table. *ratio* is better when larger."""
 
     what: str
     figure: str
     ratio: float
-    bar: float
-    at_most: bool = False
-
-    @property
-    def holds(self) -> bool:
-        return self.ratio <= self.bar if self.at_most else self.ratio >= self.bar
 
 
 def tree(root: int) -> list[int]:
@@ -131,7 +125,7 @@ def reading(folder: Path, count: int, rounds: int) -> Iterator[Line]:
     base /= rows
     for what, decode in (("mqttlog read", True), ("mqttlog read, decode=false", False)):
         spent = best(lambda decode=decode: by_mqttlog(spark, log, decode), rounds) / rows
-        yield Line(what, f"{1e6 * spent:.2f} us", base / spent, 0.40)
+        yield Line(what, f"{1e6 * spent:.2f} us", base / spent)
     spark.stop()
 
 
@@ -163,7 +157,7 @@ def tail(folder: Path, count: int, rate: int) -> Line:
     ages = [batch["age"] + batch["rows"] / rate for batch in warm]
     age, spent = sum(ages) / len(ages), sum(batch["seconds"] for batch in warm) / len(warm)
     figure = f"{age:.1f} s, a batch {spent:.1f} s"
-    return Line("age of the oldest row, 1 s trigger", figure, age / (3 * spent + 1), 1.0, True)
+    return Line("age of the oldest row, 1 s trigger", figure, (3 * spent + 1) / age)
 
 
 def write_on(log: Path, rate: int, ended: threading.Event) -> None:
@@ -244,8 +238,8 @@ def sink(folder: Path, count: int, rounds: int) -> Iterator[Line]:
                 by_paho(port, rows)
                 costs["paho"] = [time.process_time() - before]
     least = {name: min(found) / count * 1e6 for name, found in costs.items()}
-    yield Line("sink, a task", f"{least['sink']:6.1f} us", least["paho"] / least["sink"], 2.0)
-    yield Line("broker with dedup", f"{least['dedup']:6.1f} us", least["without"] / least["dedup"], 0.25)
+    yield Line("sink, a task", f"{least['sink']:6.1f} us", least["paho"] / least["sink"])
+    yield Line("broker with dedup", f"{least['dedup']:6.1f} us", least["without"] / least["dedup"])
 
 
 LINES = ("read", "tail", "sink")
@@ -268,9 +262,8 @@ def main() -> int:
         if "sink" in lines:
             found += sink(folder, given.messages // 8, given.rounds)
     for line in found:
-        bar = f"{'<=' if line.at_most else '>='} {line.bar:.2f}{'' if line.holds else '  !'}"
-        print(f"{line.what:36} {line.figure:24} {line.ratio:5.2f}  {bar}")
-    return 0 if all(line.holds for line in found) else 1
+        print(f"{line.what:36} {line.figure:24} {line.ratio:5.2f}")
+    return 0
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Time to start and stop `broker.testing.MqttBroker`. The goal is less than 50 ms.
+"""Time to start and stop `broker.testing.MqttBroker`.
 
 python benchmarks/testing_kit.py [ROUNDS]
 """
@@ -12,7 +12,6 @@ import time
 
 from broker.testing import MqttBroker
 
-GOAL_MILLISECONDS = 50
 CONNECT = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01a"
 
 
@@ -34,8 +33,8 @@ def main() -> None:
     rounds = parser.parse_args().rounds
     if rounds < 1:
         parser.error("rounds must be at least 1")
-    print("| Start plus stop | Median ms | Slowest ms | CPU ms | Median / goal |")
-    print("| --- | --- | --- | --- | --- |")
+    print("| Start plus stop | Median ms | Slowest ms | CPU ms |")
+    print("| --- | --- | --- | --- |")
     for name, with_client, count in (
         ("first in the process", False, 1),
         ("no client", False, rounds),
@@ -44,7 +43,7 @@ def main() -> None:
         elapsed, cpu = zip(*(measure(with_client) for _ in range(count)), strict=True)
         median = statistics.median(elapsed)
         times = f"{median:.1f} | {max(elapsed):.1f} | {statistics.mean(cpu):.1f}"
-        print(f"| {name} | {times} | {median / GOAL_MILLISECONDS:.2f} |")
+        print(f"| {name} | {times} |")
 
 
 if __name__ == "__main__":

@@ -66,8 +66,8 @@ def test_message_log_prints_a_whole_table() -> None:
 @pytest.mark.full
 def test_log_growth_measures_both_stores() -> None:
     command = [sys.executable, str(BENCHMARKS / "log_growth.py"), "--records", "100000"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=280)  # a missed goal exits with 1
-    assert "peak memory" in done.stdout, done.stderr
+    done = subprocess.run(command, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0 and "peak memory" in done.stdout, done.stderr
 
 
 @pytest.mark.full
@@ -193,7 +193,7 @@ def test_handlers_measures_each_part() -> None:
     output = subprocess.check_output(command, text=True, timeout=100, cwd=BENCHMARKS.parent)
     assert "| 100 |" in output and output.count("ratio") == 2
     command = [*command[:3], "scheduling", "--turns", "1", "--backlog", "1000"]
-    assert subprocess.check_output(command, text=True, timeout=100, cwd=BENCHMARKS.parent).count("goal") == 4
+    assert subprocess.check_output(command, text=True, timeout=100, cwd=BENCHMARKS.parent).count("\n") == 4
 
 
 @pytest.mark.full
