@@ -99,7 +99,7 @@ class FailureLog:
             self._report_refusal(lane, error)
         else:
             cause = None if isinstance(error, InvalidValue) else error
-            self._warnings.log(logging.ERROR, "failing", type(error), "%s", problem, error=cause)
+            self._warnings.log(logging.ERROR, "failing", type(error).__name__, "%s", problem, error=cause)
 
     def report_unfit(self, lane: Lane, error: InvalidValue, text: str) -> None:
         """*text* has places for the topic, the handler and the error."""
