@@ -74,6 +74,7 @@ class Destination(ABC):
         self.latest_row: dict[str, Any] | None = None
         self._described_row: dict[str, Any] | None = None
         self._description: dict[str, str | None] | None = None
+        self._has_saved = False  # unlike `saved`, with the present settings
         self._warned: set[str] = set()
         for topic_filter in forward.exclude:
             try:
@@ -98,6 +99,7 @@ class Destination(ABC):
         self.saved += tally.saved
         self.skipped += message_count - tally.saved
         if tally.saved:
+            self._has_saved = True
             self.is_failing = False
             self.fault = ""
 
@@ -149,6 +151,13 @@ class Destination(ABC):
 
     def compare_with(self, destinations: Iterable[Destination]) -> None:  # noqa: B027
         """Note the conflicts with other forwards, at each start and reload."""
+
+    def list_empty_columns(self) -> list[str]:
+        """If every message is skipped, as after a misspelt source, no field has had a value."""
+        if self._has_saved or not self.skipped:
+            return self.empty_columns
+        sources = {**self.forward.columns, **self.forward.fields, **self.forward.body}
+        return [name for name, source in sources.items() if "$" in str(source)]
 
     def describe_latest_row(self) -> dict[str, str | None] | None:
         row = self.latest_row

@@ -109,20 +109,22 @@ class Influx(Destination):
         return points, False
 
     def _record_points(self, points: list[Point]) -> None:
-        empty = [*self.forward.tags, *self.forward.fields] if self.latest_row is None else self.empty_columns
+        named = [*self.forward.tags, *(self.forward.fields or self.forward.types)]
+        empty = named if self.latest_row is None else self.empty_columns
         self.empty_columns = [name for name in empty if not any(name in each.row for each in points)]
         self.latest_row = points[-1].row
 
     def _judge(self, answer: Answer) -> None:
         is_refused = answer.status in REFUSAL_STATUSES and REFUSED_POINT.search(answer.body)
         if is_refused or answer.status == TOO_LARGE:
-            raise Reject(self._endpoint.describe(answer))
+            advice = " (state the field's type in `types`)" if b"type conflict" in answer.body else ""
+            raise Reject(self._endpoint.describe(answer) + advice)
         if answer.status != SAVED:
             raise self._endpoint.find_pause(answer) or self._outage(answer)
 
     def _outage(self, answer: Answer) -> Unavailable:
         text = self._endpoint.describe(answer)
-        if answer.status < 400:
+        if answer.status < 400 or b"page not found" in answer.body:
             text += f"; a write gets {SAVED}, so check that `to` is the whole write URL"
         may_be_one_point = answer.status in (*REFUSAL_STATUSES, 500)
         return Unavailable(text, stops_all=not may_be_one_point)

@@ -83,9 +83,13 @@ class ProducerSettings:
             for name, value in forward.options.items()
         }
         self._secrets = [secret, *(value for name, value in given.items() if SECRET_OPTION.search(name))]
+        _check_allowed(given)
         for name, value in given.items():
             self._validate(name, value)
-        if not given.get("security.protocol", "").lower().endswith("ssl") and forward.ca:
+        protocol = given.get("security.protocol", "").lower()
+        if "sasl.username" in given and not protocol.startswith("sasl"):
+            raise ConfigError('a login needs the option "security.protocol" = "SASL_SSL" or "SASL_PLAINTEXT"')
+        if forward.ca and not protocol.endswith("ssl"):
             raise ConfigError('`ca` needs the option "security.protocol" = "SSL" or "SASL_SSL"')
         if forward.ca:
             given["ssl.ca.location"] = forward.ca
@@ -96,12 +100,6 @@ class ProducerSettings:
         self.round_bytes = min(int(limit), MAX_BATCH_BYTES) - REQUEST_OVERHEAD_BYTES
 
     def _validate(self, name: str, value: str) -> None:
-        if not ALLOWED_OPTION.fullmatch(name) and FIXED_OPTIONS.get(name) != value:
-            raise ConfigError(
-                f"`options` cannot set {quote(name)}: it takes librdkafka's settings for TLS, SASL, "
-                "compression and connections, and the forward itself controls delivery "
-                "(see docs/operations/kafka.md)"
-            )
         unknown = "end.of.options"  # the library checks options in order, so it never starts a client
         try:
             confluent_kafka.Producer({name: value, unknown: ""})
@@ -248,6 +246,20 @@ class Producer:
     def _outage(self, cause: str) -> Unavailable:
         cause = re.sub(r" \(after \d+ms in state [^)]*\)", "", cause)  # one fault keeps one text
         return Unavailable(f"cannot write to {self._title}: {self._settings.clean(cause)}")
+
+
+def _check_allowed(options: dict[str, str]) -> None:
+    refused = [
+        quote(name)
+        for name, value in options.items()
+        if not ALLOWED_OPTION.fullmatch(name) and FIXED_OPTIONS.get(name) != value
+    ]
+    if refused:
+        raise ConfigError(
+            f"`options` cannot set {', '.join(refused)}: keep only librdkafka's settings for TLS, SASL, "
+            "compression and connections. The servers go in `to`, and the forward itself controls delivery "
+            "(see docs/operations/kafka.md)"
+        )
 
 
 def _split_into_rounds(records: list[Record], limit: int) -> Iterator[list[Record]]:

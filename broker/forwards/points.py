@@ -67,9 +67,7 @@ class PointMaker:
         self._zone = find_zone(forward.time_zone)
         self.measurement = forward.measurement or forward.name
         tags = {"topic": "topic", **forward.tags}
-        self._tags = {
-            name: tags[name].strip() for name in sorted(tags)
-        }  # which spares the server the sorting
+        self._tags = {name: tags[name].strip() for name in sorted(tags)}  # servers prefer sorted tags
         self._fields = {name: source.strip() for name, source in forward.fields.items()}
         self._time = forward.time.strip()
         self._check_names()

@@ -42,6 +42,12 @@ class Webhook(Destination):
         return self._endpoint.describe_latest_answer()
 
     def inspect(self) -> list[str]:
+        # VictoriaMetrics answers 204 to JSON, and saves nothing.
+        if self.forward.to.partition("?")[0].endswith(("/write", "/write_lp")):
+            return [
+                *self._endpoint.notes,
+                'it posts JSON; for InfluxDB or VictoriaMetrics, set format = "influx"',
+            ]
         return self._endpoint.notes
 
     async def close(self) -> None:

@@ -150,7 +150,7 @@ def test_refused_points_are_dead_letters_at_once_and_the_others_are_saved(influx
     influx.request("/write?db=home", 'history,topic=old mode="eco"')
     with Plant(to_influx(influx.url), http=HTTP) as plant:
         plant.send(*({"v": n} | ({"mode": 1} if n % 20 == 7 else {}) for n in range(60)))
-        assert ["field type conflict" in each for each in plant.errors()] == [True] * 3
+        assert ["field type conflict" in each and "`types`" in each for each in plant.errors()] == [True] * 3
         assert json.loads(ctl(plant, "forwards", "--json"))[0]["saved"] == 57
         assert influx.count("v", "history") == 57
         plant.reload(to_influx(influx.url, types={"mode": "text"}))
@@ -195,6 +195,7 @@ def test_large_batch_takes_several_requests(webhook):
     [
         ("/write", "database is required"),
         ("/api/v2/write", "404"),
+        ("/", "the whole write URL"),
         ("/write?db=home&rp=no", "policy not found"),
     ],
 )
@@ -211,6 +212,13 @@ def test_webhook_that_meets_influxdb_names_the_format(influx):
     with Plant(forward(influx.url)) as plant:
         plant.send(1)
         assert 'set format = "influx"' in plant.errors()[0]
+        assert 'set format = "influx"' in str(plant.reload(forward(influx.url)))
+
+
+def test_misspelt_name_in_types_is_listed(influx, ctl):
+    with Plant(to_influx(influx.url, types={"a.b": "integer", "c": "integer"}), http=HTTP) as plant:
+        plant.send({"a": {"b": 1}, "c": 2})
+        assert json.loads(ctl(plant, "forwards", "--json"))[0]["empty_columns"] == ["a.b"]
 
 
 def test_wrong_password_is_found_by_check_and_corrected_by_a_reload(tmp_path, capsys, caplog):

@@ -202,6 +202,12 @@ def test_library_logs_no_secret(kafka, monkeypatch, caplog, capfd):
         (NOWHERE, {"acks": 1}, "cannot set 'acks'"),
         (NOWHERE, {"topic.request.required.acks": 0}, "cannot set"),
         (NOWHERE, {"enable.idempotence": False}, "cannot set"),
+        (
+            NOWHERE,
+            {"bootstrap.servers": "a", "group.id": "b"},
+            "'bootstrap.servers', 'group.id'.* go in `to`",
+        ),
+        (NOWHERE, {"sasl.username": "ann", "sasl.password": "zoe!"}, "a login needs .*SASL_SSL"),
         (NOWHERE, {"partitioner": "random"}, "cannot set"),
         (NOWHERE, {"transactional.id": "a"}, "cannot set"),
         (NOWHERE, {"delivery.report.only.error": True}, "cannot set"),

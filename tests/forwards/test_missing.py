@@ -18,7 +18,9 @@ def test_lamps_are_skipped_and_counted(history, ctl):
     with Plant(history | {"missing": "skip"}, http=HTTP) as plant:
         plant.send(*LAMPS)
         assert "idle" in ctl(plant, "forwards")
+        assert "empty columns of history: celsius" in ctl(plant, "forwards")  # as after a misspelt source
         plant.send(1, *LAMPS, 2)
+        assert "empty columns" not in ctl(plant, "forwards")
         assert not plant.problems()
         plant.send(LAMPS[0], b'{"sensor": {"temperature": 2', 3)
         assert plant.errors() == ["Reject: the payload is not JSON"]

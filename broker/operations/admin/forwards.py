@@ -72,7 +72,7 @@ def _describe(status: Status) -> Json:
         "last_null": destination.latest_null or None,
         "last_row": [{"column": name, "value": value} for name, value in row.items()],
         "last_answer": destination.describe_latest_answer(),
-        "empty_columns": destination.empty_columns,
+        "empty_columns": destination.list_empty_columns(),
         "backlog": status.backlog.waiting,
         "dead_letters": status.backlog.dead_letters,
         "overflow": destination.forward.overflow,
