@@ -28,7 +28,6 @@ from spark.gold.tables import GOLD_TABLES
 from spark.hours import HOUR_FORMAT, hour_key, period_keys, time_ago
 from spark.page.document import document
 from spark.page.file import check_replaceable, write_report
-from spark.page.numbers import counted
 from spark.page.text import outcomes, text, warnings
 from spark.schema import KINDS
 from spark.session import (
@@ -51,6 +50,7 @@ from spark.tables.damage import damage_advice
 from spark.tables.guest import guest_session
 from spark.tables.lake import DERIVED, Lake, open_lake
 from spark.upgrade import upgrade
+from spark.wording import counted
 
 SUFFIXES = {"html": "html", "json": "json", "table": "txt"}
 RECORDS_PER_CORE = 100_000

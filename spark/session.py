@@ -33,7 +33,7 @@ from spark.errors import LOSS as LOSS
 from spark.errors import UNREADABLE as UNREADABLE
 from spark.errors import USAGE as USAGE
 from spark.errors import Refused as Refused
-from spark.page.numbers import counted
+from spark.wording import counted
 
 ROOT = Path(__file__).parent.parent
 

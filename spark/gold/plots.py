@@ -17,10 +17,10 @@ from pyspark.sql import functions as F
 from spark.gold.intervals import IS_MISMATCH
 from spark.gold.readings import SERIES
 from spark.gold.values import INTERVAL_SECONDS, IS_MEASUREMENT, SPAN_MERGES
-from spark.page.text import MISMATCH_ADVICE, mismatch
 from spark.silver.times import CURRENT_SECONDS
 from spark.silver.values import MAX_EXACT_INTEGER
 from spark.tables.guest import cached
+from spark.wording import MISMATCH_ADVICE, mismatch
 
 SECOND = 1_000_000
 FEATURED_SERIES = 6

@@ -11,6 +11,7 @@ from typing import Any
 from spark.page import explorer, plots
 from spark.page import numbers as n
 from spark.page.text import DOUBT_ADVICE, VALUES, balance, outcomes, reason, rules_of, topics_of
+from spark.wording import counted
 
 COLORS = ("c1", "c2", "c3", "c4", "c5", "c6")
 REST = "c7"  # of what is added up as others
@@ -258,7 +259,7 @@ def latency(report: dict[str, Any]) -> str:
         seconds = [None if value is None else max(value, lowest) / 1e6 for value in series[share]]
         lines.append(plots.Line(share, color, seconds, [n.microseconds(value) for value in series[share]]))
     counts = [
-        n.counted(point.get(kind, {}).get("count", 0), "delivery", n.count, plural="deliveries")
+        counted(point.get(kind, {}).get("count", 0), "delivery", n.count, plural="deliveries")
         for point in every
     ]
     picture = plots.over_time("latency", [point["at"] for point in every], step * 60, lines, counts)
@@ -323,7 +324,7 @@ def size_label(bar: int) -> str:
 
 def size_title(bar: int, count: int, whole: int) -> str:
     width = "empty" if bar == 0 else f"{bar:,} to {2 * bar - 1:,} bytes"
-    return f"{width}: {n.counted(count, 'payload', n.count)}, {n.percent(count / whole)}"
+    return f"{width}: {counted(count, 'payload', n.count)}, {n.percent(count / whole)}"
 
 
 def top(report: dict[str, Any]) -> str:
@@ -337,7 +338,7 @@ def top(report: dict[str, Any]) -> str:
         for row in report["top"][by][:10]:
             share = n.percent(row["messages"] / whole)
             said = (
-                f"{n.name(row['name'], LONG)}: {n.counted(row['messages'], 'message')}, "
+                f"{n.name(row['name'], LONG)}: {counted(row['messages'], 'message')}, "
                 f"{share}, {n.size(row['bytes'])}"
             )
             shown = f"{n.count(row['messages'])} · {share}"
@@ -443,7 +444,7 @@ def audit(report: dict[str, Any]) -> str:
 
 def book(each: dict[str, Any]) -> str:
     ranges = [(hole["first"], hole["last"]) for hole in each["missing_ranges"]]
-    said = [n.counted(each["rows"], "row", n.count)]
+    said = [counted(each["rows"], "row", n.count)]
     texts = {
         "quarantined": "lines in quarantine",
         "gap_markers": "gaps marked by the log",

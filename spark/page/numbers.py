@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from datetime import UTC, datetime
 
 NOTHING = "–"
@@ -19,16 +18,6 @@ def count(value: float | None) -> str:
     if abs(value) < 100_000:
         return f"{value:,.0f}" if value == int(value) or abs(value) >= 100 else three(value)
     return scaled(value, 1000, ("", " k", " M", " G", " T", " P"))
-
-
-def counted(value: int, noun: str, write: Callable[[int], str] = "{:,}".format, *, plural: str = "") -> str:
-    """Return "1 message" or "1,234 messages"."""
-    return f"{write(value)} {noun if value == 1 else plural or noun + 's'}"
-
-
-def amount(value: float) -> str:
-    """Return a meter's consumption with all its whole digits: 35.8, 1,234,567."""
-    return f"{value:,.0f}" if 1e4 <= abs(value) < 1e15 else f"{round(value, 6) or 0:,.5g}"
 
 
 def size(value: float | None) -> str:

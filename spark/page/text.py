@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from spark.page import numbers as n
+from spark.wording import counted
 
 Column = tuple[str, Callable[[dict[str, Any]], str]]
 
@@ -13,9 +14,6 @@ DOUBT_ADVICE = (
     "They may have been misread. To use the rules below, paste them into a file that begins with builtin = "
     "true, above other rules, and pass it with --schemas (in Python, rules=). "
     "If a topic already had a rule, add --redo once."
-)
-MISMATCH_ADVICE = (
-    "The second figure is right, unless the meter was exchanged or its first or last reading is false."
 )
 
 
@@ -53,15 +51,11 @@ def doubts(found: Sequence[dict[str, Any]]) -> str:
     return "\n\n".join([f"# Check these topics. {DOUBT_ADVICE}", *parts]) if parts else ""
 
 
-def mismatch(increase: float, unexplained: float) -> str:
-    return f"counted {n.amount(increase)}, but the meter moved by {n.amount(increase + unexplained)}"
-
-
 def warnings(found: Sequence[dict[str, Any]]) -> str:
     """Return what a run prints: the doubts that are warnings, and the number of the others."""
     parts = [doubts([each for each in found if each["warning"]])]
     if others := sum(each["topic_count"] for each in found if not each["warning"]):
-        parts.append(f"# The report lists {n.counted(others, 'lesser doubt')}.")
+        parts.append(f"# The report lists {counted(others, 'lesser doubt')}.")
     return "\n\n".join(filter(None, parts))
 
 
@@ -92,9 +86,9 @@ def headline(report: dict[str, Any]) -> str:
         return "Report: nothing yet"
     lines = [
         f"Report: {n.moment(period['first'])} to {n.moment(period['last'])} UTC",
-        f"  {n.counted(totals['messages'], 'message', n.count)}, {n.size(totals['bytes'])} of payload, "
-        f"{n.counted(totals['topics'], 'topic', n.count)}, "
-        f"{n.counted(totals['publishers'], 'publisher', n.count)}",
+        f"  {counted(totals['messages'], 'message', n.count)}, {n.size(totals['bytes'])} of payload, "
+        f"{counted(totals['topics'], 'topic', n.count)}, "
+        f"{counted(totals['publishers'], 'publisher', n.count)}",
         f"  QoS 0/1/2: {n.count(totals['qos0'])} / {n.count(totals['qos1'])} / {n.count(totals['qos2'])}, "
         f"{n.count(totals['retained'])} retained, {n.count(totals['dup'])} sent again",
         f"  payload p50 {n.size(sizes['p50'])}, p95 {n.size(sizes['p95'])}, p99 {n.size(sizes['p99'])}",
@@ -118,7 +112,7 @@ def balance(counts: dict[str, Any]) -> str:
     """The equation of the decoding audit, and how to repair hours that fail it."""
     names = ["decoded", "quarantined", "unmatched", *(["pending"] if counts["pending"] else [])]
     sign = "=" if counts["bronze"] == sum(counts[name] for name in names) else "!="
-    line = f"{n.counted(counts['bronze'], 'message')} {sign} "
+    line = f"{counted(counts['bronze'], 'message')} {sign} "
     line += " + ".join(f"{counts[name]:,} {name}" for name in names)
     if failed := counts["failed_hours"]:
         hours = ", ".join(failed[:6]) + (" and later" if len(failed) > 6 else "")
@@ -130,7 +124,7 @@ def outcomes(counts: dict[str, Any]) -> str:
     """Return the equation of the points, and name the topics of those that were left out."""
     commands = "command" if counts["commands"] == 1 else "commands"
     words = {"repeated": "repeated", "bad": "of bad quality", "commands": commands}
-    line = f"{n.counted(counts['points'], 'point')} = {counts['used']:,} used"
+    line = f"{counted(counts['points'], 'point')} = {counts['used']:,} used"
     line += f" ({counts['by_arrival']:,} placed by arrival)"
     line += "".join(f" + {counts[name]:,} {word}" for name, word in words.items() if counts[name])
     topics = [f"{n.name(row['topic'])} ({row['repeated'] + row['bad']:,})" for row in counts["topics"][:3]]

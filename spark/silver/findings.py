@@ -15,13 +15,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC
 from typing import Any, NamedTuple
 
-from spark.page.text import MISMATCH_ADVICE, mismatch
 from spark.silver.facts import EXACT_LABELS, INDEX, Key, Topic
 from spark.silver.marks import by_field, declared
 from spark.silver.shapes import VALUE_KEY, words
 from spark.silver.suggestions import Settings, quoted, shortened
 from spark.silver.times import MAX_AHEAD_SECONDS, MAX_ZONE_SECONDS, parse_time
 from spark.silver.trials import NO_NUMBER, advise_on_text
+from spark.wording import MISMATCH_ADVICE, mismatch
 
 MAX_ADDED_TAGS = 3
 MIN_PATTERN_MESSAGES = 10  # fewer messages show a pattern by chance
