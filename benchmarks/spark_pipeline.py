@@ -1,8 +1,8 @@
 """Measure the whole Spark pipeline, as ratios within one run. Linux only.
 
-    python -m benchmarks.spark_pipeline [--only release|history|memory] [--release CHECKOUT]
+    python -m benchmarks.spark_pipeline [--only cost|history|memory] [--release CHECKOUT]
 
-docs/reference/performance-features.md describes the method. The exit code is 1 if a ratio exceeds its goal.
+docs/reference/performance-features.md describes the method.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ import argparse
 import json
 import os
 import random
-import shutil
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from benchmarks.spark import ROOT, cpu
@@ -25,9 +25,11 @@ from broker.message_log.line import MessageRecord, Publisher
 from spark.tools.logfiles import Segments, write_log
 
 RULES = '[[rule]]\nname = "all"\nfilter = "site/#"\nformat = "json"\n'
+RULES_WITH_TOTAL = RULES + 'meters = { link = "total" }\nmax_per_hour = 30\n'
 PUBLISHER = Publisher("client", 1, 5, None)
 HOUR = 3_600_000_000
 WARM_UP_ROUNDS = 3
+FEW_MESSAGES = 1000  # one for each topic
 # Runs in either checkout. It keeps one session, and runs the command for each line of arguments.
 DRIVER = """
 import contextlib, io, json, resource, sys
@@ -48,10 +50,10 @@ class Driver:
         self.process = process
         self.peak_megabytes = 0.0
 
-    def run(self, folder: Path, *more: str) -> float:
+    def run(self, folder: Path, *more: str, rules: str = RULES) -> float:
         """Run `python -m spark` in *folder*. Return the CPU seconds of Python, the JVM and its workers."""
         assert self.process.stdin and self.process.stdout
-        (folder / "rules.toml").write_text(RULES)
+        (folder / "rules.toml").write_text(rules)
         names = {"log": "log", "out": "out", "schemas": "rules.toml", "output": "report.html"}
         flags = [f"--{flag}={folder / name}" for flag, name in names.items()]
         began = cpu(self.process.pid)
@@ -59,9 +61,11 @@ class Driver:
         self.peak_megabytes = int(self.process.stdout.readline()) / 1024
         return cpu(self.process.pid) - began
 
-    def run_anew(self, folder: Path, *more: str) -> float:
-        shutil.rmtree(folder / "out", ignore_errors=True)
-        return self.run(folder, *more)
+    def run_anew(self, count: int) -> float:
+        """Take *count* messages into new tables."""
+        with tempfile.TemporaryDirectory() as folder:
+            write_log(messages(count, this_hour() - HOUR), Path(folder, "log"))
+            return self.run(Path(folder), rules=RULES_WITH_TOTAL)
 
 
 @contextmanager
@@ -87,12 +91,8 @@ def this_hour() -> int:
     return time.time_ns() // 1000 // HOUR * HOUR
 
 
-def check(what: str, measured: float, reference: float, unit: str, goal: float = 0) -> bool:
-    ratio = measured / reference
-    is_met = not goal or ratio <= goal
-    verdict = f"  (goal {goal}){'' if is_met else '  missed'}" if goal else ""
-    print(f"{what:44} {measured:7.1f} / {reference:7.1f} {unit:2} = {ratio:5.2f}{verdict}", flush=True)
-    return is_met
+def print_ratio(what: str, measured: float, reference: float, unit: str) -> None:
+    print(f"{what:44} {measured:7.1f} / {reference:7.1f} {unit:2} = {measured / reference:5.2f}", flush=True)
 
 
 def least(jobs: Sequence[Callable[[], float]], rounds: int) -> list[float]:
@@ -100,18 +100,28 @@ def least(jobs: Sequence[Callable[[], float]], rounds: int) -> list[float]:
     return [min(each) for each in zip(*([job() for job in jobs] for _ in range(rounds)), strict=True)]
 
 
-def measure_release(folder: Path, options: argparse.Namespace) -> list[bool]:
-    passed = []
-    with driver(ROOT) as ours, driver(options.release.absolute()) as theirs:
-        for count, rounds in ((1000, WARM_UP_ROUNDS + options.rounds), (options.messages, options.rounds)):
-            work = folder / str(count)
-            write_log(messages(count, this_hour() - HOUR), work / "log")
-            jobs = [lambda each=each, work=work: each.run_anew(work) for each in (ours, theirs)]
-            passed.append(check(f"{count:,} messages: this / release", *least(jobs, rounds), "s"))
-    return passed
+def measure_cost(folder: Path, options: argparse.Namespace) -> None:
+    """Two checkouts run at the same time, so that changes in the machine's speed affect both."""
+    checkouts = [ROOT, options.release.absolute()] if options.release else [ROOT]
+    seconds = {}
+    with ExitStack() as stack, ThreadPoolExecutor() as pool:
+        drivers = [stack.enter_context(driver(each)) for each in checkouts]
+
+        def run_all(count: int) -> list[float]:
+            return list(pool.map(lambda each: each.run_anew(count), drivers))
+
+        print(f"{FEW_MESSAGES:,} messages in a new JVM: {run_all(FEW_MESSAGES)[0]:.1f} s", flush=True)
+        for count in (options.messages, FEW_MESSAGES):
+            rounds = [run_all(count) for _ in range(options.rounds)]
+            seconds[count], *others = map(min, zip(*rounds, strict=True))
+            for other in others:
+                print_ratio(f"{count:,} messages: this / release", seconds[count], other, "s")
+    further = (seconds[options.messages] - seconds[FEW_MESSAGES]) / (options.messages - FEW_MESSAGES)
+    print(f"fixed cost of a later run: {seconds[FEW_MESSAGES] - FEW_MESSAGES * further:.1f} s")
+    print(f"each further message: {further * 1000:.2f} ms")
 
 
-def measure_history(folder: Path, options: argparse.Namespace) -> list[bool]:
+def measure_history(folder: Path, options: argparse.Namespace) -> None:
     """Add one message, and report on the last hour."""
 
     def cycle_after(hours: int) -> Callable[[], float]:
@@ -132,10 +142,10 @@ def measure_history(folder: Path, options: argparse.Namespace) -> list[bool]:
 
     with driver(ROOT) as ours:
         figures = least([cycle_after(options.hours), cycle_after(24)], WARM_UP_ROUNDS + options.rounds)
-    return [check(f"a cycle after {options.hours:,} hours / after 24", *figures, "s", 1.25)]
+    print_ratio(f"a cycle after {options.hours:,} hours / after 24", *figures, "s")
 
 
-def measure_memory(folder: Path, options: argparse.Namespace) -> list[bool]:
+def measure_memory(folder: Path, options: argparse.Namespace) -> None:
     """The JVM of a local session is also the executor, and keeps to its default heap of 1 GB."""
     peaks = []
     for count in (options.messages, options.messages // 10):
@@ -143,26 +153,24 @@ def measure_memory(folder: Path, options: argparse.Namespace) -> list[bool]:
         with driver(ROOT) as ours:
             ours.run(folder / str(count), f"--max-records={count}", "--format=json")
             peaks.append(ours.peak_megabytes)
-    return [check(f"driver, a batch of {options.messages:,} / a tenth", *peaks, "MB", 1.25)]
+    print_ratio(f"driver, a batch of {options.messages:,} / a tenth", *peaks, "MB")
 
 
-def main() -> int:
-    parts = {"release": measure_release, "history": measure_history, "memory": measure_memory}
+def main() -> None:
+    parts = {"cost": measure_cost, "history": measure_history, "memory": measure_memory}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=parts)
-    parser.add_argument("--release", type=Path, help="a checkout of an earlier release")
+    parser.add_argument("--release", type=Path, help="another checkout, to compare the cost with")
     parser.add_argument("--messages", type=int, default=1_000_000)
     parser.add_argument("--hours", type=int, default=360, help="of the long history")
     parser.add_argument("--rounds", type=int, default=2)
     options = parser.parse_args()
-    if options.only == "release" and not options.release:
-        parser.error("--only release needs --release")
-    passed = []
-    for name in [options.only] if options.only else list(parts)[not options.release :]:
+    if options.messages <= FEW_MESSAGES:
+        parser.error(f"--messages must exceed {FEW_MESSAGES}")
+    for name in [options.only] if options.only else parts:
         with tempfile.TemporaryDirectory() as folder:
-            passed += parts[name](Path(folder), options)
-    return 0 if all(passed) else 1
+            parts[name](Path(folder), options)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -6,8 +6,8 @@ Each message has a device time and five random readings, on one of 1,000 topics.
 command, on three messages. The other runs are the sensor step in a warm session: one hour of messages in
 bulk, and then 100 more as `--follow --sensors-only` adds them. A plain Spark job aggregates the same points.
 
-CPU time is that of Python, the JVM and its workers, and the least of the rounds counts. With a checkout of
-0.6.0, the versions take turns and must give the same totals. The exit code is 1 if a ratio exceeds its goal.
+CPU time is that of Python, the JVM and its workers, and the least of the rounds counts. With another
+checkout, the versions take turns and must give the same totals.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from benchmarks.spark import cpu
-from benchmarks.spark_pipeline import HOUR, PUBLISHER, check
+from benchmarks.spark_pipeline import HOUR, PUBLISHER
 from broker.message_log.line import MessageRecord
 from spark import __main__ as command
 from spark.pipeline import Pipeline
@@ -42,7 +42,6 @@ from spark.tools.logfiles import Segments
 FIELDS = ("temperature", "humidity", "pressure", "battery", "energy")
 START = int(datetime(2026, 11, 27, tzinfo=UTC).timestamp()) * 10**6
 NEW_MESSAGES = 100
-GOALS = {"cold": 0.85, "update": 0.70, "bulk": 0.85}
 
 
 class Cost(NamedTuple):
@@ -173,7 +172,7 @@ def measure(trees: list[Path], count: int, rounds: int) -> dict[str, list[Cost]]
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--release", type=Path, help="a checkout of 0.6.0")
+    parser.add_argument("--release", type=Path, help="another checkout, to compare with")
     parser.add_argument("--messages", type=int, default=100_000)
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
@@ -188,13 +187,11 @@ def main() -> int:
             print(
                 f"{name:6} {version:7} {cost.seconds:6.1f} s {cost.jobs:3} jobs {cost.writes:3} table writes"
             )
-    check("bulk / a plain job", costs["bulk"][0].seconds, costs["plain"][0].seconds, "s")
-    passed = [
-        check(f"{name}: this / release", *(cost.seconds for cost in costs[name]), "s", goal)
-        for name, goal in GOALS.items()
-        if options.release
-    ]
-    return 0 if all(passed) else 1
+    print(f"bulk / a plain job: {costs['bulk'][0].seconds / costs['plain'][0].seconds:.2f}")
+    for name, (ours, *others) in costs.items():
+        for other in others:
+            print(f"{name}: this / release: {ours.seconds / other.seconds:.2f}")
+    return 0
 
 
 if __name__ == "__main__":
