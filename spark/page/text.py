@@ -11,8 +11,8 @@ from spark.wording import counted
 Column = tuple[str, Callable[[dict[str, Any]], str]]
 
 DOUBT_ADVICE = (
-    "They may have been misread. To use the rules below, paste them into a file that begins with builtin = "
-    "true, above other rules, and pass it with --schemas (in Python, rules=). "
+    "They may have been misread. If a rule follows, paste it into a file that begins with builtin = "
+    "true, above other rules, and pass that file with --schemas (in Python, rules=). "
     "If a topic already had a rule, add --redo once."
 )
 

@@ -324,7 +324,7 @@ def _meter_advice(settings: Settings, field: str) -> tuple[str, Settings | None]
     kinds = by_field(settings.get("meters", {}))
     rates = by_field(settings.get("max_per_hour", {}))
     if declared(rates, field):
-        return "Check for an exchanged meter, and that max_per_hour allows the largest true step.", None
+        return "Check for an exchanged meter: this fall was slow enough for max_per_hour, so it counts.", None
     if declared(kinds, field) == "total":
         advice = 'Set max_per_hour: replace "RATE" by the fastest true rise between two messages, per hour.'
         return advice, {"max_per_hour": rates | {field: "RATE"}}
@@ -344,7 +344,7 @@ def _mismatches(topic: Topic) -> Iterator[Finding]:
             for each in key.mismatches
         ]
         message = (
-            f"has steps that exceed max_per_hour, and are missing from its increase. {MISMATCH_ADVICE}"
+            f"has steps that exceed max_per_hour, so its increase may be off. {MISMATCH_ADVICE}"
             " In the tables, that figure is increase + unexplained."
         )
         yield _about(keys[0], "meter", message)._replace(figures=figures, is_warning=True)
