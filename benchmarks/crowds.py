@@ -289,12 +289,12 @@ def main() -> int:
         results += [
             measure_all(each, Path(folder).resolve(), released_parts, args.scale) for each in daemons[1:]
         ]
-    print("| Event | Broker | Longest wait, ms | Duration, s | Growth of peak memory | Ratio of waits |")
+    print("| Event | Broker | Longest wait, ms | Duration, s | Growth of peak memory | Release / this |")
     print("| --- | --- | ---: | ---: | ---: | --- |")
     for part in results[0]:
         verdict = ""
         if args.release and part in results[1]:
-            ratio = results[0][part].wait_seconds / results[1][part].wait_seconds
+            ratio = results[1][part].wait_seconds / results[0][part].wait_seconds
             verdict = f"{ratio:.3f}"
         for daemon, result in zip(daemons, results, strict=True):
             if part in result:

@@ -327,8 +327,8 @@ def describe(setup: Setup, rounds: list[Round]) -> Iterator[tuple[str, str]]:
     yield "Set-up", setup.title
     for name in names:
         yield f"{name}, µs", short(median_cpu(rounds, name))
-    pairs = [(MOSQUITTO, SOURCE), (MOSQUITTO, COMPILED), (SOURCE, RELEASE), (COMPILED, COMPILED_RELEASE)]
-    pairs += [(RELEASE, OLDER), (SOURCE, TWIN), (VARIANT, SOURCE)]
+    pairs = [(MOSQUITTO, SOURCE), (MOSQUITTO, COMPILED), (RELEASE, SOURCE), (COMPILED_RELEASE, COMPILED)]
+    pairs += [(OLDER, RELEASE), (TWIN, SOURCE), (SOURCE, VARIANT)]
     for above, below in pairs:
         if above in names and below in names:
             yield f"{above} / {below}", ratio(rounds, above, below)

@@ -115,7 +115,7 @@ def measure_cost(folder: Path, options: argparse.Namespace) -> None:
             rounds = [run_all(count) for _ in range(options.rounds)]
             seconds[count], *others = map(min, zip(*rounds, strict=True))
             for other in others:
-                print_ratio(f"{count:,} messages: this / release", seconds[count], other, "s")
+                print_ratio(f"{count:,} messages: release / this", other, seconds[count], "s")
     further = (seconds[options.messages] - seconds[FEW_MESSAGES]) / (options.messages - FEW_MESSAGES)
     print(f"fixed cost of a later run: {seconds[FEW_MESSAGES] - FEW_MESSAGES * further:.1f} s")
     print(f"each further message: {further * 1000:.2f} ms")

@@ -187,10 +187,10 @@ def main() -> int:
             print(
                 f"{name:6} {version:7} {cost.seconds:6.1f} s {cost.jobs:3} jobs {cost.writes:3} table writes"
             )
-    print(f"bulk / a plain job: {costs['bulk'][0].seconds / costs['plain'][0].seconds:.2f}")
+    print(f"a plain job / bulk: {costs['plain'][0].seconds / costs['bulk'][0].seconds:.2f}")
     for name, (ours, *others) in costs.items():
         for other in others:
-            print(f"{name}: this / release: {ours.seconds / other.seconds:.2f}")
+            print(f"{name}: release / this: {other.seconds / ours.seconds:.2f}")
     return 0
 
 
