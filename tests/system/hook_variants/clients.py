@@ -26,6 +26,8 @@ from broker.packet.reader import PacketReader
 from tests.support.waiting import until
 
 PACKET_IDS = count()
+FIRST_PART_BYTES = 1000
+REST_DELAY_SECONDS = 0.02
 
 
 def new_packet_id():
@@ -41,6 +43,7 @@ class Link(asyncio.Protocol):
         self._inbox = inbox
         self._answers = []
         self._is_closed = False
+        self._rest = b""
 
     @classmethod
     async def open(cls, url, inbox, client_id, *, is_persistent=False, user_name="acme", reason=0, **fields):
@@ -76,12 +79,32 @@ class Link(asyncio.Protocol):
                 self.send(Puback(packet.packet_id))
 
     def _flush(self):
-        self._transport.write(b"".join(self._websocket.data_to_send()))
+        self._write(b"".join(self._websocket.data_to_send()))
+
+    def _write(self, data):
+        """Delay most of a large packet, so that another connection's CONNECT can overtake the packet."""
+        if self._rest:
+            self._rest += data
+            return
+        self._transport.write(data[:FIRST_PART_BYTES])
+        self._rest = data[FIRST_PART_BYTES:]
+        if self._rest:
+            asyncio.get_running_loop().call_later(REST_DELAY_SECONDS, self._write_rest)
+
+    def _write_rest(self):
+        self._transport.write(self._rest)
+        self._rest = b""
+        self._end_if_closed()
+
+    def _end_if_closed(self):
+        if self._is_closed and not self._rest:
+            with suppress(OSError):
+                self._transport.write_eof()
 
     def send(self, packet):
         data = encode(packet, Version.MQTT_5)
         if self._websocket is None:
-            self._transport.write(data)
+            self._write(data)
         elif self._websocket.state is State.OPEN:
             self._websocket.send_binary(data)
             self._flush()
@@ -115,9 +138,8 @@ class Link(asyncio.Protocol):
         if self._websocket and self._websocket.state is State.OPEN:
             self._websocket.send_close()
             self._flush()
-        with suppress(OSError):
-            self._transport.write_eof()
         self._is_closed = True
+        self._end_if_closed()
 
     def abort(self):
         self._transport.abort()

@@ -76,6 +76,12 @@ class Device:
         self.link.publish(*message, retain=True, size=LARGE_BYTES * is_large)
         self._machine.route(*message)
 
+    async def publish_burst(self):
+        for _ in range(12):
+            message = (f"state/{self.name}/0", next(self._machine.numbers), 0)
+            self.link.publish(*message, retain=True)
+            self._machine.route(*message)
+
     async def meet_other_user(self):
         await self._machine.open({}, self.name, user_name="other", reason=0x87)
 
@@ -189,8 +195,10 @@ class Machine:
         self._watcher = None
         await self._wait_until_gone("watcher")
         await self._act()
-        for _ in range(5):
-            await asyncio.sleep(0)  # lets the broker read its sockets
+        quiet_turns = 0
+        while quiet_turns < 5:  # lets the broker read its sockets, and finish its time slices
+            await asyncio.sleep(0)
+            quiet_turns = 0 if any(each.stats.busy for each in self._brokers) else quiet_turns + 1
         self.states.meet("restart", self.delays.waiting.total())
         await self._stop()
         for device in self._devices:

@@ -43,6 +43,8 @@ async def run_seed(variant, seed, states, config, node_count=1, **options):
         actions["meet_other_user"] = 1
     if "limited" in features:
         actions["exceed_rate"] = 1
+    elif "blocking" in features:
+        actions["publish_burst"] = 1
     await Machine(make_brokers, random, delays, states, actions).run()
 
 
