@@ -4,8 +4,6 @@
     mosquitto_sub -u ada -P lovelace -t '#' -v
     mosquitto_pub -u alan -P turing -t lamp -m on
 
-Limits:
-
 - ClientIDs are not mounted, so they must be unique among all tenants.
 - Tenants have no queues. `$queue/jobs` is mounted too, and becomes an ordinary topic.
 - A tenant gets no answer on a Response Topic under `$reply/`. Let it name one of its own topics.

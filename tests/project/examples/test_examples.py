@@ -178,6 +178,7 @@ async def test_redis_retained(redis, monkeypatch) -> None:
         await asyncio.gather(*(broker.publish(f"n/{each // 3}", each, retain=True) for each in range(600)))
     assert 0 < int(redis.call("TTL", "retained:hall [ü]/1")) <= 600
     assert redis.call("EXISTS", "retained:gone") == "0"
+    redis.call("ZADD", "retained-keys", "0", "retained:expired")
     async with Broker(hooks=[example.RedisRetained()], listen=["memory:", "tcp://127.0.0.1:0"]) as broker:
         assert await run_mosquitto(broker, "mosquitto_sub -t gone -t lamp -v -C 1") == (0, "lamp on\n")
         assert [each.topic for each in await broker.list_retained("lamp/#")] == ["lamp"]
@@ -188,9 +189,8 @@ async def test_redis_retained(redis, monkeypatch) -> None:
         packet = await peer.expect(Publish)
         assert (packet.payload, packet.qos, packet.retain) == (b"\0\xff", 1, True)
         assert {name: packet.properties[name] for name in properties} == properties
-        redis.call("DEL", "retained:lamps")  # as at its expiry
-        assert len(await broker.list_retained("#")) == int(redis.call("ZCARD", "retained-topics")) == 203
-        assert "cmdstat_scan:calls=1," in redis.call("INFO", "commandstats")
+        assert len(await broker.list_retained("#")) == int(redis.call("ZCARD", "retained-keys")) == 204
+        assert "cmdstat_scan" not in redis.call("INFO", "commandstats")
         redis.kill()
         assert await peer.publish("lamp", b"off", qos=1, retain=True) == 0x83
         redis.start()
