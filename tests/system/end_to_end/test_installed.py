@@ -197,7 +197,8 @@ def check_readme(shell):
         (shell.folder / "app.py").write_text(program.replace("Broker(", f"Broker(listen={address!r}, "))
         assert text in serve_clients("python", "app.py")
     serve_clients(*record, "--listen", address)
-    assert "Warning" not in shell.run("sh", "-c", shlex.join(update) + " 2>&1")
+    output = shell.run("sh", "-c", shlex.join(update) + " 2>&1")
+    assert not re.search(r"\wWarning", output), output  # Python's; a pipe also gets the JVM's log
     assert "greetings/first" in (shell.folder / "tables/report.html").read_text()
     shutil.rmtree(shell.folder / "log")
 

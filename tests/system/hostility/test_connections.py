@@ -63,12 +63,14 @@ def test_a_flood_beyond_the_rate(version: int, reason: int | None) -> None:
     with scene(capacity__maximum_connect_rate=50, newcomers=False) as s:
         codes = []
         began = time.monotonic()
-        while codes.count(reason) < 100 and len(codes) < 5000:
-            line = Line(s.port, version)
-            line.push(wire.connect(f"flood-{len(codes)}", version=version))
-            packet = line.packet()
-            codes.append(packet.reason_code if packet else None)
-            line.close()
+        while codes.count(reason) < 100 and len(codes) < 1000:
+            lines = [Line(s.port, version) for _ in range(50)]  # one by one, a busy machine is too slow
+            for number, line in enumerate(lines, len(codes)):
+                line.push(wire.connect(f"flood-{number}", version=version))
+            for line in lines:
+                packet = line.packet()
+                codes.append(packet.reason_code if packet else None)
+                line.close()
         assert set(codes) == {0, reason}
         assert codes.count(reason) >= 100
         assert codes.count(0) <= 50 * (1 + time.monotonic() - began)
