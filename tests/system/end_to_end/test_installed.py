@@ -183,20 +183,20 @@ def check_readme(shell):
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    def serve_clients(*command):
+    def serve_clients(text, *command):
         with shell.start(*command) as server:
             wait_until(is_listening, command[0])
             script = clients.replace(" -P ", f" -h 127.0.0.1 -p {port} -P ")
             assert shell.run("sh", "-ec", script) == "greetings/first hello\n"
+            assert any(text in line for line in server.stdout)
             server.send_signal(signal.SIGINT)
-            output = server.communicate()[0]
+            server.communicate()
             assert server.returncode == 0
-            return output
 
     for program, text in zip(blocks(ROOT / "README.md", "python"), ["hello,", "first hello"], strict=True):
         (shell.folder / "app.py").write_text(program.replace("Broker(", f"Broker(listen={address!r}, "))
-        assert text in serve_clients("python", "app.py")
-    serve_clients(*record, "--listen", address)
+        serve_clients(text, "python", "-u", "app.py")
+    serve_clients("listening on", *record, "--listen", address)
     output = shell.run("sh", "-c", shlex.join(update) + " 2>&1")
     assert not re.search(r"\wWarning", output), output  # Python's; a pipe also gets the JVM's log
     assert "greetings/first" in (shell.folder / "tables/report.html").read_text()
