@@ -199,7 +199,7 @@ def check_readme(shell):
     serve_clients("listening on", *record, "--listen", address)
     output = shell.run("sh", "-c", shlex.join(update) + " 2>&1")
     assert not re.search(r"\wWarning", output), output  # Python's; a pipe also gets the JVM's log
-    assert "greetings/first" in (shell.folder / "tables/report.html").read_text()
+    assert "greetings/first" in (shell.folder / "report.html").read_text()
     shutil.rmtree(shell.folder / "log")
 
 
