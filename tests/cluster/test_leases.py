@@ -122,13 +122,14 @@ def starved(processes, share):
     def throttle(process, delay):
         time.sleep(delay)
         while not is_done.is_set():
-            process.pause()
-            time.sleep(0.3 * (1 - share))
             target = cpu_seconds(process) + 0.3 * share
-            deadline = time.monotonic() + 0.3
-            process.resume()
-            while cpu_seconds(process) < target and time.monotonic() < deadline:
+            end_of_turn = time.monotonic() + 0.3
+            while cpu_seconds(process) < target and time.monotonic() < end_of_turn:
                 time.sleep(0.002)
+            if (rest := end_of_turn - time.monotonic()) > 0:  # a wait for a core counts as part of the pause
+                process.pause()
+                time.sleep(rest)
+                process.resume()
 
     delays = [0.3 * index / len(processes) for index in range(len(processes))]
     threads = [threading.Thread(target=throttle, args=pair) for pair in zip(processes, delays, strict=True)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import select
 import socket
 import threading
@@ -20,6 +21,11 @@ from tests.support.waiting import wait_until
 MESSAGES_PER_SECOND = {1: 700, 2: 50}  # by QoS
 WINDOW = {1: 1000, 2: 10}
 UNAVAILABLE = (0x88, 0x89)
+
+
+def measure_slowdown():
+    """The rates assume half a core for each node. At full rate, a node with less would never catch up."""
+    return max(1, os.getloadavg()[0] / os.cpu_count() / 2)
 
 
 class RoamingClient(threading.Thread):
@@ -121,7 +127,7 @@ class Publisher(RoamingClient):
                 packet_id=self.sent % (2 * WINDOW[self.qos]) + 1,
             )
             self._unfinished[packet.packet_id] = packet
-            self._due += 1 / MESSAGES_PER_SECOND[self.qos]
+            self._due += measure_slowdown() / MESSAGES_PER_SECOND[self.qos]
             self.sent += 1
             yield packet
 
