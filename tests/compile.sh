@@ -7,9 +7,17 @@ cd "$(dirname "$0")/.."
 root=$PWD/build/compiled
 venv=$root/venv
 
-rm -rf "$root"
-mkdir -p "$root/tree"
-PYBROKER_COMPILE=1 .venv/bin/python -m pip wheel --quiet --disable-pip-version-check --no-deps -w "$root/dist" .
+# Compiling takes many minutes, so the wheel is kept until one of its inputs changes.
+inputs=$(find _pybroker broker pytest_pybroker spark hatch_build.py pyproject.toml constraints.txt .venv/pyvenv.cfg \
+    -name __pycache__ -prune -o -type f -exec cksum {} + | sort)
+if [ "$inputs" != "$(cat "$root/inputs" 2>/dev/null)" ]; then
+    rm -rf "$root"
+    PYBROKER_COMPILE=1 .venv/bin/python -m pip wheel --quiet --disable-pip-version-check --no-deps -w "$root/dist" .
+    echo "$inputs" >"$root/inputs"
+fi
+
+rm -rf "$root/tree" "$venv"
+mkdir "$root/tree"
 .venv/bin/python -m venv --without-pip "$venv"
 packages=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 .venv/bin/python -m pip --python "$venv/bin/python" install --quiet --disable-pip-version-check --no-deps "$root"/dist/*.whl
