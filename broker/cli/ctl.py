@@ -85,7 +85,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     ctl_devices.add_actions(add_action, _table)
     ctl_users.add_actions(add_action, _table)
     ctl_bridges.add_actions(add_action, _table)
-    add_action("forwards", "show the state of each forward to a SQL database or a webhook", _forwards)
+    add_action("forwards", "show the state of each forward to another system", _forwards)
     ctl_dead.add_actions(add_action, _table)
     add_action("nodes", ctl_nodes.SUMMARY, partial(ctl_nodes.show_nodes, _table))
     for name, (summary, _) in LISTS.items():

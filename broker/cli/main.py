@@ -64,7 +64,7 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = Parser(
         prog="pybroker",
         usage="pybroker [COMMAND] [options]",
-        description="An MQTT 3.1.1 and 5.0 broker, with forwards to SQL databases and webhooks.",
+        description="An MQTT 3.1.1 and 5.0 broker, with forwards to SQL, InfluxDB, Kafka and webhooks.",
         epilog=EPILOG,
     )
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", prog="pybroker")

@@ -1,1 +1,1 @@
-"""Forwards: handlers, made from the settings, that send messages to a database or a webhook."""
+"""Forwards: handlers, made from the settings, that send messages to a database, Kafka or a webhook."""
