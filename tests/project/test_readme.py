@@ -69,7 +69,8 @@ def test_forward_fills_its_table(tmp_path):
     [settings] = blocks(ROOT / "README.md", "toml")
     (tmp_path / "broker.toml").write_text(settings)
     with MqttBroker(tmp_path / "broker.toml", timeout=60) as mqtt:
-        mqtt.publish("sensors/attic", json={"temperature": 21.5}, qos=1)
+        for temperature in ("unavailable", 21.5):
+            mqtt.publish("sensors/attic", json={"temperature": temperature}, qos=1)
         mqtt.wait_for_handlers()
     with closing(sqlite3.connect(tmp_path / "readings.db")) as database:
         assert database.execute("SELECT device, celsius FROM climate").fetchall() == [("attic", 21.5)]
