@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the given make targets that have not passed on this code yet, and prints the recorded result of each.
-# A failure does not stop the later targets. The results are in build/results.
+# A failure does not stop the later targets. The results and logs are in build/results.
 #
 # A pass holds while the committed files stay the same. With --release, uncommitted changes are refused, and a change
 # to the manual alone repeats only release-manual.
@@ -37,7 +37,8 @@ for part in "$@"; do
     commit=$(git describe --always --dirty --exclude '*' 2>/dev/null || echo unknown)
     inputs=$(inputs_of "$part")
     SECONDS=0
-    if "${MAKE:-make}" --no-print-directory "$part"; then result=passed; else result=FAILED; fi
+    echo "== $part"
+    if "${MAKE:-make}" --no-print-directory "$part" 2>&1 | tee "$results/$part.log"; then result=passed; else result=FAILED; fi
     [ "$inputs" = "$(inputs_of "$part")" ] || result="EDITED while running"
     echo "$result on $commit in $SECONDS s; $inputs" >"$results/$part"
 done
@@ -46,7 +47,7 @@ status=0
 for part in "$@"; do
     line=$(cut -d ';' -f 1 "$results/$part")
     if ! has_passed "$part"; then
-        line=${line/#passed/OUTDATED: passed}
+        line="${line/#passed/OUTDATED: passed}; see $results/$part.log"
         status=1
     fi
     printf '%-17s %s\n' "$part" "$line"

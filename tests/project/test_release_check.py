@@ -92,6 +92,13 @@ def test_check_resumes_with_the_parts_that_have_not_passed(repository, action, r
     assert repository.check() == (True, repeated)
 
 
+def test_failed_part_keeps_its_output(repository, capfd):
+    assert not repository.check('echo "$2 has a fault" >&2; [ $2 = release-manual ]')[0]
+    log = "build/results/release-cluster.log"
+    assert f"see {log}" in capfd.readouterr().out
+    assert (repository.root / log).read_text() == "release-cluster has a fault\n"
+
+
 @pytest.mark.parametrize(
     ("name", "old", "new", "affected"),
     [
