@@ -30,6 +30,7 @@ from broker.packet.wire import TopicNames
 from broker.runtime.diagnostics import MAX_LINES_PER_INTERVAL
 from broker.session.inflight import MAX_SHARED_EMPTY_TABLES
 from broker.stats import MAX_CLIENTS, MAX_RECENT, Refusal
+from broker.store.sqlite import CHECKPOINT_PAGES
 from broker.topic.subscription import MAX_CACHED_OPTIONS
 from broker.topic.tree import MAX_CACHED_ROUTES, MAX_COMMON_ROUTES
 from broker.transport.base import MAX_CACHED_PEERS, Peer
@@ -84,6 +85,7 @@ BOUNDED: dict[str, int] = {
     **dict.fromkeys(("SubscriptionTree._new_names", "SubscriptionTree._sorted_names"), MAX_CACHED_ROUTES),
     "SubscriptionTree._common_filters": MAX_COMMON_ROUTES,
     "SubscriptionTree._common_routes": MAX_COMMON_ROUTES,
+    "SqliteStore._message_pages": CHECKPOINT_PAGES,  # until the next checkpoint
     "rows of meta": 10,
 }
 
