@@ -161,7 +161,7 @@ def test_installed_wheel(tmp_path):
     run(tmp_path, pip, "wheel", "--no-deps", source)
     shutil.rmtree(source)
     [wheel] = tmp_path.glob("*.whl")
-    packages = ["pytest", "pytest-asyncio", "pytest-xdist", "paho-mqtt", "aiomqtt"]
+    packages = ["pytest", "pytest-asyncio", "pytest-xdist", "paho-mqtt", "aiomqtt", "fastapi", "httpx2"]
     run(tmp_path, pip, "install", "--no-compile", "-c", ROOT / "constraints.txt", wheel, *packages)
 
     installed = tmp_path / "venv/bin/pytest"

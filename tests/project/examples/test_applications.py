@@ -216,6 +216,7 @@ def test_stops_and_kills_lose_no_reading(name, command, rounds, make_site):
 
 
 @pytest.mark.full
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "command"), [("fastapi_tenants", UVICORN), ("django_fleet", GUNICORN)])
 def test_outage_of_postgresql_leaves_no_hole(name, command, make_site):
     site = make_site(name)
@@ -232,8 +233,7 @@ def test_outage_of_postgresql_leaves_no_hole(name, command, make_site):
     time.sleep(100)  # longer than all attempts of a bad message
     database.start()
     site.check(devices)
-    warning = "until it succeeds" if site.is_django else "waits for the end of the outage"
-    assert warning in site.log.read_text()
+    assert "waits for the end of the outage" in site.log.read_text()
     assert "dead letter" not in site.log.read_text()
     assert site.http("/devices/pump-1/readings" if site.is_django else "/tenants/acme/readings")
 
