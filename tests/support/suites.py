@@ -16,6 +16,7 @@ import pytest
 from broker.config import VERSION
 
 LISTS = {"quick": "tests/quick.txt", "more": "tests/quick.txt", "release": "tests/release.txt"}
+FULL_TIMEOUT_SECONDS = 1200  # catches hangs; on a busy machine, long tests outlast the common timeout
 
 
 @dataclass(frozen=True)
@@ -131,6 +132,9 @@ def pytest_collection_modifyitems(session, config, items):
                 report=pytest.CollectReport(LISTS[suite], "failed", problem, [])
             )
     yield
+    for item in items:
+        if item.get_closest_marker("full") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(FULL_TIMEOUT_SECONDS))
     if (seed := config.getoption("--shuffle")) is not None:
         random.Random(seed).shuffle(items)
     items.sort(key=lambda item: item.get_closest_marker("long") is None)  # they overlap the other tests

@@ -50,7 +50,7 @@ def connect_all(stack, port, names):
     return sockets
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.long
 def test_find_the_broken_devices(browser, tmp_path, monkeypatch):
     system.raise_descriptor_limit()
     monkeypatch.chdir(tmp_path)

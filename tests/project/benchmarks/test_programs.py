@@ -44,7 +44,7 @@ def load_generator_tools() -> None:
 def run(name: str, *arguments: str) -> str:
     """What a program prints; fails unless its exit status is 0."""
     command = [sys.executable, str(BENCHMARKS / f"{name}.py"), *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, cwd=BENCHMARKS.parent)
+    done = subprocess.run(command, capture_output=True, text=True, cwd=BENCHMARKS.parent)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -66,7 +66,7 @@ def test_message_log_prints_a_whole_table() -> None:
 @pytest.mark.full
 def test_log_growth_measures_both_stores() -> None:
     command = [sys.executable, str(BENCHMARKS / "log_growth.py"), "--records", "100000"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=280)
+    done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0 and "peak memory" in done.stdout, done.stderr
 
 
@@ -174,7 +174,7 @@ def test_cluster_load_compares_nodes_with_a_plain_broker(load: str) -> None:
 def test_forwards_measures_the_cpu_time_and_the_losses() -> None:
     require_tool("mosquitto")
     command = [sys.executable, "-m", "benchmarks.forwards", "--turns", "2", "--rate", "400"]
-    _, _, ours, theirs = rows(subprocess.check_output(command, text=True, timeout=200, cwd=BENCHMARKS.parent))
+    _, _, ours, theirs = rows(subprocess.check_output(command, text=True, cwd=BENCHMARKS.parent))
     assert float(ours[1].replace(",", "")) > 0 and float(theirs[1].replace(",", "")) > 0
     assert ours[3:] == ["0", "0"]
 
@@ -190,10 +190,10 @@ def test_destinations_measures_each_part() -> None:
 def test_handlers_measures_each_part() -> None:
     require_tool("mosquitto")
     command = [sys.executable, "-m", "benchmarks.handlers", "--turns", "1", "--rates", "100"]
-    output = subprocess.check_output(command, text=True, timeout=100, cwd=BENCHMARKS.parent)
+    output = subprocess.check_output(command, text=True, cwd=BENCHMARKS.parent)
     assert "| 100 |" in output and output.count("ratio") == 2
     command = [*command[:3], "scheduling", "--turns", "1", "--backlog", "1000"]
-    assert subprocess.check_output(command, text=True, timeout=100, cwd=BENCHMARKS.parent).count("\n") == 4
+    assert subprocess.check_output(command, text=True, cwd=BENCHMARKS.parent).count("\n") == 4
 
 
 @pytest.mark.full

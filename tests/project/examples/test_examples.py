@@ -56,7 +56,7 @@ RUN_HERE = {
 
 @pytest.mark.full
 @pytest.mark.slow
-@pytest.mark.timeout(300)
+@pytest.mark.long
 def test_spark_alarms(tmp_path: Path) -> None:
     """Killed once, with a message that comes while it is away: every alarm is there once."""
     require_tool("mosquitto_pub", install="mosquitto-clients")

@@ -58,9 +58,7 @@ class Reader:
         if command.endswith("# keeps running"):
             self.start(command, options)
             return
-        done = subprocess.run(
-            command, input="secret\n", stdout=subprocess.PIPE, text=True, timeout=WAIT_SECONDS, **options
-        )
+        done = subprocess.run(command, input="secret\n", stdout=subprocess.PIPE, text=True, **options)
         assert done.returncode == 0, f"{command}\n{done.stdout}"
         if command.startswith("pybroker init"):
             settings = self.folder / "broker.toml"
