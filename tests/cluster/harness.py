@@ -31,6 +31,7 @@ from tests.system.end_to_end.process import ROOT
 
 TCP = ("tcp://127.0.0.1:0",)
 KEPT = {"clean_start": False, "session_expiry_interval": 3600}
+IMPORT_SECONDS = 300  # an unpacked release compiles its modules first, which is slow on a busy machine
 
 
 class Node:
@@ -97,6 +98,7 @@ class DaemonNode(Node, Process):
         super().__init__(command, log_path, cwd=root, env=os.environ | {"PYTHONPATH": str(root)})
 
     def wait_ready(self) -> DaemonNode:
+        wait_until(lambda: self.log or not self.is_running, "the first output", IMPORT_SECONDS)
         self.wait_for_log("try: ")
         return self
 

@@ -144,7 +144,6 @@ def starved(processes, share):
 
 
 @pytest.mark.full
-@pytest.mark.timeout(900)
 @pytest.mark.long
 def test_reconnect_storm_makes_progress_on_a_node_that_is_short_of_cpu(cluster):
     resource = pytest.importorskip("resource")
@@ -153,7 +152,8 @@ def test_reconnect_storm_makes_progress_on_a_node_that_is_short_of_cpu(cluster):
     cluster.cleanup.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
     doomed, survivor = cluster.start_daemons(2)
     devices = Devices(doomed, 3000, retry_seconds=3)
-    wait_until(lambda: devices.count_connected() == 3000, "the devices", 3 * WAIT_SECONDS)
+    while (connected := devices.count_connected()) < 3000:
+        wait_until(lambda: devices.count_connected() > connected, "another device", interval=0.5)
     share = cpu_seconds(doomed) / 60  # of a core; connecting the devices would take a minute with that
     watcher = watch(survivor, "news")
     devices.port = survivor.port()

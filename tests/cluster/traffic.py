@@ -24,7 +24,7 @@ UNAVAILABLE = (0x88, 0x89)
 
 
 def measure_slowdown():
-    """The rates assume half a core for each node. At full rate, a node with less would never catch up."""
+    """Return the divisor for a load that assumes half a core for each node. It is 1 on an idle machine."""
     return max(1, os.getloadavg()[0] / os.cpu_count() / 2)
 
 

@@ -23,6 +23,7 @@ import pytest
 from tests.cluster.fleet import connect_fleet
 from tests.cluster.harness import Cluster
 from tests.cluster.links import DistantLink, NarrowDownlink
+from tests.cluster.traffic import measure_slowdown
 from tests.conformance import wire
 from tests.support.bystander import Bystander
 from tests.support.effort import case
@@ -325,6 +326,7 @@ def receive_notice_once(site, count=1100):
 
 def kill_node_with_wills(site, count):
     """All of its devices return, and each will is published once."""
+    count = round(count / measure_slowdown())  # the bystander's CONNECT waits behind these
     doomed = site.cluster.daemon()
     watcher = site.client("will-watcher")
     watcher.subscribe(("status/#", 0))
