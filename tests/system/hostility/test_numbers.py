@@ -79,11 +79,11 @@ def test_a_hundred_thousand_subscriptions() -> None:
     with scene() as s:
         before, lines = s.memory(), [s.line().connect(f"many-{n}") for n in range(20)]
         for number, line in enumerate(lines):
-            for start in range(0, 5000, 250):  # the bystander waits for a whole packet of each client
-                line.send(wire.subscribe(1, *(filter_of(number, n) for n in range(start, start + 250))))
+            for start in range(0, 5000, 1000):
+                line.send(wire.subscribe(1, *(filter_of(number, n) for n in range(start, start + 1000))))
         for line in lines:
-            for _ in range(20):
-                assert line.expect("SUBACK").reason_codes == [0] * 250
+            for _ in range(5):
+                assert line.expect("SUBACK").reason_codes == [0] * 1000
         assert s.sys()["subscriptions/count"] == SUBSCRIPTIONS + 2
         counted(s, before)
         publisher = s.line().connect("publisher")
