@@ -2,11 +2,18 @@
 
 import asyncio
 
-from broker import Broker
+import pytest
+
+from broker import Broker, Capacity, Config, HookBase
+from broker.packet.packets import Disconnect, Publish, Subscribe, SubscribeRequest, Unsubscribe
 from tests.conformance import wire
-from tests.support.peer import run_async
+from tests.support.peer import Peer, memory_broker, message_bytes, run_async
+from tests.support.waiting import until
 
 PACKET_COUNT = 12
+FILTERS = [f"city/street/{number}/lamp" for number in range(300)]
+LONG_SUBSCRIBE = Subscribe(1, [SubscribeRequest(topic_filter, 0) for topic_filter in FILTERS])
+LONG_UNSUBSCRIBE = Unsubscribe(1, FILTERS)
 
 
 @run_async
@@ -26,3 +33,50 @@ async def test_client_also_yields_when_a_read_ends_inside_a_packet(monkeypatch):
         writer.close()
         await writer.wait_closed()
     assert len(set(counts)) == PACKET_COUNT + 1, "two packets were handled in one turn of the event loop"
+
+
+class Answered(HookBase):
+    def __init__(self):
+        self.client_ids = set()
+
+    def on_subscribed(self, client, request, reason, identifier):
+        self.client_ids.add(client.client_id)
+
+    def on_unsubscribed(self, client, topic_filter, reason):
+        self.client_ids.add(client.client_id)
+
+
+async def connect_peers(broker):
+    peers = [Peer(broker) for _ in range(PACKET_COUNT)]
+    for number, peer in enumerate(peers):
+        await peer.connect(str(number))
+    return peers
+
+
+@pytest.mark.parametrize("packet", [LONG_SUBSCRIBE, LONG_UNSUBSCRIBE], ids=["subscribe", "unsubscribe"])
+@run_async
+async def test_clients_with_many_filters_take_turns(packet):
+    answered = Answered()
+    async with memory_broker(hooks=[answered]) as broker:
+        for peer in await connect_peers(broker):
+            peer.send(packet)
+        counts = {0}
+        while PACKET_COUNT not in counts:
+            await asyncio.sleep(0)
+            counts.add(len(answered.client_ids))
+    assert counts == set(range(PACKET_COUNT + 1))
+
+
+@pytest.mark.parametrize("maximum_bytes", [1 << 20, 1 << 28])
+@run_async
+async def test_client_that_leaves_before_its_turn_loses_no_message(maximum_bytes):
+    async with memory_broker(Config(capacity=Capacity(maximum_bytes=maximum_bytes))) as broker:
+        reader = Peer(broker)
+        await reader.connect("reader")
+        await reader.subscribe("last")
+        used = message_bytes(broker)
+        for number, peer in enumerate(await connect_peers(broker)):
+            peer.send(LONG_UNSUBSCRIBE, Publish("last", b"%d" % number), Disconnect())
+        payloads = [int((await reader.expect(Publish)).payload) for _ in range(PACKET_COUNT)]
+        assert sorted(payloads) == list(range(PACKET_COUNT))
+        await until(lambda: message_bytes(broker) == used, "the memory is still reserved")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ from broker.errors import (
 from broker.hook.validation import future_error
 from broker.mqtt.client import Client
 from broker.mqtt.handlers.publish import check_user_properties, free_doubtful_id, identifier_in_use_error
+from broker.mqtt.input import yield_time_slice
 from broker.mqtt.retained_feed import INITIAL_RETAINED_COST, RetainedFeed
 from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
@@ -36,6 +38,8 @@ log = logging.getLogger("broker.client")
 
 SUBACK_FAILURE_CODES: Final = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91, 0x97, 0x9E, 0xA1, 0xA2})
 UNSUBACK_FAILURE_CODES: Final = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91})
+LONG_PACKET_FILTERS: Final = 200  # more filters than this can fill a time slice
+DECODED_FILTER_BYTES: Final = 160  # without its text
 
 
 @dataclass(slots=True)
@@ -63,6 +67,8 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
     then overtake the SUBACK, except while the nodes of a cluster learn of a shared subscription or a new
     stream. If one of them is silent, the client's later packets are handled before the SUBACK is sent.
     """
+    if len(packet.requests) > LONG_PACKET_FILTERS:
+        await _wait_for_turn(core, [request.topic_filter for request in packet.requests])
     session = client.session
     assert session is not None
     _check_subscribe(core, client, packet)
@@ -109,6 +115,22 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
     for grant, chunks in searches:
         feed = RetainedFeed(core, client, session, grant.subscription, fetches_own=grant.fetches_own)
         allowance = feed.start(chunks, allowance)
+
+
+async def _wait_for_turn(core: MqttState, topic_filters: Sequence[str]) -> None:
+    """Let the event loop run between the long packets of different clients.
+
+    A packet waits only while memory is plentiful, so that waiting never displaces stored data.
+    """
+    size = sum(DECODED_FILTER_BYTES + 2 * len(each) for each in topic_filters)  # the read is kept too
+    if core.budget.used + size > core.budget.maximum // 4:
+        return
+    core.budget.reserve(size)
+    try:
+        async with core.long_packet_turn:
+            await yield_time_slice(core.stats)
+    finally:
+        core.budget.release(size)
 
 
 def _send_after(announced: asyncio.Future[Any], client: Client, suback: Suback) -> None:
@@ -304,6 +326,8 @@ async def reauthorize_subscriptions(core: MqttState, client: Client) -> None:
 
 async def handle_unsubscribe(core: MqttState, client: Client, packet: Unsubscribe) -> None:
     """Remove the filters and send UNSUBACK. Deliveries that have begun are completed [MQTT5 3.10.4]."""
+    if len(packet.topic_filters) > LONG_PACKET_FILTERS:
+        await _wait_for_turn(core, packet.topic_filters)
     session = client.session
     assert session is not None
     check_user_properties(core, packet.properties)
