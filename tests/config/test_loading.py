@@ -341,6 +341,7 @@ def test_every_key_has_a_variable_of_its_own() -> None:
 # A valid value of these settings needs another setting, which the error then names.
 REQUIRED_WITH = {
     "auth.jwt.audience": "auth.jwt.key_file",
+    "auth.jwt.audiences": "auth.jwt.key_file",
     "auth.jwt.issuer": "auth.jwt.key_file",
     "cluster.tls_key": "cluster.tls_certificate",
     "proxy.protocol": "proxy.networks",
@@ -348,6 +349,7 @@ REQUIRED_WITH = {
 
 
 @example("auth.jwt.audience", "0")
+@example("auth.jwt.audiences", "0")
 @example("cluster.tls_key", "0")
 @example("proxy.protocol", "1")
 @given(st.sampled_from(sorted(every_setting())), st.text(max_size=20))
