@@ -187,10 +187,13 @@ def test_fastapi(tmp_path):
 def test_pyinstaller_bundles_the_dashboard(tmp_path):
     (tmp_path / "app.py").write_text(FROZEN)
     hooks = _pybroker.pyinstaller_hook_folders()[0]  # an installed package names it in an entry point
+    # Optional imports in the extras' libraries would otherwise bring in most of the test environment.
+    unused = ["django", "IPython", "numpy", "pydantic", "pytest", "rich", "setuptools"]
     command = [
         sys.executable,
         "-m",
         "PyInstaller",
+        *(f"--exclude-module={name}" for name in unused),
         "--additional-hooks-dir",
         hooks,
         "--paths",
