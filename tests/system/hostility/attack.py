@@ -93,20 +93,15 @@ def publish_all(line: Line, packets: Iterable[bytes], window: int = 500) -> list
     return codes + [line.expect("PUBACK").reason_code or 0 for _ in range(len(batch))]
 
 
-def flood(
-    line: Line, topic_name: str, payload: bytes, seconds: float, qos: int = 0, window: int = 200
-) -> int:
-    """Publish as fast as the broker takes it; how many, all of which it has taken."""
-    ends, sent = time.monotonic() + seconds, 0
+def flood(line: Line, topic_name: str, payload: bytes, count: int, qos: int = 0, window: int = 200) -> None:
+    """Publish *count* messages, a multiple of *window*, and wait until the broker has taken them all."""
     batch = [
         wire.publish(topic_name, payload, qos=qos, packet_id=n if qos else None, version=line.version)
         for n in range(1, window + 1)
     ]
-    while time.monotonic() < ends:
+    for _ in range(count // window):
         line.send(*batch)
-        sent += window
         if qos:
             for _ in range(window):
                 assert line.expect("PUBACK").reason_code in (0, 0x10)
     line.fence()
-    return sent

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 from tests.conformance import wire
@@ -20,16 +18,29 @@ BUDGET = 256 * MIB
 @pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize(("qos", "reason"), [(0, "outbound_full"), (1, "queue_full"), (2, "queue_full")])
 def test_subscriber_that_never_reads(version: int, qos: int, reason: str) -> None:
-    """It costs what one client may cost, is given up after `send_timeout`, and is all that loses messages."""
-    with scene(limits__send_timeout=2, limits__stall_timeout=0.2, limits__maximum_queued_bytes=8 * MIB) as s:
+    """The subscriber costs what one client may cost, and no other client loses messages."""
+    sent = 16_000  # 64 MB
+    with scene(
+        limits__send_timeout=1200, limits__stall_timeout=0.2, limits__maximum_queued_bytes=8 * MIB
+    ) as s:
         reader = s.line(version, receive_buffer=SMALL).connect("reader")
         reader.subscribe(("flood", qos))
-        sent = flood(s.line().connect("publisher"), "flood", PAGE, 1.5, min(qos, 1))
+        flood(s.line().connect("publisher"), "flood", PAGE, sent, min(qos, 1))
         dropped = s.dropped()
         assert list(dropped) == [reason]
         assert 0 < dropped[reason] < sent
-        s.wait_until(lambda: s.sys()["clients/connected"] <= 4, "the end of the reader")
         assert s.peak() < s.at_rest + 40 * MIB
+
+
+@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.parametrize("qos", [0, 1, 2])
+def test_subscriber_that_never_reads_is_closed_after_the_send_timeout(version: int, qos: int) -> None:
+    with scene(limits__send_timeout=2, limits__stall_timeout=0.2, newcomers=False) as s:
+        publisher = s.line().connect("publisher")
+        others = s.sys()["clients/connected"]
+        s.line(version, receive_buffer=SMALL).connect("reader").subscribe(("flood", qos))
+        flood(publisher, "flood", 64 * PAGE, 40, min(qos, 1), window=5)
+        s.wait_until(lambda: s.sys()["clients/connected"] == others, "the end of the reader")
 
 
 BATCH = 20  # packets that are published at once
@@ -45,11 +56,13 @@ def test_thousand_slow_subscribers() -> None:
         for number, line in enumerate(lines):
             line.subscribe(("flood", number % 2))
         before, dropped = s.memory(), {}
-        publisher, ends = s.line().connect("publisher"), time.monotonic() + 15
+        publisher = s.line().connect("publisher")
         with reading(lines, size=512, pause=0.1):
-            while not dropped.get("outbound_full") and time.monotonic() < ends:
-                flood(publisher, "flood", PAGE, 0.5, qos=1, window=BATCH)
+            for _ in range(200):
+                flood(publisher, "flood", PAGE, BATCH, qos=1, window=BATCH)
                 dropped = s.dropped()
+                if dropped.get("outbound_full"):
+                    break
         assert dropped["outbound_full"] and set(dropped) <= {"outbound_full", "queue_full"}
         assert s.peak() < before + 1000 * ((16 + BATCH) * 4200 + 10_000) + 20 * MIB
         assert s.sys()["clients/connected"] >= 1003, "nobody is given up"
@@ -90,10 +103,12 @@ def test_a_fan_out_beyond_the_budget(qos: int) -> None:
     """The same messages to a thousand that read nothing: their copies would exceed the budget."""
     with scene(capacity__maximum_bytes=BUDGET, limits__stall_timeout=0.5, newcomers=False) as s:
         lines = blocked_readers(s, 1000, qos)
-        publisher, ends, most = s.line().connect("publisher"), time.monotonic() + 30, 0
-        while s.dropped().get("memory", 0) < 100 and time.monotonic() < ends:
-            flood(publisher, "flood", 16 * PAGE, 0.2, 1, window=5)
+        publisher, most = s.line().connect("publisher"), 0
+        for _ in range(1000):
+            flood(publisher, "flood", 16 * PAGE, 5, 1, window=5)
             most = max(most, s.sys()["store/messages/bytes"])
+            if s.dropped().get("memory", 0) >= 100:
+                break
         check_pressure(s, lines, most)
 
 
