@@ -38,7 +38,7 @@ for part in "$@"; do
     inputs=$(inputs_of "$part")
     SECONDS=0
     echo "== $part"
-    if "${MAKE:-make}" --no-print-directory "$part" 2>&1 | tee "$results/$part.log"; then result=passed; else result=FAILED; fi
+    if "${MAKE:-make}" --no-print-directory "$part" 2>&1 | tee -i "$results/$part.log"; then result=passed; else result=FAILED; fi
     [ "$inputs" = "$(inputs_of "$part")" ] || result="EDITED while running"
     echo "$result on $commit in $SECONDS s; $inputs" >"$results/$part"
 done

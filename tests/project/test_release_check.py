@@ -51,7 +51,8 @@ class Repository:
         """Return whether the check has passed, and the parts that it has run."""
         self.write({"build/calls": ""})
         environment = os.environ | {"MAKE": "./make.sh", "ACTION": action}
-        status = subprocess.call([self.root / "tests/parts.sh", "--release", *PARTS], env=environment)
+        command = [self.root / "tests/parts.sh", "--release", *PARTS]
+        status = subprocess.call(command, env=environment, start_new_session=True)
         return status == 0, (self.root / "build/calls").read_text().split()
 
 
@@ -97,6 +98,13 @@ def test_failed_part_keeps_its_output(repository, capfd):
     log = "build/results/release-cluster.log"
     assert f"see {log}" in capfd.readouterr().out
     assert (repository.root / log).read_text() == "release-cluster has a fault\n"
+
+
+def test_part_can_report_its_failures_after_ctrl_c(repository):
+    log = "build/results/release-cluster.log"
+    wait_for_log = f"echo running; until [ -s {log} ]; do sleep 0.01; done"
+    assert not repository.check(f"trap '' INT; {wait_for_log}; kill -INT 0; echo summary; false")[0]
+    assert (repository.root / log).read_text() == "running\nsummary\n"
 
 
 @pytest.mark.parametrize(
