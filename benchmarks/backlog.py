@@ -87,8 +87,7 @@ class Server:
     @contextlib.contextmanager
     def running(self) -> Iterator[Server]:
         """Start the broker and wait for a CONNACK. Afterwards, stop it cleanly."""
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.port = probe.getsockname()[1]
+        self.port = peers.free_port()
         command = self._command()
         log = self.folder / "log"
         began = time.perf_counter()

@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import getpass
 import os
-import socket
 import statistics
 import subprocess
 import sys
@@ -21,7 +20,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from peers import find_program
+from peers import find_program, free_port
 from tables import markdown
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -43,11 +42,6 @@ LOADS = {
     "20 at a time, with a local subscriber": (20, True),
     "one at a time": (1, False),
 }
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 @contextlib.contextmanager

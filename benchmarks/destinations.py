@@ -22,8 +22,9 @@ from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
 from benchmarks.forwards import FORWARD, PUBACK, TO_SQLITE, SetUp
-from benchmarks.handlers import DEVICES, TURN_SECONDS, free_port
+from benchmarks.handlers import DEVICES, TURN_SECONDS
 from benchmarks.logins import VERSION
+from benchmarks.peers import free_port
 from broker.packet.codec import encode
 from broker.packet.packets import Publish
 from tests.support.influxdb import InfluxDb

@@ -21,9 +21,9 @@ import time
 from collections import deque
 from pathlib import Path
 
-from benchmarks.handlers import DEVICES, TURN_SECONDS, connect, cpu_seconds, free_port, read_line, started
+from benchmarks.handlers import DEVICES, TURN_SECONDS, connect, cpu_seconds, read_line, started
 from benchmarks.logins import VERSION, expect
-from benchmarks.peers import find_program
+from benchmarks.peers import find_program, free_port
 from broker.packet.codec import encode
 from broker.packet.packets import Publish
 

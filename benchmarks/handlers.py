@@ -26,7 +26,7 @@ from pathlib import Path
 
 from benchmarks.handler_scheduling import measure_scheduling
 from benchmarks.logins import IDLE_SECONDS, VERSION, expect, log_in, probe_p99, send_connect
-from benchmarks.peers import find_program
+from benchmarks.peers import find_program, free_port
 from broker import Broker
 from broker.packet.codec import encode
 from broker.packet.packets import Publish, Subscribe, SubscribeRequest
@@ -112,11 +112,6 @@ def read_line(process: subprocess.Popen[str]) -> None:
     assert process.stdout is not None
     if not process.stdout.readline():
         sys.exit("a program under test has ended")
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 def cpu_seconds(process: subprocess.Popen[str]) -> float:

@@ -88,6 +88,14 @@ def free_ports() -> Iterator[int]:
         yield port
 
 
+_ports = free_ports()
+
+
+def free_port() -> int:
+    """Return an unused loopback port that differs from those of earlier calls."""
+    return next(_ports)
+
+
 def certificate() -> tuple[Path, Path] | None:
     """Return a self-signed certificate and its key, which are made once. Return None without openssl."""
     files = CACHE / "certificate.pem", CACHE / "key.pem"
