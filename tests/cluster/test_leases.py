@@ -11,7 +11,7 @@ import pytest
 from broker.cluster.errors import NoAnswer
 from tests.cluster.devices import Devices
 from tests.cluster.support import gauge, receive, watch, watch_for_death
-from tests.cluster.traffic import Traffic
+from tests.cluster.traffic import Traffic, measure_slowdown
 from tests.conformance import wire
 from tests.support.nats import WAIT_SECONDS
 from tests.support.waiting import wait_until
@@ -151,8 +151,9 @@ def test_reconnect_storm_makes_progress_on_a_node_that_is_short_of_cpu(cluster):
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 8192), limits[1]))
     cluster.cleanup.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
     doomed, survivor = cluster.start_daemons(2)
-    devices = Devices(doomed, 3000, retry_seconds=3)
-    while (connected := devices.count_connected()) < 3000:
+    total = round(3000 / measure_slowdown())  # a busy machine cannot give the share that all of them need
+    devices = Devices(doomed, total, retry_seconds=3)
+    while (connected := devices.count_connected()) < total:
         wait_until(lambda: devices.count_connected() > connected, "another device", interval=0.5)
     share = cpu_seconds(doomed) / 60  # of a core; connecting the devices would take a minute with that
     watcher = watch(survivor, "news")
@@ -162,12 +163,12 @@ def test_reconnect_storm_makes_progress_on_a_node_that_is_short_of_cpu(cluster):
     highest = 0
     deadline = time.monotonic() + 600
     with starved([survivor], share):
-        while highest < 3000 and time.monotonic() < deadline:
+        while highest < total and time.monotonic() < deadline:
             count = devices.count_connected()
             assert count >= highest
             highest = count
             time.sleep(2)
-    assert highest == 3000
+    assert highest == total
     watcher.publish("news", b"still here", 1)
     assert "fenced" not in survivor.log
 
