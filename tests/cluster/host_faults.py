@@ -24,7 +24,7 @@ from tests.cluster.harness import KEPT
 from tests.cluster.three_hosts import NATS_LOGIN, HostServer, isolate, run, start_hosts
 from tests.cluster.workers import Workers
 from tests.support.nats import VERSIONS, WAIT_SECONDS
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_count, wait_until
 
 STREAMS = ["MQ_SHARED", "MQ_SHARED", "MQ_LOG", "MQ_STATE", "MQ_STREAMS"]  # the first holds the leases
 DEVICES = 48
@@ -108,7 +108,7 @@ def is_whole(hosts):
 def spread(hosts, devices):
     """Bring devices to all nodes, and return the name of each one's host."""
     while True:
-        wait_until(lambda: devices.count_connected() == DEVICES, "the devices")
+        wait_for_count(devices.count_connected, DEVICES, "the devices")
         clients = hosts[0].api("clients?search=device").get("items", ())
         places = {each["client_id"]: each["node"] for each in clients}
         if len(places) == DEVICES and len(set(places.values())) == len(hosts):

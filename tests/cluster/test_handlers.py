@@ -10,7 +10,7 @@ import pytest
 from broker import BackgroundRemoteBroker, Message, Reject
 from tests.app.support import problems
 from tests.cluster.admin import Admin
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_count, wait_until
 
 
 @pytest.mark.parametrize("form", ["embedded", "remote"])
@@ -90,7 +90,7 @@ def test_workers_on_different_nodes_run_in_parallel_past_a_blocked_topic(cluster
                 first.publish(f"{name}/n", 0, qos=1)
             wait_until(lambda: len(seen) == 30, "the other topics")
             released.set()
-        wait_until(lambda: len(seen) >= 230, "the backlog")
+        wait_for_count(lambda: len(seen), 230, "the backlog")
     assert all(each.is_set() for each in busy)
     assert [number for name, number in seen if name == "flood"] == list(range(200))
 
@@ -115,7 +115,7 @@ def test_backlog_follows_a_new_filter_and_order_to_another_node(cluster):
     with new:
         new.publish("a/other", "malformed", qos=1)
         new.publish("a/other", 150, qos=1)
-        wait_until(lambda: len(seen) >= 151, "the backlog")
+        wait_for_count(lambda: len(seen), 151, "the backlog")
     assert seen == list(range(151))
 
 

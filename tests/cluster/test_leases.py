@@ -14,7 +14,7 @@ from tests.cluster.support import gauge, receive, watch, watch_for_death
 from tests.cluster.traffic import Traffic, measure_slowdown
 from tests.conformance import wire
 from tests.support.nats import WAIT_SECONDS
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_count, wait_until
 
 HTTP = {"http.listen": "127.0.0.1:0"}
 
@@ -153,8 +153,7 @@ def test_reconnect_storm_makes_progress_on_a_node_that_is_short_of_cpu(cluster):
     doomed, survivor = cluster.start_daemons(2)
     total = round(3000 / measure_slowdown())  # a busy machine cannot give the share that all of them need
     devices = Devices(doomed, total, retry_seconds=3)
-    while (connected := devices.count_connected()) < total:
-        wait_until(lambda: devices.count_connected() > connected, "another device", interval=0.5)
+    wait_for_count(devices.count_connected, total, "the devices", interval=0.5)
     share = cpu_seconds(doomed) / 60  # of a core; connecting the devices would take a minute with that
     watcher = watch(survivor, "news")
     devices.port = survivor.port()

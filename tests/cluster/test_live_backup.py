@@ -13,7 +13,7 @@ from tests.cluster.traffic import Traffic
 from tests.conformance import wire
 from tests.support.effort import case
 from tests.support.nats import VERSIONS, WAIT_SECONDS, find_server
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_count
 
 SESSIONS = 12
 
@@ -77,12 +77,12 @@ def test_backup_under_load_is_one_moment_and_disturbs_no_client(make_cluster, tm
     with ThreadPoolExecutor() as pool:
         publishing = pool.submit(publish)
         try:
-            wait_until(lambda: len(finished) > 150 or publishing.done(), "the log to wrap")
+            wait_for_count(lambda: len(finished), 151, "the log to wrap")
             before = len(finished)
             run(source, "backup", tmp_path / "backup")
         finally:
             is_done.set()
-        publishing.result()
+            publishing.result()
     traffic.verify()
     assert not any(client.disconnect_codes for client in traffic.clients)
     for process in (*nodes, *source.servers):

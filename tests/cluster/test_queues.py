@@ -20,7 +20,7 @@ from tests.queues.helpers import fill, offsets, pairs, progress, take
 from tests.support.nats import WAIT_SECONDS
 from tests.support.peer import SocketPeer
 from tests.support.tools import require_tool
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_count, wait_until
 
 GROUP = "$share/g/$queue/q"
 
@@ -501,7 +501,10 @@ def test_killing_a_busy_node_loses_nothing_and_repeats_no_qos_2_message(each_clu
         wait_until(lambda: all(each.is_published() for each in sent), "the acknowledgements")
         wait_until(lambda: total - 1 in reader.received, "the last delivery")
         assert reader.received == list(range(total))
-        wait_until(lambda: len({*workers[0].received, *workers[1].received}) == total, "the group")
+        assert (
+            wait_for_count(lambda: len({*workers[0].received, *workers[1].received}), total, "the group")
+            == total
+        )
 
 
 @pytest.mark.full

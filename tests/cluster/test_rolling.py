@@ -13,7 +13,7 @@ from tests.cluster.sessions import resume
 from tests.cluster.support import receive, watch
 from tests.cluster.traffic import Traffic
 from tests.support.releases import unpack_release
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_count, wait_until
 
 RELEASE_COMMIT = "4fcafdd"  # 0.3.0
 STREAMS = ("MQ_LOG", "MQ_SHARED", "MQ_STATE", "MQ_STREAMS")
@@ -115,9 +115,9 @@ def test_handler_keeps_its_backlog_and_order_beside_an_earlier_release(cluster, 
         with worker(old):
             for number in range(600):
                 staying.publish(f"{number % 3}/n", number, qos=1)
-            wait_until(lambda: len(seen) > 200, "the first messages")
+            wait_for_count(lambda: len(seen), 201, "the first messages")
         old.stop()
-        wait_until(lambda: len(set(seen)) == 600, "the backlog")
+        assert wait_for_count(lambda: len(set(seen)), 600, "the backlog") == 600
     for topic in range(3):
         assert [each for each in dict.fromkeys(seen) if each % 3 == topic] == list(range(topic, 600, 3))
 

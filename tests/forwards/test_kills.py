@@ -15,7 +15,7 @@ from tests.conformance import wire
 from tests.forwards.support import MockWebhook
 from tests.support.influxdb import InfluxDb
 from tests.support.postgresql import run_postgresql
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_count, wait_until
 from tests.system.faults.daemon import Restartable
 
 WAIT_SECONDS = 900
@@ -117,8 +117,7 @@ def test_burst_sorts_correctly_after_a_kill(database, webhook, tmp_path):
 @pytest.mark.parametrize("count", [3000, pytest.param(MESSAGES, marks=[pytest.mark.full, pytest.mark.long])])
 def test_influxdb_has_each_reading_once_and_in_order_after_kills_of_both_sides(tmp_path, count):
     def wait_for_points(wanted):
-        while (saved := influx.count("number", "states")) < wanted:
-            wait_until(lambda: influx.count("number", "states") > saved, f"point {saved + 1}", interval=0.1)
+        wait_for_count(lambda: influx.count("number", "states"), wanted, "the points", interval=0.1)
 
     settings = tmp_path / "broker.toml"
     with (
@@ -132,7 +131,7 @@ def test_influxdb_has_each_reading_once_and_in_order_after_kills_of_both_sides(t
         with closing(Publisher(broker.port, count)) as publisher:
             wait_for_points(1)
             influx.kill()
-            wait_until(lambda: publisher.acknowledged >= count / 2, timeout=WAIT_SECONDS)
+            wait_for_count(lambda: publisher.acknowledged, count / 2, timeout=WAIT_SECONDS)
             broker.kill()
             influx.start()
             broker.start()
@@ -142,7 +141,7 @@ def test_influxdb_has_each_reading_once_and_in_order_after_kills_of_both_sides(t
             influx.start()
             broker.start()
             wait_for_points(count)
-            wait_until(lambda: publisher.acknowledged == count)
+            assert wait_for_count(lambda: publisher.acknowledged, count) == count
         assert broker.stop() == 0
         points = influx.query("SELECT * FROM states")
     for machine in range(MACHINES):
@@ -178,8 +177,11 @@ def test_every_message_arrives_once_after_ten_kills_and_an_outage(tmp_path):
                         interval=0.05,
                     )
                     database.stop()
-            wait_until(lambda: publisher.acknowledged == MESSAGES, timeout=WAIT_SECONDS, interval=0.05)
-        wait_until(lambda: len(webhook.requests) >= MESSAGES, timeout=WAIT_SECONDS, interval=0.05)
+            assert (
+                wait_for_count(lambda: publisher.acknowledged, MESSAGES, timeout=WAIT_SECONDS, interval=0.05)
+                == MESSAGES
+            )
+        wait_for_count(lambda: len(webhook.requests), MESSAGES, timeout=WAIT_SECONDS, interval=0.05)
         wait_until(
             lambda: len({each["number"] for each in webhook.payloads}) == MESSAGES,
             timeout=WAIT_SECONDS,

@@ -1,14 +1,17 @@
 """The helpers that keep tests independent of other processes on the machine."""
 
 import asyncio
+import itertools
 import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from tests.conformance.server import LoopThread
+from tests.support import waiting
 from tests.support.peer import run_async
 from tests.support.ports import BLOCK_SIZE, free_port
 from tests.support.steady_loop import SteadyLoop
@@ -47,3 +50,11 @@ def test_time_limit_holds_back_later_timers(request):
         with pytest.raises(TimeoutError):
             sleeping.result(0.1)
     sleeping.result(30)
+
+
+def test_wait_for_a_count_fails_only_when_the_count_stops_rising(monkeypatch):
+    slow_time = SimpleNamespace(monotonic=itertools.count(step=10).__next__, sleep=lambda seconds: None)
+    monkeypatch.setattr(waiting, "time", slow_time)
+    assert waiting.wait_for_count(itertools.count(step=3).__next__, 100) == 102
+    with pytest.raises(AssertionError, match="60 s at 2 of 100: the rows"):
+        waiting.wait_for_count(itertools.cycle([1, 2]).__next__, 100, "the rows")

@@ -23,6 +23,20 @@ def wait_until(condition, what="the condition", timeout=TIMEOUT_SECONDS, *, inte
     return result
 
 
+def wait_for_count(count, wanted, what="the count", timeout=TIMEOUT_SECONDS, *, interval=0.02):
+    """Block until `count()` reaches *wanted*, and return the count. Each increase restarts the timeout."""
+    highest = count()
+    deadline = time.monotonic() + timeout
+    while highest < wanted:
+        if time.monotonic() >= deadline:
+            raise _failure(what, f"{timeout} s at {highest} of {wanted}")
+        time.sleep(interval)
+        if (current := count()) > highest:
+            highest = current
+            deadline = time.monotonic() + timeout
+    return highest
+
+
 async def until(condition, what="the condition", timeout=TIMEOUT_SECONDS, *, interval=0.001):
     """Let the event loop run until *condition* holds.
 

@@ -30,7 +30,7 @@ from tests.support.effort import case
 from tests.support.line import WAIT, Line
 from tests.support.ports import free_port
 from tests.support.volume import small_volume
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_count, wait_until
 from tests.system.faults.daemon import MEMORY, Restartable
 
 QUOTA_EXCEEDED = 0x97
@@ -305,7 +305,7 @@ def expire_fleet(site, count=800):
     assert publish(site.client("publisher"), "fleet/notice", b"notice") == 0
     for line in lines:
         line.close()
-    wait_until(lambda: site.gauge("clients/expired") == count)
+    assert wait_for_count(lambda: site.gauge("clients/expired"), count) == count
 
 
 def release_to_fleet(site, count=1100):
