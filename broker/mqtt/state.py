@@ -22,7 +22,6 @@ class MqttState(Core):
     attempt_clock: AttemptClock
     limit_properties: Properties  # the part of CONNACK that is the same for all clients
     turns: KeyedLocks = field(default_factory=KeyedLocks)  # held while a session changes hands or ends
-    long_packet_turn: asyncio.Lock = field(default_factory=asyncio.Lock)  # for packets with many filters
     leaving: set[asyncio.Task[None]] = field(default_factory=set)  # tasks that detach closed connections
     # By ClientID, the connections that have left their session but not finished `on_disconnect`.
     departures: dict[str, dict[Client, asyncio.Future[None]]] = field(default_factory=dict)

@@ -80,3 +80,17 @@ async def test_client_that_leaves_before_its_turn_loses_no_message(maximum_bytes
         payloads = [int((await reader.expect(Publish)).payload) for _ in range(PACKET_COUNT)]
         assert sorted(payloads) == list(range(PACKET_COUNT))
         await until(lambda: message_bytes(broker) == used, "the memory is still reserved")
+
+
+def test_long_packets_are_answered_after_a_restart_in_another_event_loop():
+    broker = memory_broker()
+
+    async def subscribe():
+        async with broker:
+            replies = await asyncio.gather(
+                *(peer.subscribe(*FILTERS) for peer in await connect_peers(broker))
+            )
+            assert all(list(reply.reason_codes) == [0] * len(FILTERS) for reply in replies)
+
+    for _ in range(2):
+        run_async(subscribe)()

@@ -39,6 +39,7 @@ log = logging.getLogger("broker.client")
 SUBACK_FAILURE_CODES: Final = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91, 0x97, 0x9E, 0xA1, 0xA2})
 UNSUBACK_FAILURE_CODES: Final = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91})
 LONG_PACKET_FILTERS: Final = 200  # more filters than this can fill a time slice
+LONG_PACKET_TURN: Final = object()  # a key for `MqttState.turns` that is no ClientID
 DECODED_FILTER_BYTES: Final = 160  # without its text
 
 
@@ -127,7 +128,7 @@ async def _wait_for_turn(core: MqttState, topic_filters: Sequence[str]) -> None:
         return
     core.budget.reserve(size)
     try:
-        async with core.long_packet_turn:
+        async with core.turns.lock(LONG_PACKET_TURN):
             await yield_time_slice(core.stats)
     finally:
         core.budget.release(size)
