@@ -11,7 +11,7 @@ import pytest
 from broker.cluster.errors import NoAnswer
 from tests.cluster.devices import Devices
 from tests.cluster.support import gauge, receive, watch, watch_for_death
-from tests.cluster.traffic import Traffic, measure_slowdown
+from tests.cluster.traffic import Traffic
 from tests.conformance import wire
 from tests.support.nats import WAIT_SECONDS
 from tests.support.waiting import wait_for_count, wait_until
@@ -151,7 +151,7 @@ def test_reconnect_storm_makes_progress_on_a_node_that_is_short_of_cpu(cluster):
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 8192), limits[1]))
     cluster.cleanup.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
     doomed, survivor = cluster.start_daemons(2)
-    total = round(3000 / measure_slowdown())  # a busy machine cannot give the share that all of them need
+    total = 3000
     devices = Devices(doomed, total, retry_seconds=3)
     wait_for_count(devices.count_connected, total, "the devices", interval=0.5)
     share = cpu_seconds(doomed) / 60  # of a core; connecting the devices would take a minute with that
