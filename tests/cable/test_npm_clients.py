@@ -13,20 +13,36 @@ from tests.support.peer import run_async
 from tests.system.end_to_end.process import daemon
 
 
-@pytest.mark.parametrize("idle_seconds", [0, pytest.param(13, marks=pytest.mark.full)])
 @run_async
-async def test_plain_clients(idle_seconds):
+async def test_plain_clients():
     async with (
         serve() as server,
         subscriber("rails", server.url) as rails,
         subscriber("plain", server.url) as plain,
     ):
-        await asyncio.sleep(idle_seconds)  # without pings, both would reconnect
         await server.broadcast("s", {"a": [1]})
         await server.broker.publish("s", "grüße")
         for client in (rails, plain):
             assert await client.wait("message", 2) == [{"a": [1]}, "grüße"]
             assert not client.events["disconnect"]
+
+
+@pytest.mark.full
+@run_async
+async def test_idle_clients_stay_connected():
+    """The clients expect pings in real time, so the broker runs outside this test's `SteadyLoop`."""
+    with daemon("serve", "--listen", "ws://127.0.0.1:0", "--cable") as running:
+        address = f"127.0.0.1:{running.port()}"
+        async with (
+            subscriber("rails", f"ws://{address}/cable") as rails,
+            subscriber("plain", f"ws://{address}/cable") as plain,
+            aiohttp.ClientSession(raise_for_status=True) as http,
+        ):
+            await asyncio.sleep(13)  # without pings, both would reconnect
+            await http.post(f"http://{address}/_broadcast", json={"stream": "s", "data": "1"})
+            for client in (rails, plain):
+                assert await client.wait("message") == [1]
+                assert not client.events["disconnect"]
 
 
 @pytest.mark.parametrize("library", ["extended", "forgetful"])
