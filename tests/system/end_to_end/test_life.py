@@ -26,7 +26,13 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
 
 WAIT_SECONDS = 240
-RELEASES = {"0.4.0": "61cd20dc", "0.5.0": "863af706", "0.6.0": "046ac704", "0.7.0": "22855fe0"}
+RELEASES = {
+    "0.4.0": "61cd20dc",
+    "0.5.0": "863af706",
+    "0.6.0": "046ac704",
+    "0.7.0": "22855fe0",
+    "0.8.0": "ed638964",
+}
 *OLDER_RELEASES, LAST_RELEASE = RELEASES
 READINGS_PER_STEP = 20
 SETTINGS = """
