@@ -43,10 +43,14 @@ nav:
       - Running a broker:
           - operations/transports.md
           - operations/security.md
+          - operations/users.md
+          - operations/logins.md
           - operations/acl.md
           - operations/durability.md
           - operations/overload.md
           - operations/monitoring.md
+          - operations/troubleshooting.md
+          - operations/backups.md
           - operations/http-api.md
           - operations/deployment.md
           - operations/bridge.md
@@ -62,6 +66,7 @@ nav:
       - Analytics:
           - analytics/message-log.md
           - analytics/spark.md
+          - analytics/meters.md
           - analytics/spark-decoding.md
           - analytics/spark-streaming.md
   - Reference:

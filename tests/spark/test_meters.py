@@ -181,7 +181,7 @@ def test_the_manual_gives_consumption_and_the_mean_by_time(lake):
         query = query.replace("current_timestamp()", f"timestamp_seconds({NOW - 1})")
         return lake.spark.sql(query, rows=lake.pipeline().table("gold/intervals")).collect()
 
-    yesterday, billing, hourly = map(run, blocks(ROOT / "docs/analytics/spark.md", "sql"))
+    yesterday, billing, hourly = map(run, blocks(ROOT / "docs/analytics/meters.md", "sql"))
     assert yesterday == [("total/house", 3)]
     assert {row.series: round(row.consumption, 9) for row in billing} == {
         f"rated/fleet device={name}": moved for name, (_, _, moved, _) in RATED.items()
