@@ -16,7 +16,7 @@ from tests.conformance.server import Server
 from tests.conformance.sessions import resume, subscribed
 
 
-def test_b09__two_spaces(server: Server) -> None:
+def test_b09__client_and_server_packet_ids_are_independent(server: Server) -> None:
     """An identifier of the client and the same one of the server have nothing to do with each other."""
     client = subscribed(server, "t")
     client.send(wire.publish("own", b"x", qos=2, packet_id=1))  # held
