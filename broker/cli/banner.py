@@ -147,18 +147,23 @@ def describe_store(config: Config) -> str:
 def example_command(
     urls: Sequence[str], with_password: Container[str] = (), with_psk: Container[str] = ()
 ) -> str:
-    """Return a command that publishes to the first listener that mosquitto_pub can use."""
+    """Return a command that publishes to a listener, preferably one that `pybroker pub` can use."""
+    commands = []
     for address in map(parse_address, urls):
         if address.websocket:
             continue
+        host = "localhost" if address.host in WILDCARD_HOSTS else address.host
+        target = f"-h {host} -p {address.port}"
         if address.scheme == "unix":
-            target = f"--unix {shlex.quote(address.path)}"
+            command = f"mosquitto_pub --unix {shlex.quote(address.path)}"
+        elif address.encrypted and str(address) in with_psk:
+            command = f"mosquitto_pub {target} --psk-identity NAME --psk KEY"
         else:
-            host = "localhost" if address.host in WILDCARD_HOSTS else address.host
-            target = f"-h {host} -p {address.port}"
-        if address.encrypted:
-            target += " --psk-identity NAME --psk KEY" if str(address) in with_psk else " --cafile ca.pem"
+            command = f"pybroker pub {target}{' --cafile ca.pem' if address.encrypted else ''}"
         if str(address) in with_password:
-            target += " -u USER -P PASSWORD"
-        return f"try: mosquitto_pub {target} -t hello -m world"
-    return f"try: an MQTT client for WebSocket with the address {urls[0]}"
+            command += " -u USER -P PASSWORD"
+        commands.append(command)
+    if not commands:
+        return f"try: an MQTT client for WebSocket with the address {urls[0]}"
+    command = next((each for each in commands if each.startswith("pybroker")), commands[0])
+    return f"try: {command} -t hello -m world"

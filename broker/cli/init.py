@@ -91,12 +91,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("--host", metavar="NAME", action="append", default=[], help="another name or address; repeatable")
     add("--user", metavar="NAME", default="admin", help="the first user (default: %(default)s)")
-    add("--port", type=_port, default=DEFAULT_PORTS["tls"], help="for MQTT (default: %(default)s)")
-    add("--http", metavar="PORT", type=_port, default=DEFAULT_HTTP_PORT, help="(default: %(default)s)")
+    add("--port", type=port_number, default=DEFAULT_PORTS["tls"], help="for MQTT (default: %(default)s)")
+    add("--http", metavar="PORT", type=port_number, default=DEFAULT_HTTP_PORT, help="(default: %(default)s)")
     add("--renew", action="store_true", help="only replace the server certificate; devices need no change")
 
 
-def _port(text: str) -> int:
+def port_number(text: str) -> int:
     if not text.isdecimal() or not 0 < int(text) <= 65535:
         raise argparse.ArgumentTypeError(f"expected a port from 1 to 65535, got {text!r}")
     return int(text)
@@ -157,7 +157,7 @@ def _create(folder: Path, hosts: list[str], args: argparse.Namespace) -> None:
         "Start the broker:",
         f"  {start_command(folder)}",
         f"Copy {AUTHORITY} to another machine, and connect from there. The password is shown only now:",
-        f"  mosquitto_pub {shlex.join(connect)} -t hello -m world",
+        f"  pybroker pub {shlex.join(connect)} -t hello -m world",
         f"Open the dashboard, and sign in with the token from {SETTINGS}:",
         f"  https://{host_port(host, args.http)}/",
         f"  {token}",

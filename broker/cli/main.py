@@ -18,6 +18,8 @@ from broker.errors import BrokerError, ConfigError
 
 COMMANDS = (
     "serve",
+    "pub",
+    "sub",
     "init",
     "check",
     "passwd",
@@ -30,11 +32,14 @@ COMMANDS = (
     "bq",
     "import-mosquitto",
 )
+CLIENTS = ("pub", "sub")  # their flags follow mosquitto's clients
 
 EPILOG = """\
 examples:
   pybroker                         serve local clients on port 1883
   pybroker -p 2883 -v              use another port, with a debug log
+  pybroker pub -t hello -m world   publish a message
+  pybroker sub -t '#' -v           print all messages
   pybroker init                    set up TLS, users and rules for a network
   pybroker -c broker.toml          read settings from a file
   pybroker --hook auth:Login       load the class Login from auth.py
@@ -68,15 +73,7 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
         epilog=EPILOG,
     )
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", prog="pybroker")
-    for name in COMMANDS:
-        module = importlib.import_module(f"broker.cli.{name.replace('-', '_')}")
-        description, heading, examples = (module.__doc__ or "").partition("examples:")
-        summary = description.partition("\n")[0]
-        command = commands.add_parser(name, help=summary, description=description, epilog=heading + examples)
-        command.set_defaults(run=module.run)
-        module.add_arguments(command)
-    for each in (parser, *commands.choices.values()):
-        each.add_argument("--version", action="version", version=f"pybroker {VERSION}")
+    _add_version(parser)
 
     words = list(argv)
     position = _skip_options(words, add_config_options(parser))
@@ -84,12 +81,40 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
         del words[position]
     word = words[position] if position < len(words) else "-"
     if word in ("-h", "--help"):
+        for name in COMMANDS:
+            _add_command(commands, name)
         return parser.parse_args([word])
     name = "serve" if word.startswith("-") else words.pop(position)
     if name not in COMMANDS:
         advice = "to read it, use --config" if os.path.isfile(name) else f"choose from {', '.join(COMMANDS)}"
         parser.error(f"unknown command {name!r}: {advice}")
-    return commands.choices[name].parse_args(words)
+    command = _add_command(commands, name)
+    if name in CLIENTS:
+        from broker.cli.mqtt_client import attach_values
+
+        words = attach_values(words)
+    return command.parse_args(words)
+
+
+def _add_command(commands: argparse._SubParsersAction[Parser], name: str) -> Parser:
+    """Import the module of a command, and return its parser."""
+    module = importlib.import_module(f"broker.cli.{name.replace('-', '_')}")
+    description, heading, examples = (module.__doc__ or "").partition("examples:")
+    command = commands.add_parser(
+        name,
+        help=description.partition("\n")[0],
+        description=description,
+        epilog=heading + examples,
+        add_help=name not in CLIENTS,
+    )
+    command.set_defaults(run=module.run)
+    module.add_arguments(command)
+    _add_version(command)
+    return command
+
+
+def _add_version(parser: Parser) -> None:
+    parser.add_argument("--version", action="version", version=f"pybroker {VERSION}")
 
 
 def _skip_options(words: list[str], options: list[argparse.Action]) -> int:

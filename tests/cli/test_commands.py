@@ -237,10 +237,11 @@ def test_banner_says_who_may_connect(url, anonymous, clients):
 @pytest.mark.parametrize(
     ("urls", "expected"),
     [
-        (["tcp://[::1]:1883"], "mosquitto_pub -h ::1 -p 1883 -t hello -m world"),
+        (["tcp://[::1]:1883"], "pybroker pub -h ::1 -p 1883 -t hello -m world"),
         (["ws://127.0.0.1:80/mqtt", "tcp://*:1"], "-h localhost -p 1 -t"),
         (["tls://127.0.0.1:8883"], "-p 8883 --cafile ca.pem"),
-        (["unix:/a b"], "--unix '/a b'"),
+        (["unix:/a b"], "mosquitto_pub --unix '/a b'"),
+        (["unix:/a", "tcp://*:1"], "pybroker pub -h localhost"),
         (["wss://127.0.0.1:443/mqtt"], "WebSocket with the address wss://127.0.0.1:443/mqtt"),
     ],
 )

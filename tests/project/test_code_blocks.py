@@ -12,7 +12,6 @@ import pytest
 from broker import BackgroundRemoteBroker, Broker
 from docs.build import find_pages
 from tests.project.manual import JOURNEYS, ROOT, blocks
-from tests.support.tools import require_tool
 from tests.system.end_to_end.process import daemon
 
 DOCS = ROOT / "docs"
@@ -71,7 +70,6 @@ def test_channels_client(capsys):
 
 
 def test_getting_started(tmp_path):
-    require_tool("mosquitto_pub", install="mosquitto-clients")
     page = DOCS / "getting-started.md"
     _install, start, greet, leave, come_back, set_up, add_user, back_up = blocks(page, "sh")
 
@@ -80,7 +78,7 @@ def test_getting_started(tmp_path):
         return daemon(*shlex.split(command)[1:], "-p", "0", PYBROKER_STORE_PATH=str(tmp_path / "broker.db"))
 
     def run(script, port=None):
-        script = re.sub(r"mosquitto_\w+", rf"\g<0> -h 127.0.0.1 -p {port}", script)
+        script = re.sub(r"pybroker [ps]ub", rf"\g<0> -h 127.0.0.1 -p {port}", script)
         script = script.replace("pybroker", f"{shlex.quote(sys.executable)} -m broker")
         environment = os.environ | {"PYTHONPATH": str(ROOT)}
         return subprocess.check_output(
@@ -93,17 +91,17 @@ def test_getting_started(tmp_path):
     with serve(start) as server:
         assert run(come_back, server.port()) == "resize\n"
     init, start_secured = set_up.splitlines()
-    printed = re.search(r"mosquitto_pub -h \S+ -p 8883 (.*)", run(init))[1]
+    printed = re.search(r"pybroker pub -h \S+ -p 8883 (.*)", run(init))[1]
     for folder, steps in ((tmp_path, add_user + back_up), (tmp_path / "restored", add_user.splitlines()[1])):
         settings = folder / "broker.toml"
         settings.write_text(re.sub(r"//\*:\d+", "//127.0.0.1:0", settings.read_text()))
         flags = shlex.split(start_secured.replace("broker.toml", str(settings)))[1:]
         with daemon(*flags, PYBROKER_STORE_PATH=str(folder / "broker.db")) as server:
             port = server.port()
-            output = run(f"mosquitto_pub {printed}\n" + steps.replace("-h localhost -p 8883", ""), port)
+            output = run(f"pybroker pub {printed}\n" + steps.replace("-h localhost -p 8883", ""), port)
             assert folder != tmp_path or re.search(r"kitchen-1 +kitchen +offline .* 1 +0 +DISCONNECT", output)
             with pytest.raises(subprocess.CalledProcessError):
-                run("mosquitto_pub --cafile ca.pem -t a -m b", port)
+                run("pybroker pub --cafile ca.pem -t a -m b", port)
 
 
 def test_remote_handler():

@@ -1,6 +1,7 @@
 """Run the README's programs and client commands, on a free port instead of 1883."""
 
 import os
+import shlex
 import signal
 import sqlite3
 import subprocess
@@ -21,12 +22,12 @@ _, CLIENTS, _ = blocks(ROOT / "README.md", "sh")
 
 
 def test_server_checks_logins_and_stops_quietly(tmp_path):
-    require_tool("mosquitto_pub", install="mosquitto-clients")
     port = free_port()
 
     def run_clients(password):
         script = CLIENTS.replace(" -P secret ", f" -h 127.0.0.1 -p {port} -P {password} ")
-        return subprocess.run(["sh", "-ec", script], capture_output=True, text=True, timeout=60)
+        script = script.replace("pybroker", f"{shlex.quote(sys.executable)} -m broker")
+        return subprocess.run(["sh", "-ec", script], cwd=ROOT, capture_output=True, text=True, timeout=60)
 
     source = SERVER.replace("Broker(", f"Broker(listen='tcp://127.0.0.1:{port}', ")
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "env": os.environ | NATIVE.environ}
@@ -39,7 +40,7 @@ def test_server_checks_logins_and_stops_quietly(tmp_path):
             assert done.stdout == "greetings/first hello\n"
             assert server.stdout.readline().startswith("starting")
             assert server.stdout.readline() == "first hello\n"
-            assert "not authorised" in run_clients("wrong").stderr
+            assert "refused the connection" in run_clients("wrong").stderr
         finally:
             server.send_signal(signal.SIGINT)
         [line] = server.communicate()[1].splitlines()

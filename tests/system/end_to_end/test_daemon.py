@@ -78,7 +78,7 @@ def test_daemon_prints_each_address_and_a_hint(tmp_path: Path) -> None:
         assert re.fullmatch(rf"listening on ws://127\.0\.0\.1:[1-9]\d*/mqtt for {machine}\n", lines[1])
         assert lines[2] == f"listening on unix:{tmp_path}/s for {machine}\n"
         assert lines[3] == "sessions, messages and bans are kept in memory: a restart loses them\n"
-        assert re.fullmatch(r"try: mosquitto_pub -h 127\.0\.0\.1 -p \d+ -t hello -m world\n", lines[4])
+        assert re.fullmatch(r"try: pybroker pub -h 127\.0\.0\.1 -p \d+ -t hello -m world\n", lines[4])
         pybroker.process.terminate()
         assert pybroker.end()[:2] == (0, "")
 
