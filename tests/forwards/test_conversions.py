@@ -32,7 +32,8 @@ def read_types(database):
 def read_cells(database):
     """Return the type of each column, and the exact value of each cell."""
     types = read_types(database)
-    rows = database.query(f"SELECT n, {', '.join(types)} FROM states")
+    names = ", ".join(f'"{name}"' for name in types)
+    rows = database.query(f"SELECT n, {names} FROM states")
     return types | {
         (n, name): repr(value) for n, *row in rows for name, value in zip(types, row, strict=True)
     }
@@ -274,9 +275,10 @@ def test_conversion_keeps_a_row_that_has_only_its_text_column(database):
     assert read_column(database, "state_text") == ["fault", "5", None]
 
 
-def test_nothing_is_converted_while_two_forwards_disagree(database):
-    words = forward(database.url, columns=FIELDS, types={"state": "text"})
-    numbers = words | {"name": "meters", "topic": "meters/+", "types": {"state": "number"}}
+@pytest.mark.parametrize("name", ["state", "State"])
+def test_nothing_is_converted_while_two_forwards_disagree(database, name):
+    words = forward(database.url, columns={"n": "$.n", name: "$.state"}, types={name: "text"})
+    numbers = words | {"name": "meters", "topic": "meters/+", "types": {name: "number"}}
     with Plant(words) as plant:
         plant.send({"n": 1, "state": "idle"}, {"n": 2, "state": 5})
         before = read_cells(database)
@@ -285,7 +287,7 @@ def test_nothing_is_converted_while_two_forwards_disagree(database):
             plant.expect_problem("the forward history states another type")
             assert read_cells(database) == before
         plant.reload(numbers)
-        plant.wait_until(lambda: read_column(database, "state") == [None, 5] and not plant.problems())
+        plant.wait_until(lambda: read_column(database, f'"{name}"') == [None, 5] and not plant.problems())
 
 
 def test_new_column_waits_until_autovacuum_would_yield(postgresql):
