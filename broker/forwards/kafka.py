@@ -43,7 +43,9 @@ class Kafka(Destination):
 
     def inspect(self) -> list[str]:
         with closing(self._create_producer()) as producer:
-            count = producer.connect()
+            leaders = producer.connect()
+            producer.check_leaders(leaders)
+        count = len(leaders)
         return [f"the topic has {count} partition{'' if count == 1 else 's'}"]
 
     async def close(self) -> None:

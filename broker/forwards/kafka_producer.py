@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import re
+import socket
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -61,6 +62,12 @@ RECORD_ERRORS = (
     KafkaError.INVALID_TIMESTAMP,
     KafkaError._INVALID_DIFFERENT_RECORD,
 )
+# The library reports no error for a closed connection, except that all servers are down.
+CLOSED_CAUSE = (
+    'the server closes each connection; it may need TLS or a login, so check the option "security.protocol"'
+)
+
+Address = tuple[str, int]
 
 
 class Record(NamedTuple):
@@ -148,25 +155,38 @@ class Producer:
             return True
         return self._are_all_down
 
-    def connect(self) -> int:
-        """Log in, and return the number of the topic's partitions."""
+    def connect(self) -> list[Address | None]:
+        """Log in, and return the address of each partition's leader, or None while a partition has none."""
         name = self._settings.topic
         self._begin_wait()
         seconds = POLL_SECONDS
         while True:
             with suppress(KafkaException):
-                topic = self._client.list_topics(name, timeout=seconds).topics[name]
+                metadata = self._client.list_topics(name, timeout=seconds)
                 break
             self._flush(0)
             self._check_wait()
             # The library reports errors only between the attempts, but a distant server needs a long one.
             seconds = max(POLL_SECONDS, min(1.5 * seconds, self._deadline - monotonic()))
         self._flush(0)
+        topic = metadata.topics[name]
         if topic.error is None:
-            return len(topic.partitions)
+            addresses = {each.id: (each.host, each.port) for each in metadata.brokers.values()}
+            return [addresses.get(each.leader) for each in topic.partitions.values()]
         if topic.error.code() == KafkaError.UNKNOWN_TOPIC_OR_PART:
             raise self._outage("the topic does not exist; create it, or correct `to`")
         raise self._outage(topic.error.str())
+
+    def check_leaders(self, leaders: list[Address | None]) -> None:
+        """Open a connection to each leader, because the library does so only for the first record."""
+        for host, port in sorted(set(filter(None, leaders))):
+            try:
+                socket.create_connection((host, port), self._settings.timeout).close()
+            except (OSError, UnicodeError) as error:
+                raise self._outage(
+                    f"Kafka names {host}:{port} as a partition's leader, which cannot be reached ({error}); "
+                    "check Kafka's advertised.listeners"
+                ) from None
 
     def send(self, records: list[Record], on_delivered: Callable[[str], None]) -> None:
         """Return once Kafka has stored all records. Raise Reject if it refuses any for their content."""
@@ -241,7 +261,8 @@ class Producer:
         if self._is_stopping():
             self._deadline = min(self._deadline, now + STOP_SECONDS)
         if now >= self._deadline:
-            raise self._outage(self._cause or "no answer in time (forwards.timeout)")
+            silence = CLOSED_CAUSE if self._are_all_down else "no answer in time (forwards.timeout)"
+            raise self._outage(self._cause or silence)
 
     def _outage(self, cause: str) -> Unavailable:
         cause = re.sub(r" \(after \d+ms in state [^)]*\)", "", cause)  # one fault keeps one text

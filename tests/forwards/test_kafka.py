@@ -8,14 +8,17 @@ import tarfile
 import threading
 import time
 from contextlib import closing
+from socketserver import BaseRequestHandler, TCPServer
 
 import pytest
 import trustme
 from confluent_kafka import KafkaError
 from paho.mqtt.publish import single
 
-from broker import ConfigError
+from broker import ConfigError, Unavailable
 from broker.cli.main import main
+from broker.config.forward import Forward
+from broker.forwards.kafka_producer import Producer, ProducerSettings, Record
 from tests.forwards.support import Plant, forward
 from tests.support.kafka import MockKafka, write_settings
 from tests.support.ports import free_port
@@ -114,6 +117,16 @@ def test_other_error_is_an_outage(kafka, codes, cause, caplog):
         assert (plant.errors(), kafka.values()) == ([], [b"1", b"2"])
 
 
+def test_failed_partition_is_an_outage_beside_a_refused_record(kafka):
+    settings = ProducerSettings(Forward(**forward(kafka.url())), "", kafka.address, "plant")
+    records = [Record(key, key.encode(), b"", 1, []) for key in "abcdefgh"]  # for several partitions
+    with closing(Producer(settings, "Kafka", is_stopping=lambda: False)) as producer:
+        producer.connect()
+        kafka.fail_writes(KafkaError.INVALID_RECORD, KafkaError.TOPIC_AUTHORIZATION_FAILED)
+        with pytest.raises(Unavailable, match="authorization failed"):
+            producer.send(records, lambda message_id: None)
+
+
 def test_messages_wait_through_an_outage_and_a_reload(kafka, caplog):
     with Plant(forward(kafka.url())) as plant:
         plant.send(b"1")
@@ -170,6 +183,7 @@ def test_record_without_an_answer_is_not_done(kafka, caplog):
         (lambda kafka: kafka.delay_answers(0.3), "the topic has 4 partitions"),
         (lambda kafka: kafka.set_topic_error(KafkaError.UNKNOWN_TOPIC_OR_PART), "the topic does not exist"),
         (lambda kafka: kafka.kill(), "Connection refused"),
+        (lambda kafka: kafka.advertise(free_port()), "advertised.listeners"),
     ],
 )
 def test_check(kafka, tmp_path, capfd, disturb, expected):
@@ -178,6 +192,19 @@ def test_check(kafka, tmp_path, capfd, disturb, expected):
     assert main(["check", write_settings(tmp_path, url)]) == 0
     output, errors = capfd.readouterr()
     assert expected in output and "FAIL" not in errors
+
+
+def test_server_that_closes_each_connection_suggests_a_login(tmp_path, capsys):
+    class Closer(BaseRequestHandler):
+        def handle(self):
+            self.request.recv(4096)
+
+    with TCPServer(("127.0.0.1", 0), Closer) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        url = f"kafka://127.0.0.1:{server.server_address[1]}/plant"
+        assert main(["check", write_settings(tmp_path, url, "timeout = 2")]) == 0
+        server.shutdown()
+    assert "security.protocol" in capsys.readouterr().out
 
 
 def test_library_logs_no_secret(kafka, monkeypatch, caplog, capfd):

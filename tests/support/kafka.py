@@ -143,6 +143,10 @@ class MockKafka(Cluster):
             "broker_push_request_error_rtts", 1, self.PRODUCE_REQUEST, ctypes.c_size_t(1), 0, 3_600_000
         )
 
+    def advertise(self, port):
+        """Name this port in the metadata, and go on listening on the old one."""
+        self._call("broker_set_host_port", 1, b"127.0.0.1", port)
+
     def delay_answers(self, seconds):
         self._call("broker_set_rtt", 1, int(1000 * seconds))
 
