@@ -17,7 +17,7 @@ from broker.config.file import read_text
 from broker.config.forward import HANDLER_PREFIX, SECRET, Forward, resolve_destination
 from broker.config.schema import HIDDEN
 from broker.errors import ConfigError, Reject, TopicFilterInvalid
-from broker.forwards.values import to_text
+from broker.forwards.values import is_text, to_text
 from broker.packet.message import Message
 from broker.runtime.timing import monotonic
 from broker.topic.name import check_topic_filter
@@ -167,7 +167,7 @@ class Destination(ABC):
         return self._description
 
     def _describe_cell(self, value: Any) -> str | None:
-        if isinstance(value, bytes):
+        if isinstance(value, bytes) and not is_text(value):
             return f"({len(value)} bytes)"
         try:
             return None if value is None else shorten(hide(to_text(value), self.secret))

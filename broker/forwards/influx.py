@@ -19,10 +19,13 @@ from broker.forwards.answers import Answer
 from broker.forwards.destination import Destination, split_url
 from broker.forwards.endpoint import HttpApi, HttpEndpoint
 from broker.forwards.points import Point, PointMaker
+from broker.forwards.sources import TIME
 from broker.packet.message import Message
+from broker.runtime.diagnostics import quote
 
 BATCH_MESSAGES = 1000
 REQUEST_CHARACTERS = 500_000  # a request ends with the line that reaches this size
+MAX_REMEMBERED_CHARACTERS = 1_000_000  # of the latest lines, which is about 10,000 series
 NANOSECONDS = ("n", "ns", "nanosecond")  # as the versions of the API spell that precision
 SAVED = 204  # a login page or the server's own user interface answers 200
 TOO_LARGE = 413
@@ -31,6 +34,7 @@ REFUSAL_STATUSES = (400, 422)
 REFUSED_POINT = re.compile(
     rb"partial write|unable to parse '|field type conflict|line protocol|parsing failed"
 )
+TYPE_CONFLICT = re.compile(rb"type conflict|invalid column type")
 NO_POINTS = re.compile(rb"requires points|write was empty")  # from InfluxDB 2 and 3
 LINE_PROTOCOL = HttpApi(
     content_type="text/plain; charset=utf-8",
@@ -47,6 +51,8 @@ class Influx(Destination):
             if name == "precision" and value not in NANOSECONDS:
                 raise ConfigError("times are sent in nanoseconds, so remove `precision` from the URL")
         self._points = PointMaker(forward, self.record_doubt)
+        self._latest_points: dict[str, Point] = {}  # by series
+        self._remembered_characters = 0
         self._endpoint = HttpEndpoint(self, url, "InfluxDB", LINE_PROTOCOL)
         self.skip_empty_calls(self._points.make)
         self.add_handler(
@@ -113,11 +119,32 @@ class Influx(Destination):
         empty = named if self.latest_row is None else self.empty_columns
         self.empty_columns = [name for name in empty if not any(name in each.row for each in points)]
         self.latest_row = points[-1].row
+        if self.forward.time.strip() != TIME:  # a topic's messages never share a time of arrival
+            for point in points:
+                self._compare_with_latest(point)
+
+    def _compare_with_latest(self, point: Point) -> None:
+        """Report a point that has replaced a value, because the server merges the two points silently."""
+        latest = self._latest_points.get(point.series)
+        if latest is not None and latest.time == point.time:
+            changed = [name for name, value in point.row.items() if latest.row.get(name, value) != value]
+            if changed:
+                self.record_doubt(
+                    "replaced",
+                    f"a message on {quote(point.row['topic'])} has replaced the field {quote(changed[0])} "
+                    "of an earlier point with the same tags and time; add a tag for the device, or remove "
+                    "`time` to use the time of arrival",
+                )
+        self._latest_points[point.series] = point
+        self._remembered_characters += len(point.line) - (len(latest.line) if latest else 0)
+        if self._remembered_characters > MAX_REMEMBERED_CHARACTERS:
+            self._latest_points = {point.series: point}
+            self._remembered_characters = len(point.line)
 
     def _judge(self, answer: Answer) -> None:
         is_refused = answer.status in REFUSAL_STATUSES and REFUSED_POINT.search(answer.body)
         if is_refused or answer.status == TOO_LARGE:
-            advice = " (state the field's type in `types`)" if b"type conflict" in answer.body else ""
+            advice = " (state the field's type in `types`)" if TYPE_CONFLICT.search(answer.body) else ""
             raise Reject(self._endpoint.describe(answer) + advice)
         if answer.status != SAVED:
             raise self._endpoint.find_pause(answer) or self._outage(answer)

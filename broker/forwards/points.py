@@ -54,6 +54,8 @@ Field = tuple[str, Any]
 
 class Point(NamedTuple):
     line: str  # empty if no field has a value
+    series: str  # the start of the line: the measurement and the tags
+    time: str  # the end of the line
     row: dict[str, Any]  # its tags and fields
     nulls: dict[str, str]  # why a field was left out, by its name
 
@@ -135,7 +137,8 @@ class PointMaker:
         nulls: dict[str, str] = {}
         series = self._format_series(values, row)
         text = self._format_fields(fields, row, nulls)
-        return Point(text and f"{series} {text} {self._format_time(values)}\n", row, nulls)
+        time = text and self._format_time(values)
+        return Point(text and f"{series} {text} {time}\n", series, time, row, nulls)
 
     def _find_fields(self, document: Any) -> list[Field]:
         name = "" if type(document) is dict else BARE_NAME

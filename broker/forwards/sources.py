@@ -34,6 +34,7 @@ ATTRIBUTES = {
 }
 STEP = re.compile(r"""\.([^\s.\[\]*]+)|\[(\d{1,9})\]|\["([^"]*)"\]|\['([^']*)'\]""")
 CONSTANT = re.compile("'.*'", re.DOTALL)
+DECIMAL_NUMBER = re.compile(rb"\s*[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?[\s\0]*")  # also +4.5 and 007
 SOURCES = f""""{{level}}", "$.field", "'a constant'", or one of {", ".join((KEY, *ATTRIBUTES))}"""
 SKIP_ADVICE = ' (missing = "skip" skips such messages, and `exclude` leaves out topics)'
 
@@ -101,10 +102,13 @@ class Sources:
             has_content = has_content or (value is not Absent.FIELD and source in self._content)
         if has_content:
             return values
-        if self._skips and not is_broken:
+        is_number = "$" in self._content and DECIMAL_NUMBER.fullmatch(message.payload)
+        if self._skips and not is_broken and not is_number:
             return None
         if PAYLOAD in values:
             return values
+        if is_number:
+            raise Reject('the payload is a number, but not JSON; read it with the source "payload"')
         if document is Absent.FIELD:
             raise Reject("the payload is not JSON" + ("" if is_broken else SKIP_ADVICE))
         raise Reject(f"the payload has no {' or '.join(self._content)}{SKIP_ADVICE}")

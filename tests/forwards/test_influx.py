@@ -120,6 +120,61 @@ def test_repeat_adds_no_point_and_devices_stay_apart(influx, at, zone):
     assert [each["time"] for each in influx.query("SELECT v FROM history")] == [1893456000250000000] * 2
 
 
+@pytest.mark.parametrize(
+    ("options", "first", "second", "replaced"),
+    [
+        ({"types": {"occupancy": "boolean"}}, {"occupancy": True}, {"occupancy": False}, "'occupancy'"),
+        ({}, {"id": 5, "celsius": 16.2, "humidity": 22}, {"id": 77, "celsius": -18.5}, "'id'"),
+        ({"tags": {"id": "$.id"}}, {"id": 5, "celsius": 16.2}, {"id": 77, "celsius": -18.5}, None),
+        ({}, {"v": 1}, {"v": 1.0}, None),
+        ({}, {"v": 1}, {"w": 2}, None),
+        ({}, {"v": 1}, {"v": 2, "at": 1893456001}, None),
+    ],
+)
+def test_reading_that_replaces_another_is_a_problem(webhook, caplog, options, first, second, replaced):
+    webhook.answer = lambda request: (204, {}, "")
+    at = {"at": 1893456000}
+    with Plant(to_influx(webhook.url, time="$.at", **options)) as plant:
+        plant.send(at | first)
+        plant.send(at | {"v": 3}, machine="lathe")
+        plant.send(at | second)
+        problems = plant.problems()
+    if replaced is None:
+        assert problems == ""
+    else:
+        assert f"replaced the field {replaced}" in problems and "plant/press/state" in problems
+        assert f"replaced the field {replaced}" in caplog.text
+    assert webhook.requests[-1].body.endswith(f" {(at | second)['at']}000000000\n")
+
+
+def test_only_recent_series_are_compared(webhook, monkeypatch):
+    monkeypatch.setattr("broker.forwards.influx.MAX_REMEMBERED_CHARACTERS", 300)
+    webhook.answer = lambda request: (204, {}, "")
+    with Plant(to_influx(webhook.url, time="$.at", tags={"id": "$.id"})) as plant:
+        plant.send(*({"at": 1893456000, "id": n % 10, "v": n} for n in range(11)))
+        assert plant.problems() == ""
+        plant.send(*({"at": 1893456000 + n, "id": 1, "v": n} for n in range(10)))
+        plant.send({"at": 1893456000, "id": 0, "v": 0})
+        assert "replaced the field 'v'" in plant.problems()
+
+
+def test_payload_source_reads_padded_numbers_and_the_last_row_shows_them(influx, ctl):
+    with Plant(to_influx(influx.url, fields={"value": "payload"}), http=HTTP) as plant:
+        plant.send(b"00123", b"+4.5", b"21.5")
+        assert "value='21.5'" in ctl(plant, "forwards")
+    assert [each["value"] for each in read_points(influx)] == [123, 4.5, 21.5]
+
+
+def test_message_without_a_point_is_not_counted_as_saved_in_a_batch(influx, ctl):
+    influx.query("DROP DATABASE home")
+    with Plant(to_influx(influx.url), http=HTTP) as plant:
+        plant.send(b"1", b"2", b"nan", b"3", b"nan", b"4")
+        influx.query("CREATE DATABASE home")
+        plant.wait()
+        [status] = json.loads(ctl(plant, "forwards", "--json"))
+    assert (status["saved"], status["skipped"], len(read_points(influx))) == (4, 2, 4)
+
+
 def test_time_is_that_of_the_arrival(influx):
     with Plant(to_influx(influx.url, fields={"at": "received_at"}, types={"at": "text"})) as plant:
         plant.send(b"")
@@ -273,6 +328,17 @@ def test_only_an_answer_about_a_point_makes_a_dead_letter(webhook, monkeypatch, 
         assert len(plant.errors()) == is_refused
         assert ("1 message waits" in plant.problems()) != is_refused and "hush" not in plant.problems()
     assert {each.headers["Authorization"] for each in webhook.requests} == {"Token hush-token"}
+
+
+def test_conflict_in_influxdb_3_names_the_setting(webhook):
+    reason = "invalid column type for column 'value', expected iox::column_type::field::string"
+    body = json.dumps(
+        {"error": "partial write of line protocol occurred", "data": [{"error_message": reason}]}
+    )
+    webhook.answer = lambda request: (400, {}, body) if request.body else (204, {}, "")
+    with Plant(to_influx(webhook.url)) as plant:
+        plant.send(b"1")
+        assert "`types`" in plant.errors()[0]
 
 
 def test_victoria_metrics_accepts_the_same_forward(tmp_path):

@@ -36,6 +36,21 @@ def test_dead_letter_names_the_setting(history):
         assert ['missing = "skip"' in each for each in plant.errors()] == [True] * len(LAMPS)
 
 
+@pytest.mark.parametrize("missing", [{}, {"missing": "skip"}])
+@pytest.mark.parametrize("kind", ["table", "influx"])
+def test_number_that_is_not_json_is_never_skipped(sqlite, webhook, kind, missing):
+    webhook.answer = lambda request: (204, {}, "")
+    table = forward(sqlite.url, columns={"value": "$"})
+    history = table if kind == "table" else forward(webhook.url, format="influx")
+    numbers = [b"00123", b"+4.5", b".5", b"-5.", b" +1e3\r\n", b"007\0"]
+    with Plant(history | missing) as plant:
+        plant.send(b"123", b"-4.5", *numbers)
+        assert [each.message.payload for each in plant.dead_letters()] == numbers
+        assert all('the source "payload"' in each and "skip" not in each for each in plant.errors())
+        plant.send(b"online", b"1.2.3", b"+")
+        assert len(plant.errors()) == len(numbers) + (0 if missing else 3)
+
+
 def test_lamp_is_skipped_beside_a_column_for_the_payload(sqlite):
     with Plant(forward(sqlite.url, columns=COLUMNS | {"raw": "payload"}, missing="skip")) as plant:
         plant.send(*LAMPS, 1)

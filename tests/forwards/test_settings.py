@@ -282,6 +282,14 @@ def test_daemon_checks_runs_and_backs_up_forwards_and_a_router(tmp_path):
     assert "hush" not in shown
 
 
+@pytest.mark.parametrize("page", ["forwards.md", "kafka.md"])
+def test_examples_of_the_manual_state_overflow(page):
+    examples = re.findall(
+        r"\[\[forwards]]\n(.*?)```", (ROOT / "docs/operations" / page).read_text(), re.DOTALL
+    )
+    assert examples and all("\noverflow = " in each for each in examples)
+
+
 def test_router_of_the_manual_keeps_the_latest_values(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     manual = (ROOT / "docs/operations/forwards.md").read_text()
