@@ -15,7 +15,7 @@ from broker.cable.protocol import BROADCASTER
 from broker.cli.banner import cable_logins, is_local
 from broker.config import CONFIG_VARIABLE, Bridge, ListenerSettings, every_setting
 from broker.config.bridge import parse_remote_address
-from broker.config.file import read_text
+from broker.config.file import read_leniently
 from broker.config.http import placeholder_warnings
 from broker.core.listener_policy import ListenerPolicy
 from broker.errors import MqttError
@@ -26,6 +26,7 @@ from broker.transport.address import Address, parse_address
 log = logging.getLogger("broker")
 
 TOPIC_EVENTS = frozenset(("may_publish", "on_publish", "on_subscribe", "can_read", "user_may_receive"))
+DOLLAR_RULE = "but publishing to a `$` topic needs its prefix in protocol.dollar_topics"
 
 
 def _parts_with(broker: Broker, method: str) -> list[Any]:
@@ -40,9 +41,11 @@ def describe_permissions(broker: Broker) -> list[str]:
         if hook not in described and hook.provides & TOPIC_EVENTS:
             lines.append(f"the hook {hook.id or type(hook).__name__} may refuse topics")
     if not lines and not described:
-        return ["connected clients may publish and subscribe to every topic"]
+        return [f"connected clients may publish and subscribe to every topic, {DOLLAR_RULE}"]
     is_shared = len({acl.file for acl in broker.config.listener_acls}) <= 1
     heading = "permissions on every listener:" if is_shared else "permissions:"
+    if not is_shared and not all(acl.file for acl in broker.config.listener_acls):
+        lines.append(f"a listener without an ACL file allows every topic, {DOLLAR_RULE}")
     return [heading, *(f"  {line}" for line in lines)]
 
 
@@ -72,7 +75,7 @@ def log_warnings(broker: Broker, config_file: str | None) -> None:
     warnings += _user_warnings(broker)
     warnings += placeholder_warnings(broker.config.http)
     path = os.path.expanduser(config_file or os.environ.get(CONFIG_VARIABLE, ""))
-    if _others_may(path, stat.S_IROTH) and _has_secret(read_text(path), broker.config):
+    if _others_may(path, stat.S_IROTH) and _has_secret(read_leniently(path), broker.config):
         warnings.append(f"every user of this machine can read the secrets in {path}; run chmod o= on it")
     for text in dict.fromkeys(warnings):
         log.warning("%s", text)

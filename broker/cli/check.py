@@ -9,6 +9,7 @@ It is safe to run beside a running broker.
 
 examples:
   pybroker check broker.toml
+  pybroker check /etc/mosquitto/mosquitto.conf
   pybroker check --set limits.maximum_packet_size=10MB
 """
 
@@ -21,11 +22,17 @@ import os
 from broker import Broker
 from broker.cli import privileges
 from broker.cli.audit import describe_bridges, describe_permissions, log_warnings
-from broker.cli.banner import describe_front_ends, describe_http, describe_listener, describe_store
+from broker.cli.banner import (
+    cable_logins,
+    describe_front_ends,
+    describe_http,
+    describe_listener,
+    describe_store,
+)
 from broker.cli.options import add_config_options, describe_unused_settings, load_config
 from broker.cli.preflight import check_environment, describe_import
 from broker.cli.serve import create_broker, loop_factory
-from broker.config import PATH, changed_settings, every_setting
+from broker.config import PATH, Config, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
 from broker.errors import ConfigError, Unavailable
 from broker.mqtt.listener_tls import warn_about_unused_tls
@@ -45,7 +52,7 @@ def run(args: argparse.Namespace) -> int:
     if args.file and args.config:
         raise ConfigError(f"give one configuration file, not both {args.config} and {args.file}")
     args.config = args.file or args.config
-    config = load_config(args)
+    config = load_config(args, prints_notes=True)
     privileges.change_user(config.user)
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
         broker = runner.run(create_broker(config))
@@ -54,13 +61,16 @@ def run(args: argparse.Namespace) -> int:
     log_warnings(broker, args.config)
     certificates = broker._service(CertificateWatch)
     certificates.use(read_certificates(config))
-    for settings in config.listener_settings:
-        print("would listen on", describe_listener(settings.address, broker, settings))
+    listeners = [describe_listener(each.address, broker, each) for each in config.listener_settings]
+    for line in listeners:
+        print("would listen on", line)
     for line in (*describe_front_ends(config.addresses, config), *describe_permissions(broker)):
         print(line)
     for line in describe_bridges(config):
         print(line)
     problems = [each.text for each in certificates.problems()[:1]]
+    if _admits_nobody(config, listeners):
+        problems.append("nobody can connect")
     if config.forwards:
         problems += _check_forwards(broker)
     if config.cluster.enabled and config.cluster.replicas > 1:
@@ -85,6 +95,14 @@ def run(args: argparse.Namespace) -> int:
         problems.append(unused)
     print(f"{subject} is valid" + (f", but {', and '.join(problems)}" if problems else ""))
     return 0
+
+
+def _admits_nobody(config: Config, listeners: list[str]) -> bool:
+    """*listeners* has the description of each address. Cable clients have logins of their own."""
+    if cable_logins(config) or (config.cable.enabled and config.cable.anonymous):
+        return False
+    pairs = zip(config.addresses, listeners, strict=True)
+    return all(line.startswith(f"{url} for nobody") for url, line in pairs)
 
 
 def _check_forwards(broker: Broker) -> list[str]:

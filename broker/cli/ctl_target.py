@@ -7,10 +7,11 @@ from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from broker.config import load
+from broker.config import CONFIG_VARIABLE, load
 from broker.config.http import DEFAULT_HTTP_PORT, parse_http_address
 from broker.errors import BrokerError, ConfigError
 from broker.operations.installation.files import AUTHORITY
+from broker.operations.installation.locations import load_settings
 from broker.transport.address import Address
 
 if TYPE_CHECKING:
@@ -28,7 +29,9 @@ def find_broker(url: str, settings_file: str | None, cafile: str | None) -> Remo
     if url.startswith("unix:"):
         return RemoteBroker(url, advice="check that the broker runs, and run this as its user or as root")
     if url:
-        http = load(settings_file).http  # the token of the working directory is not for another broker
+        # The token of the working directory or of an image is not for another broker.
+        named = settings_file or os.environ.get(CONFIG_VARIABLE)
+        http = (load_settings(named, (), ()) if named else load()).http
         url = url if "://" in url else str(_address_of(url))
         return RemoteBroker(url, http.token or http.read_token, cafile, HTTP_ADVICE)
     search = Search(settings_file)

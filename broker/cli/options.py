@@ -28,7 +28,12 @@ def add_config_options(parser: argparse.ArgumentParser) -> list[argparse.Action]
     default = Config()
     add = parser.add_argument_group("configuration").add_argument
     return [
-        add("-c", "--config", metavar="FILE", help=f"TOML file (default: ${CONFIG_VARIABLE}, if set)"),
+        add(
+            "-c",
+            "--config",
+            metavar="FILE",
+            help=f"TOML file or mosquitto.conf (default: ${CONFIG_VARIABLE}, if set)",
+        ),
         add(
             "--listen",
             metavar="ADDRESS",
@@ -104,7 +109,7 @@ def _loopback_address(port: str) -> str:
     return f"tcp://127.0.0.1:{int(port)}"
 
 
-def load_config(args: argparse.Namespace) -> Config:
+def load_config(args: argparse.Namespace, *, prints_notes: bool = False) -> Config:
     """Return the daemon's settings, and set up logging and the import path for them. Raises ConfigError."""
     # Warnings about the settings are held back until the log format is known.
     logger = logging.getLogger("broker.config")
@@ -114,9 +119,15 @@ def load_config(args: argparse.Namespace) -> Config:
         warnings.append(record)
         return False
 
+    def report(level: str, text: str) -> None:
+        if level == "warning":
+            logger.warning("%s", text)
+        elif prints_notes:
+            print(text)
+
     logger.addFilter(hold)
     try:
-        config = read_settings(args)
+        config = read_settings(args, report)
     finally:
         logger.removeFilter(hold)
     log_format.configure(config.log.level, config.log.format)
@@ -127,9 +138,10 @@ def load_config(args: argparse.Namespace) -> Config:
     return config
 
 
-def read_settings(args: argparse.Namespace) -> Config:
+def read_settings(args: argparse.Namespace, report: locations.Reporter | None = None) -> Config:
     """Return the settings from the file, the variables and the flags. Raise ConfigError."""
-    return complete_settings(locations.load_settings(args.config, assignments(args), args.listen), args.hooks)
+    config = locations.load_settings(args.config, assignments(args), args.listen, report)
+    return complete_settings(config, args.hooks)
 
 
 def assignments(args: argparse.Namespace) -> list[str]:

@@ -5,6 +5,7 @@ SIGHUP reloads the settings, passwords, access rules and certificates.
 
 examples:
   pybroker serve -c broker.toml
+  pybroker serve -c /etc/mosquitto/mosquitto.conf
   pybroker serve -p 2883 --set store.path=:memory:
   pybroker serve --listen 0.0.0.0:1883 --set auth.password_file=passwords
 """
@@ -165,6 +166,8 @@ async def _reload_on_request(broker: Broker, requested: asyncio.Event) -> None:
         except Exception as error:
             is_bug = not isinstance(error, BrokerError)
             log.error("reload failed, so the previous rules stay in force: %s", error, exc_info=is_bug)
+            for note in getattr(error, "__notes__", ()):
+                log.error("%s", note)
 
 
 def _stop_on_signal(broker: Broker) -> None:

@@ -79,6 +79,9 @@ class Auth(Section):
     anonymous: Literal["auto", "never", "loopback", "everywhere"] = "auto"
     """Where clients without credentials may connect from. `auto` means `never` if there is a password file,
     a JWT key or an HTTP callback, and otherwise follows `protocol.anonymous`."""
+    user_name_as_client_id: bool = False
+    """Replace the ClientID of each MQTT client with its user name, and refuse clients without one. A user
+    then has one connection and one session."""
     failure_delay: Interval = 2.0
     """Longest delay of a refusal after repeated failed logins from one address. 0 never delays."""
     hash_threads: Annotated[int, Between(0, 256)] = 0
@@ -90,3 +93,8 @@ class Auth(Section):
     def enabled(self) -> bool:
         """True if there is a way to verify credentials."""
         return bool(self.password_file or self.jwt.enabled or self.http.url)
+
+    def validate(self) -> None:
+        if self.user_name_as_client_id and self.jwt.enabled:
+            allowed = "false with auth.jwt, because a token names its user only after the login"
+            raise BadSetting("auth.user_name_as_client_id", True, allowed)

@@ -12,7 +12,8 @@ MAX_FILE_BYTES = 16 << 20
 
 _MOSQUITTO_OPTION = (
     r"(?m)^[ \t]*(listener|port|bind_address|allow_anonymous|password_file|acl_file|persistence\w*|pid_file"
-    r"|log_dest|log_type|include_dir|connection|per_listener_settings|plugin|cafile|certfile|max_\w+)"
+    r"|log_dest|log_type|include_dir|connection|per_listener_settings|plugin|cafile|certfile|max_\w+|user"
+    r"|sys_interval|autosave_interval)"
     r"[ \t]+[^=\s]"
 )
 
@@ -25,6 +26,16 @@ def read_text(path: str) -> str:
     except OSError as error:
         raise UnreadableFile(f"{path}: cannot be read: {error.strerror}") from None
     return decode_text(data, path)
+
+
+def read_leniently(path: str) -> str:
+    """Return the text in *path* to search it, or "" if it cannot be read. Invalid bytes are replaced."""
+    try:
+        with open(path, "rb") as file:
+            data = file.read(MAX_FILE_BYTES)
+    except (OSError, ValueError):
+        return ""
+    return re.sub(r"\r\n?", "\n", data.decode(detect_encoding(data), "replace").lstrip("\ufeff"))
 
 
 def decode_text(data: bytes, path: str) -> str:
@@ -49,6 +60,29 @@ def parse_toml(text: str, path: str) -> dict[str, Any]:
         raise ConfigError(f"{path}: {_explain(error, text, path)}") from None
 
 
+def is_mosquitto_file(path: str) -> bool:
+    """Return True if the file is not valid TOML, and has a directive of mosquitto.
+
+    Its comments may be in any encoding, as mosquitto allows. Do not call this for a pipe.
+    """
+    text = read_leniently(path)
+    if not _looks_like_mosquitto(text, path):
+        return False
+    try:
+        parse_toml(text, path)
+    except ConfigError:
+        return True
+    return False
+
+
+def _looks_like_mosquitto(text: str, path: str) -> bool:
+    return _may_be_another_format(text, path) and re.search(_MOSQUITTO_OPTION, text) is not None
+
+
+def _may_be_another_format(text: str, path: str) -> bool:
+    return not path.lower().endswith(".toml") or "=" not in text
+
+
 def _parse_float(text: str) -> str:
     """Keep the spelling: the type of the setting decides what 1.3, 1e6 and 1.000 mean."""
     return text
@@ -67,12 +101,13 @@ def _decode(data: bytes, path: str) -> str:
 
 
 def _explain(error: Exception, text: str, path: str) -> str:
-    if not path.lower().endswith(".toml") or "=" not in text:
+    if _looks_like_mosquitto(text, path):
+        return (
+            "this looks like a mosquitto configuration file; serve it with `pybroker -c FILE`, "
+            "or convert it with `pybroker import-mosquitto`"
+        )
+    if _may_be_another_format(text, path):
         expected = "pybroker reads TOML (see `pybroker settings`)"
-        if re.search(_MOSQUITTO_OPTION, text):
-            return (
-                "this looks like a mosquitto configuration file; convert it with `pybroker import-mosquitto`"
-            )
         if text.lstrip().startswith("{"):
             return f"this looks like JSON; {expected}"
         if re.search(r"^[\w-]+:\s", text, re.MULTILINE):

@@ -63,8 +63,19 @@ def load(
     environ = os.environ if environ is None else environ
     path = path or environ.get(CONFIG_VARIABLE)
     given = _from_file(os.fspath(path)) if path else {}
-    given |= _from_environ(environ, given)
-    return _build_with_flags(given, sets, listen)
+    return _build_with_flags(given | _from_environ(environ, given), sets, listen)
+
+
+def load_table(
+    table: Mapping[str, Any],
+    source: str,
+    environ: Mapping[str, str],
+    sets: Iterable[str],
+    listen: Iterable[str],
+) -> Config:
+    """Like `load`, for a table that stands for the file *source*."""
+    given = _read_table(Config, table, source, "", "")
+    return _build_with_flags(given | _from_environ(environ, given), sets, listen)
 
 
 def from_text(

@@ -75,10 +75,11 @@ class Tls(Section):
     """PEM file with a current revocation list of each authority that signs client certificates."""
     client_certificates: Literal["none", "optional", "required"] = "none"
     """Whether clients must present a certificate."""
-    user_name: Literal["connect", "common_name", "first_common_name", "san"] = "connect"
-    """Source of the user name of a client with a certificate: its CONNECT packet, the Common Name, or the
-    first Subject Alternative Name. Of several Common Names, `common_name` takes the last, and
-    `first_common_name` the first, as mosquitto does."""
+    user_name: Literal["connect", "common_name", "first_common_name", "san", "subject"] = "connect"
+    """Source of the user name of a client with a certificate: its CONNECT packet, the Common Name, the
+    first Subject Alternative Name, or the whole subject as `openssl x509 -nameopt RFC2253` prints it. Of
+    several Common Names, `common_name` takes the last, and `first_common_name` the first, as mosquitto
+    does."""
     psk_file: FilePath = ""
     """File of pre-shared keys, with one `identity:hexadecimal key` on each line. It needs Python 3.13, and
     limits the listener to TLS 1.2."""

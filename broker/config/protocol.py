@@ -41,6 +41,8 @@ class Protocol(Section):
     dollar_topics: Prefixes = ()
     """Prefixes of the `$` topics that clients may publish to. Bridges may always publish to
     `$SYS/broker/connection/+/state`."""
+    sys_topics: bool = True
+    """Publish the broker's statistics below `$SYS/broker/`."""
     sys_format: Literal["plain", "mosquitto"] = "plain"
     """With `mosquitto`, `$SYS/broker/uptime` reads `5 seconds` instead of `5`, the version has the word
     `version` in it, and `publish/bytes/received` and `sent` are counted, at some cost in speed."""

@@ -160,6 +160,7 @@ class Access:
         """Draw the conclusions from the login settings, at the start and after a reload has changed them."""
         listeners = config.listener_settings or (config,)
         self.verifies_names = any(each.auth.enabled or each.tls.verifies_names for each in listeners)
+        self.replaces_client_ids = any(each.auth.user_name_as_client_id for each in listeners)
         # If true, having been admitted once, or on one listener, does not mean that a client would be again.
         self.has_login_rules = bool(
             self.verifies_names
@@ -330,6 +331,14 @@ class Access:
             policy.authenticator or self._hooks.authenticates or "authentication_method" in connect.properties
         ):
             connect.user_name = None
+
+    def choose_client_id(self, peer: Peer, client_id: str, user_name: str | None) -> str:
+        """Return the ClientID, or the User Name if `auth.user_name_as_client_id` applies to the peer."""
+        if not self._policy(peer).uses_name_as_client_id:
+            return client_id
+        if not user_name:
+            raise NotAuthorized("the client has no User Name (auth.user_name_as_client_id = true)")
+        return user_name
 
     def authenticate(self, client: ConnectedClient, connect: Connect) -> Awaitable[None] | None:
         """Check the certificate and the credentials, then run `on_connect`. Await any result."""
@@ -546,10 +555,14 @@ class Access:
 
 
 def user_name_from_certificate(certificate: dict[str, Any], field: str) -> str | None:
-    """Return the first Subject Alternative Name if *field* is "san", otherwise a Common Name.
+    """Return the name that *field*, a value of `tls.user_name`, stands for.
 
     *certificate* has the form of `SSLSocket.getpeercert()`.
     """
+    if field == "subject":
+        from broker.transport.subject import format_subject
+
+        return format_subject(certificate.get("subject", ())) or None
     if field == "san":
         values = (value for _, value in certificate.get("subjectAltName", ()))
         return next((value for value in values if isinstance(value, str)), None)

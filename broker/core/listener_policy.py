@@ -25,7 +25,7 @@ class ListenerPolicy:
 
     __slots__ = (
         "accepts_tokens", "anonymous", "anonymous_setting", "asks_for_certificates", "authenticator",
-        "certificate_rules", "has_psk_logins", "name_source", "revoked",
+        "certificate_rules", "has_psk_logins", "name_source", "revoked", "uses_name_as_client_id",
     )  # fmt: skip
 
     def __init__(self, config: Config, tls: Tls, auth: Auth, authenticator: Verifier | None = None) -> None:
@@ -34,6 +34,7 @@ class ListenerPolicy:
         self.asks_for_certificates = tls.client_certificates != "none"
         self.certificate_rules = (tls.client_certificates, tls.client_ca, tls.user_name, tls.has_psk_logins)
         self.name_source = tls.user_name
+        self.uses_name_as_client_id = auth.user_name_as_client_id
         self.has_psk_logins = tls.has_psk_logins
         self.revoked = RevocationList()  # replaced when the TLS files are loaded
         self.anonymous_setting = "auth.anonymous"
@@ -48,7 +49,13 @@ class ListenerPolicy:
 
     def has_same_rules(self, other: ListenerPolicy) -> bool:
         """Return True if a client that one admits would be admitted by the other."""
-        names = ("authenticator", "anonymous", "anonymous_setting", "certificate_rules")
+        names = (
+            "authenticator",
+            "anonymous",
+            "anonymous_setting",
+            "certificate_rules",
+            "uses_name_as_client_id",
+        )
         return all(getattr(self, name) == getattr(other, name) for name in names)
 
     def admits_anonymous(self, peer: Peer) -> bool:

@@ -50,6 +50,8 @@ class SysTopics(Service, FilterProvider):
         return values
 
     def initial_messages(self, topic_filter: str) -> list[Message]:
+        if not self._core.config.protocol.sys_topics:
+            return []
         values = self._mosquitto_values.extend(current_values(self._core))
         return [Message(name, value.encode()) for name, value in values.items() if match(topic_filter, name)]
 

@@ -71,12 +71,14 @@ async def handle_connect(core: MqttState, client: Client, packet: Connect) -> No
     client.version = packet.version
     client.options = _connect_options(core, packet, packet.keep_alive)
     _check_connect(core, packet)
+    has_client_id = bool(packet.client_id)
     _set_identity(core, client, packet)
     attempt = Attempt(core.attempt_clock, client, packet)
     if "authentication_method" in packet.properties:
-        await begin_authentication(core, client, packet, partial(accept_connect, attempt=attempt))
+        accept = partial(accept_connect, attempt=attempt, has_client_id=has_client_id)
+        await begin_authentication(core, client, packet, accept)
     else:
-        await accept_connect(core, client, packet, {}, attempt)
+        await accept_connect(core, client, packet, {}, attempt, has_client_id=has_client_id)
 
 
 def _check_version(core: MqttState, packet: Connect) -> None:
@@ -96,16 +98,21 @@ def _check_version(core: MqttState, packet: Connect) -> None:
 def _check_connect(core: MqttState, packet: Connect) -> None:
     limits = core.config.limits
     check_user_properties(core, packet.properties)
-    if len(packet.client_id.encode()) > limits.maximum_client_id_bytes:
-        raise ClientIdentifierNotValid(
-            f"the ClientID is too long (limits.maximum_client_id_bytes = {limits.maximum_client_id_bytes})"
-        )
+    _check_client_id_length(core, packet.client_id)
     if not packet.client_id and not _may_assign_client_id(core, packet):
         if limits.zero_length_client_id:
             raise ClientIdentifierNotValid("an empty ClientID needs MQTT 5.0, or 3.1.1 with a clean session")
         raise ClientIdentifierNotValid("the ClientID is empty (limits.zero_length_client_id = false)")
     if packet.will is not None:
         _check_will(core, packet.will)
+
+
+def _check_client_id_length(core: MqttState, client_id: str) -> None:
+    maximum = core.config.limits.maximum_client_id_bytes
+    if len(client_id.encode()) > maximum:
+        raise ClientIdentifierNotValid(
+            f"the ClientID is too long (limits.maximum_client_id_bytes = {maximum})"
+        )
 
 
 def _may_assign_client_id(core: MqttState, packet: Connect) -> bool:
@@ -131,8 +138,13 @@ def _check_will(core: MqttState, will: Will) -> None:
 
 def _set_identity(core: MqttState, client: Client, packet: Connect) -> None:
     """Copy the client's identity from the packet. Create its ClientInfo only if something will read it."""
+    claimed_name = packet.user_name  # an unverified name protects no ClientID, so it may still become one
     if core.access.verifies_names:
         core.access.apply_certificate_name(client.peer, packet)
+    if core.access.replaces_client_ids:
+        user_name = packet.user_name or claimed_name
+        packet.client_id = core.access.choose_client_id(client.peer, packet.client_id, user_name)
+        _check_client_id_length(core, packet.client_id)
     client.client_id = packet.client_id
     client.user_name = packet.user_name
     method = packet.properties.get("authentication_method")
@@ -147,11 +159,18 @@ def _set_identity(core: MqttState, client: Client, packet: Connect) -> None:
 
 
 async def accept_connect(
-    core: MqttState, client: Client, packet: Connect, connack_properties: dict[str, Any], attempt: Attempt
+    core: MqttState,
+    client: Client,
+    packet: Connect,
+    connack_properties: dict[str, Any],
+    attempt: Attempt,
+    *,
+    has_client_id: bool,
 ) -> None:
     """Authenticate the client and attach its session.
 
     *connack_properties* holds the last step of enhanced authentication, if there was one.
+    *has_client_id* is false if the client sent an empty ClientID.
     """
     requested_id = packet.client_id
     authentication = core.access.authenticate(client, packet)
@@ -162,7 +181,7 @@ async def accept_connect(
     core.access.check_quota(packet.client_id, client.user_name)
     if not packet.client_id:
         packet.client_id = core.sessions.new_client_id()
-    if packet.client_id != requested_id:
+    if packet.client_id != requested_id or not has_client_id:
         check_assigned_client_id(packet.client_id)
         client.client_id = packet.client_id
         connack_properties["assigned_client_identifier"] = packet.client_id

@@ -91,11 +91,15 @@ class RemoteBroker:
             if response.status == 200:
                 return value
             reason = value["error"]
+            notes = [str(note) for note in value.get("notes", ())]
         except (ValueError, LookupError, TypeError):
             raise BrokerError(f"{self._url} is not pybroker's admin API (HTTP {response.status})") from None
         if response.status == 401:
             reason = "the token is missing or wrong; set PYBROKER_HTTP_TOKEN, or use --config"
-        raise NotFound(reason) if response.status == 404 else BrokerError(reason)
+        refusal = NotFound(reason) if response.status == 404 else BrokerError(reason)
+        for note in notes:
+            refusal.add_note(note)
+        raise refusal
 
     def _read_body(self, response: HTTPResponse) -> bytes | bytearray:
         """Raise BrokerError, and close the connection, as soon as the body is known to be too large."""

@@ -329,7 +329,8 @@ def _load_dashboard() -> dict[str, Response]:
 
 
 def _error_response(error: BrokerError) -> Response:
-    reply = json_response({"error": str(error)})
+    notes = getattr(error, "__notes__", None)
+    reply = json_response({"error": str(error)} | ({"notes": notes} if notes else {}))
     if isinstance(error, HttpError):
         return Response(error.status, reply.body, [*reply.headers, *error.headers])
     return replace(reply, status=error_status(error))

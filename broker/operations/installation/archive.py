@@ -31,11 +31,12 @@ from broker.operations.installation.files import (
     store_files,
 )
 from broker.operations.installation.hook_modules import find_hook_modules
-from broker.operations.installation.locations import import_folders, store_file
+from broker.operations.installation.locations import import_folders, is_mosquitto_settings, store_file
 from broker.runtime.text_files import read_file
 from broker.store import repair
 
 ORIGINAL_SETTINGS = "original.toml"
+ORIGINAL_MOSQUITTO_SETTINGS = "original.conf"
 # The broker writes these, or reads them only once, so they are not copied as they are.
 OUTPUTS = ("store.path", "log.file", "message_log.path", "http.socket")
 ORIGIN_HEADER = "comment"  # has the path that a file was read from; tar warns about a nonstandard header
@@ -56,7 +57,7 @@ class Layout:
         self._home = home
         self.names: dict[str, str] = {}  # by absolute path
         self.inputs: dict[str, str] = {}  # those of them that are copied
-        self._files = {PurePosixPath(SETTINGS), PurePosixPath(ORIGINAL_SETTINGS)}
+        self._files = set(map(PurePosixPath, (SETTINGS, ORIGINAL_SETTINGS, ORIGINAL_MOSQUITTO_SETTINGS)))
         self._taken = set(self._files)  # also the folders that settings name
         self._folders: set[PurePosixPath] = set()
 
@@ -192,8 +193,9 @@ def _add_settings(archive: tarfile.TarFile, relocated: Config, settings_file: st
     _add_bytes(archive, SETTINGS, format_settings(relocated).encode(), SECRET_MODE)
     if settings_file is None:
         return []
-    _add_bytes(archive, ORIGINAL_SETTINGS, text, SECRET_MODE)
-    return [f"{SETTINGS} has the settings in force with relative paths; yours are in {ORIGINAL_SETTINGS}"]
+    original = ORIGINAL_MOSQUITTO_SETTINGS if is_mosquitto_settings(settings_file) else ORIGINAL_SETTINGS
+    _add_bytes(archive, original, text, SECRET_MODE)
+    return [f"{SETTINGS} has the settings in force with relative paths; yours are in {original}"]
 
 
 def _is_portable(text: bytes, relocated: Config) -> bool:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from broker.config import CONFIG_VARIABLE, Config, load
-from broker.config.loading import is_stream
+from broker.config.file import is_mosquitto_file
+from broker.config.loading import is_stream, load_table
 from broker.config.paths import IN_MEMORY
 from broker.operations.installation.files import SETTINGS, STORE
 from broker.runtime import system
@@ -18,6 +19,8 @@ SERVICE_SETTINGS = "/etc/pybroker/broker.toml"
 DEFAULT_CONFIG = "PYBROKER_DEFAULT_CONFIG"  # set by an image, whose data folder may have settings
 SOCKET_SUFFIX = "-ctl"
 STORELESS_SOCKET = "ctl"
+
+Reporter = Callable[[str, str], None]  # takes "warning" or "note", and the text
 
 
 def named_settings(argument: str | None) -> str | None:
@@ -39,14 +42,29 @@ def absolute_settings(path: str | None) -> str | None:
     return os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
 
 
-def load_settings(path: str | None, sets: Iterable[str], listen: Iterable[str]) -> Config:
-    """Return the settings from a file, the variables and the flags. Raise ConfigError."""
+def load_settings(
+    path: str | None, sets: Iterable[str], listen: Iterable[str], report: Reporter | None = None
+) -> Config:
+    """Return the settings from a file, the variables and the flags. Raise ConfigError.
+
+    A mosquitto.conf is translated, and *report* is called for each of its warnings and notes.
+    """
     environ = dict(os.environ)
     if not environ.get("PYBROKER_LISTEN", "").strip():  # only an embedded broker can do without listeners
         environ.pop("PYBROKER_LISTEN", None)
-    if not path and (named := named_settings(None)):
-        environ[CONFIG_VARIABLE] = named
+    path = named_settings(path)
+    if path and is_mosquitto_settings(path):
+        from broker.operations.migration.mosquitto import translate_for_serving
+
+        return load_table(
+            translate_for_serving(os.path.expanduser(path), report), path, environ, sets, listen
+        )
     return load(path, environ, sets, listen)
+
+
+def is_mosquitto_settings(path: str) -> bool:
+    path = os.path.expanduser(path)
+    return not is_stream(path) and is_mosquitto_file(path)
 
 
 def is_same_file(first: str | None, second: str | None) -> bool:

@@ -1,1 +1,1 @@
-"""Translate mosquitto's configuration. `mosquitto.translate_file` is the entry point."""
+"""Translate mosquitto's configuration. The module `mosquitto` is the entry point."""

@@ -11,6 +11,11 @@ from broker.operations.migration.parser import MosquittoConfig
 from broker.operations.migration.scope import Scope, Table
 
 DEFAULT_USER = "mosquitto"
+DEFAULT_DATABASE = "mosquitto.db"
+FLASH_ADVICE = (
+    "pybroker syncs a stored message to disk before it acknowledges the message; "
+    "to spare an SD card, set store.delay_retained (PYBROKER_STORE_DELAY_RETAINED='#')"
+)
 LOG_TYPES = {
     "debug": {"all", "debug"},
     "info": {"information", "notice", "subscribe", "unsubscribe", "websockets", "internal"},
@@ -28,7 +33,7 @@ LOG_DESTINATIONS = {
 def translate_daemon(config: MosquittoConfig) -> Table:
     log = _log(config.general)
     store = _store(config, log["file"])
-    return {"user": _user(config.general, store.get("import_from"), log["file"]), "store": store, "log": log}
+    return {"user": _user(config, store.get("import_from"), log["file"]), "store": store, "log": log}
 
 
 def _store(config: MosquittoConfig, log_file: str | None) -> Table:
@@ -36,24 +41,26 @@ def _store(config: MosquittoConfig, log_file: str | None) -> Table:
     is_persistent = general.flag("persistence")
     heading = general.directives.get("persistence", [general.heading._replace(name="persistence")])[-1]
     # mosquitto saves nothing by default, but it has no bans to lose. Only root can write to root's store.
-    if is_persistent is None and _user(general, log_file) in (None, "root"):
+    if is_persistent is None and not config.is_served and _user(config, log_file) in (None, "root"):
         text = f'not set, but pybroker saves sessions, messages and bans unless store.path is "{IN_MEMORY}"'
         general.report.add("note", heading, text)
         return {}
     if not is_persistent:
         text = "off, so a restart also ends bans and readmits their users; set store.path to keep them"
-        general.report.add("warning", heading, text)
+        general.report.add("note" if config.is_served else "warning", heading, text)
         return {"path": IN_MEMORY}
     location = general.path("persistence_location")
-    name = general.text("persistence_file") or "mosquitto.db"
+    name = general.text("persistence_file") or DEFAULT_DATABASE
     source = os.path.normpath(f"{location}/{name}" if location else os.path.join(general.folder, name))
     if os.path.exists(source):
         general.say("note", "persistence", f"the first start imports {source}; stop mosquitto before that")
     else:
         general.say("note", "persistence", f"{source} was not found; the first start imports it if it exists")
+    general.say("note", "persistence", FLASH_ADVICE)
+    folder, name = os.path.split(source)
     local_ids = {scope.heading.word: scope.text("local_clientid") for scope in config.bridges}
     return {
-        "path": os.path.join(location or general.folder, "pybroker.db"),
+        "path": os.path.join(folder, "pybroker.db" if name == DEFAULT_DATABASE else f"pybroker-{name}"),
         "import_from": source,
         "import_bridges": [
             f"{re.sub(r'[^A-Za-z0-9_.-]', '_', name)}={each}" for name, each in local_ids.items() if each
@@ -64,12 +71,13 @@ def _store(config: MosquittoConfig, log_file: str | None) -> Table:
 def _log(general: Scope) -> Table:
     types: set[str] = set()
     for directive in general.all("log_type"):
-        if directive.word == "none":
+        word = general.report.read_words(directive)
+        if word == "none":
             types.clear()
-        types.add(directive.word)
-        if not any(directive.word in names for names in LOG_TYPES.values()):
+        types.add(word)
+        if not any(word in names for names in LOG_TYPES.values()):
             general.report.add("warning", directive, "unknown log type")
-        elif directive.word in LOG_TYPES["debug"]:
+        elif word in LOG_TYPES["debug"]:
             general.report.add(
                 "note", directive, "logging every packet (log.packets) makes the broker slower"
             )
@@ -103,14 +111,16 @@ def _log_destinations(general: Scope) -> tuple[str | None, bool]:
     return file, is_silent
 
 
-def _user(general: Scope, *written_files: str | None) -> str | None:
+def _user(config: MosquittoConfig, *written_files: str | None) -> str | None:
     """Without a `user` line, mosquitto's own account is chosen if mosquitto has evidently been using it."""
+    general = config.general
     if directive := general.last("user"):
         return directive.word
     if any(_owner(os.path.dirname(file)) == DEFAULT_USER for file in written_files if file):
         return DEFAULT_USER
+    level = "note" if config.is_served else "warning"  # a daemon that stays root has its own warning
     general.say(
-        "warning", "user", "unlike mosquitto, pybroker stays root if root starts it; set user to avoid that"
+        level, "user", "unlike mosquitto, pybroker stays root if root starts it; set user to avoid that"
     )
     return None
 

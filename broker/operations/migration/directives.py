@@ -24,7 +24,8 @@ SECURITY = _names("allow_anonymous password_file acl_file psk_file allow_zero_le
 LISTENER = _names(
     """protocol socket_domain max_connections max_qos max_topic_alias cafile capath certfile keyfile crlfile
     ciphers tls_version require_certificate use_identity_as_username bind_interface listener_allow_anonymous
-    max_topic_alias_broker http_dir psk_hint websockets_origin accept_protocol_versions"""
+    max_topic_alias_broker http_dir psk_hint websockets_origin accept_protocol_versions
+    use_subject_as_username use_username_as_clientid"""
 )
 BRIDGE = _names(
     """address topic cleansession keepalive_interval remote_clientid remote_username remote_password
@@ -36,7 +37,7 @@ BRIDGE = _names(
 # Ignoring one of these could expose a listener that was meant to be protected.
 PROTECTING = _names(
     """password_file acl_file require_certificate certfile crlfile bind_interface psk_hint psk_file
-    websockets_origin"""
+    websockets_origin use_subject_as_username use_username_as_clientid"""
 )
 
 # Values that pybroker's behaviour matches without a setting.
@@ -52,8 +53,6 @@ EQUIVALENT = {
     "set_tcp_nodelay": "true",
     "start_type": "automatic",
     "upgrade_outgoing_qos": "false",
-    "use_subject_as_username": "false",
-    "use_username_as_clientid": "false",
 }
 
 _UNTRANSLATED = {
@@ -94,9 +93,7 @@ _UNTRANSLATED = {
     "error": {
         "bridge_psk bridge_identity": "a bridge cannot use a pre-shared key; use a certificate or a password",
         "enable_proxy_protocol": "set proxy.protocol, and name your proxies in proxy.networks",
-        "mount_point clientid_prefixes use_username_as_clientid use_subject_as_username": (
-            "this restriction needs a hook"
-        ),
+        "mount_point clientid_prefixes": "this restriction needs a hook",
         """tls_engine tls_engine_kpass_sha1 tls_keyform bridge_require_ocsp
         proxy_protocol_v2_require_tls""": "not supported",
     },

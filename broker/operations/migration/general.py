@@ -45,6 +45,8 @@ def translate_general(config: MosquittoConfig) -> Table:
     table: Table = defaultdict(dict)
     for name, (key, unlimited) in NUMBERS.items():
         number = general.number(name)
+        if number and name == "max_packet_size":
+            number = min(number, MAXIMUM_PACKET_SIZE)
         if number == 0 and unlimited is None:
             general.say("note", name, f"the default of {key} applies")
         elif number is not None:
@@ -53,9 +55,7 @@ def translate_general(config: MosquittoConfig) -> Table:
         if (flag := general.flag(name)) is not None:
             _put(table, key, flag, general, name)
     if general.number("sys_interval") == 0:
-        general.say(
-            "error", "sys_interval", "0 does not hide $SYS in pybroker; leave it out of an ACL instead"
-        )
+        table["protocol"]["sys_topics"] = False
     limits = table["limits"]
     if "maximum_payload_size" in limits:
         needed = (limits["maximum_payload_size"] or MAXIMUM_PACKET_SIZE) + HEADER_ALLOWANCE_BYTES
@@ -126,7 +126,7 @@ def _protocol_versions(listeners: list[Scope]) -> Table:
 def _session_expiry(general: Scope) -> int:
     directive = general.last("persistent_client_expiration")
     if directive is not None:
-        if found := re.fullmatch(r"([1-9][0-9]{0,9})([shdwmy])", directive.word):
+        if found := re.fullmatch(r"([1-9][0-9]{0,9})([shdwmy])", general.report.read_words(directive)):
             return min(int(found[1]) * SECONDS_PER_UNIT[found[2]], NEVER_EXPIRES_INTERVAL)
         general.report.add("error", directive, "expected a number followed by s, h, d, w, m or y")
     return NEVER_EXPIRES_INTERVAL

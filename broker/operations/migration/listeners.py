@@ -14,12 +14,13 @@ from broker.auth.acl.rules import Rule
 from broker.auth.password_file import read_passwords
 from broker.config.psk_file import read_keys
 from broker.errors import ConfigError
-from broker.operations.migration.directives import CIPHERS, LOGIN_SECONDS, explain
+from broker.operations.migration.directives import CIPHERS, LOGIN_SECONDS, PROTECTING, explain
 from broker.operations.migration.parser import MosquittoConfig
 from broker.operations.migration.scope import Scope, Table, without_empty
 from broker.transport.psk import supports_psk
 
 TLS_VERSIONS = {"tlsv1": "1.1", "tlsv1.1": "1.1", "tlsv1.2": "1.2", "tlsv1.3": "1.3"}
+NAME_SOURCES = {"use_identity_as_username": "first_common_name", "use_subject_as_username": "subject"}
 SIOCGIFADDR = 0x8915  # asks Linux for the IPv4 address of an interface
 
 
@@ -32,7 +33,7 @@ def translate_listeners(config: MosquittoConfig) -> Table:
     shares_acl = len(set(acls.values())) == 1
     tables = []
     for listener in config.listeners:
-        tables.append(_listener(listener, config.security_of(listener), passwords[listener]))
+        tables.append(_listener(config, listener, passwords[listener]))
         if acls[listener] and not shares_acl:
             tables[-1]["acl"] = {"file": acls[listener]}
     _report_unverified_names(acls, tables)
@@ -117,6 +118,10 @@ def _http(config: MosquittoConfig) -> Table:
     listener, *others = config.http_listeners
     for each in others:
         each.say("warning", "protocol", "left out, because pybroker has one HTTP listener")
+    if config.is_served:  # a generated token would change at each reload, and nobody could read it
+        text = "left out; for pybroker's dashboard, set PYBROKER_HTTP_LISTEN and PYBROKER_HTTP_TOKEN"
+        listener.say("warning", "protocol", text)
+        return {}
     text = "pybroker serves its own dashboard and API here; sign in with the generated http.token"
     listener.say("warning", "protocol", text)
     host, port = _host_and_port(listener, "", names_interface=False)
@@ -138,25 +143,32 @@ def _checked_file(scope: Scope, name: str, read: Callable[[str], object]) -> str
     return path
 
 
-def _listener(listener: Scope, security: Scope, password_file: str | None) -> Table:
+def _listener(config: MosquittoConfig, listener: Scope, password_file: str | None) -> Table:
+    security = config.security_of(listener)
+    has_logins = bool(password_file) or config.plugins.may_check_logins(listener)
     tls = _tls(listener, security)
     is_implicit = listener.heading.name == "default listener"
     allows_anonymous = security.flag("allow_anonymous")
     if (own_choice := listener.flag("listener_allow_anonymous")) is not None:
         allows_anonymous = own_choice
     anonymous = "everywhere" if allows_anonymous else "never"
-    if is_implicit and allows_anonymous is None and not (password_file or listener.directives):
+    is_protected = has_logins or not PROTECTING.isdisjoint(listener.directives)
+    if is_implicit and allows_anonymous is None and not is_protected:
         anonymous = "loopback"
     if tls.get("psk_user_name") == "identity":  # then mosquitto admits nobody without a key
         anonymous = "never"
         password_file = None
-    if anonymous == "never" and not password_file and not _names_users(tls):
+    if anonymous == "never" and not has_logins and not _names_users(tls):
         if "client_certificates" in tls:  # pybroker would admit every holder of a certificate
             listener.say("error", "require_certificate", "needs use_identity_as_username or a password_file")
         else:
             listener.say("warning", "listener", "admits nobody without allow_anonymous or a password_file")
     address = _address(listener, bool(tls), "localhost" if is_implicit else "")
-    auth = {"anonymous": anonymous, "password_file": password_file}
+    auth = {
+        "anonymous": anonymous,
+        "password_file": password_file,
+        "user_name_as_client_id": listener.flag("use_username_as_clientid") or None,
+    }
     return without_empty({"address": address, "auth": auth, "tls": tls})
 
 
@@ -172,7 +184,7 @@ def _address(listener: Scope, uses_tls: bool, default_host: str) -> str:
 def _host_and_port(listener: Scope, default_host: str, names_interface: bool) -> tuple[str, str]:
     """With *names_interface*, the host can be the name of a network interface."""
     if listener.heading.name == "listener":
-        port, _, host = listener.heading.word.partition(" ")
+        port, _, host = listener.report.read_words(listener.heading, 2).partition(" ")
     else:
         number = listener.number("port")
         port = "1883" if number is None else str(number)
@@ -215,8 +227,9 @@ def _tls(listener: Scope, security: Scope) -> Table:
     tls: Table = {"certificate": listener.path("certfile"), "key": listener.path("keyfile")}
     has_certificate = any(tls.values())
     requires_certificate = listener.flag("require_certificate")
-    uses_identity = listener.flag("use_identity_as_username")
-    psk = _psk(listener, security, bool(uses_identity))
+    name_directive = next(iter([name for name in NAME_SOURCES if listener.flag(name)]), "")
+    uses_identity = bool(name_directive)
+    psk = _psk(listener, security, uses_identity)
     if not (has_certificate or psk or requires_certificate or uses_identity):
         return {}
     if not all(tls.values()) and (has_certificate or requires_certificate or not psk):
@@ -230,7 +243,7 @@ def _tls(listener: Scope, security: Scope) -> Table:
         tls["client_certificates"] = "required"
         tls["client_ca"] = _authorities(listener)
         tls["crl"] = listener.path("crlfile")
-        tls["user_name"] = "first_common_name" if uses_identity and not psk else None
+        tls["user_name"] = None if psk else NAME_SOURCES.get(name_directive)
         if not tls["client_ca"]:
             listener.say("error", "require_certificate", "needs cafile or capath")
         if psk and uses_identity:  # mosquitto refuses the holders of certificates
@@ -240,7 +253,7 @@ def _tls(listener: Scope, security: Scope) -> Table:
     elif has_certificate:  # mosquitto completes the certificate's chain from these
         tls["chain"] = _authorities(listener)
     if uses_identity and not (requires_certificate or psk):
-        listener.say("error", "use_identity_as_username", "needs require_certificate true or psk_hint")
+        listener.say("error", name_directive, "needs require_certificate true or psk_hint")
     return without_empty(tls | psk)
 
 

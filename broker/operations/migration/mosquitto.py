@@ -1,9 +1,10 @@
-"""Turn a mosquitto configuration into TOML that grants no more access than its source."""
+"""Turn a mosquitto configuration into settings that grant no more access than their source."""
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from broker.config import Config, from_table, to_toml
 from broker.errors import ConfigError
@@ -24,26 +25,55 @@ anonymous = "never"
 
 def translate_file(path: str, folder: str) -> tuple[str, Report]:
     """Return the TOML text and the findings. Relative paths start at *folder*. Raise ConfigError."""
-    config = MosquittoConfig(path, folder)
+    config = MosquittoConfig(path, folder, is_served=False)
     report = config.report
-    bridges = [translate_bridge(scope, config.general) for scope in config.bridges]
-    parts = translate_listeners(config) | translate_general(config) | translate_daemon(config)
-    parts["protocol"]["dollar_topics"] = sorted(report.dollar_prefixes)
-    table = without_empty({**parts, "bridges": bridges})
-    for scope in (config.general, *config.listeners, *config.http_listeners, *config.bridges):
-        scope.report_untranslated()
-    if not report.has_errors:
-        try:
-            from_table(Config, table, "cannot be translated")
-        except ConfigError as error:
-            report.add("error", config.general.heading, str(error))
-    body = list(_toml_lines(table))
+    body = list(_toml_lines(_translate(config)))
     if report.has_errors:
         body = [ADMIT_NOBODY, *(f"# {line}".rstrip() for line in body)]
     header = [f"# {line}" for line in ("Written by pybroker import-mosquitto.", *report.lines())]
     text = "\n".join([*header, "", *body, ""])
     # ASCII survives redirection to a file, whatever the console's encoding.
     return re.sub(r"[^\n -~]", lambda found: f"\\U{ord(found[0]):08X}", text), report
+
+
+def translate_for_serving(path: str, report: Callable[[str, str], None] | None) -> Table:
+    """Return the settings, and call *report* with the level and text of each warning and note.
+
+    After an error, raise ConfigError with a note for each error and warning.
+    """
+    try:
+        folder = os.getcwd()
+    except OSError:  # it has been deleted, so only absolute paths can work
+        folder = os.curdir
+    config = MosquittoConfig(path, folder, is_served=True)
+    table = _translate(config)
+    if config.report.has_errors:
+        error = ConfigError(f"{path} cannot be served, because of errors in its directives")
+        for line in config.report.lines("error", "warning"):
+            error.add_note(line)
+        raise error
+    if report is not None:
+        for level in ("warning", "note"):
+            for line in config.report.lines(level):
+                report(level, line)
+    return table
+
+
+def _translate(config: MosquittoConfig) -> Table:
+    report = config.report
+    bridges = [translate_bridge(scope, config.general) for scope in config.bridges]
+    parts = translate_listeners(config) | translate_general(config) | translate_daemon(config)
+    parts["protocol"]["dollar_topics"] = sorted(report.dollar_prefixes)
+    table = without_empty({**parts, "bridges": bridges})
+    http_listeners = [] if config.is_served else config.http_listeners  # a served file leaves them out
+    for scope in (config.general, *config.listeners, *http_listeners, *config.bridges):
+        scope.report_untranslated()
+    if not report.has_errors:
+        try:
+            from_table(Config, table, "cannot be translated")
+        except ConfigError as error:
+            report.add("error", config.general.heading, str(error))
+    return table
 
 
 def _toml_lines(table: Table, prefix: str = "") -> Iterator[str]:

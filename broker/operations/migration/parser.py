@@ -16,9 +16,13 @@ MAX_FILE_BYTES = 1 << 20
 
 
 class MosquittoConfig:
-    """The constructor raises ConfigError if the main file cannot be read."""
+    """The constructor raises ConfigError if the main file cannot be read.
 
-    def __init__(self, path: str, folder: str) -> None:
+    With *is_served*, the translation is repeated at each start, and the user cannot edit its result.
+    """
+
+    def __init__(self, path: str, folder: str, *, is_served: bool) -> None:
+        self.is_served = is_served
         self.report = Report()
         self._folder = folder
         self.general = self._new_scope(Directive(path, 1, "configuration", ""))
@@ -105,12 +109,13 @@ class MosquittoConfig:
             self.report.add("error", directive, "belongs to no listener; move it below a listener line")
         for name, directives in default.directives.items():
             for directive in directives:
-                level = "error" if name in PROTECTING else "warning"
+                is_off = directive.first_word in ("false", "0")
+                level = "error" if name in PROTECTING and not is_off else "warning"
                 self.report.add(level, directive, "belongs to no listener; move it below a listener line")
 
 
 def _serves_http_api(listener: Scope) -> bool:
-    return [each.word for each in listener.directives.get("protocol", ())][-1:] == ["http_api"]
+    return [each.first_word for each in listener.directives.get("protocol", ())][-1:] == ["http_api"]
 
 
 def _read_directives(path: str, report: Report) -> Iterator[Directive]:

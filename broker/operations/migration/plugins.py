@@ -11,8 +11,8 @@ OPTION_PREFIXES = ("plugin_opt_", "auth_opt_")
 # Each has one option, which has the name of the directive that the plugin replaces.
 FILE_PLUGIN = r"(?:.*[\\/])?mosquitto_(password_file|acl_file)\.(?:so|dll|dylib)"
 UNTRANSLATABLE = (
-    "only the plugins mosquitto_password_file and mosquitto_acl_file can be translated; "
-    "use such files, or write a hook"
+    "this plugin cannot be translated; the nearest built-in logins are auth.http for a web service, "
+    "auth.jwt for tokens, and password and ACL files; anything else needs a hook"
 )
 
 
@@ -80,6 +80,10 @@ class Plugins:
 
     def uses_by(self, listener: Scope) -> list[Directive]:
         return [directive for scope, _, directive in self._uses if scope is listener]
+
+    def may_check_logins(self, listener: Scope) -> bool:
+        """Return True if the listener has a plugin that reads neither a password file nor an ACL file."""
+        return any(scope in (listener, self._general) and not each.option for scope, each, _ in self._uses)
 
     def sources(self, listener: Scope, option: str) -> list[tuple[Scope, str]]:
         """Return the listener's plugins with this option, each with the name of its directive."""

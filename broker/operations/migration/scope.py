@@ -28,6 +28,10 @@ class Directive(NamedTuple):
     def word(self) -> str:
         return " ".join(self.words)
 
+    @property
+    def first_word(self) -> str:
+        return self.word.partition(" ")[0]
+
 
 class Report:
     """Notes, warnings and errors about directives, and the `$` topics that they mention."""
@@ -55,10 +59,19 @@ class Report:
         if first_level in ("$queue", "$stream", "$reply"):
             self.add("note", directive, f"{first_level}/ stays an ordinary topic (protocol.dollar_topics)")
 
-    def lines(self) -> list[str]:
+    def read_words(self, directive: Directive, count: int = 1) -> str:
+        """Return the words that mosquitto reads, and warn about any others."""
+        text = " ".join(directive.words[:count])
+        if text != directive.word:
+            self.add("warning", directive, f"only {text!r} is read, as in mosquitto")
+        return text
+
+    def lines(self, *levels: str) -> list[str]:
+        """Return the findings of these levels, or else all."""
         lines = (
             f"{directive.file}:{directive.line}: {level}: {directive.name:.60}: {text:.500}"
             for directive, level, text in sorted(self._findings)
+            if level in levels or not levels
         )
         return [line if line.isprintable() else ascii(line)[1:-1] for line in lines]
 
@@ -116,28 +129,31 @@ class Scope:
         directive = self.last(name)
         if directive is None:
             return None
-        if directive.word not in choices:
+        if directive.first_word not in choices:
             self.say("error", name, f"expected one of {', '.join(choices)}, got {directive.value!r}")
-        return choices.get(directive.word)
+            return None
+        return choices[self.report.read_words(directive)]
 
     def flag(self, name: str) -> bool | None:
         return self.choice(name, {"true": True, "false": False, "1": True, "0": False})
 
     def number(self, name: str) -> int | None:
-        """Return 0 for a negative number, since both mean no limit."""
+        """Return the leading digits, as mosquitto 2.0 does. A negative number is 0: both mean no limit."""
         directive = self.last(name)
         if directive is None:
             return None
-        if not re.fullmatch(r"[+-]?[0-9]{1,18}", directive.word):
-            self.say("error", name, f"expected a whole number, got {directive.value!r}")
-            return None
-        return max(0, int(directive.word))
+        found = re.match(r"[+-]?[0-9]{1,18}", directive.word)
+        number = int(found[0]) if found else 0
+        if not found or found[0] != directive.word:
+            self.say("warning", name, f"{directive.value!r} is read as {number}, as in mosquitto 2.0")
+        return max(0, number)
 
     def report_untranslated(self) -> None:
         for name in self.directives.keys() - self._taken:
             level, text = explain(name)
             for directive in self.directives[name]:
-                if EQUIVALENT.get(name) != directive.word:
+                word = directive.first_word
+                if EQUIVALENT.get(name) != {"0": "false", "1": "true"}.get(word, word):
                     self.report.add(level, directive, text)
 
 

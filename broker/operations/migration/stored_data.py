@@ -22,7 +22,9 @@ from broker.store.schema import column_names, create_statements
 
 log = logging.getLogger("broker.store")
 
-ADVICE = "nothing was imported. To start without its data, remove the setting store.import_from"
+ADVICE = (
+    "nothing was imported. To start without its data, move it away or remove the setting store.import_from"
+)
 
 
 def is_pending(config: Config) -> bool:
@@ -110,8 +112,8 @@ def warn_if_not_imported(config: Config) -> None:
         return  # the source has been removed, or opening the store reports the problem
     if imported_ns != modified_ns:
         log.warning(
-            "%s %s, because the store %s exists. Move the store away to import it, or remove the setting "
-            "store.import_from",
+            "%s %s, because the store %s exists. Move the store away to import it. Otherwise move that file "
+            "away, or remove the setting store.import_from",
             store.import_from,
             "is not imported" if imported_ns is None else "has changed but is not imported again",
             store.path,

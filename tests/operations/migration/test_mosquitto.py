@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from broker.config import load
+from broker.config import Config, load
+from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
 from tests.system.end_to_end.paho import Paho
@@ -61,6 +62,8 @@ def test_bridge(convert, site, tmp_path):
         ("", "auth.anonymous", "loopback"),
         ("", "limits.session_expiry_interval", 0xFFFFFFFF),
         ("password_file p", "auth.anonymous", "never"),
+        ("max_connections 10", "auth.anonymous", "loopback"),
+        ("bind_interface lo", "auth.anonymous", "never"),
         ("listener 1 ::1 # local\nport 2", "addresses", ("tcp://*:2", "tcp://[::1]:1")),
         ("listener 1\nsocket_domain ipv4", "addresses", ("tcp://0.0.0.0:1",)),
         ("listener 0 /run/m.sock", "addresses", ("unix:/run/m.sock",)),
@@ -95,6 +98,34 @@ def test_bridge(convert, site, tmp_path):
 )
 def test_values(convert, text, key, value):
     assert attrgetter(key)(convert(text)[0]) == value
+
+
+@pytest.mark.parametrize(
+    ("line", "key", "value", "warns"),
+    [
+        ("protocol websockets mqtt", "addresses", ("ws://*:1",), True),
+        ("listener 2 127.0.0.1 extra", "addresses", ("tcp://*:1", "tcp://127.0.0.1:2"), True),
+        ("max_connections = 50", "capacity.maximum_connections", Config().capacity.maximum_connections, True),
+        ("max_queued_messages 50k", "limits.maximum_queued_messages", 50, True),
+        ("max_queued_messages 50 60", "limits.maximum_queued_messages", 50, True),
+        ("retain_available false ; off", "limits.retain_available", False, True),
+        ("persistent_client_expiration 1h or so", "limits.session_expiry_interval", 3600, True),
+        ("log_type error warning", "log.level", "error", True),
+        ("max_packet_size 500000000", "limits.maximum_packet_size", MAXIMUM_PACKET_SIZE, False),
+        ("use_username_as_clientid 0", "auth.user_name_as_client_id", False, False),
+        ("upgrade_outgoing_qos 0", "addresses", ("tcp://*:1",), False),
+    ],
+)
+def test_values_are_read_as_by_mosquitto(convert, line, key, value, warns):
+    config, report = convert(f"listener 1\nallow_anonymous true\n{line}")
+    assert (attrgetter(key)(config), ":3: warning" in report) == (value, warns)
+
+
+@pytest.mark.parametrize("tls", ["", "certfile /c\nkeyfile /k\ncafile /a\nrequire_certificate true\n"])
+def test_login_plugin_gets_one_error_that_names_the_nearest_logins(convert, tls):
+    report = convert(f"listener 1\n{tls}auth_plugin /plugins/auth-plug.so\nauth_opt_backends http", 1)[1]
+    (error,) = [line for line in report.splitlines() if ": error: " in line]
+    assert "auth.http" in error and "auth.jwt" in error and "admits nobody without" not in report
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
@@ -156,7 +187,7 @@ def test_plugins_that_read_files(convert, text, files):
         (OPEN + "bind_interface missing0", ":3: error"),
         ("listener 1 missing0\nprotocol websockets", "the interface missing0"),
         ("listener 9883\nprotocol http_api", "no listener for MQTT"),
-        (OPEN + "use_username_as_clientid true", ":3: error"),
+        (OPEN + "clientid_prefixes a", ":3: error"),
         (OPEN + "acl_fiel a", ":3: error: acl_fiel: unknown"),
         (OPEN + "acl_file", ":3: error"),
         (OPEN + "acl_file bad.acl", "bad.acl"),

@@ -21,18 +21,19 @@ class Daemon:
     """One process of `pybroker`; its lines arrive in queues, so that no pipe fills up.
 
     Its store is memory unless *environ* or a flag says otherwise. *program* is an installed `pybroker` to run
-    instead of this tree.
+    instead of this tree. In another folder than this tree, which *cwd* names, the settings choose the store.
     """
 
-    def __init__(self, *flags: str, program: Path | None = None, **environ: str) -> None:
+    def __init__(self, *flags: str, program: Path | None = None, cwd: Path = ROOT, **environ: str) -> None:
         command = [sys.executable, "-m", "broker"]
         if program is not None:
             command = [str(program)]
             environ["PYTHONPATH"] = ""
+        defaults = {"PYBROKER_STORE_PATH": ":memory:"} if cwd == ROOT else {"PYTHONPATH": str(ROOT)}
         self.process = subprocess.Popen(
             [*command, *flags],
-            cwd=ROOT,
-            env=os.environ | {"PYBROKER_STORE_PATH": ":memory:"} | environ,
+            cwd=cwd,
+            env=os.environ | defaults | environ,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -69,8 +70,8 @@ class Daemon:
 
 
 @contextlib.contextmanager
-def daemon(*flags: str, program: Path | None = None, **environ: str) -> Iterator[Daemon]:
-    running = Daemon(*flags, program=program, **environ)
+def daemon(*flags: str, program: Path | None = None, cwd: Path = ROOT, **environ: str) -> Iterator[Daemon]:
+    running = Daemon(*flags, program=program, cwd=cwd, **environ)
     try:
         yield running
     finally:
