@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 MISMATCH_ADVICE = (
-    "The second figure is right, unless the meter was exchanged or its first or last reading is false."
+    "The second figure is right, unless the meter was exchanged, was reset or rolled over,"
+    " or its first or last reading is false."
 )
 
 

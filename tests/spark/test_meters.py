@@ -62,6 +62,8 @@ RATED = {  # a reading each minute; the increase, the meter's movement, and whet
     "asleep": ((0, 900, 901, *[0] * 30, "unavailable", *SILENCE, 902, 0), 2, 2, False),
     "idle_with_spikes": ((92.8, 68_258.2, 333.3, 92.8), 0, 0, False),
 }
+WITHOUT_RATE = ("total/plug", "undeclared/water")
+GUIDE = ROOT / "docs/analytics/meters.md"
 
 
 def rule(name, **settings):
@@ -83,6 +85,11 @@ def lake(shared_session, tmp_path_factory):
         *(("numbered", {"ts": NOW, "pieces": 1, "seq": seq}) for seq in (1, 2, 3, 2)),
         *((topic, {"ts": NOW, "pieces": 1}) for topic in ("kept", "equal") * 3),
         *(("total/house", {"ts": NOW - n * 86_400, "energy": 900 - n * n}) for n in range(3)),
+        *(
+            (topic, {"ts": NOW - 30 * 86_400 + 60 * n, "energy": 50 + n})
+            for topic in WITHOUT_RATE
+            for n in range(6)
+        ),
         *(("rated/coarse", {"ts": NOW - 600 + n, "kwh": 900 + n // 30}) for n in range(60)),
         *(
             ("rated/fleet", {"ts": NOW - 30 * 86_400 + 60 * n, "device": name, "energy": level})
@@ -141,7 +148,18 @@ def test_a_run_prints_both_figures_of_each_total_that_is_off_by_over_one_percent
         for name, (_, counted, moved, is_named) in RATED.items()
         if is_named
     }
-    assert "The second figure is right, unless the meter was exchanged" in text
+    exceptions = "unless the meter was exchanged, was reset or rolled over"
+    assert f"The second figure is right, {exceptions}" in text
+    assert f"The sum is the true consumption, {exceptions}" in GUIDE.read_text()
+
+
+def test_the_manual_says_where_a_doubt_stays_after_a_run_without_new_messages(lake):
+    assert lake.doubts and lake.pipeline().update_sensors()["doubts"] == []
+    [dip] = (row for row in lake.rows("gold/latest") if row["series"] == "rated/fleet device=dip")
+    assert dip["doubtful_step"]
+    methods = (ROOT / "docs/analytics/spark.md").read_text().splitlines()
+    [row] = (line for line in methods if line.startswith("| `update_sensors()`"))
+    assert "`doubtful_step`" in row
 
 
 def test_a_doubtful_counter_gets_the_advice_to_use_a_total(lake):
@@ -181,9 +199,9 @@ def test_the_manual_gives_consumption_and_the_mean_by_time(lake):
         query = query.replace("current_timestamp()", f"timestamp_seconds({NOW - 1})")
         return lake.spark.sql(query, rows=lake.pipeline().table("gold/intervals")).collect()
 
-    yesterday, billing, hourly = map(run, blocks(ROOT / "docs/analytics/meters.md", "sql"))
+    yesterday, billing, hourly = map(run, blocks(GUIDE, "sql"))
     assert yesterday == [("total/house", 3)]
     assert {row.series: round(row.consumption, 9) for row in billing} == {
         f"rated/fleet device={name}": moved for name, (_, _, moved, _) in RATED.items()
-    }
+    } | dict.fromkeys(WITHOUT_RATE, 5)
     assert [(row.series, row.mean) for row in hourly] == [("kettle", 100)]
