@@ -135,7 +135,10 @@ def add_doubts(
         settings = tomllib.loads(suggested.get(topic, "")) or dict(rules.get(row["rule"], {}))
         for kind, message, sample, changes in _findings(row, settings):
             doubts.append(Doubt(topic, kind, message, sample, ""))
-            if settings and changes:
+            if settings and kind == "quality" and row["unjudged"].endswith(("=0", "=1")):
+                # The key may hold a measurement, such as the quality of a radio link.
+                doubts[-1] = doubts[-1]._replace(possible="\n".join(toml_lines(settings | changes)))
+            elif settings and changes:
                 settings |= changes
                 suggested[topic] = "\n".join(toml_lines(settings))
     return [doubt._replace(settings=suggested.get(doubt.topic, "")) for doubt in doubts]

@@ -15,6 +15,7 @@ import pytest
 from broker.message_log.line import MessageRecord, Publisher
 from spark.frames import decode, read_log, readings, summarize
 from spark.gold.quality import add_doubts
+from spark.page.text import warnings
 from spark.silver.doubts import advice
 from tests.spark import jvm
 from tests.spark.decoding import NOON, RULE, SECOND, sparkplug
@@ -387,10 +388,26 @@ def test_the_rule_for_a_quality_in_flat_json_leaves_out_the_bad_readings(spark, 
         lake.publish(*((topic, {"ts": NOW - n - 1} | each) for n, each in enumerate(payloads)))
     doubts = lake.decode(adopts_rules=True).update_sensors()["doubts"]
     assert sorted(topic for each in doubts for topic in each["topics"]) == sorted(qualities)
-    (tmp_path / "rules.toml").write_text("\n".join(["builtin = true", *(each["rule"] for each in doubts)]))
+    rules = [each["rule"] or each["possible_rule"] for each in doubts]
+    (tmp_path / "rules.toml").write_text("\n".join(["builtin = true", *rules]))
     assert lake.decode(rules=tmp_path / "rules.toml", adopts_rules=True).update_sensors()["doubts"] == []
     means = {row["series"]: row["mean"] for row in lake.rows("gold/intervals") if row["field"] == "t"}
     assert [means[topic] for topic in qualities] == [30] * len(qualities)
+
+
+@pytest.mark.parametrize("shift", [None, 7200])
+@pytest.mark.parametrize(
+    ("guess", "is_certain"),
+    [("quality=0", False), ("q=1", False), ("=0", False), ("quality=192", True), ("status=GOOD", True)],
+)
+def test_the_rule_for_a_quality_that_may_be_a_measurement_is_a_comment(guess, is_certain, shift):
+    sample = {"arrival": NOW, "stated": NOW - 7200, "unread_time": None}
+    row = {"rule": "auto", "topic": "radio", "sample": sample, "used": 40, "by_arrival": 0}
+    row |= {"implausible": 0, "unreadable": 0, "shift": shift, "unjudged": guess}
+    printed = warnings(advice(add_doubts([], [row], {"auto": {"format": "auto"}})))
+    [pasted] = tomllib.loads(printed).get("rule", [{}])
+    assert "quality = {" in printed
+    assert ("quality" in pasted, "clock" in pasted) == (is_certain, bool(shift))
 
 
 def test_time_doubts_keep_their_causes_apart_and_spare_good_times():
