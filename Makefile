@@ -64,19 +64,27 @@ SUBMAKE := $(MAKE)
 # Empty if ARGS names another command, which may not take --http.
 SERVES := $(filter -% serve,$(firstword $(ARGS) serve))
 FULL := test test-more test-matrix test-long test-faults test-cluster test-spark test-compiled test-readable test-lowest test-newest
-# The likeliest failures come first.
-RELEASE := $(addprefix release-,compiled cluster faults previous manual long spark matrix readable lowest newest)
+# The parts of a release check, the likeliest failures first, and the tests on which each part's pass depends.
+RELEASE := compiled cluster floods previous rights install life
+tests_of_compiled := tests/quick.txt tests/compile.sh tests/compiled.sh
+tests_of_cluster := tests/cluster tests/release.txt
+tests_of_floods := tests/system/hostility
+tests_of_previous := tests/project/previous_release.py tests/project/differences.txt
+tests_of_rights := tests/system/rights
+tests_of_install := tests/system/end_to_end/test_installed.py README.md
+tests_of_life := tests/system/end_to_end/test_life.py
+COMPILED_MODULES = $(shell sed -n '/hooks.custom]/,/^]/s/^ *"\([^"]*\)".*/\1/p' pyproject.toml)
+# The part $(1), if the files $(2) are the same as in the previous release.
+if_unchanged = $(shell git diff --quiet $(PREVIOUS_RELEASE) HEAD -- $(2) && echo $(1))
+UNCHANGED = $(call if_unchanged,compiled,$(COMPILED_MODULES) hatch_build.py) $(call if_unchanged,cluster,broker/cluster)
 VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 SEEDED = --hypothesis-seed $(VERSION) --durations 10
-# The files with tests that read a page of the manual.
-MANUAL_TESTS = $(shell git grep -lE '\.md"|project\.manual' 'tests/*/test_*.py')
-sample = $(BIN)/python -m pytest $(1) $(PYTEST_ARGS) --full --suite release $(SEEDED)
-sample_folders = $(call sample,$(filter-out $(MANUAL_TESTS),$(sort $(wildcard $(1:%=tests/%/test_*.py)))))
+test_files = $(sort $(wildcard $(1:%=%/test_*.py)) $(filter %.py,$(1)))
 
 # The test processes share the modules that pytest has rewritten.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run demo check test-core test-full test-rest test-previous coverage $(FULL) release-check $(RELEASE) test-env-quick test-env test-env-full compiled docs constraints wheel clean
+.PHONY: run demo check test-core test-full test-rest test-previous coverage $(FULL) release-check $(RELEASE:%=release-%) test-env-quick test-env test-env-full compiled docs constraints wheel clean
 .DEFAULT_GOAL := run
 .NOTPARALLEL:
 
@@ -124,7 +132,7 @@ test-matrix: test-env
 	$(BIN)/python $(call pytest,) --full -m 'not full' -k 'conformance or hypothesis'
 
 # These tests wait more than the others, so they take more processes to keep two cores busy.
-test-faults test-cluster release-faults release-cluster: PYTEST_ARGS = -n 5 --dist loadgroup
+test-faults test-cluster release-floods release-cluster: PYTEST_ARGS = -n 5 --dist loadgroup
 
 test-long: test-env-full
 	$(BIN)/python $(call pytest,$(filter-out $(FAULTS) cluster spark,$(ALL))) --full -m full
@@ -159,29 +167,17 @@ test-newest: test-env
 
 # A missing tool is a failure here, as in CI.
 release-check:
-	@CI=true MAKE='$(SUBMAKE)' tests/parts.sh --release $(RELEASE)
+	@CI=true MAKE='$(SUBMAKE)' tests/parts.sh --release \
+		$(foreach part,$(filter-out $(UNCHANGED),$(RELEASE)),'release-$(part) $(tests_of_$(part))')
 
-release-cluster release-spark: release-%: test-env-full
-	@$(call sample_folders,$*)
-
-release-faults: test-env-full
-	@$(call sample_folders,$(FAULTS))
-
-release-long: test-env-full
-	@$(call sample_folders,$(filter-out $(FAULTS) cluster spark,$(ALL)))
-
-release-manual: test-env-full
-	@$(call sample,$(MANUAL_TESTS))
+release-cluster release-floods release-rights release-install release-life: release-%: test-env-full
+	@$(BIN)/python -m pytest $(call test_files,$(tests_of_$*)) $(PYTEST_ARGS) --full --suite release $(SEEDED)
 
 release-previous: test-env
 	$(BIN)/python -m tests.project.previous_release $(PREVIOUS_RELEASE) --changed $(PYTEST_ARGS) -rfEx
 
-# CI has run the conformance tests over TCP.
-release-matrix: test-env
-	$(BIN)/python $(call pytest,) --full -m 'not full' -k '(conformance and not [tcp) or hypothesis' $(SEEDED)
-
-release-compiled release-readable release-lowest release-newest: release-%:
-	@$(MAKE) --no-print-directory test-$* PYTEST_ARGS='$(PYTEST_ARGS) --suite quick'
+release-compiled:
+	@$(MAKE) --no-print-directory test-compiled PYTEST_ARGS='$(PYTEST_ARGS) --suite quick'
 
 # The Python packages are installed meanwhile, and again afterwards if they needed a system package.
 test-env-quick:

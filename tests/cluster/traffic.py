@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import select
 import socket
@@ -25,7 +26,17 @@ UNAVAILABLE = (0x88, 0x89)
 
 def measure_slowdown():
     """Return the divisor for a load that assumes half a core for each node. It is 1 on an idle machine."""
-    return max(1, os.getloadavg()[0] / os.cpu_count() / 2)
+    divisor = max(1, round(os.getloadavg()[0] / os.cpu_count() / 2, 1))
+    if divisor > 1 and "SLOWDOWN_LOG" in os.environ:
+        record_slowdown(os.environ["SLOWDOWN_LOG"], divisor)
+    return divisor
+
+
+@functools.cache
+def record_slowdown(path, divisor):
+    """Write each divisor once. tests/parts.sh prints the largest in the part's result."""
+    with open(path, "a") as file:
+        print(divisor, file=file)
 
 
 class RoamingClient(threading.Thread):

@@ -75,7 +75,7 @@ def test_each_short_test_is_in_exactly_one_suite(run_pytest):
 def test_version_chooses_the_long_tests_of_a_release(run_pytest):
     storms = MATRIX.replace("def test_storm()", "@pytest.mark.parametrize('n', range(50))\ndef test_storm(n)")
     files = dict.fromkeys(["test_a.py", "test_b.py", "test_c.py"], storms)
-    files["release.txt"] = ". 4 total\ntest_a.py 3"
+    files["release.txt"] = ". 2\ntest_a.py 3"
 
     def sample(version):
         files["conftest.py"] = f"from tests.support import suites\nsuites.VERSION = {version!r}"

@@ -27,7 +27,6 @@ class Entry:
     path: Path
     name_pattern: str
     maximum_cases: int | None
-    is_total: bool  # the maximum is for all matching functions together
 
 
 ENTRIES = pytest.StashKey[list[Entry]]()
@@ -39,9 +38,7 @@ def read_entries(file):
         if words := line.partition("#")[0].split():
             path, _, name_pattern = words[0].partition("::")
             maximum_cases = int(words[1]) if words[1:] else None
-            entries.append(
-                Entry(line, file.parent / path, name_pattern or "*", maximum_cases, "total" in words)
-            )
+            entries.append(Entry(line, file.parent / path, name_pattern or "*", maximum_cases))
     return entries
 
 
@@ -58,18 +55,16 @@ def select(items, entries, seed=""):
         functions[item.path, item.originalname].append(item)
     files = {path for path, _ in functions}
     by_file = {path: [each for each in entries if path.is_relative_to(each.path)] for path in files}
-    pools = defaultdict(list)
+    selected = set()
+    used = set()
     for (path, name), cases in functions.items():
         if matches := [each for each in by_file[path] if fnmatchcase(name, each.name_pattern)]:
             entry = matches[-1]
-            pools[(entry, None, "") if entry.is_total else (entry, path, name)] += cases
-    selected = set()
-    for (entry, _, name), cases in pools.items():
-        if entry.maximum_cases is not None and entry.maximum_cases < len(cases):
-            # The name is part of the seed, so that the functions of one matrix get different cases.
-            cases = random.Random(seed + name).sample(cases, entry.maximum_cases)
-        selected.update(cases)
-    used = {entry for entry, _, _ in pools}
+            used.add(entry)
+            if entry.maximum_cases is not None and entry.maximum_cases < len(cases):
+                # The name is part of the seed, so that the functions of one matrix get different cases.
+                cases = random.Random(seed + name).sample(cases, entry.maximum_cases)
+            selected.update(cases)
     return selected, [each for each in entries if each not in used]
 
 
