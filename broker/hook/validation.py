@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from broker.errors import AcknowledgeOnly, ImplementationSpecificError, MqttError, NotAuthorized, ReasonCode
 from broker.hook.base import AuthStep, Hold, HookBase
-from broker.hook.verdicts import describe_verdict, split_verdict
+from broker.hook.verdicts import describe_verdict, is_refusing_value, split_verdict
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
 from broker.packet.properties import Place, property_block
@@ -96,17 +96,8 @@ def warn_once(method: HookMethod, value: Any, advice: str) -> None:
 
 
 def is_refusal(value: Any) -> bool:
-    """Return True for False, an exception, an exception class or a ReasonCode that reports a failure.
-
-    Each of them may be paired with a reason.
-    """
-    value = split_verdict(value)[0]
-    if isinstance(value, ReasonCode):
-        return value >= ReasonCode.UNSPECIFIED_ERROR
-    kind = value if isinstance(value, type) else type(value)
-    if kind.__name__ in ("bool", "bool_"):  # by name, to include the result of a NumPy comparison
-        return not value
-    return issubclass(kind, BaseException)
+    """Return True for a value that refuses, alone or paired with a reason."""
+    return is_refusing_value(split_verdict(value)[0])
 
 
 def raise_if_refusal(method: HookMethod, value: Any) -> None:
