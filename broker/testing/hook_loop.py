@@ -70,9 +70,12 @@ class HookLoop:
             ):
                 continue
             self._hooks.append(hook)
-            for name in (*EVENTS, "authenticate", "init", "stop"):
+            events = [name for name in (*EVENTS, "authenticate") if _defines(hook, name)]
+            has_plain_event = not all(inspect.iscoroutinefunction(getattr(hook, name)) for name in events)
+            starts_in_kit = self._starts_with_app and has_plain_event
+            for name in (*events, "init", "stop"):
                 if _defines(hook, name) and name not in vars(hook):
-                    vars(hook)[name] = self._wrap(name, getattr(hook, name))
+                    vars(hook)[name] = self._wrap(name, getattr(hook, name), starts_in_kit=starts_in_kit)
                     self._cleanup.callback(vars(hook).pop, name, None)
 
     async def move(self, loop: asyncio.AbstractEventLoop | None, thread: threading.Thread) -> None:
@@ -100,7 +103,9 @@ class HookLoop:
         finally:
             self._has_moved.set()
 
-    def _wrap(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap(self, name: str, method: Callable[..., Any], *, starts_in_kit: bool) -> Callable[..., Any]:
+        """With *starts_in_kit*, a plain `init` or `stop` shares the thread of the hook's plain events."""
+
         @wraps(method)
         async def call_async(*args: Any, **options: Any) -> Any:
             start = partial(method, *args, **options)
@@ -114,7 +119,7 @@ class HookLoop:
         def call_plain(*args: Any, **options: Any) -> Any:
             if running_loop() is not self._kit_loop:
                 return method(*args, **options)
-            if name in ("init", "stop") and not self._starts_with_app:
+            if name in ("init", "stop") and not starts_in_kit:
                 return call_async(*args, **options)
             if self.loop is None:
                 return method(*args, **options)

@@ -29,6 +29,13 @@ class ClosesItsClient(HookBase):
         self.is_open = False
 
 
+class BindsItsLoop(ClosesItsClient):
+    """Like a hook that creates an `aiohttp.ClientSession` in a plain `init`."""
+
+    def init(self, broker):
+        self.loop = asyncio.get_running_loop()
+
+
 class UsesSqlite(HookBase):
     def init(self, broker):
         self.database = sqlite3.connect(":memory:")
@@ -80,7 +87,7 @@ class Events(HookBase):
         self.seen.append("stop")
 
 
-@pytest.mark.parametrize("kind", [ClosesItsClient, UsesSqlite, AwaitsItsTask])
+@pytest.mark.parametrize("kind", [ClosesItsClient, BindsItsLoop, UsesSqlite, AwaitsItsTask])
 def test_ordinary_hook_works_under_a_lifespan(kind):
     from fastapi import FastAPI
     from fastapi.testclient import TestClient
