@@ -263,7 +263,11 @@ class Members:
         peer.seen_at = elapsed()
         if fields["stopped"]:
             if fields.get("dead") and peer.state == "live" and self._is_watching:
-                log.warning("node %s is dead: it has not renewed its lease", fields["name"])
+                name = fields["name"]
+                if any(each != node_id and self.name_of(each) == name for each in self.live()):
+                    log.info("the lease of an earlier run of node %s has ended", name)
+                else:
+                    log.warning("node %s is dead: it has not renewed its lease", name)
             peer.state = "dead" if fields.get("dead") else "stopped"
             self._report(node_id, peer)
 

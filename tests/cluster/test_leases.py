@@ -76,6 +76,26 @@ def test_node_that_was_declared_dead_cannot_renew(cluster):
     client.expect_close(0x89, timeout=WAIT_SECONDS)
 
 
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_only_a_node_without_a_later_run_is_called_dead(cluster, caplog, is_restarted):
+    caplog.set_level("INFO", "broker.cluster")
+    cluster.settings["cluster.lease"] = 60
+    survivor = cluster.node(name="a")
+    members = survivor.broker._core.cluster.members
+    doomed = cluster.daemon(name="b")
+    wait_until(lambda: len(members.live()) == 2)
+    [node_id] = [each for each in members.live() if members.name_of(each) == "b"]
+    doomed.kill()
+    if is_restarted:
+        cluster.node(name="b")
+        wait_until(lambda: len(members.live()) == 3)
+    while members.is_live(node_id):
+        survivor.run(members._declare_dead(node_id, members._peers[node_id]))
+    expected = "an earlier run of node b has ended" if is_restarted else "node b is dead"
+    wait_until(lambda: expected in caplog.text)
+    assert ("is dead" in caplog.text) != is_restarted
+
+
 def test_answers_that_all_come_late_still_count(cluster, monkeypatch):
     node = cluster.node()
     nats = node.broker._core.cluster.nats
