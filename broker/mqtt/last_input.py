@@ -29,12 +29,14 @@ def has_input(client: Client) -> bool:
     return bool(client.read_state or client.partial_bytes) or client.has_unread
 
 
-async def stays_connected(client: Client) -> bool:
-    """Return False if the client's waiting input soon ends its connection. The client notices nothing."""
-    for _ in range(MAX_POLLS):
-        if not has_input(client):
-            break
+async def stays_connected(client: Client, seconds: float) -> bool:
+    """Return False if the client's input ends its connection within *seconds*. The client notices nothing."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + seconds
+    polls_left = MAX_POLLS
+    while has_input(client) and polls_left and loop.time() < deadline:
         client.context.hasten_cleanup(client)
+        polls_left -= _waits_for_peer(client, is_slowed=_is_slowed(client))
         await sleep(POLL_SECONDS)
     return not (client.is_closing or client.has_left)
 
@@ -45,7 +47,7 @@ async def handle_last_input(client: Client, seconds: float) -> None:
     Meanwhile the client gets no PUBACK or PUBCOMP, because a publisher would answer with further messages.
     """
     optional = client.ensure_optional()
-    is_slowed = client.output.withholds_acknowledgements and not optional.takeover_count
+    is_slowed = _is_slowed(client)
     finished = asyncio.get_running_loop().create_future()
     if not client.output.withholds_acknowledgements:
         client.output.withhold_acknowledgements(finished)
@@ -71,6 +73,10 @@ async def _wait_for_input(client: Client, seconds: float, *, is_slowed: bool) ->
         else:
             must_poll = waits_for_peer or client.optional.input_rate is not None
             await asyncio.wait([idle], timeout=POLL_SECONDS if must_poll else TAKEOVER_SECONDS)
+
+
+def _is_slowed(client: Client) -> bool:
+    return client.output.withholds_acknowledgements and not client.optional.takeover_count
 
 
 def _waits_for_peer(client: Client, *, is_slowed: bool) -> bool:

@@ -11,6 +11,7 @@ writes them with one system call per client. Four things can delay a packet furt
 - Flow control *withholds* PUBACK and PUBCOMP to slow a publisher down.
 
 A *retained feed* sends the retained messages of a new subscription in small steps, as the client reads them.
+Unfinished feeds outlast `close`, so that the session can take them to its next connection.
 The write coroutine, `OutputQueue.write_loop`, runs only while there is a feed or the socket has unsent bytes.
 """
 
@@ -22,11 +23,12 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from broker.config import Limits
+from broker.errors import MqttError
 from broker.hook.base import ClientInfo
 from broker.mqtt.gate import PUBACK, PUBLISH, TYPE_MASK, AckSubject, Gate, GateEntry, GateOwner
 from broker.runtime.futures import resolve
 from broker.runtime.timing import sleep
-from broker.session.context import ignore
+from broker.session.context import RetainedFeeds, ignore
 from broker.stats import Stats
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
@@ -50,8 +52,6 @@ MIN_FEED_COST_PER_CLIENT: Final = 4
 FINAL_ACKS: Final = (0x40, 0x70)  # the first bytes of PUBACK and PUBCOMP
 
 NO_PACKETS: Final[list[Octets]] = []  # shared by all empty queues, so it must never be modified
-
-RetainedFeeds = dict[str, list[Iterator[int]]]  # by Topic Filter
 
 
 class Backpressure:
@@ -148,6 +148,9 @@ class OutputOwner(GateOwner, Protocol):
 
     def on_write_error(self, error: Exception) -> None:
         """Abort the connection after an unexpected exception."""
+
+    def abort(self, error: MqttError) -> None:
+        """Drop the connection without sending anything."""
 
 
 class OutputQueue:
@@ -382,9 +385,9 @@ class OutputQueue:
         PUBACK and PUBREC become refusals. A QoS 1 PUBLISH is sent anyway, because it may be duplicated.
         Everything else waits until the journal's retry succeeds.
         """
-        if self.corked and not self.closed:
+        if self.corked and self.owner is not None:
             self.backpressure.cork_batch = 0
-            self._connection.abort()
+            self.owner.abort(MqttError(f"the store could not save its changes: {failure}"))
             return False
         if self.closed:
             return False
@@ -569,7 +572,7 @@ class OutputQueue:
         self._release_blocked()
 
     def close(self) -> None:
-        """Drop everything that waits and return its memory to the budget. The transport stays open."""
+        """Drop the waiting packets and return their memory to the budget. The transport stays open."""
         if self.owner is None:
             return
         self.owner = None
@@ -584,9 +587,6 @@ class OutputQueue:
         state.cork_batch = 0
         self._context.budget.reserve_output(-state.pending_reserved_bytes)
         state.pending_reserved_bytes = 0
-        if state.retained_feeds is not None:
-            state.retained_feeds.clear()  # a suspended write loop may still refer to the dictionary
-            state.retained_feeds = None
         resolve(state.read_waker)
 
     # ---- retained feeds
@@ -611,6 +611,15 @@ class OutputQueue:
         """Stop sending retained messages for *topic_filter*."""
         if self.backpressure.retained_feeds:
             self.backpressure.retained_feeds.pop(topic_filter, None)
+
+    def take_retained_feeds(self) -> RetainedFeeds:
+        """Remove and return the unfinished feeds."""
+        feeds = self.backpressure.retained_feeds
+        if not feeds:
+            return {}
+        taken = feeds.copy()
+        feeds.clear()  # a suspended write loop may still refer to the dictionary
+        return taken
 
     def resume_retained_feeds(self) -> None:
         """Let a waiting feed try again, for example after an acknowledgement."""

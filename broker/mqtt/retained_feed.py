@@ -1,6 +1,9 @@
 """Sends the retained messages of a new subscription in small steps, as fast as the client reads them.
 
 Work is measured as a *cost*: sending one message on its own costs 1.
+
+A feed outlasts its connection: it waits in the offline session, and runs again in the next connection's write
+loop. So no step may keep a client in a variable while it yields.
 """
 
 from __future__ import annotations
@@ -25,29 +28,33 @@ ENCODED_MESSAGES_PER_COST: Final = 8  # for those that are also stored as finish
 MAX_RETAINED_WRITE_BYTES: Final = 64 * 1024  # of the payloads that are written together
 
 
+def cancel_retained_feed(session: Session, topic_filter: str) -> None:
+    """Stop sending the session retained messages for *topic_filter*."""
+    if isinstance(session.client, Client):
+        session.client.output.cancel_retained_feed(topic_filter)
+    elif session.optional.retained_feeds:
+        session.optional.retained_feeds.pop(topic_filter, None)
+
+
 class RetainedFeed:
     """The retained messages that one subscription has yet to receive."""
 
-    __slots__ = ("_client", "_core", "_hides_own", "_session", "_subscription")
+    __slots__ = ("_core", "_fetches_own", "_session", "_subscription")
 
     def __init__(
-        self,
-        core: Core,
-        client: Client,
-        session: Session,
-        subscription: Subscription,
-        *,
-        fetches_own: bool = False,
+        self, core: Core, session: Session, subscription: Subscription, *, fetches_own: bool = False
     ) -> None:
         self._core = core
-        self._client = client
         self._session = session
         self._subscription = subscription
-        self._hides_own = subscription.no_local and not fetches_own
+        self._fetches_own = fetches_own
 
     def start(self, chunks: Iterator[list[Retained]], allowance: int) -> int:
         """Send up to *allowance* now and leave the rest to the write loop. Return the unused allowance."""
-        output = self._client.output
+        client = self._session.client
+        if not isinstance(client, Client):
+            return allowance
+        output = client.output
         steps = self._steps(chunks)
         while allowance > 0 and not output.has_retained_feed and not output.blocked:
             cost = next(steps, None)
@@ -65,7 +72,7 @@ class RetainedFeed:
             cost = SEARCH_STEP_COST
             may_be_stale = False
             while chunk:
-                if not self._is_subscribed():
+                if not self._follow_subscription():
                     return
                 share = FEED_COST_PER_ITERATION // (self._core.stats.feeding or 1)
                 count = BATCHED_MESSAGES_PER_COST * max(MIN_FEED_COST_PER_CLIENT, share)
@@ -90,14 +97,18 @@ class RetainedFeed:
     def _may_receive(self, retained: Retained) -> bool:
         return self._core.router.may_receive(self._session, as_message(retained).topic_name)
 
-    def _is_subscribed(self) -> bool:
-        session = self._session
-        return session.client is self._client and self._subscription.topic_filter in session.subscriptions
+    def _follow_subscription(self) -> bool:
+        """Adopt the options of a repeated SUBSCRIBE. Return False if the subscription has ended."""
+        subscription = self._session.subscriptions.get(self._subscription.topic_filter)
+        if subscription is None:
+            return False
+        self._subscription = subscription
+        return True
 
     def _send_batch(self, messages: list[Retained]) -> tuple[list[Retained], int]:
         """Write the plain QoS 0 messages together. Return the other messages and the cost."""
-        client = self._client
-        if not self._can_batch():
+        client = self._session.client
+        if not isinstance(client, Client) or not self._can_batch(client):
             return messages, 0
         are_encoded = self._are_encoded(messages)
         batch, singles = (messages, []) if are_encoded else self._split_batch(messages)
@@ -112,8 +123,7 @@ class RetainedFeed:
             return singles, 1 + len(batch) // ENCODED_MESSAGES_PER_COST
         return singles, 1 + len(batch) // BATCHED_MESSAGES_PER_COST
 
-    def _can_batch(self) -> bool:
-        client = self._client
+    def _can_batch(self, client: Client) -> bool:
         hooks = self._core.hooks
         if hooks.inspects_delivery or hooks.on_delivered.is_handled:
             return False
@@ -136,7 +146,7 @@ class RetainedFeed:
         free_bytes = MAX_RETAINED_WRITE_BYTES
         for retained in messages:
             message = as_message(retained)
-            is_own = subscription.no_local and message.client_id == self._client.client_id
+            is_own = subscription.no_local and message.client_id == self._session.client_id
             free_bytes -= len(message.payload)
             if (
                 is_own
@@ -151,26 +161,32 @@ class RetainedFeed:
 
     def _is_hidden(self, message: Message) -> bool:
         """Apply No Local. A bridge gets the messages that it has marked, to compare them with its own."""
-        if not self._hides_own or message.client_id != self._session.client_id:
+        hides_own = self._subscription.no_local and not self._fetches_own
+        if not hides_own or message.client_id != self._session.client_id:
             return False
         is_marked = any(name == LOOP_PROPERTY for name, _ in message.properties.get("user_property", ()))
         return not (is_marked and self._subscription.retain_as_published and self._subscription.identifiers)
 
+    def _must_wait(self, message: Message) -> bool:
+        client = self._session.client
+        if not isinstance(client, Client) or client.phase is Phase.CLOSED or client.full:
+            return True
+        return self._session.should_defer(message, min(message.qos, self._subscription.qos))
+
     def _send_single(self, retained: Retained) -> Iterator[int]:
-        client = self._client
         session = self._session
-        subscription = self._subscription
         router = self._core.router
         message = as_message(retained)
-        qos = min(message.qos, subscription.qos)
-        while session.client is client and (client.full or session.should_defer(message, qos)):
+        while self._must_wait(message):
             yield 0
-        if self._is_hidden(message) or not self._is_subscribed() or not router.still_retained([retained]):
+        if not self._follow_subscription() or self._is_hidden(message):
+            return
+        if not router.still_retained([retained]):
             return
         if router.read_permissions is not None and not self._may_receive(message):  # revoked while waiting
             return
         if message.expires_at is None or message.expires_at > self._core.clock():
             allowed = router.apply_delivery_hooks(session.client_id, message)
             if allowed is not None:
-                session.deliver_retained(allowed, subscription.qos, subscription.identifiers)
+                session.deliver_retained(allowed, self._subscription.qos, self._subscription.identifiers)
         yield 1

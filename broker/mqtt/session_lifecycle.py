@@ -168,6 +168,8 @@ async def _detach(core: MqttState, client: Client, session: Session) -> None:
         )
     if not was_attached:
         return
+    if client.output.has_retained_feed:  # the session is still owed these messages [MQTT-3.3.1-9]
+        session.ensure_optional().retained_feeds = client.output.take_retained_feeds()
     for callback in core.on_session_detached:
         callback(session)
     connect_hooks = client.optional.connect_hooks_task
@@ -347,7 +349,8 @@ async def take_over_session(
     previous = core.clients.get(packet.client_id)
     if previous is None:
         return None
-    if has_other_owner(core, previous.user_name, client.user_name) and await stays_connected(previous):
+    is_other_user = has_other_owner(core, previous.user_name, client.user_name)
+    if is_other_user and await stays_connected(previous, core.config.capacity.hook_timeout):
         check_session_owner(core, previous.user_name, client.user_name, is_connected=True)
     await prepare_takeover(core, previous)
     attempt.check(0.0, has_session=True)
@@ -399,6 +402,28 @@ def _check_takeover_rate(core: MqttState, client: Client, previous: Client) -> N
         "too many takeovers of this ClientID (limits.maximum_takeovers)",
         ReasonCode.CONNECTION_RATE_EXCEEDED,
     )
+
+
+def report_lost_backlog(core: MqttState, session: Session, client: Client) -> None:
+    """Log and count the messages of a session that *client* may not resume, because it is another user's."""
+    session.expand_runs()
+    count = session.queued_count + len(session.inflight.entries)
+    if count:
+        core.stats.dropped["not_authorized"] += count
+        core.stats.drops += count
+        log.warning(
+            "session %s: dropped %d waiting message%s of %s, because the ClientID has passed to %s, "
+            "who gets a new session [not_authorized]",
+            quote(session.client_id),
+            count,
+            "" if count == 1 else "s",
+            _describe_user(session.user_name),
+            _describe_user(client.user_name),
+        )
+
+
+def _describe_user(user_name: str | None) -> str:
+    return "an anonymous user" if user_name is None else f"user {quote(user_name)}"
 
 
 def has_other_owner(core: MqttState, owner: str | None, user_name: str | None) -> bool:

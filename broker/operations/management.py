@@ -227,7 +227,7 @@ class Management:
         chunks = await core.subscriptions.initial_messages(subscription.topic_filter)
         client = core.clients.get(session.client_id)
         if client is not None and client.session is session:
-            RetainedFeed(core, client, session, subscription).start(chunks, INITIAL_RETAINED_COST)
+            RetainedFeed(core, session, subscription).start(chunks, INITIAL_RETAINED_COST)
             return
         async for retained in _in_steps(chain.from_iterable(chunks)):
             if subscription.topic_filter not in session.subscriptions:

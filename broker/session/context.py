@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -15,6 +15,8 @@ from broker.store.budget import ByteBudget, Shortage
 from broker.topic.subscription import Subscription
 
 NEVER: Final = float("inf")  # a deadline that is not set
+
+RetainedFeeds = dict[str, list[Iterator[int]]]  # by Topic Filter; see mqtt/retained_feed.py
 
 
 class SessionClient(Protocol):
@@ -48,6 +50,9 @@ class SessionClient(Protocol):
 
     def send(self, packet: Pubrel, after: int = 0) -> None:
         """Send a control packet, which is never dropped. See `publish` for *after*."""
+
+    def continue_retained_feeds(self, feeds: RetainedFeeds) -> None:
+        """Send what an earlier connection has left of *feeds*, starting in a later callback."""
 
     def fits_packet_size(self, message: Message, qos: int, identifiers: tuple[int, ...], /) -> bool:
         """Return True if the PUBLISH would be within the client's Maximum Packet Size."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntFlag
 from typing import Final
 
-from broker.session.context import NEVER, DeliverySource
+from broker.session.context import NEVER, DeliverySource, RetainedFeeds
 from broker.session.will import PendingWill
 
 
@@ -22,8 +22,8 @@ class OptionalSessionState:
     """Call `Session.ensure_optional` before setting a field."""
 
     __slots__ = (
-        "disconnect_slow", "grant", "recheck", "rewritten_filters", "source", "will", "will_client_info",
-        "will_due",
+        "disconnect_slow", "grant", "recheck", "retained_feeds", "rewritten_filters", "source", "will",
+        "will_client_info", "will_due",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -31,6 +31,7 @@ class OptionalSessionState:
         self.disconnect_slow = False
         self.recheck = Recheck.NONE
         self.grant: object = None  # the topic rules of the latest connection, if clients have different ones
+        self.retained_feeds: RetainedFeeds | None = None  # only while offline; otherwise the client has them
         self.rewritten_filters: dict[str, str] | None = None  # granted filters, by those that were requested
         self.will: PendingWill | None = None
         self.will_due = NEVER
@@ -41,7 +42,7 @@ class OptionalSessionState:
         """True if EMPTY_SESSION_STATE can replace this object."""
         if self.recheck or self.disconnect_slow or self.source is not None:
             return False
-        if self.grant is not None or self.rewritten_filters:
+        if self.grant is not None or self.rewritten_filters or self.retained_feeds:
             return False
         return self.will is None and self.will_due == NEVER and self.will_client_info is None
 

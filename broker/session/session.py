@@ -207,6 +207,9 @@ class Session:
         if self.optional is not EMPTY_SESSION_STATE:
             self.will_due = NEVER
             self.disconnect_slow = False  # an earlier overflow is not this connection's fault
+            if feeds := self.optional.retained_feeds:
+                self.optional.retained_feeds = None
+                client.continue_retained_feeds(feeds)
         if self._subscriptions:
             self.context.connection_generation += 1
         self.expand_runs()
@@ -868,6 +871,8 @@ class Session:
         source = self.optional.source
         if source is not None:
             source.close()
+        if self.optional.retained_feeds:
+            self.optional.retained_feeds = None  # ends a reference cycle
         for run in self.inflight.qos1_runs or ():
             self.release_run(run)
         if self.backlog is not None:

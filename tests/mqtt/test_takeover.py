@@ -8,8 +8,19 @@ import pytest
 from paho.mqtt import publish
 
 from broker import Broker, Capacity, Config, HookBase, Limits
+from broker.mqtt.last_replies import POLL_SECONDS
 from broker.packet.codec import encode
-from broker.packet.packets import Connack, Connect, Disconnect, Pingreq, Puback, Publish, Will
+from broker.packet.packets import (
+    Connack,
+    Connect,
+    Disconnect,
+    Pingreq,
+    Puback,
+    Publish,
+    Subscribe,
+    SubscribeRequest,
+    Will,
+)
 from tests.hook.waiting import Record, awaiting
 from tests.support.peer import Peer, memory_broker, run_async
 from tests.support.waiting import until
@@ -137,5 +148,36 @@ async def test_other_user_is_refused_only_while_the_owner_is_connected(has_left)
         await asyncio.sleep(0.02)
         turns.release()
         await ann.expect(Puback)
-        assert (await bob.expect(Connack)).reason_code == (0 if has_left else 0x87)
         turns.release()
+        assert (await bob.expect(Connack)).reason_code == (0 if has_left else 0x87)
+
+
+@pytest.mark.parametrize("event", ["on_connected", "on_publish", "on_subscribe"])
+@run_async
+async def test_client_id_is_free_after_a_disconnect_behind_a_slow_hook(event, monkeypatch):
+    monkeypatch.setattr("broker.mqtt.last_input.MAX_POLLS", 3)
+    may_finish = asyncio.Event()
+    broker = memory_broker(Config(capacity=PATIENT), hooks=[awaiting(event, may_finish.wait)])
+    broker.login(lambda user_name: True)
+    async with broker:
+        setup = Peer(broker)
+        await setup.connect("dev", user_name="setup")
+        setup.send(Subscribe(1, [SubscribeRequest("t")]), Publish("reg"), Disconnect())
+        device = Peer(broker)
+        device.send(Connect("dev", user_name="dev"))
+        await asyncio.sleep(20 * POLL_SECONDS)
+        may_finish.set()
+        assert (await device.expect(Connack)).reason_code == 0
+
+
+@run_async
+async def test_other_user_waits_no_longer_than_the_hook_timeout():
+    slow = awaiting("on_publish", lambda: asyncio.sleep(0.01))
+    broker = memory_broker(Config(capacity=Capacity(hook_timeout=0.5, grace_time=0.1)), hooks=[slow])
+    broker.login(lambda user_name: True)
+    async with broker:
+        ann = Peer(broker)
+        await ann.connect("pi", user_name="ann")
+        ann.send(*[Publish("t")] * 5000)
+        assert (await Peer(broker).connect("pi", user_name="bob")).reason_code == 0x87
+        assert broker.clients["pi"].user_name == "ann"

@@ -25,7 +25,7 @@ from broker.hook.validation import future_error
 from broker.mqtt.client import Client
 from broker.mqtt.handlers.publish import check_user_properties, free_doubtful_id, identifier_in_use_error
 from broker.mqtt.input import yield_time_slice
-from broker.mqtt.retained_feed import INITIAL_RETAINED_COST, RetainedFeed
+from broker.mqtt.retained_feed import INITIAL_RETAINED_COST, RetainedFeed, cancel_retained_feed
 from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
 from broker.packet.packets import NO_PROPERTIES, Suback, Subscribe, SubscribeRequest, Unsuback, Unsubscribe
@@ -114,7 +114,7 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
             searches.append((grant, chunks))
     allowance = INITIAL_RETAINED_COST
     for grant, chunks in searches:
-        feed = RetainedFeed(core, client, session, grant.subscription, fetches_own=grant.fetches_own)
+        feed = RetainedFeed(core, session, grant.subscription, fetches_own=grant.fetches_own)
         allowance = feed.start(chunks, allowance)
 
 
@@ -258,6 +258,8 @@ def _add(core: MqttState, session: Session, grant: Grant) -> Grant | MqttError:
         grant.existed = add_subscription(core, session, grant.subscription, grant.prepared)
     except MqttError as refusal:
         return refusal
+    if grant.wants_retained():  # a new feed replaces the old one
+        cancel_retained_feed(session, grant.subscription.topic_filter)
     return grant
 
 
@@ -272,7 +274,6 @@ def add_subscription(
     is_repeat = previous is not None and previous.requested_filter == requested
     if is_repeat and previous_filter != subscription.topic_filter:  # a hook has rewritten it differently
         _remove(core, session, previous_filter)  # [MQTT-3.8.4-3]
-    _cancel_retained_feed(session, subscription.topic_filter)
     return existed
 
 
@@ -383,10 +384,5 @@ def remove_subscription(core: MqttState, session: Session, topic_filter: str) ->
 
 
 def _remove(core: MqttState, session: Session, topic_filter: str) -> bool:
-    _cancel_retained_feed(session, topic_filter)
+    cancel_retained_feed(session, topic_filter)
     return core.subscriptions.remove(session, topic_filter)
-
-
-def _cancel_retained_feed(session: Session, topic_filter: str) -> None:
-    if isinstance(session.client, Client):
-        session.client.output.cancel_retained_feed(topic_filter)
