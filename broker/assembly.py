@@ -123,6 +123,10 @@ def build_services(core: MqttState) -> list[Service]:
         from broker.core.device_records import DeviceRecords
 
         services.append(DeviceRecords(core))
+    if config.dynamic_security.file:
+        from broker.dynamic_security.service import DynamicSecurityService
+
+        services.append(DynamicSecurityService(core))
     services.append(mqtt_server)
     if core.pager is not None:
         services.append(AbsentMembers(core))
@@ -301,6 +305,10 @@ def build_core(
 def configured_hooks(config: Config) -> list[HookBase]:
     """Return the enabled built-in hooks. They run last, so they never record a refused message."""
     hooks: list[HookBase] = []
+    if config.dynamic_security.file:
+        from broker.dynamic_security.hook import RoleHook
+
+        hooks.append(RoleHook())
     if config.limits.maximum_payload_size:
         hooks.append(PayloadLimit(config.limits.maximum_payload_size))
     if config.log.subscriptions:

@@ -24,6 +24,8 @@ MAX_INLINE_ITERATIONS = 10  # these take less time than passing them to a thread
 class Passwords:
     """The users of one password file. The constructor raises ConfigError."""
 
+    source = "auth.password_file"  # the setting that errors name
+
     def __init__(self, path: str, workers: Workers) -> None:
         self.path = path
         self._workers = workers
@@ -41,12 +43,20 @@ class Passwords:
         lines, digest = read_changed_lines(self.path, self._file_digest)
         if lines is None:
             return lambda: None
-        hashes = parse_hashes(lines, self.path, self.hashes)
+        apply_hashes = self.prepare_hashes(parse_hashes(lines, self.path, self.hashes))
+
+        def apply() -> None:
+            self._file_digest = digest
+            apply_hashes()
+
+        return apply
+
+    def prepare_hashes(self, hashes: dict[str, str]) -> Callable[[], None]:
+        """Return a function that replaces the users with these."""
         decoys = list(hashes.values())
         verified = {each: self._verified[each] for each in in_steps(decoys) if each in self._verified}
 
         def apply() -> None:
-            self._file_digest = digest
             self.hashes = hashes
             self._decoys = decoys
             self._verified = verified
@@ -74,9 +84,9 @@ class Passwords:
         if stored is None:
             if decoy := self._decoy_for(user_name):
                 await self._matches(user_name, decoy, password)
-            raise NotAuthorized("unknown user (auth.password_file)")  # the name may be a misplaced secret
+            raise NotAuthorized(f"unknown user ({self.source})")  # the name may be a misplaced secret
         if not await self._matches(user_name, stored, password):
-            raise NotAuthorized(f"wrong password for user {quote(user_name)} (auth.password_file)")
+            raise NotAuthorized(f"wrong password for user {quote(user_name)} ({self.source})")
         return PasswordLogin(user_name, passwords=self, stored=stored)
 
     async def _matches(self, user_name: str, stored: str, password: bytes) -> bool:
@@ -130,4 +140,4 @@ class PasswordLogin(Login):
         current = self.passwords.hashes.get(self.user_name)
         if current != self.stored:
             change = "was removed" if current is None else "has a new password"
-            raise NotAuthorized(f"user {quote(self.user_name)} {change} (auth.password_file)")
+            raise NotAuthorized(f"user {quote(self.user_name)} {change} ({self.passwords.source})")

@@ -85,11 +85,12 @@ def _listener_warnings(broker: Broker, settings: ListenerSettings) -> Iterator[s
     url, auth, tls, proxy = settings
     address = parse_address(url)
     needs_certificate = address.encrypted and (tls.client_certificates == "required" or not tls.certificate)
-    hooks_decide = broker._core.hooks.authenticates and not auth.enabled
+    has_logins = broker.config.verifies_logins(auth)
+    hooks_decide = broker._core.hooks.authenticates and not has_logins
     is_open = ListenerPolicy(broker.config, tls, auth).anonymous == "everywhere"
     if is_open and (proxy.enabled or not is_local(address)) and not (needs_certificate or hooks_decide):
         yield f"{url} admits anonymous clients from other machines"
-    if auth.enabled and not (address.encrypted or is_local(address) or proxy.enabled):
+    if has_logins and not (address.encrypted or is_local(address) or proxy.enabled):
         yield f"{url} receives passwords without encryption; use tls:// or wss://"
     if is_open and address.websocket and broker.config.cable.is_protected and not hooks_decide:
         yield f"anonymous MQTT clients of {url} can read protected cable streams; use cable.anonymous instead"
@@ -112,9 +113,10 @@ def _trust_warnings(settings: ListenerSettings) -> Iterator[str]:
 
 def _file_warnings(broker: Broker, settings: ListenerSettings) -> Iterator[str]:
     _, auth, tls, _ = settings
-    yield from _readable_secrets(auth.password_file, tls.key or tls.certificate, tls.psk_file)
+    user_file = auth.password_file or broker.config.dynamic_security.file
+    yield from _readable_secrets(user_file, tls.key or tls.certificate, tls.psk_file)
     tls_files = (tls.client_ca, tls.crl, tls.psk_file)
-    for path in (auth.password_file, auth.jwt.key_file, *tls_files, *_acl_files(broker.config)):
+    for path in (user_file, auth.jwt.key_file, *tls_files, *_acl_files(broker.config)):
         if _others_may(path, stat.S_IWOTH):
             yield f"every user of this machine can change {path}; run chmod o-w on it"
 

@@ -74,6 +74,7 @@ def _check_files(config: Config) -> None:
     """Read the users, rules and keys as a start does. They may have been edited since the last one."""
     from broker.auth import Authenticator
     from broker.auth.acl.file import read_rules
+    from broker.dynamic_security.file import SecurityFile
     from broker.mqtt.listener_tls import load_tls
 
     for auth in {config.auth, *(each.auth for each in config.listener_settings)}:
@@ -81,4 +82,6 @@ def _check_files(config: Config) -> None:
             Authenticator(auth)
     for path in {each.file for each in (config.acl, *config.listener_acls) if each.file}:
         read_rules(path)
+    if config.dynamic_security.file:
+        SecurityFile(config.dynamic_security.file).read()
     load_tls(config)

@@ -26,11 +26,12 @@ def describe_listener(url: str, broker: Broker, settings: ListenerSettings | Non
     certificates = tls.client_certificates if address.encrypted else "none"
     policy = ListenerPolicy(config, tls, auth)
     has_hooks = broker._core.hooks.authenticates
-    certificate_is_enough = tls.user_name != "connect" if auth.enabled else not has_hooks
+    has_logins = config.verifies_logins(auth)
+    certificate_is_enough = tls.user_name != "connect" if has_logins else not has_hooks
     if certificates == "required" and certificate_is_enough:
         clients = "clients"
-    elif auth.enabled:
-        clients = _login_clients(auth)
+    elif has_logins:
+        clients = _login_clients(auth, auth.password_file or config.dynamic_security.file)
     elif has_hooks:
         clients = "clients that the on_connect hooks accept"
     elif address.websocket and config.cable.is_protected and policy.trusts_loopback_by_default:
@@ -46,17 +47,17 @@ def describe_listener(url: str, broker: Broker, settings: ListenerSettings | Non
         clients = f"{holders}, and otherwise for {clients}" if tls.certificate else holders
     elif address.encrypted and not tls.certificate:
         clients += f"; only with a key in {tls.psk_file}"
-    if auth.enabled and has_hooks:
+    if has_logins and has_hooks:
         clients += ", if the on_connect hooks accept them"
     if proxy.protocol:
         clients += f"; only through proxies in {', '.join(proxy.networks)}"
     return f"{url} for {clients}"
 
 
-def _login_clients(auth: Auth) -> str:
+def _login_clients(auth: Auth, user_file: str) -> str:
     groups = {
         "clients with a valid token": auth.jwt.enabled,
-        f"the users in {auth.password_file}": auth.password_file,
+        f"the users in {user_file}": user_file,
         "users that the HTTP callback accepts": auth.http.url,
         "anonymous clients of this machine": auth.anonymous == "loopback",
         "anonymous clients from everywhere": auth.anonymous == "everywhere",

@@ -17,7 +17,7 @@ from broker.cli.ctl_capacity import Table
 from broker.cli.passwd import read_password
 from broker.config.units import SECONDS
 from broker.core.bans import NOUNS
-from broker.errors import ConfigError, NotFound
+from broker.errors import BrokerError, ConfigError, NotFound
 from broker.runtime.diagnostics import describe_duration
 
 if TYPE_CHECKING:
@@ -144,6 +144,8 @@ def _user(broker: RemoteBroker, args: argparse.Namespace) -> Output:
         result = broker.call("DELETE", _user_path(args.name), listener=args.listener)
         return result, [f"removed {args.name}{_on_nodes(result)}", *result.get("notes", ())]
     files = broker.call("GET", "/common-rules", listener=args.listener)  # fails before anything is typed
+    if "dynamic_security_file" in files:
+        raise BrokerError(files["notes"][0])
     password = generate_password() if args.random else _read_text_password()
     body = {"user_name": args.name, "password": password, "listener": args.listener}
     if args.iterations or (args.random and _takes_iterations(broker)):

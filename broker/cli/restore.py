@@ -24,7 +24,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("file", metavar="FILE", help="the backup")
     parser.add_argument("folder", metavar="FOLDER", help="where to put its files; it is created if necessary")
     add = parser.add_mutually_exclusive_group().add_argument
-    add("--replaces", metavar="OLD_FOLDER", help="where the newer password file is; it is only read")
+    add("--replaces", metavar="OLD_FOLDER", help="where the newer file of users is; it is only read")
     add("--all-users", action="store_true", help="also restore removed users and replaced passwords")
 
 

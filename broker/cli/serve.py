@@ -137,7 +137,7 @@ async def _serve(config: Config, daemon_settings: DaemonSettings) -> None:
     if broker.http_address:
         print(describe_http(broker.http_address, config))
     print(describe_store(config))
-    with_password = [url for url, settings in listeners.items() if settings.auth.enabled]
+    with_password = [url for url, settings in listeners.items() if config.verifies_logins(settings.auth)]
     with_psk = [url for url, settings in listeners.items() if settings.tls.psk_file]
     print(example_command(broker.addresses, with_password, with_psk), flush=True)
     reloading = start_task(_reload_on_request(broker, reload_requested))

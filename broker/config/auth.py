@@ -1,4 +1,4 @@
-"""The [auth] section."""
+"""The [auth] and [dynamic_security] sections."""
 
 from dataclasses import dataclass, field
 from typing import Annotated, ClassVar, Literal
@@ -72,7 +72,7 @@ class HttpAuth(Section):
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Auth(Section):
-    """Who may connect. See [security.md](../operations/security.md)."""
+    """Who may connect. See [logins.md](../operations/logins.md)."""
 
     password_file: FilePath = ""
     """File written by `pybroker passwd` or `mosquitto_passwd`."""
@@ -98,3 +98,15 @@ class Auth(Section):
         if self.user_name_as_client_id and self.jwt.enabled:
             allowed = "false with auth.jwt, because a token names its user only after the login"
             raise BadSetting("auth.user_name_as_client_id", True, allowed)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class DynamicSecurity(Section):
+    """Users, groups and roles that clients manage over MQTT. See
+    [dynamic-security.md](../operations/dynamic-security.md)."""
+
+    NAME: ClassVar[str] = "dynamic_security"
+
+    file: FilePath = ""
+    """The JSON file of mosquitto's dynamic security plugin, which `mosquitto_ctrl dynsec init` creates. It
+    decides the logins and topics of all listeners, and commands change it."""

@@ -15,6 +15,7 @@ from typing import Annotated, Any, ClassVar
 
 from broker.config.acl import Acl as Acl
 from broker.config.auth import Auth as Auth
+from broker.config.auth import DynamicSecurity as DynamicSecurity
 from broker.config.auth import HttpAuth as HttpAuth
 from broker.config.auth import JwtAuth as JwtAuth
 from broker.config.bridge import Bridge as Bridge
@@ -105,6 +106,7 @@ class Config(Section):
     tls: Tls = field(default_factory=Tls)
     websocket: WebSocket = field(default_factory=WebSocket)
     acl: Acl = field(default_factory=Acl)
+    dynamic_security: DynamicSecurity = field(default_factory=DynamicSecurity)
     http: Http = field(default_factory=Http)
     store: Store = field(default_factory=Store)
     cluster: Cluster = field(default_factory=Cluster)
@@ -135,6 +137,10 @@ class Config(Section):
             for each in self.listeners
         )
         return (*shared, *own)
+
+    def verifies_logins(self, auth: Auth) -> bool:
+        """Return True if a listener with these settings checks credentials without a hook."""
+        return auth.enabled or bool(self.dynamic_security.file)
 
     @property
     def listener_acls(self) -> tuple[Acl, ...]:
@@ -200,8 +206,24 @@ class Config(Section):
                 raise BadSetting(key, names, "tables with unique names")
         if self.forwards or self.routers:
             self._validate_queues()
+        if self.dynamic_security.file:
+            self._validate_dynamic_security()
         if not (self.protocol.mqtt_3_1 or self.protocol.mqtt_3_1_1 or self.protocol.mqtt_5):
             raise BadSetting("protocol.mqtt_5", False, "true when the other MQTT versions are disabled")
+
+    def _validate_dynamic_security(self) -> None:
+        logins = (self.auth, *(each.auth for each in self.listener_settings))
+        conflicts = {
+            "beside another login method in [auth]": any(auth.enabled for auth in logins),
+            "beside an acl.file": any(acl.file for acl in (self.acl, *self.listener_acls)),
+            "on a cluster node": self.cluster.enabled,
+            "with $CONTROL/ in protocol.dollar_topics": any(
+                prefix.startswith("$CONTROL/") for prefix in self.protocol.dollar_topics
+            ),
+        }
+        for conflict, applies in conflicts.items():
+            if applies:
+                raise BadSetting("dynamic_security.file", self.dynamic_security.file, f"empty {conflict}")
 
     def _validate_queues(self) -> None:
         if not self.queues.enabled:

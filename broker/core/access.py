@@ -14,7 +14,7 @@ from broker.config import Config
 from broker.core.bans import NOUNS, BanTable
 from broker.core.devices import Devices, Visit
 from broker.core.grants import Grants
-from broker.core.listener_policy import ListenerPolicy
+from broker.core.listener_policy import ListenerPolicy, Verifier
 from broker.core.login_log import LOGIN_REASONS, LoginLog
 from broker.core.permissions import PermissionCache
 from broker.core.rate_limits import RateLimiter
@@ -139,6 +139,7 @@ class Access:
         self._next_expiry = inf  # no connected client's login expires earlier
         self.policies: dict[str, ListenerPolicy] = {}  # by bound URL; these two are set by `Listeners`
         self.default_policy = ListenerPolicy(config, config.tls, config.auth)
+        self.common_verifier: Verifier | None = None  # with dynamic security, that of every listener
         self.unbound_listeners: set[str] = set()  # they have the top-level settings
         self.bans = bans
         self.reload_error = ""  # why the last reload failed
@@ -159,7 +160,9 @@ class Access:
     def configure(self, config: Config) -> None:
         """Draw the conclusions from the login settings, at the start and after a reload has changed them."""
         listeners = config.listener_settings or (config,)
-        self.verifies_names = any(each.auth.enabled or each.tls.verifies_names for each in listeners)
+        self.verifies_names = any(
+            config.verifies_logins(each.auth) or each.tls.verifies_names for each in listeners
+        )
         self.replaces_client_ids = any(each.auth.user_name_as_client_id for each in listeners)
         # If true, having been admitted once, or on one listener, does not mean that a client would be again.
         self.has_login_rules = bool(
@@ -172,6 +175,8 @@ class Access:
         # Whether a ClientID belongs to its user. Unverified names protect nothing.
         verifies_users = self._hooks.verifies_users or self.verifies_names
         self.protects_client_ids = verifies_users and config.protocol.takeover == "same_user"
+        # Whether a session ends with a change of user. Its subscriptions may be the only guard of its topics.
+        self.separates_sessions = self.protects_client_ids or bool(config.dynamic_security.file)
         self._has_admitted_anonymous = False
 
     def find_permission_hooks(self) -> None:

@@ -9,7 +9,7 @@ from broker.config import Config
 from broker.core.access import Access
 from broker.core.sink import SinkRegistry
 from broker.core.source import Source
-from broker.errors import MqttError, PayloadFormatInvalid, TopicNameInvalid
+from broker.errors import AcknowledgeOnly, MqttError, PayloadFormatInvalid, TopicNameInvalid
 from broker.hook.hooks import Hooks
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Properties
@@ -17,7 +17,12 @@ from broker.topic.match import match
 from broker.topic.name import levels
 
 BRIDGE_STATE_FILTER: Final = "$SYS/broker/connection/+/state"  # a mosquitto bridge reports its state here
+CONTROL_PREFIX: Final = "$CONTROL/"  # of the commands for dynamic security, which contain passwords
 MAX_UTF8_BYTES_PER_CHARACTER: Final = 4
+
+
+class Consumed(AcknowledgeOnly):
+    """The broker has acted on a PUBLISH itself, so the message is neither routed nor reported as dropped."""
 
 
 class Admission:
@@ -32,6 +37,8 @@ class Admission:
         self._access = access
         self._sinks = sinks
         self._clock = clock
+        # Set by dynamic security. The result raises Consumed, so that no hook or sink sees the command.
+        self.take_command: Callable[[Source, Message], Awaitable[Message]] | None = None
         # A topic with at most this many characters cannot exceed either limit.
         self.short_topic_length = min(
             self._limits.maximum_topic_levels - 1,
@@ -60,6 +67,8 @@ class Admission:
         """
         topic_name = message.topic_name
         if topic_name[0] == "$" or len(topic_name) > self.short_topic_length:
+            if self.take_command is not None and topic_name.startswith(CONTROL_PREFIX):
+                return self.take_command(source, message)
             self.check_topic(topic_name)
         if message.properties is not NO_PROPERTIES:
             self.check_payload(message.payload, message.properties)

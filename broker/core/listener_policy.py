@@ -13,7 +13,7 @@ from broker.transport.crl import RevocationList
 
 
 class Verifier(Protocol):
-    """The `Authenticator` of a listener."""
+    """The `Authenticator` of a listener, or the verifier of dynamic security."""
 
     async def on_connect(self, client: ClientInfo, packet: Connect) -> None: ...
 
@@ -39,7 +39,7 @@ class ListenerPolicy:
         self.revoked = RevocationList()  # replaced when the TLS files are loaded
         self.anonymous_setting = "auth.anonymous"
         self.anonymous: str = "never" if auth.anonymous == "auto" else auth.anonymous
-        if auth.anonymous == "auto" and not auth.enabled:
+        if auth.anonymous == "auto" and not config.verifies_logins(auth):
             self.anonymous_setting = "protocol.anonymous"
             self.anonymous = config.protocol.anonymous
 

@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
-from broker.core.admission import Admission
+from broker.core.admission import Admission, Consumed
 from broker.core.distribution import Distributor
 from broker.core.drop_reporter import DropReporter
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_receipts
@@ -546,6 +546,8 @@ class PublishPipeline:
 
     def report_refusal(self, source: Source, message: Message, refusal: MqttError) -> None:
         """Log and count a refusal. A front end calls this once for each error from admit, commit or hold."""
+        if isinstance(refusal, Consumed):
+            return
         if source.origin == "will":
             self.drop_reporter.refused(source.client_id, message, refusal, "will")
             reason = "will_refused"

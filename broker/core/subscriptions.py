@@ -71,9 +71,7 @@ class Subscriptions:
         if info is not None:
             requested = request.topic_filter
             check_topic_filter(requested)
-            shown = requested
-            for provider in self._providers_for(requested):
-                shown = provider.permission_filter(shown)
+            shown = self.permission_filter(requested)
             if shown == requested:
                 request = await self._hooks.on_subscribe(info, request)
             else:
@@ -86,6 +84,12 @@ class Subscriptions:
             self._check_readable(info, request.topic_filter)
         return request
 
+    def permission_filter(self, topic_filter: str) -> str:
+        """Return the filter that permissions apply to, such as `a/b` for `$stream/a/b`."""
+        for provider in self._providers_for(topic_filter):
+            topic_filter = provider.permission_filter(topic_filter)
+        return topic_filter
+
     def _check_readable(self, info: ClientInfo, topic_filter: str) -> None:
         """Refuse a queue or stream that the client may not read, because subscribing creates or moves state.
 
@@ -95,8 +99,7 @@ class Subscriptions:
         if permissions is None:
             return
         providers = self._providers_for(topic_filter)
-        for provider in providers:
-            topic_filter = provider.permission_filter(topic_filter)
+        topic_filter = self.permission_filter(topic_filter)
         if (_is_exclusive(providers) or info.protocol != "mqtt") and not has_wildcard(topic_filter):
             permissions.check(info, split_share(topic_filter)[1])
 

@@ -83,7 +83,9 @@ class Listeners(Service):
         return found
 
     def _make_policy(self, config: Config, tls: Tls, auth: Auth) -> ListenerPolicy:
-        return ListenerPolicy(config, tls, auth, self.authenticators.get(auth))
+        return ListenerPolicy(
+            config, tls, auth, self.authenticators.get(auth) or self._core.access.common_verifier
+        )
 
     def _make_endpoints(self, config: Config) -> list[Endpoint]:
         pairs = zip(config.listener_settings, config.listener_acls, strict=True)
@@ -153,7 +155,7 @@ class Listeners(Service):
             ssl_context=partial(self._context_of, endpoint),
             # The budget does not count unhandled input, so that input must stay small beside the budget.
             long_read_room=core.budget.maximum // 128,
-            paced_accept=settings.auth.enabled,
+            paced_accept=self._core.config.verifies_logins(settings.auth),
             handshake_timeout=settings.tls.handshake_timeout,
             on_refusal=lambda address, error: core.stats.refuse(core.clock(), address, "", error),
         )

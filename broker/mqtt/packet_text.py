@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from broker.core.admission import CONTROL_PREFIX
 from broker.errors import ReasonCode
 from broker.packet.enums import Version
 from broker.packet.packets import (
@@ -55,7 +56,8 @@ def describe_packet(packet: Packet, payload_bytes: int = 0) -> str:
         ]
         if packet.qos:
             words.append(f"id={packet.packet_id}")
-        words.append(describe_payload(packet.payload, payload_bytes))
+        is_command = packet.topic_name.startswith(CONTROL_PREFIX)
+        words.append(describe_payload(packet.payload, 0 if is_command else payload_bytes))
     elif isinstance(packet, Subscribe):
         words += [f"id={packet.packet_id}", _list([_request(each) for each in packet.requests])]
     elif isinstance(packet, Unsubscribe):

@@ -23,7 +23,7 @@ from broker.core.reload import prepare_all
 from broker.core.revocation import forget_permissions, recheck_sessions
 from broker.core.service import SettingsChange
 from broker.core.state import Core
-from broker.errors import BrokerError, UnreadableFile
+from broker.errors import BrokerError, ConfigError, UnreadableFile
 from broker.mqtt.listeners import Listeners
 from broker.operations.topic_rules import enforce, read_sources, regrant_sessions
 
@@ -91,6 +91,8 @@ class Reloader:
         except UnreadableFile as error:  # a daemon that has given up root may have lost access
             result.warnings.append(f"{error}; only the files that the running settings name were reloaded")
             wanted = running
+        if wanted.dynamic_security != running.dynamic_security:  # the old rules would go without the new ones
+            raise ConfigError("a change of dynamic_security.file needs a restart")
         changed = [key for key in LIVE_SETTINGS if attrgetter(key)(running) != attrgetter(key)(wanted)]
         merged = merge_settings(running, wanted, changed)
         result.applied.extend(differing_settings(running, merged))

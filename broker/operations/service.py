@@ -44,6 +44,9 @@ USER_CHANGES = {
 GET_USER = ("GET", "/api/v1/users/{user_name}")
 DISCONNECTIONS = ("disconnect", "disconnect_user", "delete_session")  # the methods of `Disconnector`
 CATCH_UP = "access_record"
+MANAGED_ELSEWHERE = (
+    "dynamic security manages the users and their rules; change them with `mosquitto_ctrl dynsec`"
+)
 
 
 class Operations(Service):
@@ -125,6 +128,10 @@ class Operations(Service):
     def accounts(self, listener: str) -> AccountScope:
         from broker.operations.account_scope import AccountScope
 
+        if self._core.config.dynamic_security.file:
+            from broker.operations.dynamic_users import DynamicScope
+
+            return DynamicScope(self._core, listener)
         return AccountScope(self._core, listener)
 
     @property
@@ -149,6 +156,8 @@ class Operations(Service):
         """Run a method of `UserChanges` on every node, and return its report. Raise BrokerError."""
         from broker.operations.user_changes import prepare_arguments
 
+        if self._core.config.dynamic_security.file:
+            raise BrokerError(f"nothing was changed: {MANAGED_ELSEWHERE}")
         arguments = await prepare_arguments(arguments)
         if self.nodes is None:
             return await self._change_own_files(action, **arguments)

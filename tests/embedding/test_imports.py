@@ -10,7 +10,7 @@ import broker
 
 UNUSED_FEATURES = """
     auth background bridge broadcast.backend broadcast.queue cable channels cli cluster mqtt.asgi testing web
-    app.named_routers forwards
+    app.named_routers dynamic_security forwards
     operations.accounts operations.admin operations.installation operations.management operations.migration
     config.reference hook.dedup hook.loading message_log queues.api queues.descriptions queues.local
     session.pager session.restore store.repair store.sqlite

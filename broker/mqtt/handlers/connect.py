@@ -33,7 +33,6 @@ from broker.mqtt.session_lifecycle import (
     check_session_owner,
     earlier_hooks,
     end_session,
-    has_other_owner,
     publish_will,
     take_over_session,
 )
@@ -280,7 +279,8 @@ async def _resumable_session(core: MqttState, client: Client, packet: Connect) -
     if session.will_due <= core.clock():
         await publish_will(core, session)  # the sweep has not reached it yet
     is_expired = session.expires_at <= core.clock()
-    if is_expired or packet.clean_start or has_other_owner(core, session.user_name, client.user_name):
+    has_other_user = session.user_name != client.user_name and core.access.separates_sessions
+    if is_expired or packet.clean_start or has_other_user:
         if not is_expired:
             check_session_owner(core, session.user_name, client.user_name)
         await end_session(core, session, "expired" if is_expired else "ended")

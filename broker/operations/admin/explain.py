@@ -110,7 +110,9 @@ class Explainer:
         matching = [each for each in session.subscriptions.values() if self._selects(each, topic_name)]
         yield from _describe_matches(matching) if matching else [_no_match(session, topic_name)]
         yield from self._check_overlap(matching)
-        yield from self._check_permission(session, topic_name)
+        yield from (of_roles := self._check_roles(session, topic_name, matching))
+        if not any(each.level == "problem" for each in of_roles):
+            yield from self._check_permission(session, topic_name)
         sources = {self._log_name(each) or topic_name for each in matching}
         if not any(self._core.router.may_receive(session, each) for each in sources):
             for queue in sorted(sources - {topic_name}):  # queues.rules copies the topic into these
@@ -152,6 +154,13 @@ class Explainer:
             text = f"It gets one copy with {count} Subscription Identifiers, which Node-RED would ignore."
             advice = 'For a copy with each identifier, set protocol.overlap = "per_identifier" and restart.'
             yield Finding("warning", "overlap", text, advice)
+
+    def _check_roles(self, session: Session, topic_name: str, matching: list[Subscription]) -> list[Finding]:
+        if not self._core.config.dynamic_security.file:
+            return []
+        from broker.operations.admin.explain_roles import examine_roles
+
+        return list(examine_roles(self._core, session, topic_name, [each.topic_filter for each in matching]))
 
     def _check_permission(self, session: Session, topic_name: str) -> Iterator[Finding]:
         core = self._core
@@ -273,9 +282,9 @@ class Explainer:
                 last = f"{quote(denial.topic)} {self._ago(denial.time)}"
                 text = f"It was not allowed to {action} {last} (denials in all: {denial.total})."
                 if denial.is_current and is_denied(self._core, client_id):
-                    yield Finding(
-                        "problem", "denied", text, "Correct its topic, or see `pybroker ctl rules`."
-                    )
+                    has_roles = self._core.config.dynamic_security.file
+                    command = "pybroker ctl explain CLIENT TOPIC" if has_roles else "pybroker ctl rules"
+                    yield Finding("problem", "denied", text, f"Correct its topic, or see `{command}`.")
                 else:
                     yield Finding("warning", "denied", text)
 

@@ -13,7 +13,7 @@ from broker.core.state import Core
 from broker.operations.admin.openapi import BOOLEAN, INTEGER, STRING, array, nullable, record
 from broker.operations.admin.paging import PAGING, Pager, contains, page_of
 from broker.operations.admin.routing import API, Field, Json, not_found, route
-from broker.operations.service import Operations
+from broker.operations.service import MANAGED_ELSEWHERE, Operations
 
 if TYPE_CHECKING:
     from broker.operations.accounts import User
@@ -28,6 +28,7 @@ ACCESS = record(
     everyone=array(STRING),
     anonymous=array(STRING),
     notes=array(STRING),
+    dynamic_security_file=STRING,
 ) | {"required": ["password_file", "acl_file", "everyone", "anonymous"]}
 DONE = record(status=STRING, notes=array(STRING), warnings=array(STRING)) | {"required": ["status"]}
 IMPORTED = record(
@@ -136,9 +137,11 @@ class UserRoutes:
 
         scope = self._operations.accounts(listener)
         accounts = scope.chosen
-        rules = {audience: accounts.rules_of(subject) for audience, subject in AUDIENCES.items()}
+        rules: Json = {audience: accounts.rules_of(subject) for audience, subject in AUDIENCES.items()}
         if notes := scope.describe_listeners():
             rules["notes"] = notes
+        if path := self._core.config.dynamic_security.file:
+            rules |= {"notes": [MANAGED_ELSEWHERE], "dynamic_security_file": path}
         return {"password_file": accounts.password_path, "acl_file": accounts.acl_path, **rules}
 
     @route(

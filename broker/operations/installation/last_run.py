@@ -29,7 +29,7 @@ class LastRun(NamedTuple):
 
 
 def describe_run(config: Config, settings_file: str | None, working_folder: str) -> LastRun:
-    files = [acl.file for acl in config.listener_acls]
+    files = [config.dynamic_security.file, *(acl.file for acl in config.listener_acls)]
     for _, auth, tls, _ in config.listener_settings:
         files += (auth.password_file, auth.jwt.key_file, tls.psk_file, tls.client_ca, tls.crl)
     return LastRun(

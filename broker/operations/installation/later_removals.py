@@ -15,13 +15,17 @@ from broker.errors import BrokerError, ConfigError
 from broker.operations.accounts import list_briefly
 from broker.operations.installation.archive import ORIGIN_HEADER
 from broker.operations.removals import UNDECIDED
-from broker.runtime.text_files import Lines, edit_lines, read_lines
+from broker.runtime.text_files import Lines, edit_file, edit_lines, read_file, read_lines
 
 
 def repeat_removals(
     config: Config, members: list[tarfile.TarInfo], folder: Path, replaced: Path | None
 ) -> list[str]:
     """Edit the unpacked files, and return warnings. Raise BrokerError if *replaced* has none of the files."""
+    if name := config.dynamic_security.file:
+        return [
+            _keep_dynamic_users(each, folder, replaced) for each in members if Path(each.name) == Path(name)
+        ]
     password_files = {each.auth.password_file for each in config.listener_settings if each.auth.password_file}
     names = {Path(each) for each in password_files or (acl.file for acl in config.listener_acls if acl.file)}
     if replaced and names and not any(os.path.isfile(replaced / name) for name in names):
@@ -39,6 +43,27 @@ def repeat_removals(
         except ConfigError as error:
             warnings.append(f"users that were removed after the backup may be able to log in again: {error}")
     return warnings
+
+
+def _keep_dynamic_users(member: tarfile.TarInfo, folder: Path, replaced: Path | None) -> str:
+    """The file records no removals, so it is taken whole, and only from a folder that the operator names."""
+    from broker.dynamic_security.file import SecurityFile
+
+    if replaced is None:
+        return (
+            f"{member.name} is as in the backup, so users that were deleted or disabled since can log in "
+            "again; to keep the newer file, restore into an empty folder with --replaces OLD_FOLDER"
+        )
+    current = str(replaced / member.name)
+    try:
+        SecurityFile(current).read()
+    except ConfigError as error:
+        raise BrokerError(
+            f"{error}; to use the backup's users, give --all-users instead of --replaces"
+        ) from None
+    contents = read_file(current)
+    edit_file(str(folder / member.name), lambda _: contents)
+    return f"the users and roles are those of {current}; --all-users restores those of the backup"
 
 
 def _find_current(member: tarfile.TarInfo, restored: str, replaced: Path | None) -> str:

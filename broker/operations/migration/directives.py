@@ -81,7 +81,7 @@ _UNTRANSLATED = {
     },
     "warning": {
         "http_dir": "pybroker serves no files",
-        "enable_control_api": "pybroker has no $CONTROL topics; use `pybroker ctl` or the admin API",
+        "enable_control_api": "pybroker has no $CONTROL/broker topics; use `pybroker ctl` or the admin API",
         "disable_client_cert_date_checks": "pybroker refuses client certificates that have expired",
         "start_type idle_timeout threshold": "a bridge is always connected",
         "round_robin": "a bridge tries its addresses in order",

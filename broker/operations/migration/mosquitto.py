@@ -10,6 +10,7 @@ from broker.config import Config, from_table, to_toml
 from broker.errors import ConfigError
 from broker.operations.migration.bridges import translate_bridge
 from broker.operations.migration.daemon import translate_daemon
+from broker.operations.migration.dynamic_security import translate_dynamic_security
 from broker.operations.migration.general import translate_general
 from broker.operations.migration.listeners import translate_listeners
 from broker.operations.migration.parser import MosquittoConfig
@@ -63,6 +64,7 @@ def _translate(config: MosquittoConfig) -> Table:
     report = config.report
     bridges = [translate_bridge(scope, config.general) for scope in config.bridges]
     parts = translate_listeners(config) | translate_general(config) | translate_daemon(config)
+    parts |= translate_dynamic_security(config)
     parts["protocol"]["dollar_topics"] = sorted(report.dollar_prefixes)
     table = without_empty({**parts, "bridges": bridges})
     http_listeners = [] if config.is_served else config.http_listeners  # a served file leaves them out

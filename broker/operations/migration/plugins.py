@@ -1,4 +1,4 @@
-"""Follow the directives that load plugins, and recognize the two that read password files and ACL files."""
+"""Follow the directives that load plugins, and recognize those that can be translated."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ LOADING = ("plugin", "auth_plugin", "global_plugin", "plugin_load")
 OPTION_PREFIXES = ("plugin_opt_", "auth_opt_")
 # Each has one option, which has the name of the directive that the plugin replaces.
 FILE_PLUGIN = r"(?:.*[\\/])?mosquitto_(password_file|acl_file)\.(?:so|dll|dylib)"
+DYNAMIC_PLUGIN = r"(?:.*[\\/])?mosquitto_dynamic_security\.(?:so|dll|dylib)"
+DYNAMIC_SECURITY = "config_file"  # its option
 UNTRANSLATABLE = (
     "this plugin cannot be translated; the nearest built-in logins are auth.http for a web service, "
     "auth.jwt for tokens, and password and ACL files; anything else needs a hook"
@@ -23,7 +25,7 @@ def concerns_plugin(name: str) -> bool:
 class Plugin(Scope):
     """A loaded plugin and its options."""
 
-    option = ""  # `password_file` or `acl_file`; empty for any other plugin
+    option = ""  # `password_file`, `acl_file` or `config_file`; empty for any other plugin
 
 
 class Plugins:
@@ -32,7 +34,7 @@ class Plugins:
     def __init__(self, general: Scope) -> None:
         self._general = general
         self._report = general.report
-        self._loaded: list[Plugin] = []
+        self.loaded: list[Plugin] = []
         self._named: dict[str, Plugin] = {}
         self._uses: list[tuple[Scope, Plugin, Directive]] = []  # the scope is a listener or the general one
         self._current: Plugin | None = None
@@ -56,9 +58,11 @@ class Plugins:
 
     def _load(self, directive: Directive, path: str) -> Plugin:
         plugin = self._current = Plugin(directive, self._report, self._general.folder)
-        self._loaded.append(plugin)
+        self.loaded.append(plugin)
         if found := re.fullmatch(FILE_PLUGIN, path):
             plugin.option = found[1]
+        elif re.fullmatch(DYNAMIC_PLUGIN, path):
+            plugin.option = DYNAMIC_SECURITY
         else:
             self._report.add("error", directive, UNTRANSLATABLE)
         return plugin
@@ -69,12 +73,16 @@ class Plugins:
             self._report.add("error", directive, "must follow the line that loads its plugin")
         elif directive.name.partition("_opt_")[2] == plugin.option:
             plugin.add(directive._replace(name=f"plugin_opt_{plugin.option}"))
+        elif plugin.option == DYNAMIC_SECURITY and directive.name.endswith("_opt_password_init_file"):
+            self._report.add(
+                "note", directive, "pybroker creates no first file; use mosquitto_ctrl dynsec init"
+            )
         elif plugin.option:
             self._report.add("error", directive, f"this plugin has only plugin_opt_{plugin.option}")
 
     def finish(self) -> None:
         """Report the plugins that lack their file."""
-        for plugin in self._loaded:
+        for plugin in self.loaded:
             if plugin.option and not plugin.directives:
                 self._report.add("error", plugin.heading, f"needs plugin_opt_{plugin.option}")
 
@@ -83,7 +91,8 @@ class Plugins:
 
     def may_check_logins(self, listener: Scope) -> bool:
         """Return True if the listener has a plugin that reads neither a password file nor an ACL file."""
-        return any(scope in (listener, self._general) and not each.option for scope, each, _ in self._uses)
+        used = (plugin for scope, plugin, _ in self._uses if scope in (listener, self._general))
+        return any(plugin.option not in ("password_file", "acl_file") for plugin in used)
 
     def sources(self, listener: Scope, option: str) -> list[tuple[Scope, str]]:
         """Return the listener's plugins with this option, each with the name of its directive."""

@@ -1,17 +1,21 @@
 """Each way to log in, with the manual's steps to narrow a user's rights and to remove the user."""
 
+import asyncio
 import json
 import ssl
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import trustme
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from broker import AuthStep, LoginHook, Permissions
+from broker.auth.hashes import hash_pbkdf2
 from broker.topic.match import match
 from tests.auth.support import write_users
 from tests.auth.tokens import SECRET, token
+from tests.dynamic_security.support import Admin, role, write_file
 from tests.hook.made import hook
 
 USER = "ann"
@@ -165,6 +169,36 @@ class Enhanced(Login):
         self.hooks = [hook(on_auth=on_auth)]
 
 
+class DynamicSecurity(Login):
+    """Commands change the rights. As with an ACL file, subscribing is free, and receiving is guarded."""
+
+    async def set_up(self, cleanup):
+        self.settings["dynamic_security.file"] = "security.json"
+        own = {"username": USER, "encoded_password": hash_pbkdf2(self.password.encode(), 1)}
+        defaults = {"subscribe": True, "unsubscribe": True}
+        write_file("security.json", [own | {"roles": [{"rolename": "own"}]}], [self._role], defaults)
+
+    @property
+    def _role(self):
+        kinds = ("publishClientSend", "publishClientReceive")
+        return role("own", *((kind, each) for kind in kinds for each in self.filters))
+
+    async def _run(self, brokers, **command):
+        def run():
+            with Admin(urlsplit(brokers[0].addresses[0]).port) as admin:
+                admin.change(**command)
+
+        await asyncio.to_thread(run)
+        await brokers[0].reload()  # returns after the disconnections
+
+    async def apply_rights(self, brokers):
+        await self._run(brokers, command="modifyRole", **self._role)
+
+    async def remove_user(self, brokers):
+        await self._run(brokers, command="deleteClient", username=USER)
+
+
 WITH_OWN_RULES = [Token, Callback, Function, Authenticate, OnConnect]
 LOGINS = [(kind, True) for kind in (PasswordFile, Certificate, Enhanced, *WITH_OWN_RULES)]
 LOGINS += [(kind, False) for kind in (RuleHooks, *WITH_OWN_RULES)]
+WITHOUT_CLUSTER = [(DynamicSecurity, False)]

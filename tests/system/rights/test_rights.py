@@ -9,7 +9,7 @@ from broker.config import load
 from tests.cluster.harness import Cluster
 from tests.support.effort import case
 from tests.support.peer import run_async
-from tests.system.rights.logins import LOGINS, Enhanced
+from tests.system.rights.logins import LOGINS, WITHOUT_CLUSTER, Enhanced
 from tests.system.rights.ways import MQTT_WAYS, WAYS, LoginRefused, User, echo
 
 FEATURES = {
@@ -20,7 +20,7 @@ FEATURES = {
 }
 
 
-def table(step):
+def table(logins, step):
     """Without --full, take every *step*-th way of each login, and always the restored cable session."""
     rows = [
         case(
@@ -30,7 +30,7 @@ def table(step):
             quick=(row - column) % step == 0 or name == "cable",
             id=f"{kind.__name__}{'-acl' * has_file}-{name}",
         )
-        for row, (kind, has_file) in enumerate(LOGINS)
+        for row, (kind, has_file) in enumerate(logins)
         for column, (name, way) in enumerate((MQTT_WAYS if kind is Enhanced else WAYS).items())
     ]
     return pytest.mark.parametrize(("kind", "has_file", "way"), rows)
@@ -62,7 +62,7 @@ async def check_rights(login, way, make_config, node_count):
             await way(user, "spare")
 
 
-@table(step=4)
+@table(LOGINS + WITHOUT_CLUSTER, step=4)
 def test_one_broker(kind, has_file, way, tmp_path, monkeypatch):
     def make_config(settings, listen):
         sets = [f"{name}={value}" for name, value in settings.items()]
@@ -72,7 +72,7 @@ def test_one_broker(kind, has_file, way, tmp_path, monkeypatch):
     check_rights(kind(has_file=has_file), way, make_config, node_count=1)
 
 
-@table(step=len(WAYS))
+@table(LOGINS, step=len(WAYS))
 def test_cluster(kind, has_file, way, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with Cluster(tmp_path) as cluster:

@@ -30,7 +30,9 @@ function report(text, { notes = [], warnings = [] }) {
 }
 
 const describeName = user => [
-  html("button", { class: "link mono", onclick: () => openDialog(user) }, user.user_name),
+  files.dynamic_security_file
+    ? html("span", { class: "mono" }, user.user_name)
+    : html("button", { class: "link mono", onclick: () => openDialog(user) }, user.user_name),
   user.is_banned && badge("banned", "problem"),
 ];
 
@@ -113,7 +115,8 @@ export async function refresh() {
   files = await get("common-rules");
   byId("no-password-file").hidden = Boolean(files.password_file || files.notes);
   byId("no-acl-file").hidden = Boolean(files.acl_file || files.notes);
-  byId("listener-files").hidden = !files.notes;
+  byId("dynamic-security").hidden = !files.dynamic_security_file;
+  byId("listener-files").hidden = !files.notes || Boolean(files.dynamic_security_file);
   byId("listener-files").textContent = report("The listeners have different files.", files);
   addForm.hidden = byId("show-user-add").hidden = !files.password_file;
   commonForm.hidden = addForm.elements.rules.parentElement.hidden = !files.acl_file;

@@ -1,0 +1,1 @@
+"""The users, groups and roles of mosquitto's dynamic security plugin. `service.py` is the entry point."""
