@@ -3,8 +3,9 @@
 import pytest
 
 from broker import LoginHook
+from broker.packet.packets import Publish
 from tests.auth.support import PASSWORDS, REFUSED, login, make_broker, paho_client, write_users
-from tests.support.peer import run_async
+from tests.support.peer import Peer, memory_broker, run_async, settle
 
 STORE = 'store.path = "broker.db"\n'
 
@@ -57,3 +58,25 @@ async def test_queue_client_of_the_program_stays_reserved():
             pass
         async with paho_client(broker, "billing", "ann", "ann-secret", filters=["$queue/q"]):
             assert not (await broker.queues.describe_client("billing")).active
+
+
+@pytest.mark.parametrize(("count", "clean_start", "lost"), [(25, False, 25), (0, False, 0), (25, True, 0)])
+@run_async
+async def test_backlog_of_the_former_owner_is_logged_and_counted(count, clean_start, lost, tmp_path, caplog):
+    async with memory_broker(store=tmp_path / "broker.db") as broker:
+        boiler = Peer(broker)
+        await boiler.connect("boiler", properties={"session_expiry_interval": 3600, "receive_maximum": 5})
+        await boiler.subscribe("a", qos=1)
+        for _ in range(count):
+            await broker.publish("a", b"x", qos=1)
+        for _ in range(min(count, 5)):
+            await boiler.expect(Publish)
+        boiler.drop()
+        await settle(broker, "boiler")
+    async with memory_broker(store=tmp_path / "broker.db", hooks=[Login()]) as broker:
+        credentials = {"user_name": "ann", "password": b"ann-secret"}
+        connack = await Peer(broker).connect("boiler", clean_start=clean_start, **credentials)
+        assert (connack.reason_code, connack.session_present) == (0, False)
+        assert broker.stats.dropped["not_authorized"] == broker.stats.drops == lost
+    warning = "session 'boiler': dropped 25 waiting messages of an anonymous user"
+    assert (warning in caplog.text) == ("waiting messages" in caplog.text) == bool(lost)

@@ -34,6 +34,7 @@ from broker.mqtt.session_lifecycle import (
     earlier_hooks,
     end_session,
     publish_will,
+    report_lost_backlog,
     take_over_session,
 )
 from broker.mqtt.state import MqttState
@@ -283,6 +284,8 @@ async def _resumable_session(core: MqttState, client: Client, packet: Connect) -
     if is_expired or packet.clean_start or has_other_user:
         if not is_expired:
             check_session_owner(core, session.user_name, client.user_name)
+            if not packet.clean_start:
+                report_lost_backlog(core, session, client)
         await end_session(core, session, "expired" if is_expired else "ended")
         return None
     return session
