@@ -7,6 +7,7 @@ import contextlib
 import os
 import secrets
 import ssl
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 
 from broker.cli.init import port_number
@@ -22,6 +23,7 @@ from broker.transport.address import DEFAULT_PORTS
 PASSWORD_VARIABLE = "MQTT_PASSWORD"
 TEXT_FLAGS = ("-t", "-m", "-i", "-u", "-P")
 KEEP_ALIVE_SECONDS = 60
+MQTT_5_TIMEOUT_SECONDS = 5.0
 NEVER_EXPIRES = 0xFFFFFFFF
 
 
@@ -101,15 +103,26 @@ def _connect_packet(args: argparse.Namespace) -> Connect:
 
 
 async def _connect(address: RemoteAddress, packet: Connect, tls: ssl.SSLContext | None) -> OutgoingConnection:
-    """Prefer MQTT 5, in which a server can refuse a message. An older server may just close the socket."""
+    """Prefer MQTT 5, in which a server can refuse a message.
+
+    An older server may just close the socket. amqtt misreads the packet, and may wait for more of it.
+    """
+    was_silent = False
     try:
-        return await connect(address, packet, tls=tls)
+        return await connect(address, packet, tls=tls, timeout=MQTT_5_TIMEOUT_SECONDS)
+    except TimeoutError:
+        was_silent = True
     except ConnectionEnded as error:
         if error.reason_code not in (None, ReasonCode.UNSUPPORTED_PROTOCOL_VERSION):
             raise
     packet.version = Version.MQTT_3_1_1
     packet.properties = {}
-    return await connect(address, packet, tls=tls)
+    connection = await connect(address, packet, tls=tls)
+    if was_silent:  # the server may only have been slow
+        print(
+            "pybroker: no answer to MQTT 5; using MQTT 3.1.1, which hides a refused message", file=sys.stderr
+        )
+    return connection
 
 
 def _describe_failure(error: OSError | ValueError, uses_tls: bool) -> str:

@@ -179,13 +179,16 @@ def test_mistake_is_one_line(run, line, status, error):
     assert result == status and error in err and err.count("\n") == 1
 
 
-@pytest.mark.parametrize("refusal", [b"\x20\x02\x00\x01", b""])
-def test_server_without_mqtt_5_that_refuses_a_filter(run, refusal):
+@pytest.mark.parametrize("refusal", [b"\x20\x02\x00\x01", b"", None])
+def test_server_without_mqtt_5_that_refuses_a_filter(run, monkeypatch, refusal):
+    if refusal is None:  # the server stays silent
+        monkeypatch.setattr("broker.cli.mqtt_client.MQTT_5_TIMEOUT_SECONDS", 0.5)
+
     def serve():
         for _ in range(2):
             with listener.accept()[0] as sock:
                 if b"MQTT\x04" not in sock.recv(1000):
-                    sock.sendall(refusal)
+                    sock.recv(1) if refusal is None else sock.sendall(refusal)
                     continue
                 sock.sendall(b"\x20\x02\x00\x00")
                 sock.sendall(b"\x90\x04" + sock.recv(1000)[2:4] + b"\x00\x80")
@@ -195,6 +198,7 @@ def test_server_without_mqtt_5_that_refuses_a_filter(run, refusal):
         threading.Thread(target=serve, daemon=True).start()
         status, _, err = run("sub -t a -t b", listener.getsockname()[1])
     assert status == 1 and "refused the subscription to 'b'" in err
+    assert ("using MQTT 3.1.1" in err) == (refusal is None)
 
 
 def test_standard_input_reaches_a_pipe_unchanged_and_a_terminal_escaped(server, run):
