@@ -18,18 +18,26 @@ COPY spark spark
 RUN python3 -m venv /opt/pybroker && /opt/pybroker/bin/pip install --no-cache-dir -c constraints.txt ".[${EXTRAS}]"
 
 FROM ${BASE}
+RUN apt-get update && apt-get install -y --no-install-recommends mosquitto-clients && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/pybroker /opt/pybroker
+COPY deploy/pybroker.sh /opt/entry/pybroker
 RUN groupadd --gid 1883 pybroker && useradd --uid 1883 --gid 1883 --home-dir /data pybroker \
     && install -d -o pybroker -g pybroker -m 700 /data
+# What users of eclipse-mosquitto rely on. Its account has the same number.
+RUN groupadd --non-unique --gid 1883 mosquitto \
+    && useradd --non-unique --uid 1883 --gid 1883 --home-dir /data mosquitto \
+    && install -d -o 1883 -g 1883 /mosquitto /mosquitto/config /mosquitto/data /mosquitto/log \
+    && printf 'listener 1883\nallow_anonymous true\n' >/mosquitto-no-auth.conf \
+    && chmod 755 /opt/entry/pybroker && ln -s /opt/entry/pybroker /usr/sbin/mosquitto
 # Nothing here overrides a setting: the address applies only if the configuration has none.
-ENV PATH=/opt/pybroker/bin:$PATH \
+ENV PATH=/opt/entry:/opt/pybroker/bin:$PATH \
     STATE_DIRECTORY=/data \
     PYBROKER_DEFAULT_CONFIG=/data/broker.toml \
     PYBROKER_DEFAULT_LISTEN=tcp://0.0.0.0:1883 \
     PYBROKER_ADDRESS_FILE=/dev/shm/pybroker-addresses
 USER 1883:1883
 WORKDIR /data
-VOLUME /data
+VOLUME /data /mosquitto/data /mosquitto/log
 EXPOSE 1883
 HEALTHCHECK --interval=10s --timeout=10s --start-period=10m CMD ["python3", "-I", "-m", "broker.cli.health"]
 ENTRYPOINT ["pybroker"]

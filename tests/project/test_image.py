@@ -72,9 +72,11 @@ class Container:
         for volume in ("data", "shm"):
             (folder / volume).mkdir()
             os.chown(folder / volume, 1883, 1883)
+        (folder / "shm").chmod(0o1777)
 
     def command(self, flags, *arguments):
-        volumes = ("-v", f"{self.folder}/shm:/dev/shm")  # an engine shares it with the health check
+        # An engine gives each container its own /dev/shm, where buildah shows the host's.
+        volumes = ("-v", f"{self.folder}/shm:/shm", "-e", "PYBROKER_ADDRESS_FILE=/shm/addresses")
         network = f"--net=/run/netns/{self.inside[-1]}"
         return [
             "nsenter",
@@ -94,9 +96,9 @@ class Container:
         return subprocess.run(self.command((), *check), capture_output=True, timeout=WAIT).returncode == 0
 
     @contextmanager
-    def run(self, *flags):
+    def run(self, *flags, command=()):
         """Yield the daemon's process ID once it is healthy. It must then end cleanly at SIGTERM."""
-        entry = (*self.settings["Entrypoint"], *(self.settings["Cmd"] or ()))
+        entry = (*self.settings["Entrypoint"], *(command or self.settings["Cmd"] or ()))
         command = self.command(flags, "sh", "-c", 'echo $$; exec "$@"', "sh", *entry)
         with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
             pid = int(process.stdout.readline())
@@ -106,6 +108,10 @@ class Container:
             finally:
                 os.kill(pid, signal.SIGTERM)
             assert process.wait(WAIT) == 0
+
+    def execute(self, flags, line):
+        """Like `docker exec`, which skips the entry point. Return the output."""
+        return output(*self.command(flags, "sh", "-c", line))
 
     def client(self, program, *flags):
         command = [*self.inside, program, "-h", HOST, "-t", "t", "-q", "1", *flags]
@@ -169,3 +175,82 @@ def test_mounted_files_replace_the_defaults(container, tmp_path):
         output("mosquitto_passwd", "-b", users, "bob", "word")
         os.kill(pid, signal.SIGHUP)
         wait_until(lambda: container.admits("-p", "2883", "-u", "bob", "-P", "word"))
+
+
+def mount_mosquitto_files(folder, name, *lines):
+    """Return the flags that mount a configuration of mosquitto with the user ann."""
+    config = folder / "config"
+    config.mkdir()
+    output("mosquitto_passwd", "-b", "-c", config / "users", "ann", "right")
+    os.chown(config / "users", 1883, 1883)
+    (config / "users").chmod(0o644)
+    (config / name).write_text(
+        "\n".join(("listener 2883", "password_file mosquitto/config/users", *lines, ""))
+    )
+    return ("-v", f"{config}:/mosquitto/config:ro")
+
+
+PERSISTENCE = (
+    "persistence true",
+    "persistence_location mosquitto/data/",
+    "log_dest file /mosquitto/log/a.log",
+)
+
+
+@pytest.mark.parametrize(
+    ("name", "command"),
+    [
+        ("mosquitto.conf", ()),
+        ("other.conf", ("mosquitto", "-c", "mosquitto/config/other.conf")),
+        ("other.conf", ("sh", "-c", "exec /usr/sbin/mosquitto -v -c /mosquitto/config/other.conf")),
+    ],
+)
+def test_mosquitto_file_is_served(container, tmp_path, name, command):
+    mounts = mount_mosquitto_files(tmp_path, name, "user mosquitto", *PERSISTENCE)
+    with container.run(*mounts, command=command):
+        assert container.admits("-p", "2883", *ANN) and not container.admits("-p", "2883")
+        container.execute(mounts, "mosquitto_sub -p 2883 -u ann -P right -t '$SYS/#' -C 1 -W 20")
+        assert "ann" in container.execute(mounts, "pybroker ctl users")
+        container.execute(mounts, "pybroker check && pybroker backup /mosquitto/data/backup.tar.gz")
+    container.execute(mounts, "test -s /mosquitto/data/pybroker.db && test -s /mosquitto/log/a.log")
+    with container.run(*mounts, command=command):
+        assert container.client("mosquitto_sub", "-p", "2883", "-C", "1", *ANN).stdout == "kept\n"
+
+
+@pytest.mark.parametrize(
+    ("user", "lines", "user_id"),
+    [
+        ("0:0", ("user mosquitto", *PERSISTENCE), 1883),
+        ("0:0", PERSISTENCE, 1883),
+        ("0:0", (), 1883),
+        ("0:0", ("user root", *PERSISTENCE), 0),
+        ("1000:1000", (), 1000),
+    ],
+)
+def test_mosquitto_file_with_another_user(container, tmp_path, user, lines, user_id):
+    flags = ("--user", user, *mount_mosquitto_files(tmp_path, "mosquitto.conf", *lines))
+    if user_id == 1000:  # unlike an engine, buildah enters /data only after it has changed the user
+        flags += ("--workingdir", "/")
+    container.execute(("--user", "0:0"), "chown 0:0 /mosquitto/data /mosquitto/log")  # like new host folders
+    with container.run(*flags) as pid:
+        assert f"Uid:\t{user_id}\t{user_id}" in Path(f"/proc/{pid}/status").read_text()
+        assert container.admits("-p", "2883", *ANN)
+        assert "ann" in container.execute(flags, "pybroker ctl users")
+
+
+def test_mosquitto_file_without_logins(container):
+    with container.run(command=("mosquitto", "-c", "/mosquitto-no-auth.conf")):
+        assert container.admits()
+        assert container.execute((), "pybroker sub -t t -C 1") == "kept"
+
+
+def test_own_settings_come_before_a_mosquitto_file(container, tmp_path):
+    mounts = mount_mosquitto_files(tmp_path, "mosquitto.conf")
+    container.execute(mounts, "echo 'listen = [\"*:3883\"]' > own.toml")
+    for line in (
+        "pybroker check -c own.toml",
+        "pybroker check own.toml",
+        "PYBROKER_CONFIG=own.toml pybroker check",
+        "mv own.toml broker.toml && pybroker check",
+    ):
+        assert ":3883" in container.execute(mounts, f"{line} || true")
