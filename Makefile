@@ -45,7 +45,7 @@ PINNED := $(call pinned,constraints.txt)
 CORE_TOOLS := anyio hypothesis paho-mqtt pytest pytest-timeout pytest-xdist trustme
 # The type checks read the libraries of the extras, and those of the manual's examples.
 QUICK_PACKAGES := '.[auth,consul,kafka,nats,redis,s3,sql,uvloop]' $(CORE_TOOLS) aiomqtt fastapi flask gmqtt httpx2 import-linter mypy \
-	opentelemetry-api pytest-asyncio ruff sentry-sdk types-protobuf uvicorn websockets
+	opentelemetry-api pytest-asyncio ruff sentry-sdk types-protobuf types-PyMySQL uvicorn websockets
 # Install the project and packages $(3) in the environment $(1), with the pins in $(2).
 # uv is a minute quicker than pip here, but it does not read pip's settings, such as a mirror or a proxy.
 # The tests import only a small part of these packages, so compiling all of them would waste time.

@@ -101,9 +101,14 @@ unpack() (
     done
 )
 
+# Print the packages that installing $@ would add.
+with_dependencies() {
+    own_apt_get --simulate install --no-install-recommends "$@" | sed -n 's/^Inst \([^ ]*\).*/\1/p'
+}
+
 # Unpack servers with the libraries that the system lacks, and put their launchers in build/servers/bin.
 unpack_servers() (
-    packages=$(own_apt_get --simulate install --no-install-recommends "$@" | sed -n 's/^Inst \([^ ]*\).*/\1/p') &&
+    packages=$(with_dependencies "$@") &&
         unpack servers/files $packages && mkdir -p ../build/servers/bin && cd ../build/servers || exit
     shopt -s nullglob
     libraries=$(printf '$root/%s:' files/{usr/,}lib/*-linux-* files/usr/lib)
@@ -175,6 +180,10 @@ if ! is_quick && ! has influxd && [ ! -x ../build/influxdb/usr/bin/influxd ] && 
 fi
 if ! is_quick && ! has victoria-metrics && [ ! -x ../build/victoria-metrics/usr/bin/victoria-metrics ] && has dpkg-deb; then
     unpack victoria-metrics victoria-metrics || advice+=" Put victoria-metrics on the PATH."
+fi
+if ! is_quick && [ ! -x ../build/mariadb/usr/sbin/mariadbd ] && has dpkg-deb; then
+    libraries=$(with_dependencies mariadb-server-core mariadb-client-core) &&
+        unpack mariadb $libraries mariadb-server{,-core} mariadb-client-core || advice+=" Unpack Debian's MariaDB in build/mariadb."
 fi
 if needs_nats && has dpkg-deb; then
     unpack nats nats-server || advice+=" Put nats-server on the PATH."

@@ -1,6 +1,5 @@
 """The [[forwards]] tables."""
 
-import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -20,9 +19,8 @@ from broker.config.schema import (
     Timeout,
     settings_of,
 )
+from broker.config.urls import SECRET, WRITTEN_PASSWORD, resolve_sqlite
 
-SECRET = "{secret}"
-SQLITE = "sqlite:///"
 HEADER_NAME = r"[\w!#$%&'*+.^`|~-]+"
 OWN_HEADERS = ("content-length", "idempotency-key", "transfer-encoding")
 SECRET_OPTION = re.compile(r"password|passphrase|secret|key\.pem|oauthbearer\.config")
@@ -40,11 +38,6 @@ class Unstated(str):
 UNSTATED_OVERFLOW: Any = Unstated("reject")
 
 
-def sqlite_path(url: str) -> str:
-    """Return the file that *url* names, or "" if it is not one of SQLite."""
-    return url.removeprefix(SQLITE) if url.startswith(SQLITE) else ""
-
-
 def resolve_destination(url: str, folder: str) -> str:
     """Make the path of a SQLite file relative to *folder*. Raise ValueError."""
     url = url.strip()
@@ -56,10 +49,7 @@ def resolve_destination(url: str, folder: str) -> str:
                 'the write URL, such as http://localhost:8086/write?db=home, with format = "influx"'
             )
         raise ValueError(f"{DESTINATIONS} without spaces; for MySQL or another destination, {OWN_CODE}")
-    path = sqlite_path(url)
-    if "\0" in path or not re.fullmatch(r"(?!:memory:)[^?]+", os.path.basename(path)):
-        raise ValueError("sqlite:///relative/file.db or sqlite:////absolute/file.db, without options")
-    return SQLITE + os.path.join(folder, os.path.expanduser(path))
+    return resolve_sqlite(url, folder)
 
 
 def _flatten_options(options: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
@@ -145,9 +135,7 @@ class Forward(Section):
         values = [value for name, value in self.headers.items() if re.search("(?i)auth|key|token", name)]
         values += (str(value) for name, value in self.options.items() if SECRET_OPTION.search(name))
         has_influx_password = self.format == "influx" and re.search("[?&]p=", self.to)
-        if has_influx_password or re.search(
-            r"(?i)^\w[\w+]*://[^/]*:[^/]*@|[?&]\w*(password|key|token)=", self.to
-        ):
+        if has_influx_password or WRITTEN_PASSWORD.search(self.to):
             values.append(self.to)
         return [value for value in values if SECRET not in value]
 

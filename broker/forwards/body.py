@@ -9,7 +9,8 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from broker.config.forward import SECRET, Forward
+from broker.config.forward import Forward
+from broker.config.urls import SECRET
 from broker.errors import ConfigError, Reject
 from broker.forwards.documents import format_document, without_failed_readings
 from broker.forwards.sources import ATTRIBUTES, CONSTANT, KEY, Absent, Sources, Values, is_field

@@ -11,8 +11,8 @@ from typing import Any, ClassVar, NamedTuple
 
 from broker.config.forward import OWN_CODE, Forward
 from broker.errors import ConfigError, DestinationRefused, Unavailable
-from broker.forwards.destination import hide
 from broker.forwards.values import NUMBERS, Kind
+from broker.outgoing.secrets import hide
 from broker.runtime.extras import needs_extra
 
 try:

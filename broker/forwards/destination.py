@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import logging
-import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
-from urllib.parse import SplitResult, quote, urlsplit
 
 from broker.app.application import Router
-from broker.config.file import read_text
-from broker.config.forward import HANDLER_PREFIX, SECRET, Forward, resolve_destination
-from broker.config.schema import HIDDEN
+from broker.config.forward import HANDLER_PREFIX, Forward
 from broker.errors import ConfigError, Reject, TopicFilterInvalid
 from broker.forwards.values import is_text, to_text
+from broker.outgoing.secrets import hide
 from broker.packet.message import Message
 from broker.runtime.timing import monotonic
 from broker.topic.name import check_topic_filter
@@ -194,57 +191,7 @@ class Destination(ABC):
         """Name the destination, without the parts of its URL that can hold a secret."""
 
 
-def read_secret(forward: Forward) -> str:
-    """Return the text that replaces `{secret}`, or "" if the forward has none. Raise ConfigError."""
-    if forward.secret_file:
-        source = forward.secret_file
-        secret = read_text(source).strip()
-    elif forward.secret_variable:
-        source = "the variable that secret_variable names"  # a mistaken setting may be the secret itself
-        if re.fullmatch(r"[A-Z][A-Z0-9]*(_[A-Z0-9]+)+|[A-Z]+", forward.secret_variable):
-            source = f"the variable {forward.secret_variable}"
-        secret = os.environ.get(forward.secret_variable, "").strip()
-    else:
-        return ""
-    if not secret:
-        raise ConfigError(f"{source} is empty or missing")
-    if not secret.isprintable():
-        raise ConfigError(f"{source} must hold one line of text")
-    return secret
-
-
-def complete_url(forward: Forward, secret: str) -> str:
-    """Return `to` with the secret in it. Raise ConfigError."""
-    if forward.to != SECRET:
-        login, rest = re.split(r"(?<![:/])(?=[/?]|\Z)", forward.to, maxsplit=1)
-        return login.replace(SECRET, quote(secret, safe="")) + rest.replace(SECRET, quote(secret, safe="/:"))
-    try:
-        return resolve_destination(secret, "")
-    except ValueError as error:
-        raise ConfigError(f"the secret must be {error}") from None
-
-
-def hide(text: str, *secrets: str) -> str:
-    """Return *text* without the secrets, also where a URL has escaped them."""
-    forms = {form for each in secrets if each for form in (each, quote(each, ""), quote(each, "/:"))}
-    for form in sorted(forms, key=len, reverse=True):
-        text = text.replace(form, HIDDEN)
-    return text
-
-
 def shorten(text: str, limit: int = MAX_SAMPLE_CHARACTERS) -> str:
     """Return the start of *text* as one printable line. Hide secrets first, because this could cut one."""
     start = "".join(each if each.isprintable() else " " for each in text[:limit])
     return f"{start}..." if len(text) > limit else start
-
-
-def split_url(url: str) -> SplitResult:
-    """Raise ConfigError if the URL is invalid, or if its password could be mistaken for its host."""
-    try:
-        parts = urlsplit(url)
-        _ = parts.port
-        if "@" not in url or "@" in parts.netloc or url.lower().startswith("http"):
-            return parts
-    except ValueError:
-        pass
-    raise ConfigError(f"`to` is not a valid URL; check its port, and write a password as {SECRET}")

@@ -19,10 +19,11 @@ from urllib.parse import SplitResult, unquote_to_bytes
 from urllib.request import getproxies_environment, proxy_bypass
 
 from broker.config import VERSION
-from broker.config.forward import SECRET
+from broker.config.urls import SECRET
 from broker.errors import ConfigError, DestinationSuspected, Unavailable
 from broker.forwards.answers import Answer, compile_secrets
-from broker.forwards.destination import MAX_SAMPLE_CHARACTERS, UNFILLED, Destination, hide, split_url
+from broker.forwards.destination import MAX_SAMPLE_CHARACTERS, UNFILLED, Destination
+from broker.outgoing.secrets import hide, split_url
 from broker.outgoing.tls import tls_context
 from broker.runtime.extras import needs_extra
 

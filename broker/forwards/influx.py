@@ -16,10 +16,11 @@ from urllib.parse import parse_qsl
 from broker.config.forward import Forward
 from broker.errors import ConfigError, Reject, Unavailable
 from broker.forwards.answers import Answer
-from broker.forwards.destination import Destination, split_url
+from broker.forwards.destination import Destination
 from broker.forwards.endpoint import HttpApi, HttpEndpoint
 from broker.forwards.points import Point, PointMaker
 from broker.forwards.sources import TIME
+from broker.outgoing.secrets import split_url
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
 

@@ -6,12 +6,14 @@ import re
 import threading
 from contextlib import closing
 
-from broker.config.forward import SECRET, Forward
+from broker.config.forward import Forward
+from broker.config.urls import SECRET
 from broker.embedding.program import AddedProperty
 from broker.errors import ConfigError, Reject
-from broker.forwards.destination import Destination, hide
+from broker.forwards.destination import Destination
 from broker.forwards.kafka_producer import Producer, ProducerSettings, Record
 from broker.forwards.sources import KEY, TIME, Sources
+from broker.outgoing.secrets import hide
 from broker.packet.message import Message
 
 BATCH_MESSAGES = 1000

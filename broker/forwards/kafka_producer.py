@@ -16,9 +16,11 @@ from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
 
-from broker.config.forward import SECRET, SECRET_OPTION, Forward
+from broker.config.forward import SECRET_OPTION, Forward
+from broker.config.urls import SECRET
 from broker.errors import ConfigError, Reject, Unavailable
-from broker.forwards.destination import MAX_ERROR_CHARACTERS, hide, shorten
+from broker.forwards.destination import MAX_ERROR_CHARACTERS, shorten
+from broker.outgoing.secrets import hide
 from broker.runtime.diagnostics import quote
 from broker.runtime.extras import needs_extra
 from broker.runtime.timing import monotonic

@@ -7,8 +7,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from decimal import Decimal
-from typing import Any
-from urllib.parse import parse_qsl, unquote
+from typing import TYPE_CHECKING, Any
 
 from broker.config.forward import Forward
 from broker.errors import ConfigError, DestinationRefused, DestinationSuspected, Unavailable
@@ -23,16 +22,19 @@ from broker.forwards.databases import (
     quote_name,
     quote_or_null,
 )
-from broker.forwards.destination import hide, split_url
 from broker.forwards.documents import format_document
 from broker.forwards.values import NUMBERS, STORED_NUMBER, Kind
-from broker.forwards.watchdog import Watchdog
+from broker.outgoing.databases import PostgreSqlServer
+from broker.outgoing.watchdog import Watchdog
 from broker.runtime.extras import needs_extra
 
 try:
     import sqlalchemy as sa
 except ImportError as error:
     raise ConfigError(needs_extra("a database", "sql")) from error
+
+if TYPE_CHECKING:
+    import psycopg
 
 # Data exception, constraint, a view's check option, size limit, and RAISE or ASSERT in a trigger.
 MESSAGE_STATES = ("22", "23", "44", "54", "P0")
@@ -80,65 +82,33 @@ def _format_number(column: str) -> str:
     )
 
 
-def _read_url(url: str) -> tuple[str, dict[str, Any]]:
-    """Return the hosts with the database, and the options for libpq. Raise ConfigError."""
-    start, hosts, rest = re.findall(r"^([^/]*//(?:[^/?#]*@)?)([^/?#]*)(.*)", url)[0]
-    servers = [split_url(start + host + rest) for host in hosts.split(",")]
-    first = servers[0]
-    parts = {
-        "host": ",".join(each.hostname or "" for each in servers),
-        "port": ",".join(str(each.port or "") for each in servers),
-        "user": first.username,
-        "password": first.password,
-        "dbname": first.path[1:],
-    }
-    options = {name: unquote(text) for name, text in parts.items() if text}
-    options.update(parse_qsl(first.query.replace("+", "%2B")))
-    if "," in options.get("host", ""):  # or libpq would settle for a standby
-        options.setdefault("target_session_attrs", "read-write")
-    return (hosts or options.get("host", "")) + first.path, options
-
-
 class PostgreSql(Database):
     CREATE = "CREATE TABLE {table} ({columns}, PRIMARY KEY ({key})); COMMENT ON TABLE {table} IS '{mark}'"
     HAS_UNTYPED_COLUMNS = False
 
     def __init__(self, forward: Forward, url: str, secret: str) -> None:
-        try:
-            import psycopg
-        except ImportError as error:
-            raise ConfigError(needs_extra("PostgreSQL", "sql")) from error
+        server = PostgreSqlServer(url, secret, forward.timeout)
         for name in (*forward.table.split("."), *forward.columns):
             if len(name.encode()) > MAX_POSTGRESQL_NAME_BYTES:
                 raise ConfigError(
                     f"PostgreSQL would cut the name {name} to {MAX_POSTGRESQL_NAME_BYTES} bytes"
                 )
-        place, given = _read_url(url)
-        self._name = "postgresql://" + hide(place, secret)
+        self._name = server.name
         self._timeout_ms = math.ceil(1000 * forward.timeout)
         self._types: dict[str, str] = {}  # as the server spells them, by column
         self._watchdog = Watchdog(forward.timeout + CANCEL_SECONDS)
         self._connection: psycopg.Connection[Any] | None = None  # the only one in the engine's pool
-        options: dict[str, Any] = {
-            "application_name": "pybroker",
-            "client_encoding": "utf8",
-            "connect_timeout": math.ceil(forward.timeout),
-            "keepalives_idle": math.ceil(forward.timeout),
-            "tcp_user_timeout": self._timeout_ms,
-            **given,
-            "prepare_threshold": None,  # a pooler may hand each transaction to another session
-        }
 
         def connect() -> psycopg.Connection[Any]:
             self._watchdog.stop()
-            self._connection = psycopg.connect(**options)
+            self._connection = server.connect()
             self._watchdog.start(self._connection.fileno())
             return self._connection
 
         engine = sa.create_engine(
             "postgresql+psycopg://", creator=connect, use_native_hstore=False, pool_pre_ping=True
         )
-        super().__init__(forward, engine, (secret, options.get("password", "")))
+        super().__init__(forward, engine, (secret, server.password))
 
     def __str__(self) -> str:
         return self._name

@@ -12,14 +12,16 @@ from pkgutil import resolve_name
 
 from broker.app.application import Router
 from broker.config import Config, Forward
-from broker.config.forward import sqlite_path
+from broker.config.forward import resolve_destination
+from broker.config.urls import sqlite_path
 from broker.core.forward_backlog import ForwardBacklog
 from broker.core.service import Problem, Service, SettingsChange
 from broker.core.slices import Step
 from broker.core.state import Core
 from broker.errors import ConfigError, Unavailable
-from broker.forwards.destination import Destination, complete_url, read_secret
+from broker.forwards.destination import Destination
 from broker.forwards.status import WARNING_SHARE, Status, describe_doubts, describe_settings
+from broker.outgoing.secrets import complete_url, read_secret
 from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.forwards")
@@ -54,7 +56,7 @@ class ForwardService(Service):
         destinations = {}
         for forward in config.forwards:
             try:
-                secret = read_secret(forward)
+                secret = read_secret(forward.secret_file, forward.secret_variable)
                 known = self.destinations.get(forward.name)
                 if known is None or (known.forward, known.secret) != (forward, secret):
                     known = _create_destination(forward, secret, config.store.path)
@@ -178,7 +180,7 @@ class ForwardService(Service):
 
 
 def _create_destination(forward: Forward, secret: str, store_path: str) -> Destination:
-    url = complete_url(forward, secret)
+    url = complete_url(forward.to, secret, resolve_destination)
     if sqlite_path(url) and os.path.realpath(sqlite_path(url)) == os.path.realpath(store_path):
         raise ConfigError("`to` names the broker's own store; choose another file")
     create: Callable[[Forward, str, str], Destination] = resolve_name(

@@ -11,7 +11,8 @@ from decimal import Decimal
 from functools import partial
 from typing import Any
 
-from broker.config.forward import Forward, sqlite_path
+from broker.config.forward import Forward
+from broker.config.urls import sqlite_path
 from broker.errors import ConfigError, DestinationRefused, Reject, Unavailable
 from broker.forwards.databases import (
     MARK,

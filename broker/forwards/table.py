@@ -9,7 +9,8 @@ from collections.abc import Iterable
 from math import inf
 from typing import Any, NamedTuple
 
-from broker.config.forward import Forward, sqlite_path
+from broker.config.forward import Forward
+from broker.config.urls import sqlite_path
 from broker.errors import ConfigError, DestinationRefused, Reject, Unavailable
 from broker.forwards.cells import CellWriter
 from broker.forwards.databases import Database, Shape, TimedOut, match_name

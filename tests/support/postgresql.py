@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
 from pathlib import Path
@@ -49,6 +50,36 @@ class PostgreSql:
         self.stop()
         self.start()
 
+    def use_tls(self, certificate, key):
+        """Restart with these files."""
+        for source, name in ((certificate, "server.crt"), (key, "server.key")):
+            copy = Path(shutil.copy(source, Path(self._folder, "data", name)))
+            copy.chmod(0o600)
+            if self._user:
+                shutil.chown(copy, self._user)
+        self.query("ALTER SYSTEM SET ssl = on", autocommit=True)
+        self.stop()
+        self.start()
+
+    @contextlib.contextmanager
+    def frozen(self):
+        """The server keeps its connections open, but answers nothing."""
+        pids = [
+            pid for (pid,) in self.query("SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid()")
+        ]
+        pids.append(int(Path(self._folder, "data/postmaster.pid").read_text().split()[0]))
+
+        def send(number):
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, number)
+
+        send(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            send(signal.SIGCONT)
+
     def follow(self, primary):
         """Restart as a standby of *primary*."""
         self.stop()
@@ -63,10 +94,10 @@ class PostgreSql:
         if Path(self._folder, "data/postmaster.pid").exists():
             self._run("pg_ctl", "stop", "-m", "fast")
 
-    def query(self, sql):
+    def query(self, sql, autocommit=False):
         import psycopg
 
-        with psycopg.connect(self.url) as connection:
+        with psycopg.connect(self.url, autocommit=autocommit) as connection:
             cursor = connection.execute(sql)
             return cursor.fetchall() if cursor.description else []
 

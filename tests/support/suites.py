@@ -42,10 +42,10 @@ def read_entries(file):
     return entries
 
 
-def needs_postgresql(item):
-    """`make test` does not install it. A parameter can name the fixture too."""
+def needs_database_server(item):
+    """`make test` installs none. A parameter can name the fixture too."""
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
-    return "postgresql" in (*item.fixturenames, parameters.get("database"))
+    return any(name in (*item.fixturenames, parameters.get("database")) for name in ("postgresql", "mariadb"))
 
 
 def select(items, entries, seed=""):
@@ -116,7 +116,7 @@ def pytest_collection_modifyitems(session, config, items):
         if suite == "release":
             listed, unused = select([x for x in items if x.get_closest_marker("full")], entries, VERSION)
         else:
-            listed, unused = select([x for x in items if not needs_postgresql(x)], entries)
+            listed, unused = select([x for x in items if not needs_database_server(x)], entries)
         keep_only(config, items, lambda item: (item in listed) == (suite != "more"))
         if config.args != ["tests"]:  # each part of a release check names whole files
             files = {config.rootpath / each for each in config.args}

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from broker.config import Config
 from broker.config.file import decode_text
-from broker.config.forward import SQLITE, sqlite_path
 from broker.config.loading import from_text
 from broker.config.paths import IN_MEMORY
 from broker.config.schema import PATH, Section, settings_of
 from broker.config.settings_text import format_settings
+from broker.config.urls import SQLITE, sqlite_path
 from broker.errors import BrokerError, ConfigError
 from broker.operations.installation.discovery import Installation
 from broker.operations.installation.files import (

@@ -14,8 +14,8 @@ from pathlib import Path, PurePosixPath
 
 from broker.config import Config
 from broker.config.file import MAX_FILE_BYTES, decode_text
-from broker.config.forward import sqlite_path
 from broker.config.loading import from_text
+from broker.config.urls import sqlite_path
 from broker.errors import BrokerError, ConfigError
 from broker.operations.installation.archive import Summary, describe_code
 from broker.operations.installation.files import SECRET_MODE, SETTINGS, NewFiles, store_files
