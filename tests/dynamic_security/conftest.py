@@ -22,8 +22,8 @@ def port():
 
 @pytest.fixture
 def serve(site, port):
-    def start(*sets, hooks=(), listen=()):
+    def start(*sets, hooks=(), path=None):
         sets = [f"dynamic_security.file={FILE}", "auth.failure_delay=0", *sets]
-        return site.serve(load(None, {}, sets, [f"127.0.0.1:{port}", *listen]), hooks)
+        return site.serve(load(path, {}, sets, [f"127.0.0.1:{port}"]), hooks)
 
     return start

@@ -110,6 +110,8 @@ class Script:
             for key, links in (("rolename", "roles"), ("groupname", "groups"), ("username", "clients")):
                 if name.startswith("modify") and links in command:
                     command[links] = [each for each in command[links] if each[key] in existing]
+        if self.is_old and name in ("setAnonymousGroup", "deleteGroup"):  # deleting that group crashes it
+            command["groupname"] = choice(["g2", "g3"]) if name == "deleteGroup" else "g1"
         if name == "createClient" and isinstance(command.get("groups"), list):
             del command["groups"][1:]  # after an error, the plugin leaves the client in the earlier groups
         return {"command": name, **command}

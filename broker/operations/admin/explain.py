@@ -283,7 +283,7 @@ class Explainer:
                 text = f"It was not allowed to {action} {last} (denials in all: {denial.total})."
                 if denial.is_current and is_denied(self._core, client_id):
                     has_roles = self._core.config.dynamic_security.file
-                    command = "pybroker ctl explain CLIENT TOPIC" if has_roles else "pybroker ctl rules"
+                    command = "pybroker ctl explain --topic" if has_roles else "pybroker ctl rules"
                     yield Finding("problem", "denied", text, f"Correct its topic, or see `{command}`.")
                 else:
                     yield Finding("warning", "denied", text)
