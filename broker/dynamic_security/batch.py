@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from broker.dynamic_security.commands import COMMANDS, Refused
@@ -103,4 +104,6 @@ def _encode_in_steps(value: Any) -> str:
         return (
             "{" + ",".join(f"{encode(name)}:{_encode_in_steps(each)}" for name, each in value.items()) + "}"
         )
-    return f"[{','.join(map(encode, in_steps(value)))}]" if type(value) is list else encode(value)
+    if isinstance(value, list | Iterator):
+        return f"[{','.join(map(encode, in_steps(value)))}]"
+    return encode(value)

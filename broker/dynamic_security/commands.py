@@ -150,7 +150,8 @@ def _list(list_name: str, describe: Callable[[Draft, Any], Json], draft: Draft, 
     if (count := members.integer_of(command, "count", -1)) >= 0:
         names = names[: max(1, count)]
     is_verbose = flag_of(command, "verbose")
-    items = [describe(draft, entries[name]) for name in in_steps(names)] if is_verbose else names
+    # Each description is freed once it is encoded. Together they would cause a long garbage collection.
+    items = (describe(draft, entries[name]) for name in names) if is_verbose else names
     return {"totalCount": len(entries), list_name: items}
 
 
