@@ -45,6 +45,8 @@ nav:
           - operations/security.md
           - operations/users.md
           - operations/logins.md
+          - operations/sql-users.md
+          - operations/dynamic-security.md
           - operations/acl.md
           - operations/durability.md
           - operations/overload.md

@@ -12,7 +12,7 @@ from broker.auth.callback import HttpCallback
 from broker.auth.passwords import Passwords
 from broker.auth.throttle import LoginThrottle
 from broker.auth.workers import Workers, count_hash_threads
-from broker.config import Auth, JwtAuth
+from broker.config import Auth, JwtAuth, SqlAuth
 from broker.core.reload import prepare_all
 from broker.core.service import Problem
 from broker.errors import ConfigError, MqttError, NotAuthorized
@@ -21,6 +21,7 @@ from broker.hook.login import KNOWN_USER, CertificateLogin, Login
 from broker.packet.packets import Connect
 
 if TYPE_CHECKING:
+    from broker.auth.sql.users import SqlUsers
     from broker.auth.tokens import Tokens
 
 TOKEN = re.compile(rb"e[wy][\w-]{15,}+\.[\w-]++\.[\w-]*+")  # the header is a JSON object in base64
@@ -41,7 +42,9 @@ class Authenticator(HookBase):
         wall: Callable[[], float] = time.time,
     ) -> None:
         if not settings.enabled:
-            raise ConfigError("Authenticator needs a password file, a JWT key or an HTTP callback")
+            raise ConfigError(
+                "Authenticator needs a password file, a JWT key, an HTTP callback or a database"
+            )
         self.settings = settings
         self._wall = wall
         self._workers = Workers("auth", count_hash_threads(settings.hash_threads))
@@ -51,6 +54,9 @@ class Authenticator(HookBase):
         self.passwords = Passwords(settings.password_file, self._workers) if settings.password_file else None
         self._tokens = _load_tokens(settings.jwt, self._workers, clock) if settings.jwt.enabled else None
         self._callback = HttpCallback(settings.http, clock, wall) if settings.http.url else None
+        self._database = _load_sql_users(settings.sql, self._workers, clock) if settings.sql.url else None
+        self._fallback = self._callback or self._database  # decides on the users outside the password file
+        self.sql_rechecks = self._database.rechecks if self._database else None  # `Listeners` runs them
 
     @property
     def user_names(self) -> frozenset[str]:
@@ -59,15 +65,15 @@ class Authenticator(HookBase):
 
     def may_admit(self, user_name: str) -> bool:
         """Return False if no credentials could verify this name."""
-        return bool(self._tokens or self._callback or (self.passwords and user_name in self.passwords.hashes))
+        return bool(self._tokens or self._fallback or (self.passwords and user_name in self.passwords.hashes))
 
     def problems(self) -> Iterable[Problem]:
         """Return what keeps clients from logging in."""
-        methods = (self._tokens, self._callback, self._throttle, self._cheap_throttle)
+        methods = (self._tokens, self._fallback, self._throttle, self._cheap_throttle)
         return [Problem(text) for method in methods if method is not None for text in method.problems()]
 
     def prepare_reload(self) -> Callable[[], None]:
-        return prepare_all((self.passwords, self._tokens, self._callback))
+        return prepare_all((self.passwords, self._tokens, self._fallback))
 
     async def stop(self) -> None:
         self._throttle = self._make_throttle()  # the next start may use another event loop
@@ -79,6 +85,8 @@ class Authenticator(HookBase):
             self._callback.service.stop()
         if self._tokens:
             self._tokens.stop()
+        if self._database:
+            await self._database.stop()
 
     async def on_connect(self, client: ClientInfo, packet: Connect) -> None:
         """Set `client.user_name` to a verified name, or to None for an anonymous client. Raise MqttError."""
@@ -104,7 +112,7 @@ class Authenticator(HookBase):
     def _is_cheap(self, user_name: str, password: bytes) -> bool:
         if self.passwords is None or (self._tokens and TOKEN.fullmatch(password)):
             return False
-        return (not self._callback or user_name in self.passwords.hashes) and self.passwords.is_cheap(
+        return (not self._fallback or user_name in self.passwords.hashes) and self.passwords.is_cheap(
             user_name
         )
 
@@ -114,16 +122,22 @@ class Authenticator(HookBase):
         if self._tokens and TOKEN.fullmatch(password):
             login, client.attributes["claims"] = await self._tokens.verify(password, self._wall())
             return login
-        if self.passwords and (not self._callback or user_name in self.passwords.hashes):
+        if self.passwords and (not self._fallback or user_name in self.passwords.hashes):
             return await self.passwords.verify(user_name, password)
-        if not self._callback:
+        if not self._fallback:
             raise NotAuthorized("the password is not a JSON Web Token (auth.jwt)")
         if not user_name:
             raise NotAuthorized("the client sent a password without a user name")
-        return await self._callback.verify(client, user_name, password)
+        return await self._fallback.verify(client, user_name, password)
 
 
 def _load_tokens(settings: JwtAuth, workers: Workers, clock: Callable[[], float]) -> Tokens:
     from broker.auth.tokens import Tokens
 
     return Tokens(settings, workers, clock)
+
+
+def _load_sql_users(settings: SqlAuth, workers: Workers, clock: Callable[[], float]) -> SqlUsers:
+    from broker.auth.sql.users import SqlUsers
+
+    return SqlUsers(settings, workers, clock)

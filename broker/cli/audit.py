@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import stat
 from collections.abc import Iterator
 from operator import attrgetter
@@ -17,6 +18,7 @@ from broker.config import CONFIG_VARIABLE, Bridge, ListenerSettings, every_setti
 from broker.config.bridge import parse_remote_address
 from broker.config.file import read_leniently
 from broker.config.http import placeholder_warnings
+from broker.config.urls import SECRET, WRITTEN_PASSWORD, sqlite_path
 from broker.core.listener_policy import ListenerPolicy
 from broker.errors import MqttError
 from broker.mqtt.listeners import Listeners
@@ -107,16 +109,31 @@ def _trust_warnings(settings: ListenerSettings) -> Iterator[str]:
     callback = urlsplit(auth.http.url)
     if callback.scheme == "http" and not is_local(Address(scheme="tcp", host=callback.hostname or "")):
         yield "auth.http.url sends passwords to another machine without encryption; use https://"
+    if _is_unprotected_database(auth.sql.url):
+        yield "auth.sql.url may reach another machine without encryption; add ?sslmode=verify-full"
     if proxy.enabled and any(network.endswith("/0") for network in proxy.networks):
         yield "proxy.networks includes every address, so any client can forge its own"
+
+
+def _is_unprotected_database(url: str) -> bool:
+    found = re.match(r"[^/]*//(?:[^/]*@)?(\[[^]]*]|[^/:,?%]+)", url)  # a socket's path is no host
+    if not found or re.search(r"(?i)[?&]ssl[-_]?(mode=(require|verify)|ca=)", url):
+        return False
+    return not is_local(Address(scheme="tcp", host=found[1].strip("[]")))
 
 
 def _file_warnings(broker: Broker, settings: ListenerSettings) -> Iterator[str]:
     _, auth, tls, _ = settings
     user_file = auth.password_file or broker.config.dynamic_security.file
-    yield from _readable_secrets(user_file, tls.key or tls.certificate, tls.psk_file)
+    yield from _readable_secrets(user_file, tls.key or tls.certificate, tls.psk_file, auth.sql.secret_file)
     tls_files = (tls.client_ca, tls.crl, tls.psk_file)
-    for path in (user_file, auth.jwt.key_file, *tls_files, *_acl_files(broker.config)):
+    for path in (
+        user_file,
+        auth.jwt.key_file,
+        sqlite_path(auth.sql.url),
+        *tls_files,
+        *_acl_files(broker.config),
+    ):
         if _others_may(path, stat.S_IWOTH):
             yield f"every user of this machine can change {path}; run chmod o-w on it"
 
@@ -157,7 +174,7 @@ def _user_warnings(broker: Broker) -> Iterator[str]:
         if auth.password_file and not authenticator.user_names:
             yield f"{auth.password_file} has no users; add one with `pybroker passwd`"
     has_other_users = core.hooks.verifies_users or any(
-        each.auth.jwt.enabled or each.auth.http.url or each.tls.verifies_names
+        each.auth.jwt.enabled or each.auth.http.url or each.auth.sql.url or each.tls.verifies_names
         for each in broker.config.listener_settings
     )
     knows_all_users = users and not (has_other_users or cable_logins(broker.config))
@@ -170,6 +187,8 @@ def _has_secret(text: str, config: Config) -> bool:
     secrets = [attrgetter(key)(config) for key in keys]
     for each in config.listener_settings:
         secrets += [each.auth.jwt.secret, each.auth.http.authorization]
+        if WRITTEN_PASSWORD.search(url := each.auth.sql.url) and SECRET not in url:
+            secrets.append(url)
     secrets += [bridge.password for bridge in config.bridges]
     for forward in config.forwards:
         secrets += forward.written_secrets

@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import argparse
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 from broker.cli.options import add_config_options, assignments, complete_settings, with_hooks
-from broker.config import Config
+from broker.config import Config, SqlAuth
 from broker.errors import BrokerError, ConfigError
 
 
@@ -78,6 +79,8 @@ def _check_files(config: Config) -> None:
     from broker.mqtt.listener_tls import load_tls
 
     for auth in {config.auth, *(each.auth for each in config.listener_settings)}:
+        if auth.sql.secret_variable:  # only the broker's own environment needs to have it
+            auth = replace(auth, sql=SqlAuth())
         if auth.enabled:
             Authenticator(auth)
     for path in {each.file for each in (config.acl, *config.listener_acls) if each.file}:

@@ -59,6 +59,7 @@ def _login_clients(auth: Auth, user_file: str) -> str:
         "clients with a valid token": auth.jwt.enabled,
         f"the users in {user_file}": user_file,
         "users that the HTTP callback accepts": auth.http.url,
+        "the users in the database (auth.sql)": auth.sql.url,
         "anonymous clients of this machine": auth.anonymous == "loopback",
         "anonymous clients from everywhere": auth.anonymous == "everywhere",
     }

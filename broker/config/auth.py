@@ -1,9 +1,21 @@
 """The [auth] and [dynamic_security] sections."""
 
+import re
 from dataclasses import dataclass, field
 from typing import Annotated, ClassVar, Literal
 
-from broker.config.schema import HIDDEN, BadSetting, Between, FilePath, Interval, Like, Section, Timeout
+from broker.config.schema import (
+    HIDDEN,
+    BadSetting,
+    Between,
+    FilePath,
+    Interval,
+    Like,
+    Resolver,
+    Section,
+    Timeout,
+)
+from broker.config.urls import SECRET, resolve_sqlite
 
 MIN_JWT_SECRET_BYTES = 32  # [RFC 7518 3.2]
 
@@ -70,6 +82,55 @@ class HttpAuth(Section):
     """How long an accepted login is remembered. 0 asks every time."""
 
 
+def resolve_database(url: str, folder: str) -> str:
+    """Make the path of a SQLite file relative to *folder*. Raise ValueError."""
+    url = url.strip()
+    if url.lower().startswith("sqlite:"):
+        return resolve_sqlite(url, folder)
+    if url in ("", SECRET) or re.fullmatch(r"(?i)(postgres(ql)?|mysql|mariadb)(\+\w+)?://[^\0-\x20]+", url):
+        return url
+    raise ValueError("a postgresql://, mysql://, mariadb:// or sqlite:/// URL without spaces")
+
+
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class SqlAuth(Section):
+    """Read users and their topics from a database. See [sql-users.md](../operations/sql-users.md)."""
+
+    NAME: ClassVar[str] = "auth.sql"
+
+    url: Annotated[str, Resolver(resolve_database)] = field(default="", repr=False)
+    """A `postgresql://` or `mysql://` URL (with the `sql` extra), or a `sqlite:///` URL."""
+    secret_file: FilePath = ""
+    """File whose text replaces `{secret}` in `url`."""
+    secret_variable: str = ""
+    """Environment variable to use instead of that file."""
+    user_query: str = ""
+    """Returns the password hash of the user `$1`."""
+    superuser_query: str = ""
+    """Returns true, or a number above 0, if the user may use every topic."""
+    acl_query: str = ""
+    """Returns all topics of the user. Empty leaves them to the ACL file."""
+    sha256_salt: Literal["off", "prefix", "suffix"] = "off"
+    """Where the column `salt` stands beside the password in a hexadecimal SHA-256 hash."""
+    recheck: Interval = 60.0
+    """How often the queries of each connected client are repeated. 0 turns this off."""
+    timeout: Timeout = 5.0
+    """Time to wait for the database before refusing the client."""
+
+    def validate(self) -> None:
+        if self.url and not self.user_query.strip():
+            raise BadSetting("auth.sql.user_query", self.user_query, "a query that returns the user's hash")
+        if not self.url and (self.user_query or self.superuser_query or self.acl_query):
+            raise BadSetting("auth.sql.url", "", "set, to run the queries of auth.sql")
+        sources = [key for key in ("secret_file", "secret_variable") if getattr(self, key)]
+        if SECRET in self.url and not sources:
+            raise BadSetting("auth.sql.secret_file", "", f"set, or else secret_variable, to use {SECRET}")
+        if len(sources) > 1:
+            raise BadSetting("auth.sql.secret_variable", HIDDEN, "empty beside secret_file")
+        if sources and SECRET not in self.url:
+            raise BadSetting(f"auth.sql.{sources[0]}", HIDDEN, f"empty unless auth.sql.url has {SECRET}")
+
+
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Auth(Section):
     """Who may connect. See [logins.md](../operations/logins.md)."""
@@ -77,8 +138,8 @@ class Auth(Section):
     password_file: FilePath = ""
     """File written by `pybroker passwd` or `mosquitto_passwd`."""
     anonymous: Literal["auto", "never", "loopback", "everywhere"] = "auto"
-    """Where clients without credentials may connect from. `auto` means `never` if there is a password file,
-    a JWT key or an HTTP callback, and otherwise follows `protocol.anonymous`."""
+    """Where clients without credentials may connect from. `auto` means `never` if this section has a login
+    method, and otherwise follows `protocol.anonymous`."""
     user_name_as_client_id: bool = False
     """Replace the ClientID of each MQTT client with its user name, and refuse clients without one. A user
     then has one connection and one session."""
@@ -88,13 +149,16 @@ class Auth(Section):
     """Threads that verify passwords and tokens. 0 uses half of the cores, and at most 4."""
     jwt: JwtAuth = field(default_factory=JwtAuth)
     http: HttpAuth = field(default_factory=HttpAuth)
+    sql: SqlAuth = field(default_factory=SqlAuth)
 
     @property
     def enabled(self) -> bool:
         """True if there is a way to verify credentials."""
-        return bool(self.password_file or self.jwt.enabled or self.http.url)
+        return bool(self.password_file or self.jwt.enabled or self.http.url or self.sql.url)
 
     def validate(self) -> None:
+        if self.http.url and self.sql.url:
+            raise BadSetting("auth.sql.url", HIDDEN, "empty beside auth.http.url; use separate listeners")
         if self.user_name_as_client_id and self.jwt.enabled:
             allowed = "false with auth.jwt, because a token names its user only after the login"
             raise BadSetting("auth.user_name_as_client_id", True, allowed)

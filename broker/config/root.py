@@ -18,6 +18,7 @@ from broker.config.auth import Auth as Auth
 from broker.config.auth import DynamicSecurity as DynamicSecurity
 from broker.config.auth import HttpAuth as HttpAuth
 from broker.config.auth import JwtAuth as JwtAuth
+from broker.config.auth import SqlAuth as SqlAuth
 from broker.config.bridge import Bridge as Bridge
 from broker.config.bridge import BridgeTopic as BridgeTopic
 from broker.config.broadcast import Broadcast as Broadcast

@@ -81,6 +81,9 @@ class Subscriptions:
                 )
         self._check_filter(request.topic_filter)
         if info is not None:
+            if info.login is not None:
+                unshared = split_share(self.permission_filter(request.topic_filter))[1]
+                await info.login.before_subscribe(info.client_id, unshared)
             self._check_readable(info, request.topic_filter)
         return request
 

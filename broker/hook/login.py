@@ -58,6 +58,9 @@ class Login:
     def check(self) -> None:
         """Raise NotAuthorized if a reload has withdrawn the credentials."""
 
+    async def before_subscribe(self, client_id: str, topic_filter: str) -> None:
+        """Fetch the rules again, if they may have gained this filter since the login."""
+
 
 class CertificateLogin(Login):
     """An identity taken from a client certificate or a pre-shared key, which needs no password."""

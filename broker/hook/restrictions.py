@@ -19,6 +19,7 @@ from broker.topic.match import match
 from broker.topic.name import check_topic_filter, has_wildcard
 
 MAX_RULES = 1000
+EVERY_TOPIC = ""  # in the place of a filter; unlike `#`, it covers the `$` topics
 MAX_UNIX_SECONDS = 10**11  # a larger time is in milliseconds by mistake, and would never be reached
 PLACEHOLDER = re.compile(r"\$\{(clientid|username)\}")
 ACTIONS: dict[str, tuple[Action, ...]] = {
@@ -37,7 +38,7 @@ class LoginRule(NamedTuple):
 
     def matches(self, user_name: str | None, client_id: str, topic_name: str) -> bool:
         if not self.has_placeholders:
-            return match(self.topic_filter, topic_name)
+            return self.topic_filter == EVERY_TOPIC or match(self.topic_filter, topic_name)
         names = {"clientid": client_id, "username": user_name or ""}
         used = [names[name] for name in PLACEHOLDER.findall(self.topic_filter)]
         if any(not name or has_wildcard(name) for name in used):  # it grants nothing, and denies for any name

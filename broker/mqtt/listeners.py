@@ -29,6 +29,7 @@ from broker.transport.memory import MemoryListener
 
 if TYPE_CHECKING:
     from broker.auth import Authenticator
+    from broker.auth.sql.rechecks import Rechecks
 
 LoadedTls = dict[Tls, tuple[ssl.SSLContext, RevocationList]]
 
@@ -59,6 +60,7 @@ class Listeners(Service):
         self._mqtt_server = mqtt_server
         self._tls: LoadedTls = {}
         self.is_started = False
+        self._rechecks: list[Rechecks] = []
         self.authenticators: dict[Auth, Authenticator] = {}  # shared by listeners with equal settings
         self.authenticators = self._make_authenticators(core.config)
         self.endpoints = self._make_endpoints(core.config)
@@ -96,10 +98,22 @@ class Listeners(Service):
     async def start(self) -> None:
         warn_about_unused_tls(self._core.config)
         self._use_tls(load_tls(self._core.config))
+        self._start_rechecks()
         for endpoint in self.endpoints:
             endpoint.url = ""
             await self._bind(endpoint)
         self.is_started = True
+
+    def _start_rechecks(self) -> None:
+        """Let each `[auth.sql]` reach its clients, also that of an Authenticator among the hooks."""
+        verifiers = (*self.authenticators.values(), *self._core.hooks.all)
+        self._rechecks = [found for each in verifiers if (found := getattr(each, "sql_rechecks", None))]
+        for each in self._rechecks:
+            each.start(self._core)
+
+    def sweep(self, now: float) -> Iterator[None]:
+        for each in self._rechecks:
+            yield from each.sweep(now)
 
     async def _bind(self, endpoint: Endpoint) -> None:
         core = self._core
@@ -207,6 +221,7 @@ class Listeners(Service):
         def apply() -> None:
             apply_logins()
             self.authenticators = authenticators
+            self._start_rechecks()
             removed.extend(self._replace_endpoints(config, replaced))
             self._use_tls(loaded)
 

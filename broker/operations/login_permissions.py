@@ -34,12 +34,12 @@ def _find_sources(core: Core, listener: str, subjects: Collection[Subject]) -> l
     named = [each for each in subjects if each is not None]
     verifiers = accounts.authenticators() if named else []
     has_cable_tokens = core.config.cable.enabled and core.config.cable.token_secret
+    # Neither the callback nor the database is asked about a user of the password file.
+    asked = [each.settings for each in verifiers if not each.user_names.issuperset(named)]
     found = {
         "a token": has_cable_tokens or any(each.settings.jwt.enabled for each in verifiers),
-        # The callback is not asked about a user of the password file.
-        "the HTTP callback": any(
-            each.settings.http.url and not each.user_names.issuperset(named) for each in verifiers
-        ),
+        "the HTTP callback": any(each.http.url for each in asked),
+        "the database": any(each.sql.url for each in asked),
         "the login function": has_python_login(core),
     }
     return [source for source, is_possible in found.items() if is_possible]

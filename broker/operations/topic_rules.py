@@ -24,7 +24,7 @@ def read_sources(core: Core, config: Config) -> tuple[RuleSources, Callable[[], 
     logins = [config.auth, *(each.auth for each in config.listener_settings)]
     logins += [auth for hook in hooks if isinstance(auth := getattr(hook, "settings", None), Auth)]
     has_login_rules = (
-        any(auth.jwt.enabled or auth.http.url for auth in logins)
+        any(auth.jwt.enabled or auth.http.url or auth.sql.url for auth in logins)
         or (config.cable.enabled and bool(config.cable.token_secret))
         or any(isinstance(hook, LoginHook) for hook in hooks)
     )

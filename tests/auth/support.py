@@ -13,6 +13,7 @@ from paho.mqtt.properties import Properties
 
 from broker import Broker, Connect, Version
 from broker.auth.hashes import hash_pbkdf2
+from broker.mqtt.listeners import Listeners
 from broker.packet.codec import encode
 from broker.packet.packets import Disconnect, Pingreq, Pingresp
 from tests.support.peer import SocketPeer
@@ -39,6 +40,14 @@ def make_broker(settings=PASSWORDS, listen="127.0.0.1:0", **options):
 
 def problems(broker):
     return [problem.text for service in broker._core.services for problem in service.problems()]
+
+
+async def finish_rechecks(broker):
+    """Run the rechecks of `[auth.sql]` that are due, and wait for them."""
+    await broker.sweep()
+    for rechecks in broker._service(Listeners)._rechecks:
+        if rechecks._task is not None:
+            await asyncio.wait_for(asyncio.shield(rechecks._task), 60)
 
 
 def port(broker, listener=0):

@@ -99,6 +99,8 @@ class Layout:
                 changes[name] = ""
             elif key == "forwards.to" and sqlite_path(value):
                 changes[name] = SQLITE + self.name_of(sqlite_path(value))
+            elif key.endswith("auth.sql.url") and sqlite_path(value):  # the application's file stays there
+                changes[name] = SQLITE + os.path.abspath(sqlite_path(value))
             elif key in ("hooks", "routers"):
                 changes[name] = tuple(map(self._relocate_hook, value))
             elif key == "listen":
@@ -156,6 +158,10 @@ def _describe_omissions(config: Config) -> list[str]:
         notes.append(f"the message log in {config.message_log.path} is not included")
     if config.store.path == IN_MEMORY and not config.cluster.enabled:
         notes.append("sessions, messages and bans are not included, because the broker keeps them in memory")
+    for sql in dict.fromkeys(each.auth.sql for each in config.listener_settings if each.auth.sql.url):
+        notes.append("the database of auth.sql, and any file that its URL names, are not included")
+        if sql.secret_variable:
+            notes.append(f"the variable {sql.secret_variable} of auth.sql is not included")
     for forward in config.forwards:
         if path := sqlite_path(forward.to):
             notes.append(f"the database {path} of the forward {forward.name} is not included")

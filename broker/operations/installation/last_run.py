@@ -32,6 +32,7 @@ def describe_run(config: Config, settings_file: str | None, working_folder: str)
     files = [config.dynamic_security.file, *(acl.file for acl in config.listener_acls)]
     for _, auth, tls, _ in config.listener_settings:
         files += (auth.password_file, auth.jwt.key_file, tls.psk_file, tls.client_ca, tls.crl)
+        files.append(auth.sql.secret_file)
     return LastRun(
         store=os.path.abspath(config.store.path),
         settings_file=settings_file,

@@ -15,6 +15,7 @@ from broker.auth.password_file import read_passwords
 from broker.config.psk_file import read_keys
 from broker.errors import ConfigError
 from broker.operations.migration.directives import CIPHERS, LOGIN_SECONDS, PROTECTING, explain
+from broker.operations.migration.go_auth import GoAuth, translate_go_auth
 from broker.operations.migration.parser import MosquittoConfig
 from broker.operations.migration.scope import Scope, Table, without_empty
 from broker.transport.psk import supports_psk
@@ -30,12 +31,15 @@ def translate_listeners(config: MosquittoConfig) -> Table:
         each: _access_file(config, each, "password_file", read_passwords) for each in config.listeners
     }
     acls = {each: _acl_file(config, each) for each in config.listeners}
+    tables = [_listener(config, each, passwords[each]) for each in config.listeners]
+    for listener, table in zip(config.listeners, tables, strict=True):
+        if go_auth := _go_auth(config, listener, table):
+            table["auth"] |= without_empty({"password_file": go_auth.password_file, "sql": go_auth.sql})
+            acls[listener] = go_auth.acl_file
     shares_acl = len(set(acls.values())) == 1
-    tables = []
-    for listener in config.listeners:
-        tables.append(_listener(config, listener, passwords[listener]))
-        if acls[listener] and not shares_acl:
-            tables[-1]["acl"] = {"file": acls[listener]}
+    for path, table in zip(acls.values(), tables, strict=True):
+        if path and not shares_acl:
+            table["acl"] = {"file": path}
     _report_unverified_names(acls, tables)
     shared = {
         "acl": {"file": next(iter(acls.values())) if shares_acl else None},
@@ -51,6 +55,25 @@ def translate_listeners(config: MosquittoConfig) -> Table:
     if shares_acl and all(each["auth"] == auth and each.get("tls", plain) == tls for each in tables):
         return {"listen": [each["address"] for each in tables], "auth": auth, "tls": tls | timeout, **shared}
     return {"listeners": tables, "auth": {"anonymous": "never"}, "tls": timeout, **shared}
+
+
+def _go_auth(config: MosquittoConfig, listener: Scope, table: Table) -> GoAuth | None:
+    """Refuse the other logins of the listener, whose clients go-auth would still ask the database about."""
+    plugins = [each for each in config.plugins.used_on(listener) if each.is_go_auth]
+    if not plugins:
+        return None
+    conflicts = {
+        "a second go-auth": len(plugins) > 1,
+        "anonymous clients": table["auth"]["anonymous"] != "never",
+        "user names from certificates or keys": _names_users(table.get("tls", {})),
+        "mosquitto's password_file": _sources(config, listener, "password_file"),
+        "mosquitto's acl_file": _sources(config, listener, "acl_file"),
+    }
+    for conflict, applies in conflicts.items():
+        if applies:
+            text = f"go-auth cannot be translated beside {conflict} on the same listener"
+            config.report.add("error", plugins[0].heading, text)
+    return translate_go_auth(plugins[0])
 
 
 def _sources(config: MosquittoConfig, listener: Scope, name: str) -> list[tuple[Scope, str]]:
@@ -104,7 +127,9 @@ def _names_users(tls: Table) -> bool:
 
 def _report_unverified_names(acls: dict[Scope, str | None], tables: list[Table]) -> None:
     """mosquitto believes any user name on a listener without passwords, even that of another's user."""
-    verifies = ["password_file" in each["auth"] or _names_users(each.get("tls", {})) for each in tables]
+    verifies = [
+        {"password_file", "sql"} & each["auth"].keys() or _names_users(each.get("tls", {})) for each in tables
+    ]
     for listener, is_verified in zip(acls, verifies, strict=True):
         if any(verifies) and not is_verified and acls[listener]:
             text = "nothing verifies user names here, so the ACL treats these clients as anonymous"

@@ -12,9 +12,10 @@ OPTION_PREFIXES = ("plugin_opt_", "auth_opt_")
 FILE_PLUGIN = r"(?:.*[\\/])?mosquitto_(password_file|acl_file)\.(?:so|dll|dylib)"
 DYNAMIC_PLUGIN = r"(?:.*[\\/])?mosquitto_dynamic_security\.(?:so|dll|dylib)"
 DYNAMIC_SECURITY = "config_file"  # its option
+GO_AUTH_PLUGIN = r"(?:.*[\\/])?[\w-]*go[-_]auth[\w.-]*\.(?:so|dll|dylib)"
 UNTRANSLATABLE = (
-    "this plugin cannot be translated; the nearest built-in logins are auth.http for a web service, "
-    "auth.jwt for tokens, and password and ACL files; anything else needs a hook"
+    "this plugin cannot be translated; the nearest built-in logins are auth.sql for a database, "
+    "auth.http for a web service, auth.jwt for tokens, and password and ACL files; anything else needs a hook"
 )
 
 
@@ -26,6 +27,7 @@ class Plugin(Scope):
     """A loaded plugin and its options."""
 
     option = ""  # `password_file`, `acl_file` or `config_file`; empty for any other plugin
+    is_go_auth = False
 
 
 class Plugins:
@@ -63,6 +65,8 @@ class Plugins:
             plugin.option = found[1]
         elif re.fullmatch(DYNAMIC_PLUGIN, path):
             plugin.option = DYNAMIC_SECURITY
+        elif re.fullmatch(GO_AUTH_PLUGIN, path):
+            plugin.is_go_auth = True
         else:
             self._report.add("error", directive, UNTRANSLATABLE)
         return plugin
@@ -71,6 +75,8 @@ class Plugins:
         plugin = self._current
         if plugin is None:
             self._report.add("error", directive, "must follow the line that loads its plugin")
+        elif plugin.is_go_auth:
+            plugin.add(directive._replace(name=f"auth_opt_{directive.name.partition('_opt_')[2]}"))
         elif directive.name.partition("_opt_")[2] == plugin.option:
             plugin.add(directive._replace(name=f"plugin_opt_{plugin.option}"))
         elif plugin.option == DYNAMIC_SECURITY and directive.name.endswith("_opt_password_init_file"):
@@ -89,15 +95,17 @@ class Plugins:
     def uses_by(self, listener: Scope) -> list[Directive]:
         return [directive for scope, _, directive in self._uses if scope is listener]
 
+    def used_on(self, listener: Scope) -> list[Plugin]:
+        return [plugin for scope, plugin, _ in self._uses if scope in (listener, self._general)]
+
     def may_check_logins(self, listener: Scope) -> bool:
         """Return True if the listener has a plugin that reads neither a password file nor an ACL file."""
-        used = (plugin for scope, plugin, _ in self._uses if scope in (listener, self._general))
-        return any(plugin.option not in ("password_file", "acl_file") for plugin in used)
+        return any(plugin.option not in ("password_file", "acl_file") for plugin in self.used_on(listener))
 
     def sources(self, listener: Scope, option: str) -> list[tuple[Scope, str]]:
         """Return the listener's plugins with this option, each with the name of its directive."""
         return [
             (plugin, f"plugin_opt_{option}")
-            for scope, plugin, _ in self._uses
-            if scope in (listener, self._general) and plugin.option == option and plugin.directives
+            for plugin in self.used_on(listener)
+            if plugin.option == option and plugin.directives
         ]

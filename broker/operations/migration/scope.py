@@ -148,8 +148,11 @@ class Scope:
             self.say("warning", name, f"{directive.value!r} is read as {number}, as in mosquitto 2.0")
         return max(0, number)
 
+    def untranslated(self) -> set[str]:
+        return self.directives.keys() - self._taken
+
     def report_untranslated(self) -> None:
-        for name in self.directives.keys() - self._taken:
+        for name in self.untranslated():
             level, text = explain(name)
             for directive in self.directives[name]:
                 word = directive.first_word

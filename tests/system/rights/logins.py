@@ -2,7 +2,9 @@
 
 import asyncio
 import json
+import sqlite3
 import ssl
+from contextlib import closing
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -13,7 +15,7 @@ from aiohttp.test_utils import RawTestServer
 from broker import AuthStep, LoginHook, Permissions
 from broker.auth.hashes import hash_pbkdf2
 from broker.topic.match import match
-from tests.auth.support import write_users
+from tests.auth.support import finish_rechecks, write_users
 from tests.auth.tokens import SECRET, token
 from tests.dynamic_security.support import Admin, role, write_file
 from tests.hook.made import hook
@@ -121,6 +123,36 @@ class Callback(Login):
         self.settings |= {"auth.http.url": str(server.make_url("/")), "auth.http.cache_time": 0}
 
 
+class Sql(Login):
+    """A reload begins the rechecks, which disconnect nobody for changed rules."""
+
+    async def set_up(self, cleanup):
+        self._write_tables()
+        self.settings["auth.sql.url"] = "sqlite:///users.db"
+        self.settings["auth.sql.user_query"] = "SELECT hash FROM users WHERE name = $1"
+        if not self.has_file:
+            self.settings["auth.sql.acl_query"] = "SELECT topic FROM grants"
+
+    def _write_tables(self):
+        users = [(USER, hash_pbkdf2(self.password.encode(), 1, b"salt"))] * self.exists
+        with closing(sqlite3.connect("users.db")) as connection, connection:
+            connection.executescript("DROP TABLE IF EXISTS users; DROP TABLE IF EXISTS grants")
+            connection.executescript("CREATE TABLE users (name, hash); CREATE TABLE grants (topic)")
+            connection.executemany("INSERT INTO users VALUES (?, ?)", users)
+            connection.executemany("INSERT INTO grants VALUES (?)", [(each,) for each in self.filters])
+
+    async def apply_rights(self, brokers):
+        self._write_tables()
+        self._write_rules()
+        for broker in brokers:
+            await broker.reload()
+            await finish_rechecks(broker)
+
+    async def remove_user(self, brokers):
+        self.exists = False
+        await self.apply_rights(brokers)
+
+
 class Function(Login):
     def attach(self, broker):
         broker.login(lambda user_name, password: self.decide(user_name, password.encode()))
@@ -198,7 +230,7 @@ class DynamicSecurity(Login):
         await self._run(brokers, command="deleteClient", username=USER)
 
 
-WITH_OWN_RULES = [Token, Callback, Function, Authenticate, OnConnect]
+WITH_OWN_RULES = [Token, Callback, Function, Authenticate, OnConnect, Sql]
 LOGINS = [(kind, True) for kind in (PasswordFile, Certificate, Enhanced, *WITH_OWN_RULES)]
 LOGINS += [(kind, False) for kind in (RuleHooks, *WITH_OWN_RULES)]
 WITHOUT_CLUSTER = [(DynamicSecurity, False)]

@@ -1,0 +1,152 @@
+"""Measure logins from a SQL database, and the messages of their users.
+
+    python -m benchmarks.sql_users logins [--database postgresql|mariadb|sqlite] [--users 2000]
+    python -m benchmarks.sql_users messages [--rounds 30]
+
+The servers are those of the tests, which tests/install.sh installs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import re
+import sqlite3
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+from benchmarks import acl
+from benchmarks.logins import PASSWORD, send_connect
+from broker import Broker
+from broker.auth.hashes import hash_pbkdf2
+from broker.config import load
+from broker.runtime import system
+from broker.transport.base import Connection
+
+ACCEPTED = b"\x20\x02\0\0"
+QUERIES = [
+    "auth.sql.user_query=SELECT hash FROM people WHERE name = $1",
+    "auth.sql.acl_query=SELECT topic FROM grants WHERE name = $1 AND (rw & $2) > 0",
+]
+
+
+@contextmanager
+def database(kind: str, folder: Path, grants: list[tuple[str, str, int]]) -> Iterator[list[str]]:
+    """Yield the settings for a database with these rows. Each of their users has its own cheap hash."""
+    people = [(name, hash_pbkdf2(PASSWORD, 101)) for name in {name for name, _, _ in grants}]
+    script = f"""
+        CREATE TABLE people (name varchar(99) PRIMARY KEY, hash text);
+        CREATE TABLE grants (name varchar(99), topic text, rw int);
+        CREATE INDEX by_name ON grants (name);
+        INSERT INTO people VALUES {", ".join(map(repr, people))};
+        INSERT INTO grants VALUES {", ".join(map(repr, grants))}"""
+    if kind == "sqlite":
+        with closing(sqlite3.connect(folder / "users.db")) as connection:
+            connection.executescript(script)
+        yield [f"auth.sql.url=sqlite:///{folder / 'users.db'}", *QUERIES]
+        return
+    from tests.support.mariadb import run_mariadb
+    from tests.support.postgresql import run_postgresql
+
+    with (run_mariadb if kind == "mariadb" else run_postgresql)() as server:
+        server.query(script)
+        yield [f"auth.sql.url={server.url}", *QUERIES]
+
+
+def cpu_seconds(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def measure_logins(kind: str, users: int, folder: Path) -> None:
+    """Send every CONNECT before reading any answer. Each login takes four queries, and nobody retries."""
+    system.raise_descriptor_limit()
+    with ExitStack() as stack:
+        grants = [(f"u{user}", "devices/%u/#", 7) for user in range(users)]
+        command = [sys.executable, "-m", "broker", "-p", "0"]
+        for setting in (
+            "store.path=:memory:",
+            "log.level=warning",
+            *stack.enter_context(database(kind, folder, grants)),
+        ):
+            command += ["--set", setting]
+        daemon = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+        stack.callback(daemon.kill)
+        assert daemon.stdout is not None
+        port = int(re.findall(r":(\d+) ", daemon.stdout.readline())[0])
+        cpu = cpu_seconds(daemon.pid)
+        began = time.monotonic()
+        sockets = [stack.enter_context(send_connect(port, user)) for user in range(users)]
+        accepted = sum(each.recv(len(ACCEPTED)) == ACCEPTED for each in sockets)
+        seconds = time.monotonic() - began
+        cpu_ms = 1000 * (cpu_seconds(daemon.pid) - cpu) / users
+        daemon.kill()
+    print(
+        f"{kind}: {accepted} of {users} logins in {seconds:.1f} s, {cpu_ms:.1f} ms of the broker's CPU each"
+    )
+
+
+async def measure_messages(folder: Path, rounds: int) -> None:
+    """Two brokers with the same rules take turns, each with 10,000 messages."""
+    for count in (5, acl.LINES):
+        case = folder / str(count)
+        case.mkdir()
+        filters = [f"plant/{line}/#" for line in range(count - 1)] + ["plant/+/+"]
+        grants = [(name, each, 7) for name in ("publisher", "subscriber") for each in filters]
+        (case / "acl").write_text("".join(f"user {name}\ntopic {each}\n" for name, each, _ in grants))
+        (case / "passwords").touch(0o600)
+        hashed = hash_pbkdf2(PASSWORD, 101)
+        (case / "passwords").write_text(f"publisher:{hashed}\nsubscriber:{hashed}\n")
+        files = [f"acl.file={case / 'acl'}", f"auth.password_file={case / 'passwords'}"]
+        with database("sqlite", case, grants) as settings:
+            for qos, topics in ((0, 50), (1, 5000)):
+                ratio = await compare(files, settings, qos, topics, rounds)
+                print(
+                    f"{count} rules, QoS {qos}, {topics} topics: {ratio:.2f} of the CPU time with an ACL file"
+                )
+
+
+async def compare(files: list[str], sql: list[str], qos: int, topics: int, rounds: int) -> float:
+    reads = list(zip(acl.encode_reads(qos, topics), acl.encode_reads(0, topics), strict=True))
+
+    async def cost(publisher: Connection, subscriber: Connection) -> float:
+        began = time.process_time()
+        async with asyncio.timeout(60):
+            for sent, delivered in reads:
+                publisher.write(sent)
+                await acl.read_exactly(subscriber, len(delivered))
+                await acl.read_exactly(publisher, qos * acl.PUBACK_BYTES * acl.MESSAGES_PER_READ)
+        return time.process_time() - began
+
+    async with (
+        Broker(load(None, {}, files), listen="memory:") as first,
+        Broker(load(None, {}, sql), listen="memory:") as second,
+    ):
+        file_pair = await acl.connect_pair(first)
+        sql_pair = await acl.connect_pair(second)
+        return statistics.median([await cost(*sql_pair) / await cost(*file_pair) for _ in range(rounds)])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("figure", choices=("logins", "messages"))
+    parser.add_argument("--database", choices=("postgresql", "mariadb", "sqlite"), default="postgresql")
+    parser.add_argument("--users", type=int, default=2000)
+    parser.add_argument("--rounds", type=int, default=30)
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        if args.figure == "logins":
+            measure_logins(args.database, args.users, Path(folder))
+        else:
+            asyncio.run(measure_messages(Path(folder), args.rounds))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,142 @@
+"""Run the queries of `[auth.sql]` on a few connections, outside the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
+from functools import partial
+from math import inf
+from typing import Any, TypeVar
+
+from broker.auth.sql.drivers import make_driver
+from broker.auth.sql.queries import Query, parse_query
+from broker.auth.workers import Workers
+from broker.config import SqlAuth
+from broker.config.auth import resolve_database
+from broker.errors import MqttError, ReasonCode
+from broker.hook.restrictions import MAX_RULES
+from broker.outgoing.health import Health
+from broker.outgoing.secrets import complete_url, hide
+from broker.runtime.slots import Slots
+from broker.runtime.timing import monotonic
+
+CONNECTIONS = 4
+
+T = TypeVar("T")
+Row = dict[str, Any]  # by the column's name in lower case, in the order of the query
+Fetch = Callable[[Query, Mapping[str, str | int]], list[Row]]
+
+
+class NoResult(Exception):
+    """The database could not be asked. The text has neither a secret nor a client's name."""
+
+
+class UnfitValue(NoResult):
+    """A value does not have the type of its column, as `ann` in a column of UUIDs."""
+
+
+class Database:
+    """The constructor imports the driver and checks the queries. It raises ConfigError."""
+
+    def __init__(self, settings: SqlAuth, secret: str, health: Health) -> None:
+        self.secret = secret
+        self._health = health
+        self._timeout = settings.timeout
+        self._driver = make_driver(
+            complete_url(settings.url, secret, resolve_database), secret, self._timeout
+        )
+        self.queries = {
+            name: parse_query(name, text, self._driver.DIALECT)
+            for name in ("user_query", "superuser_query", "acl_query")
+            if (text := getattr(settings, name))
+        }
+        self._workers = Workers("auth-sql", CONNECTIONS)
+        self._turns = Slots(CONNECTIONS)
+        self._idle: list[Any] = []  # replaced at a stop
+        self._timed_out_at = -inf
+
+    def stop(self) -> None:
+        """Close each connection once its queries have ended."""
+        self._workers.stop()
+        self._turns = Slots(CONNECTIONS)  # the next start may use another event loop
+        idle = self._idle
+        self._idle = []
+        _close_all(idle)
+
+    async def run(self, work: Callable[[Fetch], T]) -> T:
+        """Call *work* in a thread, perhaps twice. Raise its MqttError, or one with 0x88 in an outage."""
+        arrived_at = monotonic()
+        idle = self._idle
+        try:
+            async with self._turns:  # the timeout is for the database, and not for a crowd of logins
+                if self._timed_out_at > arrived_at:  # or the line would move by four in each timeout
+                    raise TimeoutError
+                try:
+                    async with asyncio.timeout(self._timeout):
+                        result = await self._workers.run(partial(self._run, work, idle))
+                except TimeoutError:
+                    self._timed_out_at = monotonic()
+                    raise
+        except (NoResult, TimeoutError) as error:
+            cause = str(error) or f"no answer within {self._timeout:g} s (auth.sql.timeout)"
+            self._health.record_failure(cause)
+            raise MqttError(f"the database of users failed: {cause}", ReasonCode.SERVER_UNAVAILABLE) from None
+        self._health.record_success()
+        return result
+
+    def _run(self, work: Callable[[Fetch], T], idle: list[Any]) -> T:
+        deadline = monotonic() + self._timeout
+        if (connection := _take(idle)) is not None:
+            with suppress(NoResult):  # the server may have closed it while it was idle
+                return self._use(connection, work, idle)
+            if monotonic() >= deadline:
+                raise TimeoutError
+        try:
+            connection = self._driver.connect()
+        except Exception as error:
+            text = hide(" ".join(str(error).split()), self.secret, self._driver.password)
+            raise NoResult(f"cannot connect: {text}") from None
+        return self._use(connection, work, idle)
+
+    def _use(self, connection: Any, work: Callable[[Fetch], T], idle: list[Any]) -> T:
+        is_reusable = self._driver.KEEPS_CONNECTIONS
+        try:
+            with self._driver.limit_time(connection):
+                return work(partial(self._fetch, connection))
+        except NoResult:
+            is_reusable = False
+            raise
+        finally:
+            if is_reusable:
+                idle.append(connection)
+            else:
+                _close_all([connection])
+            if idle is not self._idle:
+                _close_all(idle)
+
+    def _fetch(self, connection: Any, query: Query, values: Mapping[str, str | int]) -> list[Row]:
+        """Return at most one row more than a login can have rules."""
+        try:
+            with closing(connection.cursor()) as cursor:
+                cursor.execute(query.text, [self._driver.encode(values[name]) for name in query.parameters])
+                names = [column[0].lower() for column in cursor.description]
+                rows = cursor.fetchmany(MAX_RULES + 1)
+        except Exception as error:  # drivers raise more than their own errors
+            kind = UnfitValue if self._driver.is_unfit_value(error) else NoResult
+            raise kind(f"{query.setting}: {self._driver.describe(error)}") from None
+        first_positions = {name: names.index(name) for name in names}
+        return [{name: row[position] for name, position in first_positions.items()} for row in rows]
+
+
+def _take(connections: list[Any]) -> Any:
+    try:
+        return connections.pop()
+    except IndexError:  # other threads use the list too
+        return None
+
+
+def _close_all(connections: list[Any]) -> None:
+    while (connection := _take(connections)) is not None:
+        with suppress(Exception):
+            connection.close()

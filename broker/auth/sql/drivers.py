@@ -1,0 +1,127 @@
+"""What differs between PostgreSQL, MySQL and SQLite. All but the constructors runs in a worker thread."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any, ClassVar
+
+from broker.auth.sql.queries import Dialect
+from broker.config.urls import sqlite_path
+from broker.outgoing.databases import MySqlServer, PostgreSqlServer
+from broker.outgoing.watchdog import Watchdog
+from broker.runtime.timing import monotonic
+
+SETTING = "auth.sql.url"
+SQLITE_STEPS = 100_000  # between two looks at the clock
+
+
+class Driver(ABC):
+    """The constructor raises ConfigError, and opens no connection."""
+
+    DIALECT: ClassVar[Dialect]
+    KEEPS_CONNECTIONS: ClassVar[bool] = True
+    password = ""
+
+    @abstractmethod
+    def connect(self) -> Any:
+        """Return a connection on which each query sees the latest commit."""
+
+    @abstractmethod
+    def limit_time(self, connection: Any) -> AbstractContextManager[None]:
+        """Make the queries in the block fail after the timeout."""
+
+    @abstractmethod
+    def describe(self, error: Exception) -> str:
+        """Return the class and code of a query's error. Its text could quote a misplaced password."""
+
+    def encode(self, value: str | int) -> str | int:
+        return value
+
+    def is_unfit_value(self, error: Exception) -> bool:
+        """Return True if a parameter does not fit the type of its column."""
+        return False
+
+
+class PostgreSql(Driver):
+    DIALECT = "postgresql"
+
+    def __init__(self, url: str, secret: str, timeout: float) -> None:
+        self._server = PostgreSqlServer(url, secret, timeout, SETTING)
+        self._timeout = timeout
+        self.password = self._server.password
+
+    def connect(self) -> Any:
+        from psycopg import RawCursor
+
+        return self._server.connect(autocommit=True, cursor_factory=RawCursor)
+
+    @contextmanager
+    def limit_time(self, connection: Any) -> Iterator[None]:
+        watchdog = Watchdog(self._timeout)
+        watchdog.start(connection.fileno())
+        try:
+            yield
+        finally:
+            watchdog.stop()
+
+    def describe(self, error: Exception) -> str:
+        return f"{type(error).__name__} {getattr(error, 'sqlstate', None) or ''}".rstrip()
+
+    def encode(self, value: str | int) -> str:
+        return str(value)  # text has no type, so the server infers one from the query
+
+    def is_unfit_value(self, error: Exception) -> bool:
+        from psycopg import DataError
+
+        return isinstance(error, DataError)
+
+
+class MySql(Driver):
+    DIALECT = "mysql"
+
+    def __init__(self, url: str, secret: str, timeout: float) -> None:
+        self._server = MySqlServer(url, secret, timeout, SETTING)
+        self.password = self._server.password
+
+    def connect(self) -> Any:
+        return self._server.connect(autocommit=True)
+
+    def limit_time(self, connection: Any) -> AbstractContextManager[None]:
+        return nullcontext()  # the socket has the timeout
+
+    def describe(self, error: Exception) -> str:
+        code = next((each for each in error.args if isinstance(each, int)), "")
+        return f"{type(error).__name__} {code}".rstrip()
+
+
+class Sqlite(Driver):
+    DIALECT = "sqlite"
+    KEEPS_CONNECTIONS = False  # the file may be replaced
+
+    def __init__(self, url: str, secret: str, timeout: float) -> None:
+        self._path = Path(os.path.abspath(sqlite_path(url)))
+        self._timeout = timeout
+
+    def connect(self) -> Any:
+        self._path.stat()  # its error has the path and the cause
+        return sqlite3.connect(f"{self._path.as_uri()}?mode=ro", self._timeout, uri=True)
+
+    def limit_time(self, connection: Any) -> AbstractContextManager[None]:
+        deadline = monotonic() + self._timeout
+        connection.set_progress_handler(lambda: monotonic() > deadline, SQLITE_STEPS)
+        return nullcontext()
+
+    def describe(self, error: Exception) -> str:
+        if str(error).startswith(("no such ", "near ")):  # these share one code, and quote only the query
+            return str(error)
+        return f"{type(error).__name__} {getattr(error, 'sqlite_errorname', '')}".rstrip()
+
+
+def make_driver(url: str, secret: str, timeout: float) -> Driver:
+    kind = Sqlite if sqlite_path(url) else PostgreSql if url.lower().startswith("postgres") else MySql
+    return kind(url, secret, timeout)

@@ -1,0 +1,135 @@
+"""Turn the rows of `superuser_query` and `acl_query` into the rules of a login."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from decimal import Decimal
+from itertools import zip_longest
+from typing import Any
+
+from broker.auth.sql.database import Fetch, Row
+from broker.auth.sql.queries import ACCESS, CLIENT_ID, USER_NAME, Query
+from broker.errors import MqttError, NotAuthorized
+from broker.hook.restrictions import EVERY_TOPIC, MAX_RULES, LoginRule, LoginRules, read_rules
+from broker.topic.name import check_topic_filter
+
+RECEIVE, PUBLISH, SUBSCRIBE = 1, 2, 4  # mosquitto's access numbers
+SOURCE = "auth.sql.acl_query"
+EMQX_COLUMNS = ("permission", "action", "topic")
+NAME_PLACEHOLDER = re.compile("%[uc]")
+SHARE_PREFIX = re.compile(r"^\$share/(?:[^/]*/|(?=#))")
+
+
+def _grant(readable: Iterable[str], writable: Iterable[str]) -> LoginRules:
+    """The rules are sorted, so that another order of the rows is no change."""
+    rules = (
+        *(LoginRule(True, "read", each, False) for each in sorted(readable)),
+        *(LoginRule(True, "write", each, False) for each in sorted(writable)),
+    )
+    return LoginRules(rules, True, hash(rules))
+
+
+SUPERUSER = _grant([EVERY_TOPIC], [EVERY_TOPIC])
+
+
+def to_text(value: Any) -> str:
+    """Return a cell as text, and NULL as ""."""
+    if isinstance(value, bytes | memoryview):
+        return bytes(value).decode(errors="surrogateescape")
+    return "" if value is None else str(value)
+
+
+def is_true(value: Any) -> bool:
+    if isinstance(value, int | float | Decimal):
+        return value > 0
+    return to_text(value).lower() in ("\x01", "1", "true")  # the first is MySQL's BIT
+
+
+def first_cell(row: Row, preferred: str = "") -> Any:
+    return row.get(preferred, next(iter(row.values()), None))
+
+
+def fetch_rules(fetch: Fetch, queries: Mapping[str, Query], names: Mapping[str, str]) -> LoginRules | None:
+    """Return None if the ACL file decides. Raise NotAuthorized for rules that cannot be enforced."""
+    if query := queries.get("superuser_query"):
+        rows = fetch(query, names)
+        if rows and is_true(first_cell(rows[0])):
+            return SUPERUSER
+    query = queries.get("acl_query")
+    if query is None:
+        return None
+    if ACCESS in query.parameters:
+        receivable, writable, subscribable = (
+            _read_filters(fetch(query, {**names, ACCESS: access}), names)
+            for access in (RECEIVE, PUBLISH, SUBSCRIBE)
+        )
+        readable = _intersect_all(receivable, {SHARE_PREFIX.sub("", each) for each in subscribable} - {""})
+        return _grant(readable, writable)
+    rows = fetch(query, names)
+    if rows and rows[0].keys() >= set(EMQX_COLUMNS):
+        found = read_rules([_to_emqx_rule(row) for row in rows], SOURCE)
+        assert found is not None
+        return LoginRules(found.rules, True, hash(found))
+    topic_filters = _read_filters(rows, names)
+    return _grant(topic_filters, topic_filters)
+
+
+def _to_emqx_rule(row: Row) -> dict[str, Any]:
+    rule: dict[str, Any] = {name: to_text(row[name]) for name in EMQX_COLUMNS}
+    rule |= {name: text for name in ("qos", "retain") if (text := to_text(row.get(name)))}
+    if rule.get("qos", "").replace(" ", "") == "0,1,2":
+        del rule["qos"]
+    return rule
+
+
+def _read_filters(rows: list[Row], names: Mapping[str, str]) -> set[str]:
+    if len(rows) > MAX_RULES:
+        raise NotAuthorized(f"{SOURCE} returned more than {MAX_RULES} rows; use wildcards")
+    if rows and not rows[0].keys().isdisjoint(("permission", "action")):  # a denial would become a grant
+        raise NotAuthorized(f"{SOURCE} needs all of permission, action and topic, and then no access number")
+    values = {"%u": names[USER_NAME], "%c": names[CLIENT_ID]}
+    unsafe = [name for name, value in values.items() if not value or re.search("[+#/]", value)]
+    topic_filters = set()
+    for row in rows:
+        pattern = to_text(first_cell(row, "topic"))
+        topic_filter = NAME_PLACEHOLDER.sub(lambda found: values[found[0]], pattern)
+        # Otherwise `%c/#` would give every queue to a client that calls itself `$queue`.
+        gains_dollar = topic_filter.startswith("$") and not pattern.startswith("$")
+        if not (gains_dollar or any(name in pattern for name in unsafe)) and _is_valid(topic_filter):
+            topic_filters.add(topic_filter)
+    return topic_filters
+
+
+def _is_valid(topic_filter: str) -> bool:
+    try:
+        check_topic_filter(topic_filter.replace("$", "_", 1))  # `$share/#` is an ordinary filter here
+    except (MqttError, ValueError):
+        return False
+    return True
+
+
+def _intersect_all(first: set[str], second: set[str]) -> set[str]:
+    """Return filters for the topics that both sets match."""
+    common = first & second
+    others = [each.split("/") for each in second - common]
+    for topic_filter in first - common:
+        levels = topic_filter.split("/")
+        common.update(filter(None, (_intersect(levels, each) for each in others)))
+        if len(common) > MAX_RULES:
+            raise NotAuthorized(f"{SOURCE} results in more than {MAX_RULES} filters; use wildcards")
+    return common
+
+
+def _intersect(first: list[str], second: list[str]) -> str:
+    """Return "" if no topic matches both. For example, `a/+/c` and `+/b/#` give `a/b/c`."""
+    if first[0].startswith("$") != second[0].startswith("$"):  # [MQTT-4.7.2-1]
+        return ""
+    levels: list[str] = []
+    for position, (one, other) in enumerate(zip_longest(first, second)):
+        if "#" in (one, other):
+            return "/".join(levels + (second if one == "#" else first)[position:])
+        if one is None or other is None or (one != other and "+" not in (one, other)):
+            return ""
+        levels.append(other if one == "+" else one)
+    return "/".join(levels)

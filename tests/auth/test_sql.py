@@ -1,0 +1,475 @@
+"""Users and rules from PostgreSQL, MariaDB and SQLite."""
+
+import asyncio
+import json
+import logging
+import os
+import sqlite3
+import sys
+from contextlib import closing
+from itertools import product
+from pathlib import Path
+
+import pytest
+import trustme
+
+from broker import Auth, ConfigError, Permissions, SqlAuth
+from broker.auth import Authenticator
+from broker.auth.hashes import hash_pbkdf2
+from broker.packet.packets import Will
+from broker.topic.match import match
+from tests.auth.support import (
+    PASSWORDS,
+    REFUSED,
+    connected,
+    finish_rechecks,
+    login,
+    make_broker,
+    paho_client,
+    problems,
+    run_program,
+)
+from tests.hook.made import hook
+from tests.support.mariadb import mariadb as mariadb
+from tests.support.mariadb import mariadb_server as mariadb_server
+from tests.support.peer import Clock, run_async
+from tests.support.postgresql import postgresql as postgresql
+from tests.support.postgresql import postgresql_server as postgresql_server
+from tests.support.waiting import until
+
+UNAVAILABLE = 0x88
+TULIP = hash_pbkdf2(b"tulip", 1)
+VECTORS = [
+    "PBKDF2$sha512$10$MDEyMzQ1Njc4OWFi$8QKSKjy89o+P9xsd45MWwpF1g/65rLr3",
+    "PBKDF2$sha256$10$MDEyMzQ1Njc4OWFi$nFra0JEZlE6bdyJDjX9FBmjc0kh/SBkN",
+    "$pbkdf2-sha512$i=10,l=24$MDEyMzQ1Njc4OWFi$8QKSKjy89o+P9xsd45MWwpF1g/65rLr3",
+    *(f"$2{letter}$04$wlOY4x0Pzg2uQCheaRc8vOjjGC/PaSqpM5ojaq66FUcnX9hJtVK5y" for letter in "aby"),
+    "$argon2id$v=19$m=64,t=1,p=1$MDEyMzQ1Njc4OWFi$gusNrjRqFYQ0CFXCYx2Wyg",
+    "argon2$argon2id$v=19$m=64,t=1,p=1$MDEyMzQ1Njc4OWFi$gusNrjRqFYQ0CFXCYx2Wyg",
+    "pbkdf2_sha256$10$NaCl$O34IaA8Na6KQ201HvYdJtLXojfyZhKBvIrE1bAK43vI=",
+    hash_pbkdf2(b"tulip", 101),
+]
+EMQX_VECTOR = "6bf03e2a6cadc25ca9d0bdde9cc7bf85edf2afa990865c73228168eacd9ab35a"
+QUERIES = {
+    "user_query": "SELECT hash FROM people WHERE name = $1",
+    "superuser_query": "SELECT count(*) FROM people WHERE name = ? AND boss",
+    "acl_query": "SELECT topic FROM grants WHERE name = $1 AND (rw & $2) > 0",
+}
+everywhere = pytest.mark.parametrize("database", ["sqlite", "postgresql", "mariadb"], indirect=True)
+on_servers = pytest.mark.parametrize("database", ["postgresql", "mariadb"], indirect=True)
+
+
+class Sqlite:
+    url = "sqlite:///users.db"
+
+    def query(self, sql):
+        with closing(sqlite3.connect("users.db")) as connection:
+            connection.executescript(sql)
+
+
+@pytest.fixture
+def database(request):
+    """ann has the password tulip, and may use `own/#`."""
+    name = getattr(request, "param", "sqlite")
+    server = Sqlite() if name == "sqlite" else request.getfixturevalue(name)
+    if name == "mariadb":
+        server.query("ALTER DATABASE test CHARACTER SET utf8mb4")
+    server.query(
+        "CREATE TABLE people (name varchar(99), hash text, boss boolean);"
+        "CREATE TABLE grants (name varchar(99), topic text, rw int)"
+    )
+    insert(server, "people", ("ann", TULIP, False))
+    insert(server, "grants", ("ann", "own/#", 7))
+    return server
+
+
+def insert(database, table, *rows):
+    def spell(value):
+        return "'" + value.replace("'", "''") + "'" if isinstance(value, str) else json.dumps(value)
+
+    database.query(f"INSERT INTO {table} VALUES " + ", ".join(f"({', '.join(map(spell, x))})" for x in rows))
+
+
+def settings(database, **changes):
+    values = {"url": database.url, "timeout": 30, **QUERIES, **changes}
+    lines = (f"auth.sql.{name} = {json.dumps(value)}\n" for name, value in values.items())
+    return "auth.failure_delay = 0\n" + "".join(lines)
+
+
+async def rights(broker, topics, user="ann", client_id="device"):
+    """Return the topics that the user may publish to, and those that it receives."""
+    async with paho_client(broker, client_id, user, "tulip") as client:
+        writable = [each for each in topics if each[0] != "$" and await client.may_publish(each)]
+    async with paho_client(broker, client_id, user, "tulip", filters=["#", "$SYS/test"]) as client:
+        for each in topics:
+            await broker.publish(each, b"x", qos=1)
+        return writable, await client.received()
+
+
+@everywhere
+@run_async
+async def test_database_decides_logins_and_topics(database):
+    insert(database, "people", ("root", TULIP, True), ("bob", TULIP, False))
+    insert(database, "grants", ("ann", "in", 5), ("ann", "out", 2), ("ann", "by/%u/%c", 7))
+    topics = ["own/a", "in", "out", "by/ann/device", "other"]
+    async with make_broker(settings(database)) as broker:
+        assert await login(broker, "ann", "wrong") == REFUSED
+        assert await login(broker, "cy", "tulip") == REFUSED
+        assert await login(broker) == REFUSED
+        writable, readable = await rights(broker, topics)
+        assert writable == ["own/a", "out", "by/ann/device"]
+        assert readable == ["own/a", "in", "by/ann/device"]
+        assert await rights(broker, topics, "bob", "bobs") == ([], [])
+        assert await rights(broker, topics, "root", "roots") == (topics, topics)
+        async with paho_client(broker, "watcher", "root", "tulip", filters=["$SYS/broker/version"]) as client:
+            await broker.sweep()
+            await until(lambda: client.topics)
+
+
+@everywhere
+@run_async
+async def test_every_hash_format(database):
+    hashes = [*VECTORS, EMQX_VECTOR, f"{TULIP}  "]
+    insert(database, "people", *((f"u{number}", each, False) for number, each in enumerate(hashes)))
+    query = "SELECT 'NaCl' AS salt, hash AS password_hash FROM people WHERE name = ${username}"
+    async with make_broker(settings(database, user_query=query, sha256_salt="suffix")) as broker:
+        for number, password in product(range(len(hashes)), ["tulips", "tulip", "tulip", "x" * 100]):
+            expected = f"u{number}" if password == "tulip" else REFUSED
+            assert await login(broker, f"u{number}", password) == expected, hashes[number]
+
+
+@run_async
+async def test_password_file_takes_the_same_formats_and_decides_first(database):
+    Path("passwords").write_text("".join(f"u{number}:{each}\n" for number, each in enumerate(VECTORS)))
+    insert(database, "people", ("u0", hash_pbkdf2(b"rose", 1), False))
+    async with make_broker(PASSWORDS + settings(database)) as broker:
+        for name in ("ann", *(f"u{number}" for number in range(len(VECTORS)))):
+            assert await login(broker, name, "tulip") == name
+            assert await login(broker, name, "rose") == REFUSED
+
+
+@pytest.mark.parametrize("stored", [None, "", "tulip", "!unusable", VECTORS[0][:-12], "$2b$31$" + "a" * 53])
+@run_async
+async def test_unreadable_hash_refuses(database, stored, caplog):
+    caplog.set_level(logging.INFO)
+    insert(database, "people", ("cy", stored, False))
+    async with make_broker(settings(database)) as broker:
+        assert await login(broker, "ann", "tulip") == "ann"  # its hash becomes the decoy
+        assert await login(broker, "cy", "tulip") == REFUSED
+    assert "cannot log in" in caplog.text
+    assert "tulip" not in caplog.text
+
+
+@everywhere
+@run_async
+async def test_names_are_only_text(database):
+    names = ["o'brien", 'say "hi"', "100%s", "a+b", "a/b", "#", "$queue", "%c", "zoë"]
+    insert(database, "people", *((name, TULIP, False) for name in names))
+    async with make_broker(settings(database, acl_query="SELECT '%u/#'")) as broker:
+        assert await login(broker, "ann", "tulip") == "ann"
+        for name in ("ANN", "ann ", "an_", "%", "' OR ''='", "ann'--", "ann\\"):
+            assert await login(broker, name, "tulip") == REFUSED, name
+        for name in names:
+            async with connected(broker, name, "tulip") as client:
+                assert client.result == name
+                granted = {each.topic_filter for each in client.info.login.rules.rules}
+                assert granted == (set() if name in names[3:7] else {f"{name}/#"})
+
+
+@run_async
+async def test_reading_needs_both_access_numbers(database):
+    filters = ["#", "+", "a", "a/#", "a/+", "+/b", "+/+/#", "a/b/c", "$SYS/#"]
+    topics = ["a", "b", "a/b", "a/c", "b/b", "a/b/c", "$SYS", "$SYS/b"]
+    async with make_broker(settings(database)) as broker:
+        for number, (received, subscribed) in enumerate(product(filters, repeat=2)):
+            database.query("DELETE FROM grants")
+            insert(
+                database, "grants", ("ann", received, 1), ("ann", "$share/g/" * (number % 2) + subscribed, 4)
+            )
+            async with connected(broker, "ann", "tulip") as client:
+                for topic in topics:
+                    is_granted = bool(client.info.login.rules.decide("read", "ann", "", topic))
+                    assert is_granted == (match(received, topic) and match(subscribed, topic))
+
+
+@everywhere
+@run_async
+async def test_queries_of_emqx(database):
+    database.query("CREATE TABLE acl (id int, permission text, action text, topic text, qos text)")
+    insert(
+        database, "acl", (1, "deny", "publish", "ann/x", None), (2, "allow", "all", "${username}/#", "0,1,2")
+    )
+    changes = {
+        "user_query": "SELECT boss AS is_superuser, hash AS password_hash FROM people -- who's ${x}?\n"
+        "WHERE name = ${username} AND ${clientid} <> '$3 ?' LIMIT 1",
+        "superuser_query": "",
+        "acl_query": "SELECT * FROM acl ORDER BY id",
+    }
+    topics = ["ann/x", "ann/y", "other"]
+    async with make_broker(settings(database, **changes)) as broker:
+        assert await rights(broker, topics) == (["ann/y"], ["ann/x", "ann/y"])
+        insert(database, "acl", (3, "allow", "all", "other", "0"))
+        assert await login(broker, "ann", "tulip") == REFUSED
+        database.query("UPDATE people SET boss = true")
+        assert await rights(broker, topics, client_id="second") == (topics, topics)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT 'deny' AS permission, 'a' AS topic",
+        "WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n WHERE i < 1001) SELECT 't' || i FROM n",
+    ],
+)
+@run_async
+async def test_rules_that_cannot_be_enforced_refuse(database, query):
+    async with make_broker(settings(database, acl_query=query)) as broker:
+        assert await login(broker, "ann", "tulip") == REFUSED
+
+
+@run_async
+async def test_postgresql_infers_the_types(postgresql):
+    name = "0b9e3a52-5d0c-4c5e-9d53-0d6c1f6f3a11"
+    postgresql.query(f"CREATE TABLE people AS SELECT '{name}'::uuid AS name, '{TULIP}' AS hash")
+    query = "SELECT $$a?$2$$ WHERE $2 = $2 AND '{\"b\": 1}'::jsonb ? 'b'"
+    async with make_broker(settings(postgresql, superuser_query="", acl_query=query)) as broker:
+        assert await rights(broker, ["a?$2", "b"], name) == (["a?$2"], ["a?$2"])
+        assert [await login(broker, "ann", "tulip") for _ in range(2)] == [REFUSED] * 2
+        assert not problems(broker)
+
+
+# ---- connected clients
+
+
+@everywhere
+@run_async
+async def test_changes_reach_connected_clients(database):
+    clock = Clock()
+    insert(database, "people", ("bob", TULIP, False), ("cy", TULIP, False))
+    insert(database, "grants", ("bob", "wills", 2))
+    async with (
+        make_broker(settings(database), clock=clock) as broker,
+        broker.subscribe("wills") as wills,
+        paho_client(broker, "device", "ann", "tulip", filters=["own/#"]) as ann,
+        connected(broker, "bob", "tulip", will=Will("wills", b"gone")) as bob,
+        connected(broker, "cy", "tulip") as cy,
+    ):
+        assert await ann.may_publish("own/a")
+        database.query("UPDATE grants SET topic = 'own/b' WHERE name = 'ann'")
+        database.query("DELETE FROM people WHERE name = 'bob'")
+        database.query(f"UPDATE people SET hash = '{VECTORS[0]}' WHERE name = 'cy'")
+        clock.now += 60
+        await finish_rechecks(broker)
+        assert [await bob.ping(), await cy.ping()] == [REFUSED, REFUSED]
+        assert (await anext(wills)).payload == b"gone"
+        await broker.publish("own/a", b"x", qos=1)
+        assert not await ann.may_publish("own/a")
+        assert await ann.may_publish("own/b")
+        assert await ann.received() == ["own/a", "own/b"]
+
+
+@run_async
+async def test_new_topics_need_no_periodic_recheck(database):
+    async with make_broker(settings(database, recheck=0)) as broker:
+        await broker.publish("new", b"x", retain=True)
+        async with connected(broker, "ann", "tulip") as client:
+            insert(database, "grants", ("ann", "new", 5))
+            await client.subscribe("new")
+            assert (await client.recv()).topic_name == "new"
+            insert(database, "grants", ("ann", "out", 2))
+            assert await client.publish("out", b"x", qos=1) == REFUSED
+            await finish_rechecks(broker)
+            assert await client.publish("out", b"x", qos=1) < 0x80
+
+            insert(database, "grants", ("ann", "late", 2))
+            for _ in range(2):  # the previous refusal was less than five seconds ago
+                assert await client.publish("late", b"x", qos=1) == REFUSED
+                await finish_rechecks(broker)
+
+
+@pytest.mark.parametrize("acl_query", ["", QUERIES["acl_query"]])
+@run_async
+async def test_recheck_keeps_the_restrictions_of_a_hook(database, acl_query):
+    restrict = hook(on_connect=lambda client, packet: Permissions(publish=["own/a", "extra"]))
+    async with (
+        make_broker(settings(database, acl_query=acl_query), hooks=[restrict]) as broker,
+        connected(broker, "ann", "tulip") as client,
+    ):
+        for is_boss in (True, False):
+            database.query(f"UPDATE people SET boss = {is_boss}")
+            await broker.reload()
+            await finish_rechecks(broker)
+            granted = [await client.publish(each, b"x", qos=1) < 0x80 for each in ("own/a", "own/b", "extra")]
+            assert granted == [True, False, is_boss or not acl_query]
+
+
+@pytest.mark.parametrize("how", ["reload", "hook"])
+@run_async
+async def test_rechecks_run_however_the_login_was_added(database, how):
+    auth = Auth(sql=SqlAuth(url=database.url, **QUERIES))
+    async with make_broker("", hooks=[Authenticator(auth)] * (how == "hook")) as broker:
+        if how == "reload":
+            Path("broker.toml").write_text(settings(database))
+            await broker.reload()
+        async with connected(broker, "ann", "tulip") as client:
+            database.query("DELETE FROM people")
+            await broker.reload()
+            await finish_rechecks(broker)
+            assert await client.ping() == REFUSED
+
+
+@run_async
+async def test_changed_rules_are_stored_with_the_session(database):
+    text = 'store.path = "store.db"\n' + settings(database)
+    async with make_broker(text) as broker, paho_client(broker, "device", "ann", "tulip", filters=["own/#"]):
+        database.query("UPDATE grants SET topic = 'own/b'")
+        await broker.reload()
+        await finish_rechecks(broker)
+    os.rename("users.db", "away.db")
+    async with make_broker(text) as broker:
+        for topic in ("own/a", "own/b"):
+            await broker.publish(topic, b"x", qos=1)
+        os.rename("away.db", "users.db")
+        database.query("UPDATE grants SET topic = 'own/#'")
+        async with paho_client(broker, "device", "ann", "tulip") as client:
+            assert await client.received() == ["own/b"]
+
+
+# ---- outages
+
+
+@on_servers
+@run_async
+async def test_frozen_server_refuses_logins_and_disconnects_nobody(database):
+    async with (
+        make_broker(settings(database, timeout=2)) as broker,
+        connected(broker, "ann", "tulip") as client,
+    ):
+        with database.frozen():
+            await broker.reload()
+            await broker.sweep()
+            results = await asyncio.gather(*(login(broker, "ann", "tulip") for _ in range(8)))
+            assert results == [UNAVAILABLE] * 8
+            assert await client.publish("own/a", b"x", qos=1) < 0x80
+            assert "auth.sql.url" in str(problems(broker))
+        await finish_rechecks(broker)
+        assert await login(broker, "ann", "tulip") == "ann"
+        assert await client.ping() == "alive"
+        assert not problems(broker)
+
+
+@on_servers
+@run_async
+async def test_restart_of_the_server(database):
+    database.stop()
+    async with make_broker(settings(database)) as broker:
+        try:
+            assert await login(broker, "ann", "tulip") == UNAVAILABLE
+        finally:
+            database.start()
+        assert await login(broker, "ann", "tulip") == "ann"
+        database.stop()
+        database.start()
+        assert await login(broker, "ann", "tulip") == "ann"
+
+
+@everywhere
+@run_async
+async def test_failed_query_is_an_outage_that_quotes_no_name(database, caplog):
+    async with make_broker(
+        settings(database, user_query="SELECT hash FROM nowhere WHERE name = $1")
+    ) as broker:
+        assert [await login(broker, "misplaced", "x") for _ in range(2)] == [UNAVAILABLE] * 2
+        assert "auth.sql.user_query: " in str(problems(broker))
+    assert "misplaced" not in caplog.text
+
+
+@on_servers
+@run_async
+async def test_tls_trusts_only_the_named_authority(database, tmp_path_factory):
+    files = tmp_path_factory.mktemp("tls")
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path("right.pem")
+    trustme.CA().cert_pem.write_to_path("wrong.pem")
+    certificate = authority.issue_cert("127.0.0.1")
+    certificate.cert_chain_pems[0].write_to_path(files / "server.pem")
+    certificate.private_key_pem.write_to_path(files / "server.key")
+    database.use_tls(files / "server.pem", files / "server.key")
+    for options, expected in [
+        ("sslmode=verify-full&sslrootcert=right.pem", "ann"),
+        ("sslmode=verify-full&sslrootcert=wrong.pem", UNAVAILABLE),
+        ("sslmode=require&sslrootcert=wrong.pem", UNAVAILABLE),
+        ("sslmode=require", "ann"),
+    ]:
+        async with make_broker(settings(database, url=f"{database.url}?{options}")) as broker:
+            assert [await login(broker, "ann", "tulip") for _ in range(2)] == [expected] * 2
+            assert ("certificate verify failed" in str(problems(broker))) == (expected != "ann")
+
+
+@on_servers
+@run_async
+async def test_reload_reads_the_secret_again(database, caplog):
+    password = "p@ss/wörd"
+    if database.url.startswith("mysql"):
+        database.query(f"CREATE USER reader IDENTIFIED BY '{password}'; GRANT SELECT ON test.* TO reader")
+    else:
+        database.query(f"CREATE USER reader PASSWORD '{password}' IN ROLE pg_read_all_data")
+    url = database.url.partition("//")[0] + "//reader:{secret}@" + database.url.partition("@")[2]
+    Path("secret").write_text("outdated\n")
+    async with make_broker(settings(database, url=url, secret_file="secret")) as broker:
+        assert await login(broker, "ann", "tulip") == UNAVAILABLE
+        Path("secret").write_text(password, encoding="utf-8")
+        await broker.reload()
+        assert await login(broker, "ann", "tulip") == "ann"
+    assert "outdated" not in caplog.text
+
+
+# ---- settings
+
+
+@pytest.mark.parametrize(
+    ("changes", "text"),
+    [
+        ({"user_query": ""}, "auth.sql.user_query"),
+        ({"url": ""}, "auth.sql.url"),
+        ({"url": "oracle://u:hunter2@db/x"}, "postgresql://"),
+        ({"url": "mysql://u:{secret}@db/x"}, "secret_file"),
+        ({"url": "mysql://u:hunter2@db/x?sslmod=require"}, "unknown option sslmod"),
+        ({"url": "mysql://u:hunter2/@db/x"}, "not a valid URL"),
+        ({"user_query": "SELECT hash FROM people WHERE name = '$1'"}, "without quotes"),
+        ({"user_query": "SELECT $1, $2"}, r"placeholder \$2"),
+        ({"acl_query": "SELECT ?, ?, ?"}, r"\? number 3"),
+        ({"acl_query": "SELECT ${peerhost}"}, "peerhost"),
+    ],
+)
+def test_bad_settings_name_the_cause(changes, text):
+    with pytest.raises(ConfigError, match=text) as raised:
+        make_broker(settings(Sqlite, **changes))
+    assert "hunter2" not in str(raised.value)
+
+
+def test_callback_and_database_exclude_each_other():
+    with pytest.raises(ConfigError, match=r"beside auth\.http"):
+        make_broker('auth.http.url = "http://127.0.0.1:1/"\n' + settings(Sqlite))
+
+
+@pytest.mark.parametrize(("scheme", "library"), [("postgresql", "psycopg"), ("mysql", "pymysql")])
+def test_missing_driver_names_the_extra(scheme, library, monkeypatch):
+    monkeypatch.setitem(sys.modules, library, None)
+    with pytest.raises(ConfigError, match="`sql` extra"):
+        make_broker(settings(Sqlite, url=f"{scheme}://127.0.0.1/x"))
+
+
+@run_async
+async def test_check_and_backup_know_the_login(database):
+    Path("broker.toml").write_text(settings(database, url="postgresql://u:hunter2@db.invalid/x"))
+    Path("broker.toml").chmod(0o644)
+    status, output = await run_program(sys.executable, "-m", "broker", "check", "-c", "broker.toml")
+    assert status == 0
+    for text in ("the users in the database", "without encryption", "can read the secrets"):
+        assert text in output
+    assert "hunter2" not in output
+    Path("broker.toml").write_text('store.path = ":memory:"\n' + settings(database))
+    status, output = await run_program(sys.executable, "-m", "broker", "backup", "-c", "broker.toml", "b.tgz")
+    assert status == 0
+    assert "the database of auth.sql" in output
