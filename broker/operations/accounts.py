@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import hashlib
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -345,7 +346,10 @@ def _check_exists(path: str) -> None:
 
 
 def _write_error(path: str, error: OSError) -> BrokerError:
-    return BrokerError(f"the broker cannot write {path}: {error.strerror}")
+    advice = ""
+    if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
+        advice = "; let the broker's user write it, or lock a user out with `pybroker ctl ban --user NAME`"
+    return BrokerError(f"the broker cannot write {path}: {error.strerror}{advice}")
 
 
 def _digest(items: Iterable[object]) -> str:
