@@ -70,7 +70,7 @@ def measure_logins(kind: str, users: int, folder: Path) -> None:
     system.raise_descriptor_limit()
     with ExitStack() as stack:
         grants = [(f"u{user}", "devices/%u/#", 7) for user in range(users)]
-        command = [sys.executable, "-m", "broker", "-p", "0"]
+        command = [sys.executable, "-m", "broker", "-p", "0", "--set", f"http.socket={folder / 'ctl'}"]
         for setting in (
             "store.path=:memory:",
             "log.level=warning",

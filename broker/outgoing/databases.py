@@ -40,6 +40,7 @@ class PostgreSqlServer:
     """Takes several hosts, and any option of libpq. *setting* names the URL in errors.
 
     Attributes:
+        driver: The imported library.
         name: The URL without its login and options.
         password: For `hide`.
     """
@@ -49,7 +50,7 @@ class PostgreSqlServer:
             import psycopg
         except ImportError as error:
             raise ConfigError(needs_extra("PostgreSQL", "sql")) from error
-        self._driver = psycopg
+        self.driver = psycopg
         start, hosts, rest = re.findall(r"^([^/]*//(?:[^/?#]*@)?)([^/?#]*)(.*)", url)[0]
         servers = [split_url(start + host + rest, setting) for host in hosts.split(",")]
         first = servers[0]
@@ -78,7 +79,7 @@ class PostgreSqlServer:
 
     def connect(self, **options: Any) -> psycopg.Connection[Any]:
         """Only connecting has a timeout. Guard the queries with a `Watchdog`."""
-        return self._driver.connect(**self._options, **options)
+        return self.driver.connect(**self._options, **options)
 
 
 class MySqlServer:
@@ -89,7 +90,7 @@ class MySqlServer:
             import pymysql
         except ImportError as error:
             raise ConfigError(needs_extra("MySQL", "sql")) from error
-        self._driver = pymysql
+        self.driver = pymysql
         parts = split_url(url, setting)
         given = {}
         for name, value in _read_options(parts):
@@ -124,7 +125,7 @@ class MySqlServer:
 
     def connect(self, **options: Any) -> pymysql.Connection[Any]:
         """Each read and write on the connection has the timeout, and closes the connection if that passes."""
-        return self._driver.Connection(**{**self._options, **options})
+        return self.driver.Connection(**{**self._options, **options})
 
 
 def _choose_mysql_tls(given: dict[str, str], setting: str) -> dict[str, Any]:

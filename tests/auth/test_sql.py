@@ -38,6 +38,7 @@ from tests.support.postgresql import postgresql_server as postgresql_server
 from tests.support.waiting import until
 
 UNAVAILABLE = 0x88
+BANNED = 0x8A
 TULIP = hash_pbkdf2(b"tulip", 1)
 VECTORS = [
     "PBKDF2$sha512$10$MDEyMzQ1Njc4OWFi$8QKSKjy89o+P9xsd45MWwpF1g/65rLr3",
@@ -458,6 +459,15 @@ def test_missing_driver_names_the_extra(scheme, library, monkeypatch):
     monkeypatch.setitem(sys.modules, library, None)
     with pytest.raises(ConfigError, match="`sql` extra"):
         make_broker(settings(Sqlite, url=f"{scheme}://127.0.0.1/x"))
+
+
+@run_async
+async def test_deleted_user_is_banned_and_stays_in_the_database(database):
+    async with make_broker(settings(database)) as broker, connected(broker, "ann", "tulip"):
+        await broker.delete_user("ann")
+        assert await login(broker, "ann", "tulip") == BANNED
+    async with make_broker(settings(database)) as broker:
+        assert await login(broker, "ann", "tulip") == "ann"
 
 
 @run_async

@@ -56,9 +56,7 @@ class PostgreSql(Driver):
         self.password = self._server.password
 
     def connect(self) -> Any:
-        from psycopg import RawCursor
-
-        return self._server.connect(autocommit=True, cursor_factory=RawCursor)
+        return self._server.connect(autocommit=True, cursor_factory=self._server.driver.RawCursor)
 
     @contextmanager
     def limit_time(self, connection: Any) -> Iterator[None]:
@@ -76,9 +74,7 @@ class PostgreSql(Driver):
         return str(value)  # text has no type, so the server infers one from the query
 
     def is_unfit_value(self, error: Exception) -> bool:
-        from psycopg import DataError
-
-        return isinstance(error, DataError)
+        return isinstance(error, self._server.driver.DataError)
 
 
 class MySql(Driver):
