@@ -122,7 +122,9 @@ def _users(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Outp
     files = broker.call("GET", "/common-rules", listener=args.listener)
     default = "(none)" if files["acl_file"] else "(every topic: there is no acl.file)"
     notes = files.get("notes", [])
-    if notes:
+    if "dynamic_security_file" in files:
+        default = "(no roles)"
+    elif notes:
         default = "(none of its own; see below)"
     rows = [
         each | {"rules": ", ".join(each["rules"]) or default, "banned": each.get("is_banned")}

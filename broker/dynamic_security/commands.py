@@ -186,7 +186,9 @@ def modify_client(draft: Draft, command: Json) -> None:
 
 
 def delete_client(draft: Draft, command: Json) -> None:
-    del draft.model.clients[_client(draft, _string(command, "username")).name]
+    name = _client(draft, _string(command, "username")).name
+    del draft.model.clients[name]
+    draft.deleted_users.add(name)
 
 
 def get_client(draft: Draft, command: Json) -> Json:

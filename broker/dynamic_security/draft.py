@@ -15,11 +15,13 @@ class Draft:
     def __init__(self, model: Model, addresses: Mapping[str, Sequence[str]]) -> None:
         self.model = model.copy()
         self.addresses = addresses  # of the connections of each user
+        self.deleted_users: set[str] = set()  # and not created again
         # The users that have or had each role and group, keyed by the field of `Client` and the name.
         self._linked: defaultdict[tuple[str, str], set[str]] | None = None
 
     def put_client(self, client: Client) -> None:
         self.model.clients[client.name] = client
+        self.deleted_users.discard(client.name)
         self._index(client)
 
     def linked_clients(self, field: str, name: str) -> list[Client]:

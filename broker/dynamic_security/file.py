@@ -34,11 +34,7 @@ class SecurityFile:
         try:
             contents = read_file(self.path)
         except OSError as error:
-            is_missing = isinstance(error, FileNotFoundError)
-            advice = "; create it with `mosquitto_ctrl dynsec init FILE ADMIN`" if is_missing else ""
-            raise ConfigError(
-                f"cannot read {self.path}: {error.strerror} (dynamic_security.file){advice}"
-            ) from None
+            raise ConfigError(f"cannot read {self.path}: {error.strerror} (dynamic_security.file)") from None
         if contents != self._contents:
             try:
                 self._model = parse_model(contents)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from functools import cache
@@ -27,9 +28,10 @@ from broker.dynamic_security.file import SecurityFile
 from broker.dynamic_security.hook import RoleHook
 from broker.dynamic_security.login import ModelVerifier
 from broker.dynamic_security.model import SUBSCRIBE, Model
-from broker.errors import BrokerError, MqttError, NotAuthorized, ReasonCode, TopicNameInvalid
+from broker.errors import BrokerError, ConfigError, MqttError, NotAuthorized, ReasonCode, TopicNameInvalid
 from broker.mqtt.client import Client
 from broker.mqtt.handlers.subscribe import remove_subscription
+from broker.mqtt.session_lifecycle import delete_session
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
@@ -71,6 +73,9 @@ class DynamicSecurityService(Service):
         self._verifier = core.access.common_verifier = ModelVerifier(core, self._roles)
         self._lock = asyncio.Lock()
         self._failure = ""
+        if not os.path.exists(self._file.path):
+            advice = "create it with `mosquitto_ctrl dynsec init FILE ADMIN`"
+            raise ConfigError(f"{self._file.path} does not exist (dynamic_security.file); {advice}")
         self._prepare(self._file.read())()
         core.admission.take_command = self._take_command
         core.sinks.add(CommandGuard(), first=True)
@@ -100,9 +105,16 @@ class DynamicSecurityService(Service):
     async def _reload(self) -> None:
         async with self._lock:
             previous = self.model
-            await self._switch(await asyncio.to_thread(lambda: self._prepare(self._file.read())))
+            await self._switch(await asyncio.to_thread(lambda: self._prepare(self._read())))
             self._failure = ""
             await self._core.slicer.add(self._disconnect_changed(previous))
+
+    def _read(self) -> Model:
+        model = self._file.read()
+        if model is not self.model:
+            text = "dynamic security: %s was edited; the number of users goes from %d to %d"
+            log.warning(text, self._file.path, len(self.model.clients), len(model.clients))
+        return model
 
     # ---- commands
 
@@ -138,11 +150,13 @@ class DynamicSecurityService(Service):
             addresses: Addresses = defaultdict(list)
             if batch.shows_connections:
                 await core.slicer.add(self._collect_addresses(addresses))
-            response, apply = await asyncio.to_thread(self._run, batch, addresses)
+            response, apply, deleted_users = await asyncio.to_thread(self._run, batch, addresses)
             sender = "an anonymous client" if user_name is None else f"user {quote(user_name)}"
             for change in batch.changes:
                 log.info("dynamic security: %s by %s", change, sender)
             await self._switch(apply)
+            if deleted_users:
+                await core.slicer.add(self._delete_sessions(deleted_users))
             core.publishing.commit(SYS, Message(RESPONSE_TOPIC, response))  # not retained, so it never waits
             answered.set()
             await sleep(0)  # lets the sender's task queue its acknowledgement
@@ -159,22 +173,24 @@ class DynamicSecurityService(Service):
                 addresses[client.user_name].append(host_of(client.peer.address))
             yield
 
-    def _run(self, batch: Batch, addresses: Addresses) -> tuple[bytes, Callable[[], None]]:
-        """Return the response, and the result of `_prepare`. This runs in a worker thread."""
+    def _run(self, batch: Batch, addresses: Addresses) -> tuple[bytes, Callable[[], None], set[str]]:
+        """Return the response, the result of `_prepare` and the deleted users. Call this in a thread."""
+        deleted_users: set[str] = set()
         model = self.model
         try:
-            model = self._file.read()
+            model = self._read()
             draft = Draft(model, addresses)
             response = batch.run(draft)
             if batch.changes:
                 self._file.write(draft.model)
                 model = draft.model
+                deleted_users = draft.deleted_users
             self._failure = ""
         except BrokerError as error:
             self._failure = str(error)
             log.error("dynamic security: nothing was changed: %s", error)
             response = batch.refuse(f"Nothing was changed: {error}")
-        return response, self._prepare(model)
+        return response, self._prepare(model), deleted_users
 
     # ---- applying a model
 
@@ -227,6 +243,14 @@ class DynamicSecurityService(Service):
                 cause = decision.describe(SUBSCRIBE)
                 log.info("filter %s of %s removed: %s", quote(topic_filter), quote(session.client_id), cause)
 
+    def _delete_sessions(self, user_names: set[str]) -> Iterator[None]:
+        """Keep waiting messages from a later user of the same name. This is a job for the Slicer."""
+        sessions = self._core.sessions
+        for session in list(sessions):
+            if session.user_name in user_names and sessions.get(session.client_id) is session:
+                delete_session(self._core, session)
+            yield
+
     def _disconnect_changed(self, previous: Model) -> Iterator[None]:
         """Disconnect the clients of changed users, and discard their wills. This is a job for the Slicer."""
         if previous is self.model:
@@ -241,6 +265,9 @@ class DynamicSecurityService(Service):
                     session.set_will(None)
                     self._remove_forbidden(session)  # a SUBSCRIBE may have waited for a hook
                 client.end(
-                    MqttError("dynamic security has changed its user", ReasonCode.ADMINISTRATIVE_ACTION)
+                    MqttError(
+                        "dynamic security has changed, disabled or deleted its user",
+                        ReasonCode.ADMINISTRATIVE_ACTION,
+                    )
                 )
             yield

@@ -92,6 +92,10 @@ def test_file_of_mosquitto_2_0_gets_warnings(run, members, warnings):
     assert "for the users in" in output and "the configuration is valid\n" in output
 
 
+def test_missing_file_names_the_command_that_creates_one(run):
+    assert "mosquitto_ctrl dynsec init" in run("check", "--set", "dynamic_security.file=none.json", status=2)
+
+
 def test_operators_see_users_and_decisions_but_change_nothing(start, run, port):
     roles = [role("reader", ("subscribePattern", "news/#"), ("publishClientReceive", "news/secret", False))]
     groups = [{"groupname": "staff", "clients": [{"username": "ann"}]}]

@@ -188,6 +188,19 @@ def test_withdrawn_subscription_ends(serve, port, way):
     assert deliveries(port, "ann") == (True, ["news/today"] if way == "nothing" else [])
 
 
+@pytest.mark.parametrize("is_one_message", [False, True])
+def test_deleted_user_loses_its_session_unless_it_returns_at_once(serve, port, is_one_message):
+    write_readers("reader")
+    serve()
+    subscribe_to_news(port)
+    commands = [{"command": "deleteClient", "username": "ann"}]
+    commands += [{"command": "createClient", **user("ann", "always", "reader"), "password": PASSWORD}]
+    with Admin(port) as admin:
+        for message in [commands] if is_one_message else ([each] for each in commands):
+            admin.run(*message)
+    assert deliveries(port, "ann") == ((True, ["news/today"]) if is_one_message else (False, []))
+
+
 def test_another_user_inherits_no_subscription(serve, port):
     write_readers("reader")
     serve("protocol.takeover=any")
@@ -339,6 +352,7 @@ def test_failed_save_changes_nothing(serve, port, monkeypatch, fault):
                 os.unlink(FILE)
             (answer,) = admin.send_payload(CREATE)
             assert answer["error"].startswith("Nothing was changed") and FILE in answer["error"]
+            assert "dynsec init" not in answer["error"]  # a new file would replace all users
             if fault != "full":
                 with pytest.raises(ConfigError, match=FILE):
                     running.run(running.broker.reload())
@@ -350,7 +364,7 @@ def test_failed_save_changes_nothing(serve, port, monkeypatch, fault):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_edits_and_existing_hashes_are_kept(serve, port, encoding):
+def test_edits_and_existing_hashes_are_kept(serve, port, caplog, encoding):
     serve()
     encoded = hash_pbkdf2(b"old", 5)
     write_file(FILE, [{"UserName": "old", "textName": "Küche", "encoded_password": encoded}])
@@ -359,7 +373,7 @@ def test_edits_and_existing_hashes_are_kept(serve, port, encoding):
         admin.send_payload(CREATE)
     _, old, new = json.loads(Path(FILE).read_bytes())["clients"]
     assert (old["encoded_password"], old["textname"], new["iterations"]) == (encoded, "Küche", 1000)
-    assert is_admitted(port, "old", password="old")
+    assert is_admitted(port, "old", password="old") and "from 1 to 2" in caplog.text
 
 
 @pytest.mark.parametrize(
