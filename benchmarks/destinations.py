@@ -1,6 +1,6 @@
 """Compare the destinations of forwards, on real servers.
 
-    python -m benchmarks.destinations cpu --to influxdb kafka
+    python -m benchmarks.destinations cpu --to mariadb influxdb kafka
     python -m benchmarks.destinations backlog --to influxdb
     python -m benchmarks.destinations refusals
 
@@ -28,6 +28,7 @@ from benchmarks.peers import free_port
 from broker.packet.codec import encode
 from broker.packet.packets import Publish
 from tests.support.influxdb import InfluxDb
+from tests.support.mariadb import run_mariadb
 
 STALL_SECONDS = 120.0
 BURST_MESSAGES = 250
@@ -56,8 +57,13 @@ def start_kafka(stack: contextlib.ExitStack) -> tuple[Any, str]:
     return server, f'to = "{server.url()}"'
 
 
+def start_mariadb(stack: contextlib.ExitStack) -> tuple[Any, str]:
+    server = stack.enter_context(run_mariadb())
+    return server, TO_SQLITE.replace("sqlite:///history.db", server.url)
+
+
 # Each returns a server with `kill` and `start`, and the settings that lead to it.
-SERVERS = {"influxdb": start_influxdb, "kafka": start_kafka}
+SERVERS = {"mariadb": start_mariadb, "influxdb": start_influxdb, "kafka": start_kafka}
 
 
 class Forwarder(SetUp):

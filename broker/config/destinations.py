@@ -11,10 +11,11 @@ class DestinationKind(NamedTuple):
     format: str = "json"  # the value of that setting, which tells apart the kinds of one scheme
 
 
+MYSQL_SCHEMES = ("mysql", "mariadb", "mysql+pymysql", "mariadb+pymysql")
 KINDS = (
     DestinationKind(
         noun="a database",
-        schemes=("postgresql", "postgres", "postgresql+psycopg", "sqlite"),
+        schemes=("postgresql", "postgres", "postgresql+psycopg", *MYSQL_SCHEMES, "sqlite"),
         implementation="broker.forwards.table:Table",
         # `concurrency` has no effect here, but existing settings may have it.
         settings=("table", "columns", "types", "unfit", "missing", "time_zone", "concurrency"),
@@ -42,7 +43,7 @@ KINDS = (
         settings=("options", "ca"),
     ),
 )
-DESTINATIONS = "a postgresql://, sqlite:///, kafka://, https:// or http:// URL"
+DESTINATIONS = "a postgresql://, mysql://, mariadb://, sqlite:///, kafka://, https:// or http:// URL"
 
 
 def find_kinds(url: str) -> list[DestinationKind]:

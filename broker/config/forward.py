@@ -48,7 +48,7 @@ def resolve_destination(url: str, folder: str) -> str:
             raise ValueError(
                 'the write URL, such as http://localhost:8086/write?db=home, with format = "influx"'
             )
-        raise ValueError(f"{DESTINATIONS} without spaces; for MySQL or another destination, {OWN_CODE}")
+        raise ValueError(f"{DESTINATIONS} without spaces; for another destination, {OWN_CODE}")
     return resolve_sqlite(url, folder)
 
 
@@ -78,8 +78,9 @@ class Forward(Section):
     exclude: tuple[str, ...] = ()
     """Topic Filters for the topics to leave out."""
     to: Annotated[str, Resolver(resolve_destination)] = field(repr=False)
-    """A `postgresql://` or `sqlite:///` URL (with the `sql` extra), an `https://` or `http://` URL (with the
-    `webhook` extra), or `kafka://host1:9092,host2:9092/topic` (with the `kafka` extra)."""
+    """A `postgresql://`, `mysql://`, `mariadb://` or `sqlite:///` URL (with the `sql` extra), an `https://`
+    or `http://` URL (with the `webhook` extra), or `kafka://host1:9092,host2:9092/topic` (with the `kafka`
+    extra)."""
     format: Literal["json", "influx"] = "json"
     """Whether an HTTP URL is a webhook, or the write URL of InfluxDB."""
     table: str = ""

@@ -9,7 +9,7 @@ from typing import Any
 
 from broker.embedding.scalars import SCALAR_ERRORS
 from broker.errors import Reject
-from broker.forwards.databases import Database, Shape
+from broker.forwards.databases import ConvertingDatabase, Database, Shape
 from broker.forwards.documents import without_failed_readings
 from broker.forwards.sources import TIME, Values, is_field
 from broker.forwards.values import (
@@ -88,7 +88,10 @@ class CellWriter:
         self._is_watched = stated is None and is_field(source)
         if self._is_watched and self.text_column:
             fact = f"has had numbers and text, and keeps the text in {self.text_column}"
-            self._ask_for_type(fact, "number", 'state "text", which joins the two columns')
+            remedy = "give the field a new column of text"
+            if isinstance(database, ConvertingDatabase):
+                remedy = 'state "text", which joins the two columns'
+            self._ask_for_type(fact, "number", remedy)
 
     def split(self, value: Any) -> tuple[Any, str | None]:
         """Return the values for this column and for `text_column`. A quoted number goes to both."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import date, datetime
 from decimal import Decimal
@@ -32,7 +32,7 @@ KINDS: dict[type, Kind] = {
     bytes: Kind.BYTES,
 }
 MAX_POSTGRESQL_NAME_BYTES = 63
-# A comment in PostgreSQL, and the name of the primary key in SQLite. Stored tables depend on this text.
+# The table's comment, or in SQLite the name of the primary key. Stored tables depend on this text.
 MARK = "pybroker forwards may add columns"
 ONLY_INSERTS = f"; a forward only inserts, so to keep each device's latest value, {OWN_CODE}"
 
@@ -76,8 +76,9 @@ def quote_name(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def _list_names(names: Sequence[str]) -> str:
-    return ", ".join(map(quote_name, names))
+def exceeds_precision(number: Any, precision: int, scale: int) -> bool:
+    limit = Decimal(f"{'9' * precision}5e{-scale - 1}")  # numeric(4,1) rounds 999.95 up
+    return Decimal(str(number)).copy_abs() >= limit
 
 
 def quote_or_null(shape: Shape, name: str | None) -> str:
@@ -104,6 +105,7 @@ class Database(ABC):
         Kind.BYTES: sa.LargeBinary(),
         Kind.OTHER: Untyped(),
     }
+    KEY_TYPES: ClassVar[dict[Kind, str]] = {}  # where the usual type cannot be in a primary key
     CREATE: ClassVar[str]
     HAS_UNTYPED_COLUMNS: ClassVar[bool]  # for the kind OTHER
 
@@ -124,8 +126,13 @@ class Database(ABC):
             text = hide(str(cause).partition("\n")[0], *self._secrets)
             raise self._translate(cause, text) from None
 
+    @abstractmethod
     def read_shape(self, connection: sa.Connection) -> Shape | None:
         """Return None if there is no such table."""
+
+    def _reflect_shape(
+        self, connection: sa.Connection, has_mark: Callable[[sa.Inspector, str], bool]
+    ) -> Shape | None:
         inspector = sa.inspect(connection)
         schema = self._schema
         name = match_name(
@@ -147,15 +154,20 @@ class Database(ABC):
             for index in inspector.get_indexes(name, schema, include_auto_indexes=True)
             if index["unique"] and not any(key.endswith("_where") for key in index.get("dialect_options", ()))
         ]
-        is_marked = self._is_marked(inspector, name)
+        is_marked = has_mark(inspector, name)
         return Shape(name, columns, [primary_key, *unique_keys], is_marked, may_alter=is_marked)
 
     def create(self, connection: sa.Connection, kinds: Mapping[str, Kind], key: Sequence[str]) -> str:
         """Create and mark the table. Return the names and types of the columns, for the log."""
-        columns = ", ".join(self._define(name, kind) for name, kind in kinds.items())
-        names = {"table": self._qualify(self._table_name), "key": _list_names(key), "mark": MARK}
+        key_types = {name: self.KEY_TYPES[kinds[name]] for name in key if kinds[name] in self.KEY_TYPES}
+        columns = ", ".join(
+            f"{self._quote(name)} {key_types[name]}" if name in key_types else self._define(name, kind)
+            for name, kind in kinds.items()
+        )
+        names = {"table": self._qualify(self._table_name), "key": self._list_names(key), "mark": MARK}
         self.execute(connection, self.CREATE.format(columns=columns, **names))
-        return ", ".join(f"{name} {self._spell(kind) or '(any type)'}" for name, kind in kinds.items())
+        types = {name: self._spell(kind) or "(any type)" for name, kind in kinds.items()} | key_types
+        return ", ".join(f"{name} {spelled}" for name, spelled in types.items())
 
     def add_column(self, connection: sa.Connection, shape: Shape, name: str, kind: Kind) -> None:
         self._alter(connection, shape, self.format_addition(shape, name, kind))
@@ -163,13 +175,72 @@ class Database(ABC):
     def _alter(self, connection: sa.Connection, shape: Shape, statement: str) -> None:
         self.execute(connection, statement)
 
-    def _has_row(self, connection: sa.Connection, shape: Shape, condition: str) -> bool:
-        query = f"SELECT 1 FROM {self._qualify(shape.name)} WHERE {condition} LIMIT 1"
-        return bool(self.execute(connection, query).scalar())
-
     def read_stored_kind(self, connection: sa.Connection, shape: Shape, name: str) -> Kind | None:
         """Return the kind of the values in a column, or None if it has neither a type nor a value."""
         return shape.columns[name].kind
+
+    @abstractmethod
+    def is_too_large(self, name: str, value: Any) -> bool:
+        """Return True if a number or a text exceeds its column. This needs no transaction."""
+
+    def execute(self, connection: sa.Connection, statement: str) -> sa.CursorResult[Any]:
+        return connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+
+    def format_addition(self, shape: Shape, name: str, kind: Kind) -> str:
+        return f"ALTER TABLE {self._qualify(shape.name)} ADD COLUMN {self._define(name, kind)}"
+
+    def advise_conversion(self, shape: Shape, name: str, kind: Kind) -> str:
+        return f"replace it with a {self._spell(kind)} column"
+
+    def _spell(self, kind: Kind) -> str:
+        return self.TYPES[kind].compile(self._engine.dialect)
+
+    def _define(self, name: str, kind: Kind) -> str:
+        return f"{self._quote(name)} {self._spell(kind)}".rstrip()
+
+    def find_missing_privileges(self, shape: Shape, columns: Sequence[str], key: Sequence[str]) -> list[str]:
+        """Return what the user lacks to insert these columns. This has a transaction of its own."""
+        return []
+
+    @abstractmethod
+    def insert(
+        self, connection: sa.Connection, shape: Shape, key: Sequence[str], rows: list[dict[str, Any]]
+    ) -> None:
+        """Insert the rows, except those whose *key* is there already.
+
+        All rows have the same columns. A key begins with the column of the message ID.
+        """
+
+    def is_missing(self) -> bool:
+        """Return True if connecting would create the database. Raise Unavailable if it could not."""
+        return False
+
+    def close(self) -> None:
+        self._engine.dispose()
+
+    def _quote(self, name: str) -> str:
+        return quote_name(name)
+
+    def _list_names(self, names: Sequence[str]) -> str:
+        return ", ".join(map(self._quote, names))
+
+    def _qualify(self, table_name: str) -> str:
+        return ".".join(self._quote(each) for each in (self._schema, table_name) if each)
+
+    def _format_insert(self, shape: Shape, names: Sequence[str], rows: str, key: Sequence[str]) -> str:
+        conflict = f" ON CONFLICT ({self._list_names(key)}) DO NOTHING" if key else ""
+        return f"INSERT INTO {self._qualify(shape.name)} ({self._list_names(names)}) {rows}{conflict}"
+
+    @abstractmethod
+    def _translate(self, error: BaseException, text: str) -> Exception: ...
+
+
+class ConvertingDatabase(Database):
+    """A database that can change the type of a column within a transaction."""
+
+    def _has_row(self, connection: sa.Connection, shape: Shape, condition: str) -> bool:
+        query = f"SELECT 1 FROM {self._qualify(shape.name)} WHERE {condition} LIMIT 1"
+        return bool(self.execute(connection, query).scalar())
 
     def needs_conversion(
         self, connection: sa.Connection, shape: Shape, name: str, kind: Kind, text_name: str | None
@@ -197,55 +268,6 @@ class Database(ABC):
         elif self._has_row(connection, shape, f"{column} >= '' AND {column} <> {text}"):  # numbers sort first
             raise DestinationRefused(f"{text_name} holds other values")
         return text
-
-    @abstractmethod
-    def is_too_large(self, name: str, value: Any) -> bool:
-        """Return True if a number or a text exceeds its column. This needs no transaction."""
-
-    def execute(self, connection: sa.Connection, statement: str) -> sa.CursorResult[Any]:
-        return connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
-
-    def format_addition(self, shape: Shape, name: str, kind: Kind) -> str:
-        return f"ALTER TABLE {self._qualify(shape.name)} ADD COLUMN {self._define(name, kind)}"
-
-    def advise_conversion(self, shape: Shape, name: str, kind: Kind) -> str:
-        return f"replace it with a {self._spell(kind)} column"
-
-    def _spell(self, kind: Kind) -> str:
-        return self.TYPES[kind].compile(self._engine.dialect)
-
-    def _define(self, name: str, kind: Kind) -> str:
-        return f"{quote_name(name)} {self._spell(kind)}".rstrip()
-
-    def find_missing_privileges(self, shape: Shape, columns: Sequence[str], key: Sequence[str]) -> list[str]:
-        """Return what the user lacks to insert these columns. This has a transaction of its own."""
-        return []
-
-    @abstractmethod
-    def insert(
-        self, connection: sa.Connection, shape: Shape, key: Sequence[str], rows: list[dict[str, Any]]
-    ) -> None:
-        """Insert the rows, except those whose *key* is there already. They all have the same columns."""
-
-    def is_missing(self) -> bool:
-        """Return True if connecting would create the database. Raise Unavailable if it could not."""
-        return False
-
-    def close(self) -> None:
-        self._engine.dispose()
-
-    def _qualify(self, table_name: str) -> str:
-        return ".".join(quote_name(each) for each in (self._schema, table_name) if each)
-
-    def _format_insert(self, shape: Shape, names: Sequence[str], rows: str, key: Sequence[str]) -> str:
-        conflict = f" ON CONFLICT ({_list_names(key)}) DO NOTHING" if key else ""
-        return f"INSERT INTO {self._qualify(shape.name)} ({_list_names(names)}) {rows}{conflict}"
-
-    @abstractmethod
-    def _is_marked(self, inspector: sa.Inspector, table_name: str) -> bool: ...
-
-    @abstractmethod
-    def _translate(self, error: BaseException, text: str) -> Exception: ...
 
 
 def _find_kind(column_type: sa.types.TypeEngine[Any]) -> Kind:

@@ -11,7 +11,14 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from broker.errors import DestinationRefused, Unavailable
-from broker.forwards.databases import MAX_POSTGRESQL_NAME_BYTES, Busy, Database, Shape, match_name
+from broker.forwards.databases import (
+    MAX_POSTGRESQL_NAME_BYTES,
+    Busy,
+    ConvertingDatabase,
+    Database,
+    Shape,
+    match_name,
+)
 from broker.forwards.sources import Absent, Values, is_field
 from broker.forwards.values import NUMBERS, Kind, choose_kind, is_failed_reading
 
@@ -36,6 +43,7 @@ class OwnColumns:
         self, database: Database, columns: Mapping[str, str], stated: Mapping[str, Kind], has_zone: bool
     ) -> None:
         self._database = database
+        self._converter = database if isinstance(database, ConvertingDatabase) else None
         self._columns = columns
         self._stated = stated
         self._has_zone = has_zone
@@ -106,10 +114,10 @@ class OwnColumns:
         """Return the columns that `convert` would change. This writes nothing."""
         self._conversions.clear()
         for name, _, stated in self._find_fields(shape):
-            if stated and name not in self._refusals:
+            if stated and self._converter and name not in self._refusals:
                 text_name = self.name_text_column(name)
                 with self._database.transaction() as connection:
-                    if not self._database.needs_conversion(connection, shape, name, stated, text_name):
+                    if not self._converter.needs_conversion(connection, shape, name, stated, text_name):
                         continue
                     stored = self._database.read_stored_kind(connection, shape, name)
                 self._kinds[name] = Kind.NUMBER if stated is Kind.TEXT and stored in NUMBERS else Kind.TEXT
@@ -119,7 +127,8 @@ class OwnColumns:
 
     def convert(self, shape: Shape, name: str) -> None:
         """Remember a refusal, so that only an outage leads to another attempt."""
-        database = self._database
+        database = self._converter
+        assert database is not None  # or no conversion would be planned
         kind = self._conversions[name]
         try:
             with database.transaction() as connection:
@@ -138,6 +147,8 @@ class OwnColumns:
     def advise(self, shape: Shape, name: str) -> str:
         """Say how a column gets its stated type, or else becomes a column of numbers."""
         stated = self._stated.get(name.lower())
+        if self._converter is None:
+            return self._database.advise_conversion(shape, name, stated or Kind.NUMBER)
         if other := self.disputes.get(name.lower()):
             return f"the forward {other} states another type, so nothing is converted until both agree"
         if name in self._refusals:

@@ -6,8 +6,7 @@ import math
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from decimal import Decimal
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from broker.config.forward import Forward
 from broker.errors import ConfigError, DestinationRefused, DestinationSuspected, Unavailable
@@ -16,9 +15,10 @@ from broker.forwards.databases import (
     MAX_POSTGRESQL_NAME_BYTES,
     ONLY_INSERTS,
     Busy,
-    Database,
+    ConvertingDatabase,
     Shape,
     TimedOut,
+    exceeds_precision,
     quote_name,
     quote_or_null,
 )
@@ -32,9 +32,6 @@ try:
     import sqlalchemy as sa
 except ImportError as error:
     raise ConfigError(needs_extra("a database", "sql")) from error
-
-if TYPE_CHECKING:
-    import psycopg
 
 # Data exception, constraint, a view's check option, size limit, and RAISE or ASSERT in a trigger.
 MESSAGE_STATES = ("22", "23", "44", "54", "P0")
@@ -82,7 +79,7 @@ def _format_number(column: str) -> str:
     )
 
 
-class PostgreSql(Database):
+class PostgreSql(ConvertingDatabase):
     CREATE = "CREATE TABLE {table} ({columns}, PRIMARY KEY ({key})); COMMENT ON TABLE {table} IS '{mark}'"
     HAS_UNTYPED_COLUMNS = False
 
@@ -97,9 +94,9 @@ class PostgreSql(Database):
         self._timeout_ms = math.ceil(1000 * forward.timeout)
         self._types: dict[str, str] = {}  # as the server spells them, by column
         self._watchdog = Watchdog(forward.timeout + CANCEL_SECONDS)
-        self._connection: psycopg.Connection[Any] | None = None  # the only one in the engine's pool
+        self._connection: Any = None  # psycopg's, and the only one in the engine's pool
 
-        def connect() -> psycopg.Connection[Any]:
+        def connect() -> Any:
             self._watchdog.stop()
             self._connection = server.connect()
             self._watchdog.start(self._connection.fileno())
@@ -176,9 +173,7 @@ class PostgreSql(Database):
         if bits := INTEGER_BITS.get(spelled):
             return not -(1 << bits - 1) <= value < 1 << bits - 1
         if found := FIXED_POINT.fullmatch(spelled):
-            precision, scale = map(int, found.groups())
-            limit = Decimal(f"{'9' * precision}5e{-scale - 1}")  # numeric(4,1) rounds 999.95 up
-            return Decimal(str(value)).copy_abs() >= limit
+            return exceeds_precision(value, *map(int, found.groups()))
         if spelled.startswith("character") and spelled.endswith(")"):
             return len(value) > int(spelled[:-1].partition("(")[2])
         return False
@@ -189,7 +184,7 @@ class PostgreSql(Database):
     def read_shape(self, connection: sa.Connection) -> Shape | None:
         if connection.scalar(sa.text("SHOW transaction_read_only")) == "on":
             raise Unavailable(f"{self} is read-only, as a standby or a database in maintenance is")
-        shape = super().read_shape(connection)
+        shape = self._reflect_shape(connection, self._is_marked)
         if shape is None:
             self._check_schema(connection)
         else:

@@ -19,7 +19,7 @@ from broker.forwards.databases import (
     ONLY_INSERTS,
     Busy,
     Column,
-    Database,
+    ConvertingDatabase,
     Shape,
     quote_name,
     quote_or_null,
@@ -39,7 +39,7 @@ THIS_TABLE = "WHERE type = 'table' AND name = ?"
 SQLITE_NUMBER = re.compile("NUM|DEC|REAL|FLOA|DOUB")  # SQLAlchemy also takes STRING or ANY for a number
 
 
-class Sqlite(Database):
+class Sqlite(ConvertingDatabase):
     CREATE = 'CREATE TABLE IF NOT EXISTS {table} ({columns}, CONSTRAINT "{mark}" PRIMARY KEY ({key}))'
     HAS_UNTYPED_COLUMNS = True
 
@@ -64,7 +64,7 @@ class Sqlite(Database):
             yield connection
 
     def read_shape(self, connection: sa.Connection) -> Shape | None:
-        shape = super().read_shape(connection)
+        shape = self._reflect_shape(connection, self._is_marked)
         if shape is not None:
             query = sa.text("SELECT name, upper(type) FROM pragma_table_info(:name)")
             for name, declared in connection.execute(query, {"name": shape.name}):

@@ -9,12 +9,14 @@ from collections.abc import Iterable
 from math import inf
 from typing import Any, NamedTuple
 
+from broker.config.destinations import MYSQL_SCHEMES
 from broker.config.forward import Forward
 from broker.config.urls import sqlite_path
 from broker.errors import ConfigError, DestinationRefused, Reject, Unavailable
 from broker.forwards.cells import CellWriter
 from broker.forwards.databases import Database, Shape, TimedOut, match_name
 from broker.forwards.destination import UNFILLED, Destination
+from broker.forwards.mysql import MySql
 from broker.forwards.own_columns import OwnColumns, find_present
 from broker.forwards.postgresql import PostgreSql
 from broker.forwards.sources import (
@@ -55,8 +57,16 @@ class Plan(NamedTuple):
     shape: Shape
     writers: list[CellWriter]
     pending: dict[str, str]  # the sources of the columns that the forward has yet to add
-    key: list[str]  # the columns that exclude a repeat, if any do
+    key: list[str]  # the columns that exclude a repeat, if any do; first the message ID
     binary_column: str | None
+
+
+def _choose_dialect(forward: Forward, url: str, secret: str) -> Database:
+    if sqlite_path(url):
+        return Sqlite(forward, url)
+    if url.lower().startswith(MYSQL_SCHEMES):
+        return MySql(forward, url, secret)
+    return PostgreSql(forward, url, secret)
 
 
 class Table(Destination):
@@ -77,9 +87,7 @@ class Table(Destination):
         self._stated = {column.lower(): Kind[name.upper()] for column, name in forward.types.items()}
         self._zone = find_zone(forward.time_zone)
         self._known_kinds: dict[str, Kind] = {}  # of the table, as it was last seen
-        self._database: Database = (
-            Sqlite(forward, url) if sqlite_path(url) else PostgreSql(forward, url, secret)
-        )
+        self._database = _choose_dialect(forward, url, secret)
         self._place = (str(self._database), forward.table.lower().removeprefix("public."))
         self._own = OwnColumns(self._database, self._columns, self._stated, has_zone=self._zone is not None)
         self._plan: Plan | None = None
@@ -362,7 +370,7 @@ class Table(Destination):
         keys = (
             key for key in shape.unique_keys if sources.keys() >= set(key) and KEY in map(sources.get, key)
         )
-        key = next(keys, [])
+        key = sorted(next(keys, []), key=lambda name: sources[name] != KEY)
         filled = [*sources, binary_column] if binary_column else list(sources)
         if missing := self._database.find_missing_privileges(shape, filled, key):
             raise Unavailable(f"permission denied for {self}; the user needs {', '.join(missing)}")

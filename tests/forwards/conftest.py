@@ -4,6 +4,8 @@ import pytest
 
 from broker.cli.main import main
 from tests.forwards.support import MockWebhook, SqliteFile
+from tests.support.mariadb import mariadb as mariadb
+from tests.support.mariadb import mariadb_server as mariadb_server
 from tests.support.postgresql import postgresql as postgresql
 from tests.support.postgresql import postgresql_server as postgresql_server
 

@@ -9,19 +9,32 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple
 from urllib.request import urlopen
 
-from broker import Config
+import pytest
+
+from broker import Config, Unavailable
 from broker.config import from_table
 from broker.core.service import Service
 from broker.testing import MqttBroker
+from tests.support.waiting import wait_until
 
 QUEUE = "@app/forward.history/plant/*/state"
 HTTP = {"listen": "127.0.0.1:0"}
 COLUMNS = {"machine": "{machine}", "celsius": "$.sensor.temperature"}
+# For the tests that need neither a conversion nor SQL that MariaDB lacks.
+with_mariadb = pytest.mark.parametrize("database", ["sqlite", "postgresql", "mariadb"], indirect=True)
 
 
 def forward(to, **settings):
     table = {} if to.startswith(("http", "kafka", "{")) else {"table": "states"}
     return {"name": "history", "topic": "plant/{machine}/state", "to": to, **table, **settings}
+
+
+def count_rows(database):
+    return database.query("SELECT count(*) FROM states")[0][0]
+
+
+def catch_up(plant, database, count):
+    wait_until(lambda: plant.wait() or count_rows(database) == count, "the rows")
 
 
 class Plant(MqttBroker):
@@ -45,6 +58,19 @@ class Plant(MqttBroker):
     def use_up_retries(self, messages=1):
         for _ in range(8 * messages):
             self.wait()
+
+    def lose_the_first_answer(self):
+        """Have the first saved batch delivered again. Return a list that gets each successful call."""
+        seen = []
+
+        @self.broker.middleware
+        def lose(call):
+            yield
+            seen.append(call)
+            if len(seen) == 1:
+                raise Unavailable
+
+        return seen
 
     def reload(self, *forwards):
         table = {**self.settings, "listen": list(self.broker.config.listen), "forwards": list(forwards)}

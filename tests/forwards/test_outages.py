@@ -8,9 +8,8 @@ from socketserver import ThreadingTCPServer
 
 import pytest
 
-from tests.forwards.support import COLUMNS, Plant, forward
+from tests.forwards.support import COLUMNS, Plant, catch_up, count_rows, forward
 from tests.support.postgresql import run_postgresql
-from tests.support.waiting import wait_until
 
 
 class Relay(ThreadingTCPServer):
@@ -33,10 +32,6 @@ class Relay(ThreadingTCPServer):
     def __exit__(self, *error):
         self.shutdown()
         self.server_close()
-
-
-def count_rows(database):
-    return database.query("SELECT count(*) FROM states")[0][0]
 
 
 def test_one_outage_is_one_problem_that_says_when_the_backlog_is_full(webhook, caplog):
@@ -141,10 +136,6 @@ def test_forward_recovers_after_maintenance(postgresql):
         postgresql.query("SET TRANSACTION READ WRITE; ALTER DATABASE postgres RESET ALL")
         plant.wait()
     assert "read-only" in problems and count_rows(postgresql) == 2
-
-
-def catch_up(plant, database, count):
-    wait_until(lambda: plant.wait() or count_rows(database) == count, "the rows")
 
 
 def test_timeout_ends_the_wait_for_a_silent_connection(postgresql):

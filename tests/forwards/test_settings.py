@@ -29,7 +29,9 @@ KAFKA = "kafka://127.0.0.1:1,127.0.0.1:2/plant"
 @pytest.mark.parametrize(
     ("table", "error"),
     [
-        (forward("mysql://me:hush@127.0.0.1/db"), "must be a postgresql://"),
+        (forward("oracle://me:hush@127.0.0.1/db"), "must be a postgresql://"),
+        (forward("mysql://me:hush@127.0.0.1"), "must name a database"),
+        (forward("mariadb://me:hush@127.0.0.1/db?ssl=1"), "unknown option ssl"),
         (forward("postgresql://me:hush/1@127.0.0.1/db"), "not a valid URL"),
         (forward("postgresql://me:12/hush@127.0.0.1/db"), "not a valid URL"),
         (forward("http://me:hush@/in"), "names no host"),
@@ -47,7 +49,7 @@ KAFKA = "kafka://127.0.0.1:1,127.0.0.1:2/plant"
         (forward(FILE, columns={"a": "$", "A": "$"}), "a name of its own"),
         (forward(FILE, headers={"Key": "hush"}), "empty for a database"),
         (forward("postgresql://127.0.0.1:1/db", table="x" * 64), "63 bytes"),
-        (forward("mysql://127.0.0.1/db"), "use `routers`"),
+        (forward("oracle://127.0.0.1/db"), "use `routers`"),
         (forward(FILE, upsert="machine"), "use `routers`"),
         (forward(FILE, types={"payload": "float"}), "one of number"),
         (forward(FILE, types={"power": "number"}), "but the columns are"),

@@ -11,9 +11,8 @@ from decimal import Decimal
 
 import pytest
 
-from broker import Unavailable
 from broker.errors import QuotaExceeded
-from tests.forwards.support import COLUMNS, QUEUE, Plant, SqliteFile, forward
+from tests.forwards.support import COLUMNS, QUEUE, Plant, SqliteFile, forward, with_mariadb
 
 
 def temperatures(database):
@@ -124,6 +123,7 @@ def test_existing_table_keeps_its_types_and_names(database, caplog):
         ("machine text, celsius real, site text NOT NULL", "needs a value for 'site'", "DROP COLUMN site"),
     ],
 )
+@with_mariadb
 def test_mismatch_is_named_and_loses_nothing(database, definition, problem, repair):
     database.query(f"CREATE TABLE states ({definition})")
     with Plant(forward(database.url, columns=COLUMNS)) as plant:
@@ -142,6 +142,7 @@ def test_table_that_could_not_be_created_is_named_before_any_message(sqlite):
         plant.expect_problem("needs a key")
 
 
+@with_mariadb
 def test_table_is_dropped_or_altered_while_running(database):
     with Plant(forward(database.url, columns=COLUMNS)) as plant:
         plant.send(1)
@@ -175,15 +176,7 @@ def test_redelivery_is_harmless_with_a_key(database, key, count):
         database.query(key)
     history = forward(database.url, columns=COLUMNS)
     with Plant(history) as plant:
-        seen = []
-
-        @plant.broker.middleware
-        def lose_the_first_answer(call):
-            yield
-            seen.append(call)
-            if len(seen) == 1:
-                raise Unavailable
-
+        seen = plant.lose_the_first_answer()
         plant.send(21)
         plant.wait()
         assert len(seen) == 2 and plant.errors() == []
@@ -202,6 +195,7 @@ def test_other_unique_key_makes_a_dead_letter_that_can_be_retried(database):
     assert temperatures(database) == [2]
 
 
+@with_mariadb
 def test_two_forwards_share_a_table(database):
     inside = forward(database.url, name="inside", columns={"celsius": "$.inside"})
     outside = forward(database.url, name="outside", columns={"celsius": "$.outside"})

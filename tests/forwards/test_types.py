@@ -6,7 +6,7 @@ from itertools import permutations
 import pytest
 
 from broker.forwards.service import ForwardService
-from tests.forwards.support import COLUMNS, Plant, forward
+from tests.forwards.support import COLUMNS, Plant, forward, with_mariadb
 
 # The source, a payload without the reading, and the form of those with it.
 DEVICES = {
@@ -62,6 +62,7 @@ def test_contradiction_is_named_until_a_type_is_stated(database, first, then, in
 
 
 @pytest.mark.parametrize("restarts", [False, True])
+@with_mariadb
 def test_text_after_a_number_is_kept_beside_it(database, restarts):
     values = [1800.5, "unavailable", "95", "unknown"]
     for run in [[each] for each in values] if restarts else [values]:
@@ -131,6 +132,7 @@ def test_time_without_an_offset_is_named_until_a_zone_is_stated(database):
     assert [each.astimezone(UTC).hour for each in times] == [13, 21, 20]
 
 
+@with_mariadb
 def test_booleans_failed_readings_and_constants(database):
     database.query("CREATE TABLE states (flag integer, r real, site text, qos integer, kept integer)")
     columns = {"flag": "$.on", "r": "$.r", "site": "'Berlin'", "qos": "qos", "kept": "retain"}

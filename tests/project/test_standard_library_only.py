@@ -10,7 +10,7 @@ import pytest
 
 BROKER = Path(__file__).parents[2] / "broker"
 OPTIONAL = {
-    "auth/hashes.py": {"argon2"},
+    "auth/hashes.py": {"argon2", "bcrypt"},
     "auth/keys.py": {"cryptography", "jwt"},
     "auth/tokens.py": {"cryptography", "jwt"},
     "cable/redis_reader.py": {"redis"},
@@ -19,11 +19,13 @@ OPTIONAL = {
     "cli/serve.py": {"uvloop"},
     "cluster/connection.py": {"nats"},
     "forwards/databases.py": {"sqlalchemy"},
-    "forwards/postgresql.py": {"psycopg", "sqlalchemy"},
+    "forwards/mysql.py": {"sqlalchemy"},
+    "forwards/postgresql.py": {"sqlalchemy"},
     "forwards/sqlite.py": {"sqlalchemy"},
     "forwards/kafka_producer.py": {"confluent_kafka"},
     "forwards/endpoint.py": {"aiohttp"},
     "operations/installation/authority.py": {"cryptography"},
+    "outgoing/databases.py": {"psycopg", "pymysql"},
     "broadcast/consul/client.py": {"aiohttp"},
 }
 

@@ -182,8 +182,9 @@ def test_forwards_measures_the_cpu_time_and_the_losses() -> None:
 @pytest.mark.full
 def test_destinations_measures_each_part() -> None:
     arguments = "-m benchmarks.destinations cpu backlog refusals --turns 4 --rate 400 --backlog 1000"
+    arguments += " --to influxdb mariadb"
     output = subprocess.check_output([sys.executable, *arguments.split()], text=True, cwd=BENCHMARKS.parent)
-    assert output.count("| influxdb |") == 2 and "| 500 | 495 |" in output
+    assert output.count("| influxdb |") == output.count("| mariadb |") == 2 and "| 500 | 495 |" in output
 
 
 @pytest.mark.full

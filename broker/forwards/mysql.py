@@ -1,0 +1,300 @@
+"""The dialect of MySQL and MariaDB. It converts no column, because an ALTER cannot be rolled back."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from decimal import Decimal
+from typing import Any, ClassVar
+
+from broker.config.forward import Forward
+from broker.errors import ConfigError, DestinationRefused, DestinationSuspected, Reject, Unavailable
+from broker.forwards.databases import (
+    MARK,
+    ONLY_INSERTS,
+    Busy,
+    Column,
+    Database,
+    Shape,
+    TimedOut,
+    exceeds_precision,
+    match_name,
+)
+from broker.forwards.documents import format_document
+from broker.forwards.values import NUMBERS, Kind, show_value, to_text
+from broker.outgoing.databases import MySqlServer
+from broker.outgoing.secrets import hide
+from broker.runtime.extras import needs_extra
+
+try:
+    import sqlalchemy as sa
+    from sqlalchemy.dialects import mysql
+except ImportError as error:
+    raise ConfigError(needs_extra("a database", "sql")) from error
+
+# Truncation, data exception, constraint, a view's check option, and SIGNAL in a trigger.
+MESSAGE_STATES = ("01", "22", "23", "44", "45")
+# These have a general state: a row's size, an invalid value, a check option, any SIGNAL, a failed check.
+MESSAGE_ERRORS = (1118, 1366, 1369, 1644, 3819)
+TABLE_ERRORS = (167, 1467, 1526)  # AUTO_INCREMENT is exhausted, or a partition is missing
+BUSY_ERRORS = (1205, 1213)  # a lock's timeout, and a deadlock
+CONNECTION_ERRORS = (2006, 2013)
+DUPLICATE_ENTRY = 1062
+ALTER_LOCK_SECONDS = 1  # MySQL's least; all other queries on a table wait behind an ALTER that waits
+REPORT_SECONDS = 1.0  # for the server to report a lock's timeout, before the client gives up
+PACKET_OVERHEAD_BYTES = 16
+MAX_EXACT_INTEGER = 2**53
+INTEGER_BITS = {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32, "bigint": 64}
+FIXED_POINT = re.compile(r"decimal\((\d+),(\d+)\)")
+SHORT_TEXT = re.compile(r"(?:var)?char\((\d+)\)")
+# The first pattern that matches the start of a column's type decides.
+COLUMN_KINDS = {
+    r"tinyint\(1\)": Kind.BOOLEAN,
+    r"(tiny|small|medium|big)?int|decimal\(\d+,0\)": Kind.INTEGER,
+    "decimal|double|float": Kind.NUMBER,
+    "(var)?char|(tiny|medium|long)?text|enum": Kind.TEXT,
+    "(var)?binary|(tiny|medium|long)?blob": Kind.BYTES,
+    "datetime|timestamp": Kind.TIME,
+    "date": Kind.DATE,
+    "json": Kind.JSON,
+    "": Kind.OTHER,
+}
+LIST_TABLES = """
+SELECT table_name, table_comment, t.engine, transactions FROM information_schema.tables t
+LEFT JOIN information_schema.engines e ON e.engine = t.engine
+WHERE table_schema = coalesce(:schema, database())
+"""
+
+
+class MySql(Database):
+    TYPES: ClassVar = Database.TYPES | {
+        Kind.TEXT: mysql.LONGTEXT(),
+        Kind.NUMBER: sa.Double(),  # NUMERIC would store 21.5 as 22
+        Kind.TIME: mysql.DATETIME(fsp=6),  # TIMESTAMP ends in 2038
+        Kind.BYTES: mysql.LONGBLOB(),
+    }
+    KEY_TYPES: ClassVar = {Kind.TEXT: "VARCHAR(32)", Kind.JSON: "VARCHAR(32)", Kind.BYTES: "VARBINARY(32)"}
+    # Each server runs one of the two comments, and gets a collation that heeds case and trailing spaces.
+    CREATE = (
+        "CREATE TABLE IF NOT EXISTS {table} ({columns}, PRIMARY KEY ({key})) ENGINE InnoDB COMMENT '{mark}' "
+        "CHARSET utf8mb4 /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */"
+    )
+    HAS_UNTYPED_COLUMNS = False
+
+    def __init__(self, forward: Forward, url: str, secret: str) -> None:
+        self._server = MySqlServer(url, secret, forward.timeout)
+        self._timeout = forward.timeout
+        self._types: dict[str, str] = {}  # as the server spells them, by column
+        self._exact_columns: set[str] = set()  # the DOUBLE columns of a marked table
+        self._max_packet_bytes = 0
+        engine = sa.create_engine("mysql+pymysql://", creator=self._connect, pool_pre_ping=True)
+        super().__init__(forward, engine, (secret, self._server.password))
+
+    def __str__(self) -> str:
+        return self._server.name
+
+    def _connect(self) -> Any:
+        """Without a strict mode, the server would cut a value to fit its column."""
+        seconds = math.ceil(self._timeout)
+        settings = (
+            "SET sql_mode = 'TRADITIONAL', time_zone = '+00:00', sql_quote_show_create = 1, "
+            f"lock_wait_timeout = {seconds}, innodb_lock_wait_timeout = {seconds}"
+        )
+        try:
+            connection = self._server.connect(init_command=settings, read_timeout=seconds + REPORT_SECONDS)
+        except RuntimeError as error:  # the server's method of authentication needs another package
+            raise Unavailable(f"{self}: {error}") from None
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT @@max_allowed_packet")
+            [(self._max_packet_bytes,)] = cursor.fetchall()
+        return connection
+
+    @contextmanager
+    def transaction(self) -> Iterator[sa.Connection]:
+        try:
+            with super().transaction() as connection:
+                yield connection
+        except (Unavailable, DestinationSuspected):
+            self.close()  # the session may belong to a former primary
+            raise
+
+    # ---- the table
+
+    def _quote(self, name: str) -> str:
+        return "`" + name.replace("`", "``") + "`"
+
+    def _define(self, name: str, kind: Kind) -> str:
+        if kind is Kind.JSON:  # this is MariaDB's JSON; MySQL's would round long numbers
+            return f"{super()._define(name, Kind.TEXT)} CHECK (json_valid({self._quote(name)}))"
+        return super()._define(name, kind)
+
+    def _alter(self, connection: sa.Connection, shape: Shape, statement: str) -> None:
+        self.execute(connection, f"SET lock_wait_timeout = {ALTER_LOCK_SECONDS}")
+        self.execute(connection, statement)
+        self.execute(connection, f"SET lock_wait_timeout = {math.ceil(self._timeout)}")
+
+    def read_shape(self, connection: sa.Connection) -> Shape | None:
+        tables = {row[0]: row for row in connection.execute(sa.text(LIST_TABLES), {"schema": self._schema})}
+        name = match_name(self._table_name, list(tables))
+        if name is None:
+            return None
+        _, comment, engine, has_transactions = tables[name]
+        table = self._qualify(name)
+        if has_transactions == "NO":
+            raise Unavailable(
+                f"{self}: the engine {engine} would keep a part of a failed batch, which would then be "
+                f"saved twice; run ALTER TABLE {table} ENGINE = InnoDB"
+            )
+        definition = ""
+        if engine is not None:  # a view has none
+            definition = self.execute(connection, f"SHOW CREATE TABLE {table}").scalars(1).one()
+        columns = {}
+        types = {}
+        for row in self.execute(connection, f"SHOW COLUMNS IN {table}"):
+            column = row.Field
+            spelled = row.Type
+            kind = next(kind for pattern, kind in COLUMN_KINDS.items() if re.match(pattern, spelled))
+            if f"CHECK (json_valid({self._quote(column)}))" in definition:
+                kind = Kind.JSON
+            is_generated = " GENERATED" in row.Extra  # but not DEFAULT_GENERATED
+            has_default = row.Default is not None or "auto_increment" in row.Extra or is_generated
+            is_nullable = row.Null == "YES"
+            columns[column] = Column(kind, not (is_nullable or has_default), is_generated, is_nullable)
+            types[column] = spelled
+        keys: dict[str, list[str]] = {"PRIMARY": []}
+        for index in self.execute(connection, f"SHOW INDEX IN {table} WHERE NOT Non_unique"):
+            keys.setdefault(index.Key_name, []).append(index.Column_name or "")
+        is_marked = MARK in comment
+        self._types = types
+        self._exact_columns = {column for column in types if is_marked and types[column] == "double"}
+        return Shape(name, columns, list(keys.values()), is_marked, may_alter=is_marked)
+
+    # ---- inserting
+
+    def is_too_large(self, name: str, value: Any) -> bool:
+        spelled = self._types[name]
+        if name in self._exact_columns:
+            return not _fits_double(value)
+        if bits := INTEGER_BITS.get(re.split("[ (]", spelled)[0]):
+            lowest = 0 if "unsigned" in spelled else -(1 << bits - 1)
+            return not lowest <= value < lowest + (1 << bits)
+        if found := FIXED_POINT.match(spelled):
+            return exceeds_precision(value, *map(int, found.groups()))
+        if found := SHORT_TEXT.match(spelled):
+            return isinstance(value, str) and len(value) > int(found[1])
+        return False
+
+    def insert(
+        self, connection: sa.Connection, shape: Shape, key: Sequence[str], rows: list[dict[str, Any]]
+    ) -> None:
+        """Look for saved rows only after a conflict.
+
+        INSERT IGNORE would store a bad value as 0, and ON DUPLICATE KEY would hide other conflicts.
+        """
+        if key and self._types[key[0]] == "uuid":
+            raise Unavailable(f"{self}: the type UUID refuses some IDs; give {key[0]} the type CHAR(32)")
+        try:
+            self._send(connection, shape, rows)
+        except sa.exc.IntegrityError as error:
+            if not (key and error.orig and error.orig.args[0] == DUPLICATE_ENTRY):
+                raise
+            self.execute(connection, "ROLLBACK")  # a large batch has several statements
+            saved = self._find_saved(connection, shape, key, rows)
+            if unsaved := [row for row in rows if row[key[0]] not in saved]:
+                self._send(connection, shape, unsaved)
+
+    def _find_saved(
+        self, connection: sa.Connection, shape: Shape, key: Sequence[str], rows: list[dict[str, Any]]
+    ) -> set[Any]:
+        """Return the message IDs that the table has. A range of times lets the server use the index."""
+        id_column = self._quote(key[0])
+        ids = _format_values(connection, [row[key[0]] for row in rows])
+        query = f"SELECT {id_column} FROM {self._qualify(shape.name)} WHERE {id_column} IN {ids}"
+        for name in key[1:]:
+            times = self._adapt(name, shape, rows) if shape.columns[name].kind is Kind.TIME else []
+            if times and all(times):  # the column may have rounded them
+                first = f"{_format_values(connection, [min(times)])} - INTERVAL 1 SECOND"
+                last = f"{_format_values(connection, [max(times)])} + INTERVAL 1 SECOND"
+                query += f" AND {self._quote(name)} BETWEEN {first} AND {last}"
+        return set(self.execute(connection, query).scalars())
+
+    def _send(self, connection: sa.Connection, shape: Shape, rows: list[dict[str, Any]]) -> None:
+        """Keep each statement within a packet, because the server would close the connection."""
+        names = list(rows[0])
+        start = self._format_insert(shape, names, "VALUES ", key=())
+        limit = self._max_packet_bytes
+        room = limit - len(start.encode()) - PACKET_OVERHEAD_BYTES
+        statements: list[list[str]] = [[]]
+        used = 0
+        for values in zip(*(self._adapt(name, shape, rows) for name in names), strict=True):
+            text = _format_values(connection, values)
+            size = len(text.encode()) + 1
+            if size > room:
+                connection.invalidate()  # only a new session sees a raised limit
+                raise Reject(f"the row needs {size} bytes, but the server's max_allowed_packet is {limit}")
+            if used + size > room:
+                statements.append([])
+                used = 0
+            statements[-1].append(text)
+            used += size
+        for texts in statements:
+            self.execute(connection, start + ",".join(texts))
+
+    def _adapt(self, name: str, shape: Shape, rows: list[dict[str, Any]]) -> list[Any]:
+        """Return the values of one column for the driver. Raise Reject."""
+        kind = shape.columns[name].kind
+        values = [row[name] for row in rows]
+        if kind is Kind.TIME:
+            return [value and value.removesuffix("+00:00") for value in values]
+        if kind is Kind.JSON:
+            return [None if value is None else format_document(value) for value in values]
+        if kind in (*NUMBERS, Kind.OTHER):
+            for index, value in enumerate(values):
+                if name in self._exact_columns and not _fits_double(value):
+                    raise Reject(
+                        f"the column {name} would round {show_value(value)}; "
+                        "change its type from DOUBLE to BIGINT or DECIMAL(65, 30)"
+                    )
+                if type(value) in (dict, list) or _is_long_number(value):
+                    values[index] = to_text(value)  # the driver would write out the zeros of 1e-999999999
+        return values
+
+    def _translate(self, error: BaseException, text: str) -> Exception:
+        number = None
+        if len(error.args) == 2:
+            number = error.args[0]
+            text = hide(str(error.args[1]), *self._secrets).partition("\n")[0]
+        if number in CONNECTION_ERRORS and "timed out" in text:
+            return TimedOut(f"{self} has not finished within the timeout of {self._timeout:g} s")
+        if number in BUSY_ERRORS:
+            return Busy(
+                f"{self}: the table {self._table_name} is busy until another transaction ends ({text})"
+            )
+        if number in TABLE_ERRORS:
+            return DestinationSuspected(f"{self}: {text}")
+        if number in MESSAGE_ERRORS or (getattr(error, "sqlstate", None) or "").startswith(MESSAGE_STATES):
+            advice = ONLY_INSERTS if number == DUPLICATE_ENTRY else ""
+            return DestinationRefused(f"the database refused the row: {text}{advice}")
+        return Unavailable(f"{self}: {text}")
+
+
+def _format_values(connection: sa.Connection, values: Sequence[Any]) -> str:
+    """Return the escaped values in parentheses."""
+    text: str = connection.connection.escape(tuple(values))
+    return text
+
+
+def _is_long_number(value: Any) -> bool:
+    return type(value) is Decimal or (type(value) is int and abs(value) > MAX_EXACT_INTEGER)
+
+
+def _fits_double(value: Any) -> bool:
+    """Return True if a double gives back every digit, as for C's 21.100000000000001."""
+    if not _is_long_number(value):
+        return True
+    exact = Decimal(value)
+    nearest = float(exact)
+    digits = len(exact.as_tuple().digits)
+    return exact in (Decimal(repr(nearest)), Decimal(f"{nearest:.{digits - 1}e}"))
