@@ -116,6 +116,10 @@ class Search:
         home = glob.escape(os.path.dirname(self.settings_file))
         names = (STORE + SOCKET_SUFFIX, STORELESS_SOCKET)
         defaults = [os.path.join(folder, name) for folder in locations.state_folders() for name in names]
+        if self._error is not None and locations.is_mosquitto_settings(self.settings_file):
+            from broker.operations.migration.mosquitto import find_store
+
+            defaults.insert(0, find_store(self.settings_file) + SOCKET_SUFFIX)  # it is rarely beside the file
         return [*sorted(glob.glob(os.path.join(home, f"*{SOCKET_SUFFIX}"))), *defaults]
 
     def _is_wanted(self, found: Description | None, is_expected: bool) -> bool:

@@ -42,11 +42,7 @@ def translate_for_serving(path: str, report: Callable[[str, str], None] | None) 
 
     After an error, raise ConfigError with a note for each error and warning.
     """
-    try:
-        folder = os.getcwd()
-    except OSError:  # it has been deleted, so only absolute paths can work
-        folder = os.curdir
-    config = MosquittoConfig(path, folder, is_served=True)
+    config = _read_for_serving(path)
     table = _translate(config)
     if config.report.has_errors:
         error = ConfigError(f"{path} cannot be served, because of errors in its directives")
@@ -58,6 +54,19 @@ def translate_for_serving(path: str, report: Callable[[str, str], None] | None) 
             for line in config.report.lines(level):
                 report(level, line)
     return table
+
+
+def find_store(path: str) -> str:
+    """Return the `store.path` of a served file, even if the file has errors. Raise ConfigError."""
+    return str(translate_daemon(_read_for_serving(path))["store"]["path"])
+
+
+def _read_for_serving(path: str) -> MosquittoConfig:
+    try:
+        folder = os.getcwd()
+    except OSError:  # it has been deleted, so only absolute paths can work
+        folder = os.curdir
+    return MosquittoConfig(path, folder, is_served=True)
 
 
 def _translate(config: MosquittoConfig) -> Table:

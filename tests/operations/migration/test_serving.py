@@ -131,6 +131,17 @@ def test_reload_ctl_backup_and_restore(tmp_path, capsys):
     assert main(["check", "new/broker.toml"]) == 0
 
 
+def test_ctl_finds_the_broker_despite_an_error_in_the_file(tmp_path, capsys):
+    (tmp_path / "data").mkdir()
+    lines = (f"listener {free_port()} 127.0.0.1", "persistence true", "persistence_location data")
+    write_config(tmp_path, *lines)
+    with pybroker(tmp_path):
+        write_config(tmp_path, *lines, "alow_anonymous true")
+        assert main(["ctl", "-c", "m.conf", "clients"]) == 0
+    assert main(["ctl", "-c", "m.conf", "clients"]) == 2
+    assert "alow_anonymous" in capsys.readouterr().err
+
+
 def test_two_brokers_without_persistence_save_nothing(tmp_path):
     (tmp_path / "m.conf").write_text("max_connections 10\n")
     ports = [free_port(), free_port()]
