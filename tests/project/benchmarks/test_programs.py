@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.dynamic_security.support import find_plugin
 from tests.support.effort import case
 from tests.support.nats import find_server
 from tests.support.tools import require, require_tool
@@ -206,3 +207,11 @@ def test_home_and_host_latency_print_whole_tables(command: str, row_count: int) 
     _, _, *body = rows(run(*command.split()))
     assert len(body) == row_count
     assert all(float(row[1].split()[0].replace(",", "")) > 0 for row in body)
+
+
+@pytest.mark.full
+def test_dynamic_security_measures_fleets_and_commands() -> None:
+    require_tool("mosquitto")
+    options = f"--rounds 1 --turns 1 --devices 20 --clients 50 --plugin {find_plugin()}"
+    names = [row[0] for row in rows(run("dynamic_security", *options.split()))]
+    assert {"steady", "with reconnects", "`createClient`", "`listRoles`"} <= set(names)
