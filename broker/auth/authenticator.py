@@ -72,6 +72,10 @@ class Authenticator(HookBase):
         methods = (self._tokens, self._fallback, self._throttle, self._cheap_throttle)
         return [Problem(text) for method in methods if method is not None for text in method.problems()]
 
+    async def try_database(self) -> str | None:
+        """Return the cause if a query of `[auth.sql]` fails now."""
+        return await self._database.try_queries() if self._database else None
+
     def prepare_reload(self) -> Callable[[], None]:
         return prepare_all((self.passwords, self._tokens, self._fallback))
 

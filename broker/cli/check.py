@@ -3,7 +3,8 @@
 Prints who may connect to each listener, what they may do, the store and every
 changed setting, and warns about unsafe ones. It loads hooks, passwords and
 certificates and checks addresses and paths, so run it as the broker's user.
-It looks at the tables of forwards, but writes nothing and calls no webhook.
+It runs the queries of auth.sql and looks at the tables of forwards, but writes
+nothing and calls no webhook.
 It reads the version of each NATS server of a cluster with replicas.
 It is safe to run beside a running broker.
 
@@ -36,6 +37,7 @@ from broker.config import PATH, Config, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
 from broker.errors import ConfigError, Unavailable
 from broker.mqtt.listener_tls import warn_about_unused_tls
+from broker.mqtt.listeners import Listeners
 from broker.operations.certificate_watch import CertificateWatch, read_certificates
 from broker.operations.installation.locations import default_store_path
 from broker.runtime.diagnostics import quote
@@ -71,6 +73,8 @@ def run(args: argparse.Namespace) -> int:
     problems = [each.text for each in certificates.problems()[:1]]
     if _admits_nobody(config, listeners):
         problems.append("nobody can connect")
+    if any(each.auth.sql.url for each in config.listener_settings):
+        problems += asyncio.run(_check_logins(broker._service(Listeners)))
     if config.forwards:
         problems += _check_forwards(broker)
     if config.cluster.enabled and config.cluster.replicas > 1:
@@ -103,6 +107,14 @@ def _admits_nobody(config: Config, listeners: list[str]) -> bool:
         return False
     pairs = zip(config.addresses, listeners, strict=True)
     return all(line.startswith(f"{url} for nobody") for url, line in pairs)
+
+
+async def _check_logins(listeners: Listeners) -> list[str]:
+    try:
+        problems, _ = await listeners.review()
+    finally:
+        await listeners.stop()
+    return problems
 
 
 def _check_forwards(broker: Broker) -> list[str]:

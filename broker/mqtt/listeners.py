@@ -148,6 +148,10 @@ class Listeners(Service):
             for authenticator in self.authenticators.values():
                 await authenticator.stop()
 
+    async def review(self) -> tuple[list[str], list[str]]:
+        causes = [await each.try_database() for each in self.authenticators.values()]
+        return [f"logins would fail: {cause}" for cause in dict.fromkeys(causes) if cause], []
+
     def problems(self) -> Iterator[Problem]:
         yield from (Problem(each.failure) for each in self.endpoints if each.failure)
         for authenticator in self.authenticators.values():

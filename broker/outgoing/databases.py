@@ -149,3 +149,10 @@ def _choose_mysql_tls(given: dict[str, str], setting: str) -> dict[str, Any]:
     if not (ca or mode.startswith("verify")):
         context.verify_mode = ssl.CERT_NONE
     return {"ssl": context}
+
+
+def name_mysql_error(code: int) -> str:
+    """Return a name such as `NO_SUCH_TABLE`, or "" if the driver knows none."""
+    from pymysql.constants import ER
+
+    return next((name for name, value in vars(ER).items() if value == code and name.isupper()), "")

@@ -33,6 +33,7 @@ from tests.hook.made import hook
 from tests.support.mariadb import mariadb as mariadb
 from tests.support.mariadb import mariadb_server as mariadb_server
 from tests.support.peer import Clock, run_async
+from tests.support.ports import free_port
 from tests.support.postgresql import postgresql as postgresql
 from tests.support.postgresql import postgresql_server as postgresql_server
 from tests.support.waiting import until
@@ -472,7 +473,7 @@ async def test_deleted_user_is_banned_and_stays_in_the_database(database):
 
 @run_async
 async def test_check_and_backup_know_the_login(database):
-    Path("broker.toml").write_text(settings(database, url="postgresql://u:hunter2@db.invalid/x"))
+    Path("broker.toml").write_text(settings(database, url=f"postgresql://u:hunter2@0.0.0.0:{free_port()}/x"))
     Path("broker.toml").chmod(0o644)
     status, output = await run_program(sys.executable, "-m", "broker", "check", "-c", "broker.toml")
     assert status == 0
@@ -483,3 +484,17 @@ async def test_check_and_backup_know_the_login(database):
     status, output = await run_program(sys.executable, "-m", "broker", "backup", "-c", "broker.toml", "b.tgz")
     assert status == 0
     assert "the database of auth.sql" in output
+
+
+@everywhere
+@pytest.mark.parametrize("name", ["user_query", "acl_query"])
+@run_async
+async def test_check_and_reload_name_a_query_that_fails(database, name):
+    check = (sys.executable, "-m", "broker", "check", "-c", "broker.toml")
+    Path("broker.toml").write_text(settings(database, **{name: "SELECT hsh FROM people WHERE name = $1"}))
+    _, output = await run_program(*check)
+    verdict = next(line for line in output.splitlines() if "is valid" in line)
+    assert f"but logins would fail: auth.sql.{name}" in verdict.replace("the database of users failed: ", "")
+    assert any(cause in verdict for cause in ("no such column", "UndefinedColumn", "BAD_FIELD_ERROR"))
+    async with make_broker(Path("broker.toml").read_text()) as broker:
+        assert any(f"auth.sql.{name}" in text for text in (await broker.reload()).warnings)

@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 from broker.auth.sql.queries import Dialect
 from broker.config.urls import sqlite_path
-from broker.outgoing.databases import MySqlServer, PostgreSqlServer
+from broker.outgoing.databases import MySqlServer, PostgreSqlServer, name_mysql_error
 from broker.outgoing.watchdog import Watchdog
 from broker.runtime.timing import monotonic
 
@@ -91,8 +91,8 @@ class MySql(Driver):
         return nullcontext()  # the socket has the timeout
 
     def describe(self, error: Exception) -> str:
-        code = next((each for each in error.args if isinstance(each, int)), "")
-        return f"{type(error).__name__} {code}".rstrip()
+        code = next((each for each in error.args if isinstance(each, int)), 0)
+        return f"{name_mysql_error(code) or type(error).__name__} {code or ''}".rstrip()
 
 
 class Sqlite(Driver):

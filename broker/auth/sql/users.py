@@ -5,18 +5,19 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from broker.auth.hashes import PasswordHash, parse_salted_hash
 from broker.auth.sql.database import Database, Fetch, UnfitValue
-from broker.auth.sql.queries import CLIENT_ID, USER_NAME
+from broker.auth.sql.queries import ACCESS, CLIENT_ID, USER_NAME
 from broker.auth.sql.rechecks import Rechecks, SqlLogin
-from broker.auth.sql.rules import SUPERUSER, fetch_rules, first_cell, is_true, to_text
+from broker.auth.sql.rules import RECEIVE, SUPERUSER, fetch_rules, first_cell, is_true, to_text
 from broker.auth.sql.verdicts import Verdicts
 from broker.auth.workers import Workers
 from broker.config import SqlAuth
-from broker.errors import NotAuthorized
+from broker.errors import MqttError, NotAuthorized
 from broker.hook.base import ClientInfo
 from broker.hook.login import KNOWN_USER, Login
 from broker.hook.restrictions import LoginRules
@@ -73,6 +74,21 @@ class SqlUsers:
         await self.rechecks.stop()
         self._verdicts.stop()
         self._database.stop()
+
+    async def try_queries(self) -> str | None:
+        """Run each query for a made-up user. Return the cause if one fails."""
+        values: dict[str, str | int] = {USER_NAME: "0", CLIENT_ID: "0", ACCESS: RECEIVE}
+
+        def run_all(fetch: Fetch) -> None:
+            for query in self._database.queries.values():
+                with suppress(UnfitValue):
+                    fetch(query, values)
+
+        try:
+            await self._database.run(run_all)
+        except MqttError as error:
+            return str(error)
+        return None
 
     async def verify(self, client: ClientInfo, user_name: str, password: bytes) -> Login:
         """Return the login. Raise NotAuthorized, or MqttError 0x88 in an outage."""

@@ -86,7 +86,7 @@ _UNTRANSLATED = {
         "start_type idle_timeout threshold": "a bridge is always connected",
         "round_robin": "a bridge tries its addresses in order",
         "check_retain_source": "retained messages stay when their publisher loses access",
-        "allow_duplicate_messages": "a client gets one copy for each Subscription Identifier (protocol.overlap)",
+        "allow_duplicate_messages": "a client gets one copy per Subscription Identifier (protocol.overlap)",
         """upgrade_outgoing_qos max_inflight_bytes bridge_bind_address bridge_tls_version ciphers_tls1.3
         bridge_ciphers_tls1.3 bridge_session_expiry_interval""": "pybroker has no such setting",
     },

@@ -336,7 +336,8 @@ class HandlerQueues:
                 advice = "A worker is attached, so look for an outage or a hanging call in its log"
             return (
                 f"{waiting} messages wait in the queue {queue}, and its handler has finished none for "
-                f"{now - since:.0f} s; publishers are refused when it is full. {advice}"
+                f"{now - since:.0f} s; publishers are refused when it is full, unless its overflow is "
+                f"drop_oldest. {advice}"
             )
         size = log.size * waiting // max(1, log.newest + 1 - log.oldest)
         if limit := log.retention.exceeded_limit(int(waiting / WARNING_SHARE), int(size / WARNING_SHARE)):
