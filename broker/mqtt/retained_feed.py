@@ -39,7 +39,7 @@ def cancel_retained_feed(session: Session, topic_filter: str) -> None:
 class RetainedFeed:
     """The retained messages that one subscription has yet to receive."""
 
-    __slots__ = ("_core", "_fetches_own", "_session", "_subscription")
+    __slots__ = ("_core", "_fetches_own", "_latest", "_session", "_subscription")
 
     def __init__(
         self, core: Core, session: Session, subscription: Subscription, *, fetches_own: bool = False
@@ -48,6 +48,8 @@ class RetainedFeed:
         self._session = session
         self._subscription = subscription
         self._fetches_own = fetches_own
+        # This is another object if one SUBSCRIBE has the filter twice. Each then keeps its own options.
+        self._latest = session.subscriptions.get(subscription.topic_filter)
 
     def start(self, chunks: Iterator[list[Retained]], allowance: int) -> int:
         """Send up to *allowance* now and leave the rest to the write loop. Return the unused allowance."""
@@ -102,7 +104,9 @@ class RetainedFeed:
         subscription = self._session.subscriptions.get(self._subscription.topic_filter)
         if subscription is None:
             return False
-        self._subscription = subscription
+        if subscription is not self._latest:
+            self._subscription = subscription
+            self._latest = subscription
         return True
 
     def _send_batch(self, messages: list[Retained]) -> tuple[list[Retained], int]:

@@ -169,7 +169,7 @@ def identifiers(packets: list[Packet]) -> list[int]:
 @pytest.mark.parametrize("unsubscribe", [True, False])
 @pytest.mark.parametrize(("handling", "brought"), [(2, 0), (0, 200)])
 @run_async
-async def test_a_new_subscription_ends_the_feed_of_the_old_one(
+async def test_a_new_subscription_restarts_or_continues_the_feed_of_the_old_one(
     handling: int, brought: int, unsubscribe: bool
 ) -> None:
     async with memory_broker(by_hand(maximum_queued_messages=10)) as broker:
@@ -186,7 +186,8 @@ async def test_a_new_subscription_ends_the_feed_of_the_old_one(
         got = await taken(peer)
         old = identifiers(got).count(7)
         assert 0 < old <= 12, "what was queued already, and nothing more"
-        assert identifiers(got).count(8) == brought
+        is_continued = handling == 2 and not unsubscribe
+        assert identifiers(got).count(8) == (200 - old if is_continued else brought)
         assert [type(packet) for packet in got if isinstance(packet, (Suback, Unsuback))] == (
             [Unsuback, Suback] if unsubscribe else [Suback]
         )
