@@ -18,7 +18,7 @@ from tests.support.tools import require_tool
 from tests.system.platforms.pythons import NATIVE
 
 HOOKED, SERVER = blocks(ROOT / "README.md", "python")
-_, CLIENTS, _ = blocks(ROOT / "README.md", "sh")
+_, _, CLIENTS, _ = blocks(ROOT / "README.md", "sh")
 
 
 def test_server_checks_logins_and_stops_quietly(tmp_path):

@@ -176,7 +176,7 @@ def check_readme(shell):
     """Run the README's programs, client commands and Spark lines, on a free port instead of 1883."""
     port = free_port()
     address = f"tcp://127.0.0.1:{port}"
-    _, clients, pipeline = blocks(ROOT / "README.md", "sh")
+    _, _, clients, pipeline = blocks(ROOT / "README.md", "sh")
     record, update = (shlex.split(line, comments=True) for line in pipeline.splitlines())
 
     def is_listening():
