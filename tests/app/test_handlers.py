@@ -19,6 +19,7 @@ from broker import (
     Permissions,
     Queues,
     RemoteBroker,
+    Router,
 )
 from broker.app import schedule
 from broker.errors import MqttError
@@ -241,6 +242,36 @@ async def test_renamed_handler_leaves_a_reported_backlog_that_does_not_grow(atte
     async with make("newer", lambda: None) as broker:
         await broker.sweep()
         assert "@app/old/n" not in [each.name for each in await broker.queues.list()]
+
+
+@pytest.mark.parametrize("messages", [0, 1])
+@run_async
+async def test_handler_that_is_still_stopping_leaves_no_reported_backlog(messages, caplog):
+    now = 0.0
+    calls = []
+    may_finish = asyncio.Event()
+    router = Router()
+
+    @router.on("n")
+    async def count():
+        calls.append(now)
+        await may_finish.wait()
+
+    broker = Broker(NO_SWEEPS, listen=[], clock=lambda: now)
+    broker.include(router)
+    async with broker:
+        for _ in range(messages):
+            await broker.publish("n", qos=1)
+        await until(lambda: len(calls) == messages)
+        broker.exclude(router)
+        await broker.sweep()
+        may_finish.set()
+        async with asyncio.timeout(60):
+            while await broker.queues.list():
+                await asyncio.sleep(0.01)
+                now += 5
+                await broker.sweep()
+    assert "no longer has that handler" not in caplog.text
 
 
 @run_async

@@ -279,11 +279,13 @@ class HandlerQueues:
             if log is None:  # deleted since the previous step
                 continue
             waiting = self.count_waiting(log_name)
-            is_abandoned = log_name.startswith(EMBEDDED) and log_name not in self._embedded
+            is_abandoned = log_name.startswith(EMBEDDED) and not self._is_in_use(log_name)
             if is_abandoned and (dead := self._logs.get(dead_log_name(log_name.removeprefix(QUEUE)))):
                 waiting += dead.newest + 1 - dead.oldest
-            if is_abandoned and not waiting and not log.readers:
-                yield self._remove(log_name)
+            if is_abandoned and not waiting:
+                self._report(log_name, "", now)
+                if not log.readers:
+                    yield self._remove(log_name)
                 continue
             if not self._is_cluster:  # there, finished messages go when NATS needs the room
                 self._trim(log)
