@@ -137,7 +137,8 @@ class Grants(HookBase):
             yield "a login may set a client's topics"
         for path, file in self._files.items():
             if file is None:
-                yield "without an ACL file: every topic"
+                exception = ", unless the login sets the topics" if self.has_login_rules else ""
+                yield f"without an ACL file: every topic{exception}"
             elif len(self._files) == 1 and not self.has_login_rules:
                 yield from file.describe_access()
             else:

@@ -479,6 +479,7 @@ async def test_check_and_backup_know_the_login(database):
     assert status == 0
     for text in ("the users in the database", "without encryption", "can read the secrets"):
         assert text in output
+    assert "every topic, unless the login sets the topics" in output
     assert "hunter2" not in output
     Path("broker.toml").write_text('store.path = ":memory:"\n' + settings(database))
     status, output = await run_program(sys.executable, "-m", "broker", "backup", "-c", "broker.toml", "b.tgz")
