@@ -69,7 +69,10 @@ class Removals:
             return False
         await self._decide(latest, user_name, is_removed=False)
         if self._is_store_open and self._bans.is_removed(user_name):
-            raise BrokerError(f"{quote(user_name)} stays banned until the change can be stored")
+            if self._seen is None or _decode(self._records()).get(user_name, UNDATED_REMOVAL).is_removed:
+                raise BrokerError(f"{quote(user_name)} stays banned until the change can be stored")
+            # Another node has stored the same decision first, and has yet to lift the ban.
+            await self._bans.save(ban_key("user_name", user_name), b"")
         log.info("lifted the ban of the user %s", quote(user_name))
         return True
 

@@ -7,6 +7,7 @@ import pytest
 
 from broker import AlreadyExists, BrokerError, NotFound
 from broker.cli.main import main
+from broker.operations import removals
 from tests.auth.support import entry
 from tests.cluster.admin import Admin
 from tests.cluster.harness import KEPT
@@ -98,6 +99,26 @@ def test_removals_and_readmissions_reach_the_files_of_every_node(cluster, tmp_pa
         node.connect(name, **ANN)
         text = (tmp_path / name / "passwords").read_text()
         assert text.count("readmitted user") == 2 and 'removed user: "cy"' in text
+
+
+def test_readmission_succeeds_while_another_node_is_halfway_through_its_own(cluster, tmp_path, monkeypatch):
+    first, second = (
+        cluster.node(files(tmp_path / name) | {"auth.jwt.secret": "s" * 40}, name=name) for name in "ab"
+    )
+    first.run(first.broker.delete_user("ann"))
+    edit_lines = removals.edit_lines
+
+    def edit_slowly(path, edit):
+        """Meanwhile, the other node stores a later decision, but does not lift the ban yet."""
+        monkeypatch.undo()
+        record = json.dumps([2**50, False]).encode()
+        second.run(second.broker._core.cluster.share(removals.REMOVAL_KIND, "ann", record))
+        first.run(first.broker._core.cluster.catch_up())
+        edit_lines(path, edit)
+
+    monkeypatch.setattr(removals, "edit_lines", edit_slowly)
+    first.run(first.broker.unban(user_name="ann"))
+    assert [node.run(node.broker.list_bans()) for node in (first, second)] == [[], []]
 
 
 def remove_line(path, start):
