@@ -32,6 +32,7 @@ RELEASES = {
     "0.6.0": "046ac704",
     "0.7.0": "22855fe0",
     "0.8.0": "ed638964",
+    "0.9.0": "6794e668",
 }
 *OLDER_RELEASES, LAST_RELEASE = RELEASES
 READINGS_PER_STEP = 20
