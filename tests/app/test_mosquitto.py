@@ -18,6 +18,7 @@ from broker import Message, RemoteBroker
 from broker.app import schedule
 from broker.app.automatic import unfit
 from broker.runtime.backoff import Backoff
+from tests.support.mosquitto import stop_mosquitto
 from tests.support.peer import run_async
 from tests.support.ports import free_port
 from tests.support.releases import ROOT
@@ -43,8 +44,7 @@ class Mosquitto:
 
     def stop(self):
         if self._process is not None:
-            self._process.terminate()
-            self._process.wait()
+            stop_mosquitto(self._process)
 
     def worker(self, seen, annotation=int):
         async def save(value: annotation):

@@ -15,6 +15,7 @@ import trustme
 
 from broker.cli.main import main
 from tests.operations.migration.support import WAIT, Wire
+from tests.support.mosquitto import stop_mosquitto
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
 from tests.system.end_to_end.process import ROOT, daemon
@@ -53,7 +54,7 @@ def server(request, tmp_path_factory):
             assert any("running" in line for line in process.stderr)
             yield plain, secure, folder / "ca.pem"
         finally:
-            process.terminate()
+            stop_mosquitto(process)
 
 
 @pytest.fixture

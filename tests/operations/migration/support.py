@@ -12,6 +12,7 @@ from broker.packet.packets import Connect, Pingreq, Pingresp, Puback, Publish, S
 from broker.packet.reader import PacketReader
 from tests.conformance.client import Raw
 from tests.conformance.transports import Tcp
+from tests.support.mosquitto import stop_mosquitto
 from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
 
@@ -35,8 +36,7 @@ def mosquitto(folder):
             wait_until(lambda: "running" in log.read_text() or server.poll() is not None)
             assert server.poll() is None, log.read_text()
             yield server
-            server.terminate()
-            server.wait(WAIT)
+            stop_mosquitto(server)
         finally:
             server.kill()
 
