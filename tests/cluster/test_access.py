@@ -2,6 +2,7 @@
 
 import json
 import os
+from contextlib import nullcontext
 
 import pytest
 
@@ -101,7 +102,8 @@ def test_removals_and_readmissions_reach_the_files_of_every_node(cluster, tmp_pa
         assert text.count("readmitted user") == 2 and 'removed user: "cy"' in text
 
 
-def test_readmission_succeeds_while_another_node_is_halfway_through_its_own(cluster, tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_readmission_follows_a_later_decision_of_another_node(cluster, tmp_path, monkeypatch, is_removed):
     first, second = (
         cluster.node(files(tmp_path / name) | {"auth.jwt.secret": "s" * 40}, name=name) for name in "ab"
     )
@@ -109,16 +111,18 @@ def test_readmission_succeeds_while_another_node_is_halfway_through_its_own(clus
     edit_lines = removals.edit_lines
 
     def edit_slowly(path, edit):
-        """Meanwhile, the other node stores a later decision, but does not lift the ban yet."""
-        monkeypatch.undo()
-        record = json.dumps([2**50, False]).encode()
+        """Meanwhile, the other node stores a later decision, but does not change the ban yet."""
+        monkeypatch.setattr(removals, "edit_lines", edit_lines)
+        record = json.dumps([2**50, is_removed]).encode()
         second.run(second.broker._core.cluster.share(removals.REMOVAL_KIND, "ann", record))
         first.run(first.broker._core.cluster.catch_up())
         edit_lines(path, edit)
 
     monkeypatch.setattr(removals, "edit_lines", edit_slowly)
-    first.run(first.broker.unban(user_name="ann"))
-    assert [node.run(node.broker.list_bans()) for node in (first, second)] == [[], []]
+    with pytest.raises(BrokerError, match="stays banned") if is_removed else nullcontext():
+        first.run(first.broker.unban(user_name="ann"))
+    for node in (first, second):
+        assert [each.value for each in node.run(node.broker.list_bans())] == (["ann"] if is_removed else [])
 
 
 def remove_line(path, start):
