@@ -134,7 +134,7 @@ def _address(topic: Topic) -> Iterator[Finding]:
 def _times(topic: Topic) -> Iterator[Finding]:
     if topic.settings.get("clock") == "arrival" or not topic.unused_times:
         return
-    key = topic.unused_times[0]
+    key = min(topic.unused_times, key=lambda each: bool(RECEPTION.search(each.field)))
     if len(topic.keys) == 1:
         return  # the time is itself the reading
     if key.lags:

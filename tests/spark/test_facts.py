@@ -339,6 +339,19 @@ def test_gateways_and_an_address_that_has_not_changed_are_left_to_the_report(sur
     assert any("deviceInfo.devEui" in doubt["rule"] for doubt in found)
 
 
+@FULL
+def test_the_time_of_an_uplink_is_preferred_to_that_of_a_gateway(spark, tmp_path):
+    def uplink(n):
+        time = datetime.fromtimestamp(T + n, UTC).isoformat()
+        return {"t": 20 + noise(n), "metadata": {"time": time, "gateways": [{"time": time, "rssi": -70}]}}
+
+    lake = Lake(spark, tmp_path)
+    lake.publish(*(("up", each) for each in run(uplink)))
+    [doubt] = lake.decode().update_sensors()["doubts"]
+    rules = rules_of(tomllib.loads(doubt["rule"] or doubt["possible_rule"]))
+    assert ("up", "t", 20 + noise(0), T) in decoded(run(uplink, 1)[0], *rules, topic="up")
+
+
 def test_certain_doubts_named_fleets_and_meters_are_warnings(survey):
     certain = [name for name, (kind, *_) in MISREAD.items() if not kind.endswith("?")]
     for name in (*certain, "nested label", "tele/probes/SENSOR", "inverter", "senml", "stopped", "inputs"):
