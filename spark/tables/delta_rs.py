@@ -49,8 +49,11 @@ class DeltaRsTable(FileTable):
     ) -> None:
         if isinstance(path, HadoopPath):
             raise Refused(f"without Delta's jar, tables need a folder or s3://, not {path}: {USE_THE_JAR}")
-        if set(str(path)) & set("[]|"):
-            raise Refused(f"delta-rs cannot write to a path with [, ] or |: rename {path}, or {USE_THE_JAR}")
+        if set(str(path)) & set("[]|\\") or unquote(str(path)) != str(path):  # delta-rs reads it as a URL
+            raise Refused(
+                f"delta-rs cannot write to a path with [, ], |, a backslash or an escape such as %20: "
+                f"rename {path}, or {USE_THE_JAR}"
+            )
         deltalake()
         super().__init__(session, definition, path, staging)
         self._options = path.settings.delta_options() if isinstance(path, S3Path) else None

@@ -11,6 +11,8 @@ from spark import compact
 from spark.errors import Refused
 from spark.silver.tables import read_wide
 from spark.storage import list_files
+from spark.tables import LINES_TABLE
+from spark.tables.delta_rs import DeltaRsTable
 from tests.spark.decoding import NOON, RULE, SECOND
 from tests.spark.filters import check_filters
 from tests.spark.lake import Lake
@@ -181,3 +183,14 @@ def test_filters_of_other_readers_match_the_plain_rows(lake):
         lake.publish((rng.choice("ab"), {key: rng.choice(choices[key]) for key in keys}))
     lake.decode(RULE | {"event_time": {"path": "at", "unit": "us"}}, max_records=2)
     check_filters(lake.out / "silver" / "points", 100)
+
+
+@pytest.mark.parametrize("name", ["a[1]", "a|b", "my%20data", "a\\b"])
+def test_a_path_that_delta_rs_would_misread_is_refused(tmp_path, name):
+    with pytest.raises(Refused, match="rename"):
+        DeltaRsTable(None, LINES_TABLE, tmp_path / name, None)
+
+
+@pytest.mark.parametrize("name", ["my data", "100%"])
+def test_a_space_or_a_lone_percent_sign_is_accepted(tmp_path, name):
+    assert not DeltaRsTable(None, LINES_TABLE, tmp_path / name, None).exists()
