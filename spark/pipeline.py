@@ -20,12 +20,14 @@ from spark import maintenance
 from spark.bronze import Ingest, ingest_table
 from spark.claim import check_places, mark_places
 from spark.errors import UNREADABLE, Refused
+from spark.gold.caveats import Caveats
 from spark.gold.facts import Facts
 from spark.gold.refresh import Gold, writers
 from spark.gold.sensors import Sensors
 from spark.gold.summary import sensor_summary, summary
 from spark.gold.tables import GOLD_TABLES
 from spark.hours import HOUR_FORMAT, hour_key, period_keys, time_ago
+from spark.page.caveats import notice
 from spark.page.document import document
 from spark.page.file import check_replaceable, write_report
 from spark.page.text import outcomes, text, warnings
@@ -119,6 +121,8 @@ class Pipeline:
         self._compared: set[str] = set()
         self._said: dict[str, object] = {}
         self._unreported_hours: set[str] = set()
+        self._told_recovery: object = None
+        self._has_told_of_repeats = False
         self._is_opened = False
         load_rules(self._rule_file, zone)
 
@@ -216,7 +220,8 @@ class Pipeline:
     def update_sensors(self) -> dict[str, Any]:
         """Update the sensor tables, such as `gold/latest`, without the traffic tables and the report.
 
-        Return `readings` and `doubts` as in the report, for the hours of arrival that have changed.
+        Return `readings` and `doubts` as in the report, for the hours of arrival that have changed,
+        and `caveats` for all hours.
         """
         with self.step(), self.lake.locked(DERIVED):
             sensors = Sensors(self.lake, Silver(self.lake))
@@ -224,6 +229,9 @@ class Pipeline:
             facts = Facts(self.lake, sensors)
             facts.refresh()
             result = sensor_summary(sensors, hours, facts.doubts(hours))
+            caveats = Caveats(self.lake, sensors)
+            caveats.refresh()
+            result["caveats"] = caveats.summary()
         self._unreported_hours.clear()
         self._tell_of_readings(result)
         return result
@@ -239,6 +247,7 @@ class Pipeline:
     ) -> dict[str, Any]:
         """Update gold and the audit, and return the report of a period. Its `ok` is the audit's result.
 
+        Its `caveats` say why counts and sums may be inexact although the audit has passed.
         *output* is a file to write it to. Its suffix implies the *format*: `html`, `json` or `table`.
         """
         began = time.monotonic()
@@ -385,6 +394,7 @@ class Pipeline:
             return
         if report["readings"]["points"] and not IS_BRIEF.get():
             self._say("readings", outcomes(report["readings"]))
+        self._tell_of_caveats(report)
         if found := report["doubts"]:
             serious = [
                 (each["topics"], each["kind"], each["rule"], len(each["figures"]))
@@ -392,6 +402,15 @@ class Pipeline:
                 if each["warning"]
             ]
             self._say("doubts", warnings(found), serious)
+
+    def _tell_of_caveats(self, report: Mapping[str, Any]) -> None:
+        """Print the notice for a new stop and for the first repeats, not whenever a number changes."""
+        recovery = report["caveats"]["last_recovery"]
+        has_repeats = report["caveats"]["possible_repeats"] > 0
+        if recovery not in (None, self._told_recovery) or (has_repeats and not self._has_told_of_repeats):
+            print(notice(report), file=sys.stderr, flush=True)
+        self._told_recovery = recovery
+        self._has_told_of_repeats = has_repeats
 
     def _say(self, subject: str, message: str, content: object = None) -> None:
         """Print *message*, unless it or its *content* is the last thing said about *subject*."""

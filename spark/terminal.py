@@ -13,6 +13,7 @@ from pyspark.sql import DataFrame
 
 from spark.gold.summary import moment
 from spark.page import numbers
+from spark.page.caveats import notice
 from spark.page.text import balance, outcomes, warnings
 from spark.silver.suggestions import shortened
 
@@ -83,4 +84,5 @@ def conclusion(latest: DataFrame, result: Mapping[str, Any]) -> str:
         counts.append(outcomes(result["readings"]))
     if not result.get("ok", True):
         counts.append("The audit FAILED: the report says what is missing.")
-    return "\n\n".join(filter(None, ("\n".join(counts), latest_values(latest), warnings(result["doubts"]))))
+    parts = ("\n".join(counts), latest_values(latest), warnings(result["doubts"]), notice(result))
+    return "\n\n".join(filter(None, parts))

@@ -13,6 +13,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.gold import quality
+from spark.gold.caveats import Caveats
 from spark.gold.facts import Facts
 from spark.gold.plots import FEATURED_SERIES, MAX_SERIES, Axis, Plots
 from spark.gold.refresh import Gold
@@ -59,6 +60,8 @@ def summary(
     is_short = 0 < minutes <= DETAILED_MINUTES
     counted = (*TOTALS, "topics", "publishers", "dropped", "quarantined")
     hours = gold.sensors.hours(since, until)
+    caveats = Caveats(gold.lake, gold.sensors)
+    caveats.refresh(hours_without_dup=() if overview.get("dup") else hours)
     late = _sketches(found["lateness"], "rule")
     return {
         "period": {**period, "step_minutes": step},
@@ -81,6 +84,7 @@ def summary(
         "clients": found["clients"],
         "dead": _with_times(found["dead"], "last"),
         "quarantine": found["quarantine"],
+        "caveats": caveats.summary(since, until),
         "audit": gold.books,
         "ok": gold.ok,
     }

@@ -8,7 +8,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from spark.page import explorer, plots
+from spark.page import caveats, explorer, plots
 from spark.page import numbers as n
 from spark.page.text import DOUBT_ADVICE, VALUES, balance, outcomes, reason, rules_of, topics_of
 from spark.wording import counted
@@ -54,7 +54,7 @@ def document(report: dict[str, Any]) -> str:
         f'{policy}<link rel="icon" href="data:,">'
         f"<title>{title}</title><style>{STYLE.read_text('utf-8')}</style></head><body><main>"
         f"<header><div><h1>{title}</h1><p>{when}</p></div>{pill(report)}</header>"
-        f'{facts(report)}<div class="cards">{cards}</div>'
+        f'{notice(report)}{facts(report)}<div class="cards">{cards}</div>'
         f"<footer>{foot(report)}</footer></main>{scripts}</body></html>\n"
     )
 
@@ -72,7 +72,14 @@ def pill(report: dict[str, Any]) -> str:
     if not report["audit"]:
         return ""
     state = ("ok", "Audit passed") if report["ok"] else ("no", "Audit failed")
+    if report["ok"] and caveats.reasons(report):
+        state = ("warn", "Sums may be inexact")
     return f'<div class="pill {state[0]}">{state[1]}</div>'
+
+
+def notice(report: dict[str, Any]) -> str:
+    body = "".join(f"<p>{escape(each)}</p>" for each in caveats.reasons(report))
+    return f'<section class="notice"><h2>{caveats.TITLE}</h2>{body}</section>' if body else ""
 
 
 def foot(report: dict[str, Any]) -> str:
@@ -353,6 +360,8 @@ def drops(report: dict[str, Any]) -> str:
     for row in report["drops"]:
         by_reason.setdefault(row["reason"], {})[row["root"]] = row["count"]
     if not by_reason:
+        if report.get("caveats", {}).get("unclean_stops"):
+            return card(title, note, empty("No drop was logged. Losses in an unclean stop leave no record."))
         return card(title, note, empty("Nothing was dropped."))
     rows = []
     for why, roots in sorted(by_reason.items(), key=lambda each: -sum(each[1].values())):

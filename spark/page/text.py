@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from spark.page import numbers as n
+from spark.page.caveats import notice
 from spark.wording import counted
 
 Column = tuple[str, Callable[[dict[str, Any]], str]]
@@ -18,7 +19,7 @@ DOUBT_ADVICE = (
 
 
 def text(report: dict[str, Any]) -> str:
-    parts = [headline(report), audit(report["audit"])]
+    parts = list(filter(None, [headline(report), notice(report), audit(report["audit"])]))
     if report.get("decoding", {}).get("bronze"):
         parts.append(f"Decoding: {balance(report['decoding'])}")
     if report.get("readings", {}).get("points"):
