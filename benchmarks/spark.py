@@ -14,6 +14,7 @@ import argparse
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -44,6 +45,7 @@ from spark.tools.samples import Options, messages  # noqa: E402
 
 TICK = os.sysconf("SC_CLK_TCK")
 SEGMENT = 25_000  # records
+DAEMON = re.compile(rb"\0-m\0(pyspark\.daemon|spark\.worker_daemon)\0")
 
 
 class Line(NamedTuple):
@@ -79,7 +81,7 @@ def cpu(root: int | None = None) -> float:
         with contextlib.suppress(OSError):
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             ticks = sum(map(int, fields[11:15]))
-            if b"pyspark.daemon" in Path(f"/proc/{fields[1]}/cmdline").read_bytes():
+            if pid in workers or DAEMON.search(Path(f"/proc/{fields[1]}/cmdline").read_bytes()):
                 workers[pid] = ticks
             else:
                 total += ticks

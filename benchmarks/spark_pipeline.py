@@ -1,8 +1,8 @@
-"""Measure the whole Spark pipeline, as ratios within one run. Linux only.
+"""Measure how the Spark pipeline grows with its history and its batches. Linux only.
 
-    python -m benchmarks.spark_pipeline [--only cost|history|memory] [--release CHECKOUT]
+    python -m benchmarks.spark_pipeline [--only history|memory]
 
-docs/reference/performance-features.md describes the method.
+The session is warm, and the compared runs take turns.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks.spark import ROOT, cpu
@@ -25,12 +24,10 @@ from broker.message_log.line import MessageRecord, Publisher
 from spark.tools.logfiles import Segments, write_log
 
 RULES = '[[rule]]\nname = "all"\nfilter = "site/#"\nformat = "json"\n'
-RULES_WITH_TOTAL = RULES + 'meters = { link = "total" }\nmax_per_hour = 30\n'
 PUBLISHER = Publisher("client", 1, 5, None)
 HOUR = 3_600_000_000
 WARM_UP_ROUNDS = 3
-FEW_MESSAGES = 1000  # one for each topic
-# Runs in either checkout. It keeps one session, and runs the command for each line of arguments.
+# Keeps one session, and runs the command for each line of arguments.
 DRIVER = """
 import contextlib, io, json, resource, sys
 from spark import __main__ as command
@@ -50,22 +47,16 @@ class Driver:
         self.process = process
         self.peak_megabytes = 0.0
 
-    def run(self, folder: Path, *more: str, rules: str = RULES) -> float:
+    def run(self, folder: Path, *more: str) -> float:
         """Run `python -m spark` in *folder*. Return the CPU seconds of Python, the JVM and its workers."""
         assert self.process.stdin and self.process.stdout
-        (folder / "rules.toml").write_text(rules)
+        (folder / "rules.toml").write_text(RULES)
         names = {"log": "log", "out": "out", "schemas": "rules.toml", "output": "report.html"}
         flags = [f"--{flag}={folder / name}" for flag, name in names.items()]
         began = cpu(self.process.pid)
         print(json.dumps([*flags, *more]), file=self.process.stdin, flush=True)
         self.peak_megabytes = int(self.process.stdout.readline()) / 1024
         return cpu(self.process.pid) - began
-
-    def run_anew(self, count: int) -> float:
-        """Take *count* messages into new tables."""
-        with tempfile.TemporaryDirectory() as folder:
-            write_log(messages(count, this_hour() - HOUR), Path(folder, "log"))
-            return self.run(Path(folder), rules=RULES_WITH_TOTAL)
 
 
 @contextmanager
@@ -98,27 +89,6 @@ def print_ratio(what: str, measured: float, reference: float, unit: str) -> None
 def least(jobs: Sequence[Callable[[], float]], rounds: int) -> list[float]:
     """Run the jobs in turn, and return the least figure of each."""
     return [min(each) for each in zip(*([job() for job in jobs] for _ in range(rounds)), strict=True)]
-
-
-def measure_cost(folder: Path, options: argparse.Namespace) -> None:
-    """Two checkouts run at the same time, so that changes in the machine's speed affect both."""
-    checkouts = [ROOT, options.release.absolute()] if options.release else [ROOT]
-    seconds = {}
-    with ExitStack() as stack, ThreadPoolExecutor() as pool:
-        drivers = [stack.enter_context(driver(each)) for each in checkouts]
-
-        def run_all(count: int) -> list[float]:
-            return list(pool.map(lambda each: each.run_anew(count), drivers))
-
-        print(f"{FEW_MESSAGES:,} messages in a new JVM: {run_all(FEW_MESSAGES)[0]:.1f} s", flush=True)
-        for count in (options.messages, FEW_MESSAGES):
-            rounds = [run_all(count) for _ in range(options.rounds)]
-            seconds[count], *others = map(min, zip(*rounds, strict=True))
-            for other in others:
-                print_ratio(f"{count:,} messages: release / this", other, seconds[count], "s")
-    further = (seconds[options.messages] - seconds[FEW_MESSAGES]) / (options.messages - FEW_MESSAGES)
-    print(f"fixed cost of a later run: {seconds[FEW_MESSAGES] - FEW_MESSAGES * further:.1f} s")
-    print(f"each further message: {further * 1000:.2f} ms")
 
 
 def measure_history(folder: Path, options: argparse.Namespace) -> None:
@@ -157,16 +127,13 @@ def measure_memory(folder: Path, options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parts = {"cost": measure_cost, "history": measure_history, "memory": measure_memory}
+    parts = {"history": measure_history, "memory": measure_memory}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=parts)
-    parser.add_argument("--release", type=Path, help="another checkout, to compare the cost with")
     parser.add_argument("--messages", type=int, default=1_000_000)
     parser.add_argument("--hours", type=int, default=360, help="of the long history")
     parser.add_argument("--rounds", type=int, default=2)
     options = parser.parse_args()
-    if options.messages <= FEW_MESSAGES:
-        parser.error(f"--messages must exceed {FEW_MESSAGES}")
     for name in [options.only] if options.only else parts:
         with tempfile.TemporaryDirectory() as folder:
             parts[name](Path(folder), options)
