@@ -7,28 +7,32 @@ values, the doubts and the path of the report instead.
 from __future__ import annotations
 
 import argparse
+import math
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
 from pyspark.sql import SparkSession
 
 from spark import command, report, terminal
+from spark.class_archive import ClassArchive
 from spark.errors import DONE, LOSS, UNREADABLE, Refused
 from spark.hours import time_ago
 from spark.interval import trigger_seconds
+from spark.local_jvm import Launch, describe_resources, java_property
 from spark.page.file import check_replaceable
 from spark.pipeline import IDLE_SECONDS, SUFFIXES, Pipeline
-from spark.session import IS_BRIEF, carried_out
-from spark.storage import list_files
+from spark.session import IS_BRIEF, carried_out, running_session
+from spark.status_line import StatusLine
+from spark.storage import locate
+from spark.workload import estimate_work
 
 FOLLOWED_PERIOD = "7d"  # of the report, so that its cost does not grow for ever
 COMPACTION_SECONDS = 1800
 FULL_COMPACTION_SECONDS = 86_400  # in between, compaction looks only at the last two days
-SMALL_LOG_BYTES = 1 << 20
 REPORT_TRIGGERS = 10  # facts, traffic tables and the report wait for so many times --trigger
 REPORT_PAUSE_FACTOR = 4  # an update or a report is followed by a pause of so many times its duration
 RETRY_SECONDS = 900  # of failures in a row, before a supervisor must take over
@@ -59,30 +63,41 @@ def parser() -> argparse.ArgumentParser:
     add("--trigger", default="30 seconds", metavar="INTERVAL", help="pause of --follow; default: %(default)r")
     add("--sensors-only", action="store_true", help="update the sensor tables, without traffic and report")
     add("--redo", action="store_true", help="first decode all earlier messages again with these rules")
+    add("--no-class-archive", action="store_true", help="do not keep Spark's classes in ~/.cache/pybroker")
     return result
 
 
 def run(options: argparse.Namespace, given: SparkSession | None = None) -> int:
     """Run the three jobs, in a session of their own unless one is given or running. Raise Refused."""
     runner = Runner(options)
-    runner.say("starting Spark")
     with ExitStack() as stack:
         stack.callback(IS_BRIEF.reset, IS_BRIEF.set(sys.stdout.isatty()))
-        with terminal.without_startup_messages() if IS_BRIEF.get() else nullcontext():
-            pipeline = stack.enter_context(
-                command.opened("spark", options, given, is_short=_is_short(options))
-            )
-        if not options.follow:
-            return runner.run_once(pipeline)
-        with pipeline.ending.listening():
-            return runner.follow(pipeline)
+        archive = stack.enter_context(ClassArchive())
+        work = _work_ahead(options)
+        launch = Launch(work, None if getattr(options, "no_class_archive", False) else archive)
+        is_own_session = not (given or running_session())
+        with (
+            runner.step("starting Spark"),
+            terminal.without_startup_messages() if IS_BRIEF.get() else nullcontext(),
+        ):
+            pipeline = stack.enter_context(command.opened("spark", options, given, launch=launch))
+        if is_own_session and (resources := describe_resources(pipeline.session)):
+            runner.say(resources)
+        if options.follow:
+            with pipeline.ending.listening():
+                return runner.follow(pipeline)
+        code = runner.run_once(pipeline)
+        if runner.has_decoded:
+            archive.save(java_property, runner.say)
+        return code
 
 
-def _is_short(options: argparse.Namespace) -> bool:
-    """--redo reads the tables, which can hold far more than the log still has."""
-    if options.follow or options.redo or not isinstance(options.log, Path):
-        return False
-    return sum(list_files(options.log).values()) <= SMALL_LOG_BYTES
+def _work_ahead(options: argparse.Namespace) -> float | None:
+    if options.follow:
+        return None
+    if options.redo:  # the tables can hold far more than the log still has
+        return math.inf
+    return estimate_work(options.log, None if options.out is None else locate(options.out))
 
 
 class Runner:
@@ -93,6 +108,7 @@ class Runner:
         self._is_sensors_only: bool = getattr(options, "sensors_only", False)
         if not self._is_sensors_only:
             check_replaceable(self._output)
+        self._last_step = "updating the sensor tables" if self._is_sensors_only else "computing the report"
         self._pause = max(trigger_seconds(options.trigger), IDLE_SECONDS)
         self._period: str | None = options.last or (FOLLOWED_PERIOD if options.follow else None)
         self._period_start()
@@ -100,19 +116,27 @@ class Runner:
         self._reported: object = None  # the state of the tables in the last report
         self._updated: object = None  # the same at the last update of the sensor tables
         self._compaction_due = self._full_compaction_due = self._report_due = self._update_due = self._began
+        self._status = StatusLine(self.say)
+        self.has_decoded = False
 
     def say(self, text: str) -> None:
         print(f"[{time.monotonic() - self._began:4.0f} s] {text}", file=sys.stderr, flush=True)
 
+    def step(self, text: str) -> AbstractContextManager[None]:
+        """Print that a step of a single run begins, and show its progress."""
+        self.say(text)
+        return self._status.showing(text)
+
     def run_once(self, pipeline: Pipeline) -> int:
-        pipeline.check_rules()
-        self.say(f"1/3 ingesting {self._options.log}")
-        self._ingest(pipeline)
-        self.say("2/3 decoding")
-        self._decode(pipeline)
-        self.say("3/3 updating the sensor tables" if self._is_sensors_only else "3/3 computing the report")
+        with self._status.showing("checking the rules"):
+            pipeline.check_rules()
+        with self.step(f"1/3 ingesting {self._options.log}"):
+            self._ingest(pipeline)
+        with self.step("2/3 decoding"):
+            self._decode(pipeline)
         pipeline.prints_doubts = not IS_BRIEF.get()
-        result = self._report(pipeline)
+        with self.step(f"3/3 {self._last_step}"):
+            result = self._report(pipeline)
         if IS_BRIEF.get():
             self._conclude(pipeline, result)
         return DONE if result.get("ok", True) else LOSS
@@ -145,10 +169,13 @@ class Runner:
         return carried_out("spark", lambda: self._report_changes(pipeline))
 
     def _cycle(self, pipeline: Pipeline) -> int:
-        self._ingest(pipeline)
-        self._decode(pipeline)
+        with self._status.showing("ingesting"):
+            self._ingest(pipeline)
+        with self._status.showing("decoding"):
+            self._decode(pipeline)
         if not pipeline.ending and time.monotonic() >= self._compaction_due:
-            self._compact(pipeline)
+            with self._status.showing("compacting"):
+                self._compact(pipeline)
         if time.monotonic() >= self._report_due:
             return self._report_changes(pipeline)
         if time.monotonic() >= self._update_due:
@@ -159,7 +186,8 @@ class Runner:
         state = pipeline.marks()
         if state != self._updated:
             began = time.monotonic()
-            pipeline.update_readings()
+            with self._status.showing("updating the sensor tables"):
+                pipeline.update_readings()
             if IS_BRIEF.get():
                 self.say("updated the sensor tables")
             self._update_due = time.monotonic() + REPORT_PAUSE_FACTOR * (time.monotonic() - began)
@@ -169,9 +197,11 @@ class Runner:
         state = pipeline.marks()
         if state != self._reported:
             began = time.monotonic()
-            result = self._report(pipeline)  # a failed audit is shown, and is no reason to stop ingesting
+            with self._status.showing(self._last_step):
+                result = self._report(pipeline)  # a failed audit is no reason to stop ingesting
             if IS_BRIEF.get() and self._reported is None:
-                self._conclude(pipeline, result | {"doubts": []})  # the pipeline prints each new doubt
+                # The pipeline prints each new doubt and caveat.
+                self._conclude(pipeline, result | {"doubts": [], "caveats": {}})
             elif IS_BRIEF.get() and self._is_sensors_only:
                 self.say("updated the sensor tables")
             pause = REPORT_TRIGGERS * self._pause
@@ -189,7 +219,8 @@ class Runner:
         if self._must_redo:
             pipeline.redo()
             self._must_redo = False
-        pipeline.decode()
+        if pipeline.decode():
+            self.has_decoded = True
 
     def _compact(self, pipeline: Pipeline) -> None:
         now = time.monotonic()

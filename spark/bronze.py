@@ -25,6 +25,7 @@ from spark.log.rows import Lost
 from spark.progress import Progress, furthest
 from spark.schema import DATA_LOSS, GAP
 from spark.session import Ending, age_of, announce, crash_point, tuned_for
+from spark.status_line import show_table
 from spark.storage import Location, hadoop_path, list_names
 from spark.tables import BRONZE_TABLES, GAPS_TABLE, LINES_TABLE
 from spark.tables.base import IDENTITY, Table
@@ -32,6 +33,7 @@ from spark.tables.guest import cached
 from spark.tables.lake import BRONZE, DERIVED, Lake
 
 IS_GAP = f"(startswith(bad, '{GAP}') OR startswith(bad, '{DATA_LOSS}'))"
+ROW_BYTES = 50  # of a small message in a compressed file
 RESUME = "Remove the checkpoint and pass `resume=True`"
 
 
@@ -111,7 +113,8 @@ class Ingest:
         hour, node, epoch, offset = self.progress.notes.get("newest", (None, "", 0, 0))
         with self._lake.locked(DERIVED, BRONZE):
             recent = self._bronze.partitions(hour)
-            stored = ends_of(self._bronze.read(recent)) if recent else {}
+            with tuned_for(self._lake.session, sum(each.size for each in recent.values()) // ROW_BYTES):
+                stored = ends_of(self._bronze.read(recent)) if recent else {}
             is_behind = hour and stored.get(node, (0, 0)) <= (epoch, offset)
             # A table whose oldest days were deleted is not behind.
             if is_behind and (
@@ -215,6 +218,7 @@ class Ingest:
         with self._lake.locked(*([DERIVED, BRONZE] if may_repeat else [BRONZE])):
             self._bronze.create()
             if records is not None:
+                show_table(self._bronze.name)
                 with cached(records):
                     counts, hours = self._count(records)
                     self.progress.begin(end)

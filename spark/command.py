@@ -12,6 +12,7 @@ from pyspark.sql import SparkSession
 from spark.bronze import ingest_table
 from spark.errors import UNREADABLE, Refused
 from spark.hadoop import HadoopPath
+from spark.local_jvm import Launch
 from spark.log.listing import Log, LogUnreadable
 from spark.pipeline import Pipeline
 from spark.schema import KINDS
@@ -26,7 +27,7 @@ def new_parser(name: str, description: str) -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--out", help="folder or URL of the tables; with --database, of the checkpoints")
     add("--database", metavar="[CATALOG.]NAME", help="keep the tables in this database of the session")
-    add("--master", help="default: that of spark-submit, or local[2]")
+    add("--master", help="such as 'local[8]' for eight cores; default: that of spark-submit, or local")
     add("--conf", action="append", default=[], metavar="KEY=VALUE", help="a Spark setting; repeatable")
     return parser
 
@@ -61,6 +62,7 @@ def opened(
     needs_tables: bool = False,
     *,
     is_short: bool = False,
+    launch: Launch | None = None,
 ) -> Iterator[Pipeline]:
     """Check what can be checked without Java, then yield the pipeline. Raise Refused."""
     chosen = vars(options)
@@ -79,7 +81,9 @@ def opened(
     if needs_tables and isinstance(out, Path) and not out.is_dir():
         raise Refused(f"--out {out}: there is no such folder; spark.ingest makes it", UNREADABLE)
     with ExitStack() as stack:
-        session = given or stack.enter_context(job_session(name, options.master, conf, is_short=is_short))
+        session = given or stack.enter_context(
+            job_session(name, options.master, conf, is_short=is_short, launch=launch)
+        )
         if isinstance(chosen.get("log"), HadoopPath):
             _check_log(options.log)
         settings = {key: chosen.get(key) for key in ("database", "table", "zone", "compat", "max_records")}

@@ -104,6 +104,11 @@ def furthest(*positions: Positions) -> Positions:
     return found
 
 
+def least_records_between(start: Positions, end: Positions) -> int:
+    """Count only the last epoch of each node, because positions do not say how long the others are."""
+    return sum(at[1] - max(start.get(node, (0, 0)), (at[0], 0))[1] for node, at in end.items())
+
+
 def before(end: Positions) -> str:
     """Return SQL that selects the records before *end*."""
     terms = [

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import signal
 import sys
 import threading
@@ -28,16 +27,22 @@ from pyspark.errors import PySparkException, StreamingQueryException
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming import StreamingQuery
 
+from spark.class_archive import find_java
 from spark.errors import DONE as DONE
 from spark.errors import LOSS as LOSS
 from spark.errors import UNREADABLE as UNREADABLE
 from spark.errors import USAGE as USAGE
 from spark.errors import Refused as Refused
+from spark.local_jvm import DEFAULT_CORES, Launch, launch_settings, local_context
+from spark.local_jvm import JAVA_OPTIONS as JAVA_OPTIONS
+from spark.local_jvm import JAVA_VARIABLES as JAVA_VARIABLES
+from spark.local_jvm import SHORT_RUN_FLAGS as SHORT_RUN_FLAGS
 from spark.wording import counted
 
 ROOT = Path(__file__).parent.parent
 
-MASTER = "local[2]"
+MASTER = f"local[{DEFAULT_CORES}]"
+KRYO = "org.apache.spark.serializer.KryoSerializer"
 SETTINGS: Mapping[str, str] = {
     "spark.ui.showConsoleProgress": "false",
     "spark.driver.memory": "1g",
@@ -59,28 +64,13 @@ LOCAL: Mapping[str, str] = {
     "spark.driver.host": "127.0.0.1",
     "spark.driver.bindAddress": "127.0.0.1",
     "spark.ui.enabled": "false",
-    "spark.sql.shuffle.partitions": "2",
     "spark.buffer.pageSize": "2m",  # each sort and aggregation clears a page, by default one of 16 MB
+    "spark.sql.adaptive.enabled": "false",  # with one task for each core, there is little to adapt
+    "spark.sql.lightweightPlanChangeValidation": "false",  # looks for faults in optimizer plugins
+    "spark.serializer": KRYO,  # see `checkpointed`
+    "spark.kryoserializer.buffer.max": "2047m",  # the default would limit a task's result to 64 MB
+    "spark.rdd.compress": "true",
 }
-# Most of the code that plans queries runs too seldom to repay the JVM's optimizing compiler. That
-# compiler also inlines less here, because Scala's deep calls would otherwise keep it busy for a whole run.
-JAVA_OPTIONS = (
-    "-XX:+UseParallelGC -XX:Tier3DelayOn=1 -XX:Tier4InvocationThreshold=50000 "
-    "-XX:Tier4MinInvocationThreshold=6000 -XX:Tier4CompileThreshold=150000 "
-    "-XX:MaxInlineLevel=6 -XX:FreqInlineSize=100 -XX:InlineSmallCode=500"
-)
-# A short run ends before the optimizing compiler pays off at all. Large tasks take twice as long with these.
-SHORT_RUN_FLAGS = (
-    "-XX:TieredStopAtLevel=1",
-    "-XX:ReservedCodeCacheSize=256m",  # the previous flag lowers the default to 48 MB, which Spark fills
-    "-XX:+UseSerialGC",
-    "-XX:MetaspaceSize=256m",  # avoids full collections while classes load
-)
-# Through any of these the user may have chosen another collector, and with two the JVM does not start.
-JAVA_VARIABLES = (
-    *("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS"),
-    *("PYSPARK_SUBMIT_ARGS", "SPARK_SUBMIT_OPTS", "SPARK_HOME", "SPARK_CONF_DIR"),
-)
 MAX_ASSUMED_CORES = 16
 # Over a few rows, generating code, planning again and broadcasting take longer than the query itself.
 FEW_ROWS_SETTINGS: Mapping[str, str] = {
@@ -89,32 +79,42 @@ FEW_ROWS_SETTINGS: Mapping[str, str] = {
     "spark.sql.codegen.factoryMode": "NO_CODEGEN",
     "spark.sql.codegen.wholeStage": "false",
     "spark.sql.shuffle.partitions": "1",
+    "spark.sql.subexpressionElimination.enabled": "false",
 }
 FEW_ROWS = 5_000
+ROWS_PER_SUMMARY = 50
 # Set while a command reports its own progress to a person. Only batches with trouble are announced then.
 IS_BRIEF = ContextVar("is_brief", default=False)
 
 
 def build(
-    app: str, master: str | None = None, conf: Mapping[str, str] | None = None, *, is_short: bool = False
+    app: str,
+    master: str | None = None,
+    conf: Mapping[str, str] | None = None,
+    *,
+    is_short: bool = False,
+    launch: Launch | None = None,
 ) -> SparkSession:
     """Return a new session, or the one that this process has. Raise Refused if Java is missing.
 
     *master* and *conf* take precedence, then spark-submit and spark-defaults.conf, then SETTINGS and LOCAL.
-    *is_short* tunes a new local JVM for a single run over few records.
+    *launch* sizes a new local JVM. *is_short* stands for that of a single run over few records.
     """
     conf = conf or {}
     if uses_connect(conf):
         return connect(master, conf)
     needs_java()
     prepare_workers()
-    theirs = submitted(master, conf, is_short=is_short)
+    theirs = submitted(master, conf, is_short=is_short, launch=launch)
     builder = SparkSession.builder
     if theirs.get("spark.app.name", "pyspark-shell") == "pyspark-shell":
         builder = builder.appName(app)
     for key, value in settings(master, conf, theirs).items():
         builder = builder.config(key, value)
     session = builder.getOrCreate()
+    is_local = session.sparkContext.master.startswith("local")
+    if is_local and "spark.sql.shuffle.partitions" not in {**theirs, **conf}:
+        session.conf.set("spark.sql.shuffle.partitions", str(parallelism(session)))
     if "spark.log.level" not in {**theirs, **conf}:
         session.sparkContext.setLogLevel("ERROR")
     return session
@@ -122,14 +122,19 @@ def build(
 
 @contextmanager
 def job_session(
-    app: str, master: str | None, conf: Mapping[str, str], *, is_short: bool = False
+    app: str,
+    master: str | None,
+    conf: Mapping[str, str],
+    *,
+    is_short: bool = False,
+    launch: Launch | None = None,
 ) -> Iterator[SparkSession]:
     """Yield the session that this process has, and leave it as it was; or build one, and stop it."""
     if session := running_session():
         with temporary_settings(session, conf):
             yield session
         return
-    session = build(app, master, conf, is_short=is_short)
+    session = build(app, master, conf, is_short=is_short, launch=launch)
     try:
         yield session
     finally:
@@ -160,8 +165,12 @@ def temporary_settings(session: SparkSession, values: Mapping[str, object]) -> I
                     session.conf.set(key, value)
 
 
-def tuned_for(session: SparkSession, rows: int) -> AbstractContextManager[None]:
-    """Give *session* the temporary settings that suit queries over so many records."""
+def tuned_for(session: SparkSession, rows: int, *, behind: int = 0) -> AbstractContextManager[None]:
+    """Give *session* the temporary settings that suit queries over so many records.
+
+    *behind* counts further records, which the queries skip or see only in summaries.
+    """
+    rows += behind // ROWS_PER_SUMMARY
     return temporary_settings(session, FEW_ROWS_SETTINGS if rows <= FEW_ROWS else {})
 
 
@@ -180,17 +189,17 @@ def parallelism(session: SparkSession) -> int:
         return min(int(partitions), MAX_ASSUMED_CORES) if partitions.isdecimal() else MAX_ASSUMED_CORES
 
 
-def submitted(master: str | None, conf: Mapping[str, str], *, is_short: bool = False) -> dict[str, str]:
+def submitted(
+    master: str | None, conf: Mapping[str, str], *, is_short: bool = False, launch: Launch | None = None
+) -> dict[str, str]:
     """Return the settings of the running session or JVM. Start the JVM unless spark-submit has."""
     if active := SparkSession.getActiveSession():
         return settings_of(active)
     # LOCAL has to wait, because PYSPARK_SUBMIT_ARGS may name another master.
-    launch = {key: value for key, value in settings(master, conf).items() if key not in LOCAL}
-    if not any(map(os.environ.get, JAVA_VARIABLES)) and "spark.driver.defaultJavaOptions" not in conf:
-        is_local = launch["spark.master"].partition("[")[0] == "local"
-        options = " ".join(SHORT_RUN_FLAGS) if is_short and is_local else JAVA_OPTIONS
-        launch.setdefault("spark.driver.extraJavaOptions", options)
-    SparkContext._ensure_initialized(conf=SparkConf(loadDefaults=False).setAll(list(launch.items())))
+    chosen = {key: value for key, value in settings(master, conf).items() if key not in LOCAL}
+    given = {**defaults(), **conf, **({"spark.master": master} if master else {})}
+    chosen |= launch_settings(given, launch or Launch(0 if is_short else None))
+    SparkContext._ensure_initialized(conf=SparkConf(loadDefaults=False).setAll(list(chosen.items())))
     return dict(SparkConf().getAll())
 
 
@@ -230,8 +239,7 @@ def settings(
 
 
 def needs_java() -> None:
-    home = os.environ.get("JAVA_HOME")
-    if not shutil.which(f"{home}/bin/java" if home else "java"):
+    if not find_java():
         raise Refused(
             "Spark needs Java 17 or later and finds none: install it (Debian: openjdk-17-jre-headless), "
             "or set JAVA_HOME",
@@ -252,12 +260,8 @@ def choose_worker_python(session: SparkSession) -> None:
 
     PySpark's default is the `python3` on PATH, which is another one if the virtual environment is not active.
     """
-    try:
-        context = session.sparkContext
-    except (AttributeError, NotImplementedError, PySparkException):
-        return  # with Spark Connect, the server chooses
-    is_chosen = "PYSPARK_PYTHON" in os.environ or context.pythonExec != "python3"
-    if not is_chosen and context.master.partition("[")[0] == "local":
+    context = local_context(session)
+    if context and "PYSPARK_PYTHON" not in os.environ and context.pythonExec == "python3":
         context.pythonExec = context.getConf().get("spark.pyspark.python") or sys.executable
 
 

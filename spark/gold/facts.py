@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
 from functools import reduce
 from typing import Any
@@ -70,10 +70,11 @@ class Facts:
         return self._lake.table(FACT_TABLES[name], like=self._bronze)
 
     def refresh(self) -> None:
-        with temporary_settings(self._lake.session, SETTINGS):
-            self._refresh()
+        with ExitStack() as settings:
+            settings.enter_context(temporary_settings(self._lake.session, SETTINGS))
+            self._refresh(settings)
 
-    def _refresh(self) -> None:
+    def _refresh(self, settings: ExitStack) -> None:
         notes = self._progress.notes
         decoded = self._silver.progress
         hours, is_complete = self._sensors.progress.changes_since(notes.get("sensors"))
@@ -105,18 +106,21 @@ class Facts:
         notes["unfinished"] = sorted(changed)
         self._progress.save()
         is_touched = ALL_TOPICS
+        points = self._sensors.counts(self._hours)["points"]
         if appends and notes["rules"] == state["rules"] and notes["newest"]:
+            settings.enter_context(self._sensors.tuned_for_append(hours, points - notes.get("points", 0)))
             is_touched = self._touched_topics(hours, changed | {notes["newest"]})
         for some in by_days(changed, DAYS_AT_ONCE):
             self._summarize_days(some, hours if appends else None, is_touched)
             crash_point("after summaries")
         newest = max(days, default="")
-        with tuned_for(self._lake.session, self._sensors.counts(self._hours)["points"]):
+        with tuned_for(self._lake.session, points):
             if changed - {newest} or newest != notes.get("newest"):
                 earlier = self.table("field_days").find(days - {newest}) if len(days) > 1 else None
                 self.table("field_history").overwrite([""], earlier and fields.merge(earlier, "node"))
             self.table("facts").overwrite([""], self._facts(newest, is_touched) if days else None)
         notes |= state | {"tables": [name for name in FACT_TABLES if self.table(name).exists()]}
+        notes["points"] = points
         self._progress.finish(decoded.position, ())
 
     def _has_tables(self) -> bool:

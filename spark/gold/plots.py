@@ -15,11 +15,11 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.gold.intervals import IS_MISMATCH
-from spark.gold.readings import SERIES
+from spark.gold.readings import SERIES, SERIES_HASH
 from spark.gold.values import INTERVAL_SECONDS, IS_MEASUREMENT, SPAN_MERGES
 from spark.silver.times import CURRENT_SECONDS
 from spark.silver.values import MAX_EXACT_INTEGER
-from spark.tables.guest import cached
+from spark.tables.guest import checkpointed
 from spark.wording import MISMATCH_ADVICE, mismatch
 
 SECOND = 1_000_000
@@ -126,7 +126,7 @@ class Plots:
         values = values.withColumns({name: F.unix_micros(name) for name in ("first", "last")})
         totals = values.groupBy(*SERIES).agg(*map(F.expr, (*SPAN_MERGES, "min(topic) AS topic")))
         is_clock = F.col("field").rlike(TIME_FIELD) & (F.col("max") >= CURRENT_SECONDS[0])
-        with cached(totals.where(~is_clock)) as totals:
+        with checkpointed(totals.where(~is_clock).selectExpr("*", f"{SERIES_HASH} AS hash")) as totals:
             self._choose(totals, values, points, limit)
 
     def _choose(
@@ -151,22 +151,22 @@ class Plots:
             same = ("number AS sum", "number AS min", "number AS max")
             times = ("unix_micros(time) AS first", "unix_micros(time) AS last")
             values = detailed.where(IS_MEASUREMENT).selectExpr(*SERIES, "1L AS count", *same, *times)
-        is_featured = F.concat_ws("\0", *SERIES).isin(["\0".join(_key(row)) for row in featured])
+        is_featured = F.col("hash").isin([row["hash"] for row in featured])
         self._add_buckets(values, frequent.union(totals.where(is_featured)).distinct())
 
     def _add_buckets(self, values: DataFrame, chosen: DataFrame) -> None:
         """Divide the time span of each series into equal parts."""
         length = min(MAX_SERIES_BUCKETS, PAGE_BUCKETS // len(self.series))
-        chosen = chosen.selectExpr(*SERIES, "first AS start", f"(last - first) DIV {length} + 1 AS width")
-        rows = values.join(chosen.hint("broadcast"), list(SERIES))
-        buckets = rows.groupBy(*SERIES, F.expr("(first - start) DIV width")).agg(*map(F.expr, SPAN_MERGES))
+        chosen = chosen.selectExpr("hash", "first AS start", f"(last - first) DIV {length} + 1 AS width")
+        rows = values.withColumn("hash", F.expr(SERIES_HASH)).join(chosen.hint("broadcast"), "hash")
+        buckets = rows.groupBy("hash", F.expr("(first - start) DIV width")).agg(*map(F.expr, SPAN_MERGES))
         names = ("first", "last", "count", "sum", "min", "max")
-        lists = buckets.groupBy(*SERIES).agg(F.collect_list(F.struct(*names)).alias("all"))
+        lists = buckets.repartition("hash").groupBy("hash").agg(F.collect_list(F.struct(*names)).alias("all"))
         # Python receives lists of numbers much faster than lists of rows.
-        columns = lists.selectExpr(*SERIES, *(f"all.{name}" for name in names)).collect()
-        found = {row[: len(SERIES)]: sorted(map(Bucket, *row[len(SERIES) :])) for row in columns}
+        columns = lists.selectExpr("hash", *(f"all.{name}" for name in names)).collect()
+        found = {row[0]: sorted(map(Bucket, *row[1:])) for row in columns}
         for series in self.series:
-            series["buckets"] = found.get(_key(series), [])
+            series["buckets"] = found.get(series["hash"], [])
 
     def featured(self) -> dict[str, Any]:
         """Return the first few series, as `values` of the JSON report."""

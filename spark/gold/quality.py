@@ -38,12 +38,13 @@ IS_DOUBTFUL = "implausible + unreadable > 0 OR shift IS NOT NULL OR unjudged IS 
 IS_NOTABLE = f"repeated + bad > 0 OR {IS_DOUBTFUL}"
 BUILT_IN_RULES = tuple(rule["name"] for rule in tomllib.loads(DEFAULT.read_text())["rule"])
 # A quality that no rule explains, as field=value. The field is empty for the tag `quality`. Other numbers
-# than these are left alone, because they may measure a signal or a flow.
+# than these are left alone, because they may measure a signal or a flow. `lower` would load ICU.
 UNJUDGED = f"""CASE
     WHEN startswith(quality, 'code ') THEN '=' || substring(quality, 6, 40)
-    WHEN lower(field) NOT IN ('q', 'quality', 'status') OR NOT used OR rule NOT IN {BUILT_IN_RULES} THEN NULL
+    WHEN rule NOT IN {BUILT_IN_RULES} OR NOT used THEN NULL
+    WHEN field NOT RLIKE r'(?i)^(q|quality|status)\\z' THEN NULL
     WHEN number IS NULL THEN field || '=' || left(text, 40)
-    WHEN number IN (0, 1, 192) AND lower(field) != 'status' THEN field || '=' || int(number) END"""
+    WHEN number IN (0, 1, 192) AND field NOT RLIKE '(?i)status' THEN field || '=' || int(number) END"""
 BAD_WORD = "(?i)=(bad|uncertain)"
 RAISES_DOUBT = f"unjudged RLIKE '^=|=(0|1|192)$|{BAD_WORD}'"
 # The likely good one is 192, as in OPC DA, or else the usual one.

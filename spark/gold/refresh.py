@@ -196,8 +196,11 @@ class Gold:
             self._compute_traffic(hours, messages)
             balances = self._compute_values(hours, messages)
         around = hours_of(days_of(hours)) | {moved(hour, -1) for hour in hours}
-        with tuned_for(self.lake.session, _records({**entries, **computed}, around)):
+        entries = {**entries, **computed}
+        records = _records(entries, around)
+        with tuned_for(self.lake.session, _records(entries, around, ["events"]), behind=records):
             self._compute_days(days_of(hours))
+        with tuned_for(self.lake.session, records):
             self._compute_delivery(hours, messages, events, has_markers)
         return {hour: entry | {"balance": balances.get(hour)} for hour, entry in computed.items()}
 
@@ -293,9 +296,10 @@ def _tables_with(hour: str, stored: Mapping[str, Collection[str]]) -> list[str]:
     return [name for name, keys in stored.items() if hour in keys or hour[:10] in keys]
 
 
-def _records(entries: Mapping[str, Any], hours: Iterable[str]) -> int:
+def _records(entries: Mapping[str, Any], hours: Iterable[str], kinds: Collection[str] = KINDS) -> int:
     """Return the number of rows that bronze has in *hours*."""
-    return sum(each["rows"] for hour in hours if hour in entries for each in entries[hour]["accounts"])
+    accounts = (each for hour in hours if hour in entries for each in entries[hour]["accounts"])
+    return sum(each["rows"] for each in accounts if each["kind"] in kinds)
 
 
 def _total(entries: dict[str, Any]) -> dict[str, Any]:

@@ -28,12 +28,13 @@ from spark.gold.readings import SERIES
 from spark.gold.tables import DAYS_AT_ONCE, SENSOR_TABLES, write_partitions
 from spark.gold.values import HOUR, INTERVAL_NUMBER, INTERVAL_SECONDS
 from spark.hours import by_days, condition, days_of, is_within, key_of, moved
-from spark.progress import Progress, before, between
+from spark.progress import Progress, before, between, least_records_between
 from spark.session import FEW_ROWS, crash_point, temporary_settings, tuned_for
 from spark.silver.tables import Silver
 from spark.silver.times import EPOCH
+from spark.storage import Location
 from spark.tables.base import Table, struct_type
-from spark.tables.guest import cached
+from spark.tables.guest import checkpointed
 from spark.tables.lake import Lake
 
 BY_ARRIVAL = ("readings", "quality", "values")
@@ -66,6 +67,10 @@ class Hour(TypedDict):
     counts: dict[str, int]
 
 
+def sensor_progress(root: Location) -> Progress:
+    return Progress(root / "gold" / "_sensors")
+
+
 class Sensors:
     """The caller holds the lock DERIVED."""
 
@@ -73,7 +78,7 @@ class Sensors:
         self._lake = lake
         self._silver = silver
         self._bronze = ingest_table(lake, "messages")
-        self.progress = Progress(lake.root / "gold" / "_sensors")
+        self.progress = sensor_progress(lake.root)
         self.rule_settings: dict[str, Any] = silver.progress.notes.get("settings", {})
         self._notes = self.progress.notes
         self._hours: dict[str, Hour] = self._notes.setdefault("hours", {})
@@ -134,7 +139,7 @@ class Sensors:
     def notable_topics(self, hours: Collection[str]) -> list[dict[str, Any]]:
         if not self._sum("notable", hours):
             return []
-        with self._tuned_for(hours):
+        with tuned_for(self._lake.session, 0, behind=self._sum("points", hours)):
             return quality.notable_topics(self.table("quality").read(hours))
 
     def _sum(self, name: str, hours: Iterable[str]) -> int:
@@ -142,6 +147,10 @@ class Sensors:
 
     def _tuned_for(self, hours: Iterable[str]) -> AbstractContextManager[None]:
         return tuned_for(self._lake.session, self._sum("points", hours))
+
+    def tuned_for_append(self, hours: Collection[str], new_points: int) -> AbstractContextManager[None]:
+        """An append computes with its new points. It only scans the stored rows of the same hours."""
+        return tuned_for(self._lake.session, new_points, behind=self._sum("points", hours))
 
     def _stated(self, hours: Iterable[str]) -> set[int]:
         return {number for hour in hours if hour in self._hours for number in self._hours[hour]["stated"]}
@@ -214,8 +223,9 @@ class Sensors:
         """Add the new points of *hours*. Return False, with no table changed, if that would not be enough."""
         if not hours or len(days_of(hours)) > DAYS_AT_ONCE:
             return False
-        new = self._classified(hours, between(self.progress.position, self._silver.progress.position))
-        with self._tuned_for(self._hours):
+        offsets = (self.progress.position, self._silver.progress.position)
+        new = self._classified(hours, between(*offsets))
+        with self.tuned_for_append(hours, least_records_between(*offsets)):
             count, numbers = self._count_points(new)
         if count > max(BULK_POINTS, self._sum("points", hours) - count):
             return False
@@ -226,23 +236,27 @@ class Sensors:
         tasks = {"spark.sql.shuffle.partitions": 1} if count <= FEW_ROWS else {}
         with self._tuned_for(self._hours), temporary_settings(table.session, tasks), ExitStack() as cache:
             if self._has_mixed_clocks(hours):
-                placed = cache.enter_context(cached(additions.with_clocks(new, table.read(hours))))
+                placed = cache.enter_context(checkpointed(additions.with_clocks(new, table.read(hours))))
                 found = placed.where(f"{IS_NEW} OR {IS_REVISED}").selectExpr(INTERVAL_NUMBER, IS_REVISED)
                 pairs = found.distinct().collect()
                 if any(is_revised for _, is_revised in pairs):
                     return False
                 numbers = {number for number, _ in pairs}
                 new = placed.where(IS_NEW).drop("_was")
-            rows = cache.enter_context(cached(additions.with_same_intervals(new, self._readings_in(numbers))))
+            rows = cache.enter_context(
+                checkpointed(additions.with_same_intervals(new, self._readings_in(numbers)))
+            )
             if rows.where(IS_REVISED).count():
                 return False
             self._note_work(hours, numbers)
             added = rows.where(IS_NEW)
-            topics = quality.by_topic(added, self.table("quality").find(hours))
-            write_partitions(self.table("quality"), hours, topics)
-            self._record_counts(hours)
-            self._merge("values", hours, values.values(rows.where(condition(hours))))
-            self._compute_times(numbers & self._used(hours), rows, series=added.select(*SERIES).distinct())
+            with self.tuned_for_append(hours, count):
+                topics = quality.by_topic(added, self.table("quality").find(hours))
+                write_partitions(self.table("quality"), hours, topics)
+                self._record_counts(hours)
+                self._merge("values", hours, values.values(rows.where(condition(hours))))
+            series = cache.enter_context(checkpointed(added.select(*SERIES).distinct()))
+            self._compute_times(numbers & self._used(hours), rows, series)
             # Last, because a catalog's table would now give *rows* the new readings twice.
             table.append(added.select(*new.columns).coalesce(1), self.progress.label)
         return True
@@ -337,7 +351,7 @@ class Sensors:
                 originals = table.read(earlier).where(f"used AND {in_intervals('time', stated)}")
                 rows = rows.union(originals.selectExpr(*columns))
             rows = readings.arranged(rows, may_repeat=bool(stated))
-            rows = cache.enter_context(cached(rows.where(condition(hours)) if earlier else rows))
+            rows = cache.enter_context(checkpointed(rows.where(condition(hours)) if earlier else rows))
             table.overwrite(hours, rows.selectExpr(*columns))
             write_partitions(self.table("values"), hours, values.values(rows))
             write_partitions(self.table("quality"), hours, quality.by_topic(rows))
@@ -406,7 +420,7 @@ class Sensors:
 
     def _merge(self, name: str, keys: set[str], rows: DataFrame) -> None:
         _, _, partitions, order = SENSOR_TABLES[name]
-        with cached(rows):
+        with checkpointed(rows) as rows:
             self.table(name).merge(keys, rows, [*SERIES, *partitions, *filter(None, [order])])
 
     def _columns(self, name: str) -> list[str]:

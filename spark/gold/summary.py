@@ -20,9 +20,11 @@ from spark.gold.refresh import Gold
 from spark.gold.sensors import Sensors
 from spark.gold.sketch import middle, quantile_of
 from spark.gold.values import COUNTS
+from spark.session import tuned_for
 from spark.silver.doubts import Doubt, advice
 from spark.silver.job import COUNTED_REASON
 from spark.silver.trials import with_fields
+from spark.status_line import show_table
 from spark.tables.base import Table
 
 STEPS = (1, 2, 5, 10, 15, 30, 60, 120, 360, 720, 1440)  # minutes of one point of a plot
@@ -49,7 +51,9 @@ def summary(
 ) -> Row:
     """Return the report for a period, as `--format json` prints it. *explorer* adds the page's series."""
     queries = Queries(gold, since, until)
-    found = queries.lists()
+    show_table("report")
+    with tuned_for(gold.lake.session, 0, behind=gold.records):
+        found = queries.lists()
     overview = {name: value for row in found["overview"] for name, value in row.items()}
     period = {end: moment(overview.get(end)) for end in ("first", "last")}
     minutes = overview["last"] // 60_000_000 - overview["first"] // 60_000_000 + 1 if period["first"] else 0

@@ -22,7 +22,7 @@ from spark.errors import Refused
 from spark.hours import by_days, key_of, moved
 from spark.log.listing import Positions
 from spark.log.plan import as_offset
-from spark.progress import before, between, furthest
+from spark.progress import before, between, furthest, least_records_between
 from spark.session import age_of, announce, crash_point, temporary_settings, tuned_for
 from spark.silver.ddl import VOID, Type, read_ddl, write_type
 from spark.silver.frame import IS_EMPTY, Decoded, declared_kinds, is_sparkplug, merged, rule_of_topic
@@ -30,6 +30,7 @@ from spark.silver.rules import Rule
 from spark.silver.sparkplug_reader import BIRTH_TOPIC
 from spark.silver.tables import FORMAT_FILE, Silver
 from spark.silver.values import with_added_fields
+from spark.status_line import show_table
 from spark.storage import make_folder, write_durably
 from spark.tables.base import IDENTITY, AppendOnly, Table
 from spark.tables.guest import cached
@@ -139,7 +140,9 @@ class Decoder:
             if target == start:
                 return
             rows = self._bronze.read(hours if is_complete else None)
-            spans, largest = _spans(rows.where(between(start, target)))
+            show_table(self._silver.points.name)
+            with tuned_for(self._lake.session, least_records_between(start, target)):
+                spans, largest = _spans(rows.where(between(start, target)))
         records = min(_length(spans), max_records)
         while start != target:
             end, hours = plan_batch(spans, start, target, max_records)
@@ -348,6 +351,7 @@ class Decoder:
 
         *records* is an estimate of their number.
         """
+        show_table(self._silver.points.name)
         messages = messages.where("topic IS NOT NULL").select(*COLUMNS)
         if topics is not None:  # other Sparkplug messages still update the state of their edge node
             marked = messages.join(topics.withColumn("is_chosen", F.lit(True)), "topic", "left")

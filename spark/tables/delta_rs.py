@@ -20,6 +20,7 @@ from spark.hadoop import HadoopPath
 from spark.hours import condition, key_of, values_of
 from spark.s3 import S3Path
 from spark.session import crash_point
+from spark.status_line import show_table
 from spark.storage import ANY_URL, Location, list_names, locate
 from spark.tables.base import MARK_PROPERTY, TARGET_FILE_BYTES, Definition, Partition, struct_type
 from spark.tables.files import Files, FileTable, arrow_schema, read_batches, read_files, write_files
@@ -166,6 +167,7 @@ class DeltaRsTable(FileTable):
         return locate(name) if ANY_URL.match(name) else self.path / unquote(name)
 
     def _write(self, rows: DataFrame, **options: str) -> None:
+        show_table(self.name)
         staging = self._staging()
         folder = staging.empty_folder()
         names = write_files(rows, folder, ())

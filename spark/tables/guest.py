@@ -8,10 +8,13 @@ from contextlib import contextmanager, suppress
 from weakref import WeakKeyDictionary
 
 from py4j.protocol import Py4JError
+from pyspark import StorageLevel
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 
-from spark.session import settings_of
+from spark.compat import VERSION
+from spark.local_jvm import local_context
+from spark.session import KRYO, settings_of
 
 TIME_ZONE = "spark.sql.session.timeZone"
 
@@ -66,6 +69,27 @@ def refresh_in_host(session: SparkSession, identifier: str) -> None:
         # The host may lack the catalog of a folder, and Spark 4.0 fails on the path of a Delta table.
         with suppress(PySparkException, Py4JError):
             host.catalog.refreshTable(identifier)
+
+
+@contextmanager
+def checkpointed(rows: DataFrame) -> Iterator[DataFrame]:
+    """Like `cached`, but later queries need neither analyze the plan of *rows* nor assemble their columns.
+
+    Without their plan, the rows would be lost with an executor, and Java's serializer is too slow for single
+    rows. So only a local session with Kryo does this, and any other caches the rows.
+    """
+    context = local_context(rows.sparkSession)
+    if context is None or VERSION < (4, 0) or context.getConf().get("spark.serializer") != KRYO:
+        with cached(rows):
+            yield rows
+        return
+    # In memory, Spark would estimate the size from a sample, and miss the few rows with a camera's picture.
+    stored = rows.localCheckpoint(eager=False, storageLevel=StorageLevel.DISK_ONLY)
+    try:
+        yield stored
+    finally:
+        with suppress(Py4JError, OSError):  # the DataFrame's own `unpersist` does not free a checkpoint
+            context._jsc.sc().unpersistRDD(stored._jdf.queryExecution().logical().rdd().id(), False)
 
 
 @contextmanager

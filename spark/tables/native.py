@@ -12,6 +12,7 @@ from pyspark.sql.types import DataType, StructField, StructType
 from spark.hours import condition, is_within, key_of
 from spark.schema import quoted
 from spark.session import crash_point
+from spark.status_line import show_table
 from spark.tables.base import (
     MARK_PROPERTY,
     Definition,
@@ -85,6 +86,7 @@ class NativeTable(Table):
         return rows if keys is None else rows.where(condition(keys))
 
     def append(self, rows: DataFrame, label: str) -> None:
+        show_table(self.name)
         self.create()
         self._conformed(rows).writeTo(self.identifier).append()
         crash_point("after commit")
@@ -92,6 +94,7 @@ class NativeTable(Table):
 
     def overwrite(self, keys: Collection[str], rows: DataFrame | None) -> None:
         if rows is not None:
+            show_table(self.name)
             self.create()
             self._conformed(rows).writeTo(self.identifier).overwrite(F.expr(condition(keys)))
         elif self.exists():

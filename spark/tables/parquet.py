@@ -13,6 +13,7 @@ from pyspark.sql.types import StructField, StructType
 
 from spark.hours import days_of, folder_of, key_in, values_of
 from spark.s3 import S3Path
+from spark.status_line import show_table
 from spark.storage import (
     Location,
     hadoop_path,
@@ -161,6 +162,7 @@ class ParquetTable(FileTable):
         is_partial: bool = False,
     ) -> None:
         """Replace the files *old*. With *is_partial*, their partitions have further files."""
+        show_table(self.name)
         staging = self._staging()
         folder = staging.empty_folder()
         _, _, partitions, order = self.definition

@@ -16,6 +16,7 @@ from tests.spark.decoding import NOON
 from tests.spark.jobs import Program
 from tests.spark.lake import Lake
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 LONG_AGO = NOON - 400 * 86_400 * 1_000_000
 RULES = '[[rule]]\nname = "{0}"\nfilter = "{0}"\nformat = "{1}"\n'
@@ -104,6 +105,29 @@ def test_follow_updates_the_sensor_tables_at_once_and_the_rest_when_it_stops(
     assert len(lake.rows("gold/latest")) == len(lake.rows("gold/facts")) == 3
     assert "# b: " in capsys.readouterr().err
     assert (tmp_path / "report.json").exists() == (not more)
+
+
+@pytest.mark.full
+def test_thirty_cycles_gain_no_cached_blocks(spark, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(command, "REPORT_PAUSE_FACTOR", 0)
+    lake = Lake(spark, tmp_path)
+
+    def stored():
+        return {each.id() for each in spark.sparkContext._jsc.sc().getRDDStorageInfo()}
+
+    def steps():
+        for number in range(30):
+            lake.publish(("a", number))
+            yield False
+            wait_until(lambda: stored() <= before)
+
+    before = stored()
+    lake.publish(("a", 0))
+    monkeypatch.setattr("spark.pipeline.Ending", lambda: Script(steps()))
+    assert command.main(["--log=log", "--out=out", "--last=99999d", "--follow"]) == 0
+    wait_until(lambda: stored() <= before)
+    assert [(row["count"], row["sum"]) for row in lake.rows("gold/intervals")] == [(31, 435)]
 
 
 @pytest.mark.full

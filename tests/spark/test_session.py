@@ -16,9 +16,7 @@ from py4j.protocol import Py4JError
 from pyspark.sql import SparkSession
 
 from spark import JOBS, session
-from spark import __main__ as command
 from spark.session import Ending, Refused, announce, carried_out
-from tests.spark.logs import closed
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -45,29 +43,6 @@ def test_our_java_options_yield_to_those_of_the_user(monkeypatch, variables, con
         session.submitted(None, conf)
     [launch] = fakes["SparkConf"]().setAll.call_args.args
     assert dict(launch).get("spark.driver.extraJavaOptions") == options
-
-
-@pytest.mark.parametrize(
-    ("flags", "log_bytes", "options"),
-    [
-        ([], 0, " ".join(session.SHORT_RUN_FLAGS)),
-        ([], 2 << 20, session.JAVA_OPTIONS),
-        *(([flag], 0, session.JAVA_OPTIONS) for flag in ("--follow", "--redo", "--master=yarn")),
-        (["--conf=spark.driver.extraJavaOptions=-Xss4m"], 0, "-Xss4m"),
-    ],
-)
-def test_only_a_small_local_run_does_without_the_optimizer(monkeypatch, tmp_path, flags, log_bytes, options):
-    closed(tmp_path, 0, 3)
-    (tmp_path / "padding").write_bytes(bytes(log_bytes))
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(os, "environ", {})
-    names = ("SparkSession", "SparkContext", "SparkConf", "needs_java")
-    with mock.patch.multiple(session, **dict.fromkeys(names, DEFAULT)) as fakes:
-        fakes["SparkSession"].getActiveSession.return_value = fakes["SparkSession"].active.return_value = None
-        fakes["SparkContext"]._ensure_initialized.side_effect = Refused("the JVM would start here")
-        command.main(["--log=.", "--out=out", *flags])
-    [launch] = fakes["SparkConf"]().setAll.call_args.args
-    assert dict(launch)["spark.driver.extraJavaOptions"] == options
 
 
 def test_settings_for_few_rows_are_temporary(spark: SparkSession) -> None:
