@@ -87,8 +87,7 @@ def run(options: argparse.Namespace, given: SparkSession | None = None) -> int:
             with pipeline.ending.listening():
                 return runner.follow(pipeline)
         code = runner.run_once(pipeline)
-        if runner.has_decoded:
-            archive.save(java_property, runner.say)
+        runner.save_classes(archive)
         return code
 
 
@@ -117,7 +116,7 @@ class Runner:
         self._updated: object = None  # the same at the last update of the sensor tables
         self._compaction_due = self._full_compaction_due = self._report_due = self._update_due = self._began
         self._status = StatusLine(self.say)
-        self.has_decoded = False
+        self._has_decoded = False
 
     def say(self, text: str) -> None:
         print(f"[{time.monotonic() - self._began:4.0f} s] {text}", file=sys.stderr, flush=True)
@@ -140,6 +139,12 @@ class Runner:
         if IS_BRIEF.get():
             self._conclude(pipeline, result)
         return DONE if result.get("ok", True) else LOSS
+
+    def save_classes(self, archive: ClassArchive) -> None:
+        """A run without new messages has loaded too few classes for an archive."""
+        if self._has_decoded:
+            with self._status.showing("saving Spark's classes"):
+                archive.save(java_property, self.say)
 
     def _conclude(self, pipeline: Pipeline, result: dict[str, Any]) -> None:
         print(f"\n{terminal.conclusion(pipeline.table('gold/latest'), result)}", flush=True)
@@ -220,7 +225,7 @@ class Runner:
             pipeline.redo()
             self._must_redo = False
         if pipeline.decode():
-            self.has_decoded = True
+            self._has_decoded = True
 
     def _compact(self, pipeline: Pipeline) -> None:
         now = time.monotonic()

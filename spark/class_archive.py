@@ -1,6 +1,6 @@
 """Keep the classes that a run loads in one file, which later JVMs map instead of reading Spark's jars.
 
-This is Java's Class Data Sharing. Writing the file costs more than one run saves, so the first run on a
+This is Java's Class Data Sharing. Writing the file costs as much as several runs save, so the first run on a
 machine only leaves a mark, and the second writes the archive. A throwaway container never pays for it.
 """
 
@@ -76,7 +76,10 @@ class ClassArchive:
             if self._scratch is None or shutil.disk_usage(folder).free < MIN_FREE_BYTES:
                 return
             self._file.with_suffix(".tried").touch(exist_ok=False)  # fails if another run was first
-            say(f"saving Spark's classes in {folder}, so later runs start sooner (--no-class-archive)")
+            say(
+                f"the results are ready; saving Spark's classes in {folder}, so that later runs start sooner."
+                " This takes a minute or two, once (--no-class-archive leaves it out)"
+            )
             try:
                 _write_archive(self._scratch, java_property("java.class.path")).replace(self._file)
             except (OSError, subprocess.SubprocessError):

@@ -22,7 +22,7 @@ MAX_CORES = 8
 WORK_BYTES_PER_CORE = 8 << 20  # less work does not repay another Python worker
 CORES_PER_HEAP_GIB = 2
 HEAP_SHARE = 0.25  # of the memory; the rest of the JVM and the Python workers take as much again
-SHORT_RUN_BYTES = 64 << 20
+SHORT_RUN_BYTES = 32 << 20
 LOCAL_MASTER = re.compile(r"local(?:\[(\d+|\*)(?:\s*,\s*\d+)?\])?")
 # Most of the code that plans queries runs too seldom to repay the JVM's optimizing compiler. That
 # compiler also inlines less here, because Scala's deep calls would otherwise keep it busy for a whole run.
