@@ -33,8 +33,8 @@ LINE_LENGTH = 90
 
 
 @cache
-def package() -> Any:
-    return griffe.load("broker", search_paths=[DOCS.parent], allow_inspection=False)
+def package(name: str) -> Any:
+    return griffe.load(name, search_paths=[DOCS.parent], allow_inspection=False)
 
 
 @cache
@@ -190,7 +190,8 @@ def regenerate(page: str) -> str:
     for match in DIRECTIVE.finditer(page):
         path, *phrases = match[1].split(", ")
         options = {option: names for option, *names in map(str.split, phrases)}
-        paragraphs += [match[0], *describe(package()[path.removeprefix("broker.")], options)]
+        name, _, member = path.partition(".")
+        paragraphs += [match[0], *describe(package(name)[member], options)]
     return "\n\n".join(filter(None, paragraphs)) + "\n"
 
 

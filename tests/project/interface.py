@@ -31,7 +31,7 @@ def public_names():
     yield from (f"broker:{name}" for name in broker.__all__)
     pages = sorted((Path(broker.__file__).parents[1] / "docs").rglob("api*.md"))
     assert pages or broker.__version__ == "0.1.0", "the manual has no API pages"
-    for path in re.findall(r"^<!-- api: ([\w.]+)", "".join(map(Path.read_text, pages)), re.MULTILINE):
+    for path in re.findall(r"^<!-- api: (broker[\w.]+)", "".join(map(Path.read_text, pages)), re.MULTILINE):
         if path.count(".") > 1:
             yield ":".join(path.rsplit(".", 1))
     for info in pkgutil.walk_packages(broker.__path__, "broker."):
@@ -48,7 +48,7 @@ def public_names():
 def members(cls):
     names = set()
     for base in cls.__mro__:
-        if base.__module__.startswith("broker"):
+        if base.__module__.startswith(("broker", "spark.")):
             names |= vars(base).keys() | inspect.get_annotations(base).keys()
     return sorted(name for name in names if not name.startswith("_") or name in SPECIAL_METHODS)
 
@@ -83,10 +83,10 @@ def describe(value):
     return found
 
 
-def names():
+def names(paths):
     found = {}
     seen = []
-    for name in public_names():
+    for name in paths:
         value = pkgutil.resolve_name(name)
         only_the_name = name == "broker.client:Client" or any(value is each for each in seen)
         seen.append(value)
@@ -126,10 +126,18 @@ def flags(command):
     return sorted(re.findall(r"(?<!\S)--?[a-z][a-z-]*", " ".join(option_lines)))
 
 
-if __name__ == "__main__":
-    target = Path(sys.argv[1])
+def write_record(target, **parts):
+    """Write the entries of each kind that the records of other releases lack."""
     earlier = [file for file in target.parent.glob("*.jsonl") if file != target]
     known = {line for file in earlier for line in file.read_text().splitlines()}
-    parts = {"name": names(), "setting": settings(), "command": {each: flags(each) for each in commands()}}
     lines = [json.dumps([kind, *entry]) for kind, entries in parts.items() for entry in entries.items()]
     target.write_text("".join(f"{line}\n" for line in lines if line not in known))
+
+
+if __name__ == "__main__":
+    write_record(
+        Path(sys.argv[1]),
+        name=names(public_names()),
+        setting=settings(),
+        command={each: flags(each) for each in commands()},
+    )

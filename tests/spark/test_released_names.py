@@ -1,16 +1,15 @@
-"""Programs that were written for 0.1.0, 0.2.0 or 0.3.0 keep working.
+"""Programs that were written for an earlier release keep working.
 
-data/released_names.jsonl has each name that a release listed in `__all__` or used in its guides and
-examples, with its parameters, and the flags of each command.
+The files in releases/ have the public names with their parameters, and the flags of each command.
+0.3.0.jsonl also covers 0.1.0 and 0.2.0.
 """
 
-import importlib
 import json
 import pkgutil
-from pathlib import Path
 
 import pytest
 
+from broker.config import VERSION
 from spark.decode import Decoder, check, interval, load_rules
 from spark.errors import Refused
 from spark.report import hour_key, report, written
@@ -18,24 +17,28 @@ from spark.silver.rules import rules_of
 from tests.project import interface
 from tests.project.compatibility import breaking_changes
 from tests.spark.decoding import NOON, RULE, SECOND
+from tests.spark.interface import RELEASES, flags, released
 from tests.spark.lake import Lake
 
-RELEASED = [*map(json.loads, (Path(__file__).parent / "data/released_names.jsonl").read_text().splitlines())]
 HOUR = 3600 * SECOND
+
+
+def test_the_present_version_has_a_record():
+    assert (RELEASES / f"{VERSION}.jsonl").exists()
 
 
 def test_names_and_signatures():
     problems = []
-    for name, old in (row[1:] for row in RELEASED if row[0] == "name"):
+    for name, old in released("name"):
         value = pkgutil.resolve_name(name)
-        new = interface.parameters(value) if old else {}
+        new = interface.describe(value) | (interface.parameters(value) if "positional" in old else {})
         problems += [f"{name}: {change}" for change in breaking_changes(old, new)]
     assert not problems
 
 
 def test_commands_and_flags():
-    for module, flags in (row[1:] for row in RELEASED if row[0] == "command"):
-        assert set(flags) <= importlib.import_module(module).parser()._option_string_actions.keys(), module
+    for module, old in released("command"):
+        assert set(old) <= set(flags(module)), module
 
 
 def test_helpers_need_no_session(tmp_path):

@@ -48,6 +48,7 @@ def anonymous(member):
 
 
 def main(version):
+    has_pipeline = tuple(map(int, version.split("."))) >= (0, 4)
     history = DeltaTable.history
     DeltaTable.history = lambda table: list(history(table))  # as in deltalake 1.6
     session = build("release")
@@ -62,14 +63,14 @@ def main(version):
             flags = f"--log log --out {layout} --table {layout} --kind messages --once"
             assert ingest.run(ingest.parser().parse_args(flags.split()), session) == 0
             decoder = Decoder(session, Path(layout), read_rules(DEFAULT), layout, 100)
-            if number == 2 and version >= "0.4.0":
+            if number == 2 and has_pipeline:
                 mock.patch("spark.silver.job.crash_point", side_effect=InterruptedError).start()
             elif number == 2:
                 points = decoder.points if version == "0.1.0" else decoder.catalog["silver/points"]
                 points.commit = mock.Mock(side_effect=InterruptedError)
             with suppress(InterruptedError):
                 decoder.step()
-    if version >= "0.4.0":
+    if has_pipeline:
         report.main(["--out", "parquet"])
     else:
         Gold(lambda: session, Path("parquet")).refresh()
