@@ -29,7 +29,8 @@ nav:
       - tutorials/django.md
       - tutorials/sensor-data.md
       - tutorials/kafka.md
-      - Overview and comparison: repository/README.md
+      - Overview: repository/README.md
+      - Comparison: comparison.md
       - Migration: operations/migration.md
       - upgrading.md
   - Guides:
@@ -99,6 +100,7 @@ nav:
           - Testing: reference/api-testing.md
           - Queues: reference/api-queues.md
           - Cable and channels: reference/api-web.md
+          - Spark: reference/api-spark.md
           - Errors: reference/api-errors.md
       - Development:
           - repository/CONTRIBUTING.md

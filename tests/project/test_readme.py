@@ -1,4 +1,4 @@
-"""Run the README's programs and client commands, on a free port instead of 1883."""
+"""Run the programs and commands of the README and the manual's first page, on a free port instead of 1883."""
 
 import os
 import shlex
@@ -17,8 +17,19 @@ from tests.support.ports import free_port
 from tests.support.tools import require_tool
 from tests.system.platforms.pythons import NATIVE
 
-HOOKED, SERVER = blocks(ROOT / "README.md", "python")
-_, _, CLIENTS, _ = blocks(ROOT / "README.md", "sh")
+[HOOKED] = blocks(ROOT / "README.md", "python")
+[SERVER] = blocks(ROOT / "docs/index.md", "python")
+[CLIENTS] = blocks(ROOT / "docs/index.md", "sh")
+
+
+def test_first_message_needs_nothing_on_the_path(tmp_path):
+    scripts = blocks(ROOT / "README.md", "sh")
+    assert all(line.startswith(("make ", ".venv/bin/")) for line in "".join(scripts).splitlines())
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    with MqttBroker() as mqtt:
+        script = scripts[1].replace(" -t ", f" -h 127.0.0.1 -p {mqtt.port} -t ")
+        output = subprocess.check_output(["sh", "-ec", script], cwd=tmp_path, text=True, timeout=120)
+    assert output == "greetings/first hello\n"
 
 
 def test_server_checks_logins_and_stops_quietly(tmp_path):
@@ -67,11 +78,11 @@ def test_hook_greets_a_client_and_stops_quietly(tmp_path, stop, exit_code):
 
 
 def test_forward_fills_its_table(tmp_path):
-    [settings] = blocks(ROOT / "README.md", "toml")
+    settings = blocks(ROOT / "docs/operations/forwards.md", "toml")[0]
     (tmp_path / "broker.toml").write_text(settings)
     with MqttBroker(tmp_path / "broker.toml", timeout=60) as mqtt:
         for temperature in ("unavailable", 21.5):
-            mqtt.publish("sensors/attic", json={"temperature": temperature}, qos=1)
+            mqtt.publish("plant/oven/state", json={"sensor": {"temperature": temperature}}, qos=1)
         mqtt.wait_for_handlers()
-    with closing(sqlite3.connect(tmp_path / "readings.db")) as database:
-        assert database.execute("SELECT device, celsius FROM climate").fetchall() == [("attic", 21.5)]
+    with closing(sqlite3.connect(tmp_path / "history.db")) as database:
+        assert database.execute("SELECT machine, celsius FROM states").fetchall() == [("oven", 21.5)]

@@ -176,30 +176,37 @@ def check_readme(shell):
     """Run the README's programs, client commands and Spark lines, on a free port instead of 1883."""
     port = free_port()
     address = f"tcp://127.0.0.1:{port}"
-    _, _, clients, pipeline = blocks(ROOT / "README.md", "sh")
-    record, update = (shlex.split(line, comments=True) for line in pipeline.splitlines())
+    (shell.folder / ".venv").symlink_to("venv")
+    _, greeting, _, recording, pipeline = blocks(ROOT / "README.md", "sh")
+    record = shlex.split(recording.splitlines()[1])
+    reading, update = pipeline.splitlines()
+    index = ROOT / "docs/index.md"
 
     def is_listening():
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    def serve_clients(text, *command):
+    def serve_clients(clients, text, *command):
         with shell.start(*command) as server:
             wait_until(is_listening, command[0])
-            script = clients.replace(" -P ", f" -h 127.0.0.1 -p {port} -P ")
+            script = clients.replace(" -t ", f" -h 127.0.0.1 -p {port} -t ")
             assert shell.run("sh", "-ec", script) == "greetings/first hello\n"
             assert any(text in line for line in server.stdout)
             server.send_signal(signal.SIGINT)
             server.communicate()
             assert server.returncode == 0
 
-    for program, text in zip(blocks(ROOT / "README.md", "python"), ["hello,", "first hello"], strict=True):
+    for page, clients, text in (
+        (ROOT / "README.md", greeting, "hello,"),
+        (index, *blocks(index, "sh"), "first hello"),
+    ):
+        [program] = blocks(page, "python")
         (shell.folder / "app.py").write_text(program.replace("Broker(", f"Broker(listen={address!r}, "))
-        serve_clients(text, "python", "-u", "app.py")
-    serve_clients("listening on", *record, "--listen", address)
-    output = shell.run("sh", "-c", shlex.join(update) + " 2>&1")
+        serve_clients(clients, text, "python", "-u", "app.py")
+    serve_clients(greeting + reading, "listening on", *record, "--listen", address)
+    output = shell.run("sh", "-c", update + " 2>&1")
     assert not re.search(r"\wWarning", output), output  # Python's; a pipe also gets the JVM's log
-    assert "greetings/first" in (shell.folder / "report.html").read_text()
+    assert "plant/oven" in (shell.folder / "report.html").read_text()
     shutil.rmtree(shell.folder / "log")
 
 
