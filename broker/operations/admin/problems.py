@@ -9,7 +9,7 @@ from broker.config.http import placeholder_warnings
 from broker.core.drop_reporter import EXPECTED_REASONS, FORWARD_CLIENT, FORWARD_FULL, REFUSAL_REASONS
 from broker.core.service import Problem
 from broker.core.state import Core
-from broker.errors import MqttError
+from broker.errors import MqttError, ReasonCode
 from broker.operations.admin.drops import drop_causes
 from broker.operations.device_info import is_denied
 from broker.packet.message import Message
@@ -26,11 +26,13 @@ class ProblemFinder:
         self._drop_causes = drop_causes(core.config)
         self._last_drops: dict[str, tuple[float, str]] = {}  # the time and the ClientID, by reason
         self._last_refusal = ""
+        self._was_denial = False  # of the last refusal
         core.drop_observers.append(self._record_drop)
         core.publishing.drop_reporter.refusal_observers.append(self._record_refusal)
 
     def _record_refusal(self, client_id: str, message: Message, error: MqttError) -> None:
         self._last_refusal = f"{error!s:.300}"
+        self._was_denial = error.reason == ReasonCode.NOT_AUTHORIZED
 
     def _record_drop(self, client_id: str, message: Message | None, reason: str) -> None:
         if reason not in EXPECTED_REASONS:
@@ -45,16 +47,20 @@ class ProblemFinder:
             yield Problem(f"the last reload failed, and a restart may fail too: {core.access.reload_error}")
         if core.hooks.sys_values().get("log/state", "ok") != "ok":
             yield Problem("the message log cannot be written (message_log.path)")
+        denial = ""
         for reason, (dropped_at, client_id) in self._last_drops.items():
             if now - dropped_at < RECENT_SECONDS:
                 cause = self._drop_causes.get(reason, reason)
                 if reason in REFUSAL_REASONS:
+                    if self._was_denial and self._is_listed_as_denied(client_id):
+                        denial = self._last_refusal
+                        continue
                     cause = self._last_refusal or cause
                 elif reason == "queue_full" and client_id.startswith(FORWARD_CLIENT):
                     cause = FORWARD_FULL
                 text = f"most recently for {quote(client_id)}: {cause} [{reason}]"
                 yield Problem(f"messages were dropped in the last minute, {text}")
-        yield from self._denied_devices()
+        yield from self._denied_devices(denial)
         if waiting := core.flow.waiting():
             publisher_id, subscriber_id = min(waiting)
             text = f"{quote(publisher_id)} waits for {quote(subscriber_id)}"
@@ -67,12 +73,14 @@ class ProblemFinder:
             yield Problem(f"clients were refused in the last minute, {text}", "clients")
         yield from map(Problem, placeholder_warnings(core.config.http))
 
-    def _denied_devices(self) -> Iterator[Problem]:
+    def _is_listed_as_denied(self, client_id: str) -> bool:
+        return bool(self._core.access.find(client_id)) and is_denied(self._core, client_id)
+
+    def _denied_devices(self, recent_denial: str) -> Iterator[Problem]:
         core = self._core
         devices = core.access.devices
         latest = {**devices.denied_reads.by_client, **devices.denied_writes.by_client}
-        if denied := [each for each in latest if core.access.find(each) and is_denied(core, each)]:
+        if denied := [each for each in latest if self._is_listed_as_denied(each)]:
             example = f"{quote(denied[-1])} on {quote(latest[denied[-1]].topic)}"
-            yield Problem(
-                f"connected devices are denied topics ({len(denied)}), such as {example}", "clients/denied"
-            )
+            detail = f": {recent_denial}" if recent_denial else f", such as {example}"
+            yield Problem(f"connected devices are denied topics ({len(denied)}){detail}", "clients/denied")

@@ -101,7 +101,7 @@ export async function refresh(status) {
   const { values, drops } = status;
   const total = name => count(values[name]);
   render(byId("tiles"), [
-    tile("MQTT clients", total("clients/connected"), `${count(devices.offline + devices.refused)} more offline`),
+    tile("MQTT clients", total("clients/connected"), `${count(devices.offline)} more offline`),
     tile("Subscriptions", total("subscriptions/count"), `Retained topics: ${total("retained messages/count")}`),
     tile("Messages received", compact(values["publish/messages/received"]),
       `${presentRate("messages_received", compact)} a second now, ${total("publish/messages/dropped")} dropped`),
