@@ -87,6 +87,13 @@ def test_version_chooses_the_long_tests_of_a_release(run_pytest):
     assert first == sample("1.0") != sample("1.10")
 
 
+def test_a_release_leaves_out_the_cases_with_nats_2_10(run_pytest):
+    cases = "@pytest.mark.parametrize('v', ['2.10', (2, 10), (3, (2, 10)), 'newest'])\ndef test_storm(v)"
+    files = {"test_a.py": MATRIX.replace("def test_storm()", cases), "release.txt": "test_a.py"}
+    passed = with_outcome("PASSED", run_pytest(files, "--full", "--suite", "release"))
+    assert passed == ["test_a.py::test_storm[newest]"]
+
+
 def test_line_that_selects_no_test_is_an_error(run_pytest):
     files = {"test_a.py": MATRIX, "quick.txt": "test_a.py\ntest_a.py::test_renamed"}
     result = run_pytest(files, "--suite", "quick", "-p", "xdist.plugin", "-n", "1")

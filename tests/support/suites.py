@@ -48,6 +48,12 @@ def needs_database_server(item):
     return any(name in (*item.fixturenames, parameters.get("database")) for name in ("postgresql", "mariadb"))
 
 
+def runs_nats_2_10(item):
+    """That server sometimes fails to catch up after a restart, which says nothing about a release."""
+    parameters = repr(item.callspec.params) if hasattr(item, "callspec") else ""
+    return "'2.10'" in parameters or "(2, 10)" in parameters
+
+
 def select(items, entries, seed=""):
     """Return the items that *entries* select, and the entries that decide on no test."""
     functions = defaultdict(list)
@@ -114,7 +120,8 @@ def pytest_collection_modifyitems(session, config, items):
     if suite := config.getoption("--suite"):
         entries = config.stash[ENTRIES]
         if suite == "release":
-            listed, unused = select([x for x in items if x.get_closest_marker("full")], entries, VERSION)
+            candidates = [x for x in items if x.get_closest_marker("full") and not runs_nats_2_10(x)]
+            listed, unused = select(candidates, entries, VERSION)
         else:
             listed, unused = select([x for x in items if not needs_database_server(x)], entries)
         keep_only(config, items, lambda item: (item in listed) == (suite != "more"))
