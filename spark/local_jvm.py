@@ -87,7 +87,7 @@ def local_context(session: SparkSession) -> SparkContext | None:
         context = session.sparkContext
     except (AttributeError, NotImplementedError, PySparkException):  # Spark Connect
         return None
-    return context if LOCAL_MASTER.fullmatch(context.master) else None
+    return context if LOCAL_MASTER.fullmatch(context.master or "") else None
 
 
 def describe_resources(session: SparkSession) -> str | None:
