@@ -1,10 +1,13 @@
 """Clicks through the dashboard in Chromium. Screenshots are left in pytest's temporary folder."""
 
 import re
+import socket
 
 import pytest
 
-from broker.packet.packets import Publish
+from broker import Version
+from broker.packet.codec import encode
+from broker.packet.packets import Connect, Publish
 from tests.forwards.support import MockWebhook, Plant, forward
 from tests.operations.admin.chromium import MARKUP
 from tests.operations.admin.chromium import browser as browser
@@ -193,6 +196,21 @@ def test_dead_letters(start, browser, tmp_path, width):
     expect(page.locator("#dead-dialog")).to_contain_text("Retried 2.")
     expect(page.locator("#dead-dialog")).to_contain_text("There are no dead letters.")
     page.close()
+
+
+@pytest.mark.full
+def test_a_refused_device_is_not_counted_as_offline(start, browser, tmp_path):
+    from playwright.sync_api import expect
+
+    site = start("protocol.anonymous=never")
+    with socket.create_connection(("127.0.0.1", site.port())) as device:
+        device.sendall(encode(Connect("stranger"), Version.MQTT_5))
+        device.recv(1)
+    with browser.new_page() as page:
+        page.goto(site.broker.http_address)
+        expect(page.locator("#device-summary")).to_contain_text("Refused 1")
+        expect(page.locator("#tiles")).to_contain_text("0 more offline")
+        page.screenshot(path=tmp_path / "overview.png")
 
 
 @pytest.mark.full

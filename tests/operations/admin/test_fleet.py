@@ -22,7 +22,6 @@ from broker.packet.codec import encode
 from broker.packet.packets import Connect, Publish, Subscribe, SubscribeRequest
 from broker.runtime import text_files
 from tests.auth.support import entry, write_users
-from tests.operations.admin.chromium import browser as browser
 from tests.operations.migration.support import Wire
 from tests.support.waiting import wait_until
 
@@ -168,19 +167,6 @@ def test_a_denied_topic_is_one_problem(site):
         assert "denied topics (1): 'writer' may not publish to 'other'" in problem and "no rule" in problem
     wait_until(lambda: "denied topics" not in str(problems()))
     assert [each.partition(",")[0] for each in problems()] == ["messages were dropped in the last minute"]
-
-
-@pytest.mark.full
-def test_the_overview_does_not_count_a_refused_device_as_offline(site, browser, tmp_path):
-    from playwright.sync_api import expect
-
-    with device(site, "stranger", "nobody", "wrong"), device(site, "writer") as writer:
-        writer.ask(Publish("other", b"", 1, packet_id=1))
-        with browser.new_page() as page:
-            page.goto(site.url("http"))
-            expect(page.locator("#device-summary")).to_contain_text("Refused 1")
-            expect(page.locator("#tiles")).to_contain_text("0 more offline")
-            page.screenshot(path=tmp_path / "overview.png")
 
 
 def test_denials_and_times_survive_a_restart(start, site, ctl):
