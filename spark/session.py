@@ -71,6 +71,8 @@ LOCAL: Mapping[str, str] = {
     "spark.kryoserializer.buffer.max": "2047m",  # the default would limit a task's result to 64 MB
     "spark.rdd.compress": "true",
 }
+# These bring in other jars, whose classes Kryo may be unable to copy.
+PLUGIN_SETTINGS = ("spark.jars", "spark.sql.catalog.", "spark.sql.extensions")
 MAX_ASSUMED_CORES = 16
 # Over a few rows, generating code, planning again and broadcasting take longer than the query itself.
 FEW_ROWS_SETTINGS: Mapping[str, str] = {
@@ -231,6 +233,8 @@ def settings(
     theirs = defaults() if theirs is None else theirs
     where = master or conf.get("spark.master") or theirs.get("spark.master", MASTER)
     ours = {**SETTINGS, **(LOCAL if where.startswith("local") else {})}
+    if any(value and key.startswith(PLUGIN_SETTINGS) for key, value in {**theirs, **conf}.items()):
+        ours.pop("spark.serializer", None)
     return (
         {key: value for key, value in ours.items() if key not in theirs}
         | dict(conf)

@@ -77,6 +77,12 @@ def test_on_a_cluster_the_driver_has_a_name_that_others_find(monkeypatch: pytest
     assert yarn["spark.driver.memory"] == "4g"
 
 
+@pytest.mark.parametrize("key", ["spark.sql.extensions", "spark.sql.catalog.lake", "spark.jars.packages"])
+def test_a_session_with_other_jars_keeps_sparks_serializer(key):
+    assert "spark.serializer" not in session.settings(None, {key: "x"}, {})
+    assert "spark.serializer" not in session.settings(None, {}, {key: "x"})
+
+
 def test_the_defaults_below_spark_home_win_over_ours(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "conf").mkdir()
     (tmp_path / "conf" / "spark-defaults.conf").write_text("spark.driver.memory 3g\nspark.master yarn\n")
