@@ -46,7 +46,9 @@ def drop_explanations(config: Config) -> dict[str, str]:
         "offline": "QoS 0 messages are not queued for offline sessions (limits.queue_qos_0)",
         "expired": "the message expired (its Message Expiry Interval, or limits.message_expiry_interval)",
         "packet_too_large": "the message exceeds the Maximum Packet Size that the client set in CONNECT",
-        "not_authorized": "it may not read this topic (acl.file, user_may_receive, can_read)",
+        "not_authorized": (
+            "it may not read this topic (acl.file, user_may_receive, can_read, on_publish_deliver)"
+        ),
         "not_routed": "a hook acknowledged the message without routing it (AcknowledgeOnly, dedup.enabled)",
         "cut_off": "the broker closed the publisher's connection while the message was waiting to be handled",
         "hook_failed": "an on_publish_deliver hook failed",

@@ -173,9 +173,10 @@ class MessageRouter:
         if not hooks.on_publish_deliver.is_handled:
             return message
         changed = hooks.on_publish_deliver.apply(client_id, message)
-        if changed is None:
-            self._dropped(client_id, message, "hook_failed")
-        elif changed is not message:
+        if isinstance(changed, str):
+            self._dropped(client_id, message, changed)
+            return None
+        if changed is not message:
             changed.original = message
         return changed
 

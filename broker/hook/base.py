@@ -37,7 +37,7 @@ class ClientInfo(ContextOwner):
     clean_start: bool = True
     keep_alive: int = 0  # seconds, as the client asked
     address: str = "memory"  # host:port of the peer
-    transport: str = "memory"  # tcp, tls, ws, wss, unix or memory
+    transport: str = "memory"  # tcp, tls, ws, wss, unix, memory or stream
     listener: str = ""
     local: bool = True  # the peer is on this machine
     certificate: dict[str, Any] | None = None  # SSLSocket.getpeercert() of a verified certificate
@@ -284,7 +284,7 @@ class HookBase:
         """Called when a message is refused after `on_accepted` allowed it."""
 
     def on_publish_deliver(self, client_id: str, message: Message) -> Message:
-        """Return the message to deliver to this client."""
+        """Return the message to deliver to this client, or raise NotAuthorized to withhold it."""
         return message
 
     def user_may_receive(self, user_name: str | None, client_id: str, topic_name: str) -> bool:

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import CoroutineType
 from typing import Any, Final, Generic, TypeVar, TypeVarTuple
 
-from broker.errors import AcknowledgeOnly, BadAuthenticationMethod, MqttError
+from broker.errors import AcknowledgeOnly, BadAuthenticationMethod, MqttError, NotAuthorized
 from broker.hook.base import AuthStep, ClientInfo, Hold, HookBase, Origin
 from broker.hook.cancellation import wait_for_hook
 from broker.hook.context import HookContext, HookContexts
@@ -262,8 +262,8 @@ class DeliveryChain(Event[str, Message]):
         super().__init__(caller, HookBase.on_publish_deliver)
         self._expiry = expiry
 
-    def apply(self, client_id: str, message: Message) -> Message | None:
-        """Return the message for this client, or None if a hook failed and the delivery must be dropped."""
+    def apply(self, client_id: str, message: Message) -> Message | str:
+        """Return the message for this client, or the reason for dropping the delivery."""
         for method in self.handlers:
             try:
                 changed = self._contexts.initial.copy().run(method.call, client_id, message)
@@ -271,9 +271,12 @@ class DeliveryChain(Event[str, Message]):
                     changed = validate_message(method, changed)
                     interval = message.properties.get(EXPIRY_INTERVAL)
                     message = self._expiry.update(changed, interval, message.expires_at)
+            except NotAuthorized as refusal:
+                refusal.__traceback__ = None  # it would grow if the hook raises one object again and again
+                return "not_authorized"
             except (Exception, asyncio.CancelledError):  # raised by the hook itself
                 log_hook_failure(method)
-                return None
+                return "hook_failed"
         return message
 
 

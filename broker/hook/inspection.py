@@ -58,6 +58,8 @@ def _check_instance(hook: object) -> None:
         raise TypeError(f"{expected}, as in hooks=[{hook.__name__}()], got the class {hook.__name__}")
     if not hasattr(hook, "provides"):  # a proxy for a hook need not inherit from HookBase
         raise TypeError(f"{expected}, got {hook!r}")
+    if callable(hook.provides):
+        raise TypeError(f"{type(hook).__name__}: remove provides; the broker finds the events itself")
 
 
 def _check_method(hook: HookBase, event: str) -> None:
