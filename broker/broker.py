@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from broker.operations.management import Management, SessionInfo, SubscriptionInfo
     from broker.operations.reloading import ReloadResult
     from broker.queues.api import Queues, Streams
+    from broker.transport.streams import StreamReader, StreamWriter
 
 S = TypeVar("S", bound=Service)
 T = TypeVar("T")
@@ -392,6 +393,19 @@ class Broker(Router):
         await self.stop()
 
     # ---- the embedded interface
+
+    async def handle_connection(
+        self, reader: StreamReader, writer: StreamWriter, *, address: str | tuple[Any, ...] | None = None
+    ) -> None:
+        """Serve one MQTT client on a pair of asyncio streams, and close *writer* when the connection ends.
+
+        The client never counts as local. *address* is its IP address, with or without a port, or any other
+        name. The default is the writer's `peername`. Cancelling the call counts as a lost connection.
+        Raise BrokerError if the broker is not running.
+        """
+        from broker.mqtt.streams import serve_streams
+
+        await serve_streams(self._lifecycle, self._core, self._mqtt_server, reader, writer, address)
 
     async def sweep(self) -> None:
         """Check every deadline now: Keep Alive, timeouts, wills, sessions, retained messages and `$SYS`.

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from typing import Any, Protocol, TypeVar
+from typing import Protocol
 
 from broker.core.state import Core
 from broker.embedding.lifecycle import Lifecycle
@@ -13,7 +12,7 @@ from broker.errors import BrokerError
 from broker.mqtt.listeners import websocket_options
 from broker.mqtt.server import MqttServer
 from broker.runtime.diagnostics import LogLimiter
-from broker.runtime.threads import await_in_loop
+from broker.runtime.threads import await_in_loop, in_this_loop
 from broker.transport.asgi import (
     LISTENER,
     AsgiWebSocket,
@@ -26,8 +25,6 @@ from broker.transport.asgi import (
 )
 from broker.transport.base import host_of
 from broker.transport.http11 import HttpError
-
-T = TypeVar("T")
 
 log = logging.getLogger("broker")
 
@@ -103,7 +100,7 @@ class AsgiApplication:
             websocket = AsgiWebSocket(receive, send, self._options)
             await websocket.serve(peer, self._mqtt_server.accept)
         else:
-            websocket = AsgiWebSocket(_in_this_loop(receive), _in_this_loop(send), self._options)
+            websocket = AsgiWebSocket(in_this_loop(receive), in_this_loop(send), self._options)
             try:
                 await await_in_loop(loop, websocket.serve(peer, self._mqtt_server.accept))
             except BrokerError:  # the broker's thread has ended
@@ -123,13 +120,3 @@ class AsgiApplication:
 
     def _report(self, level: int, cause: object, address: str, why: str) -> None:
         self._log.log(level, cause, host_of(address), "refused %s in the ASGI application: %s", address, why)
-
-
-def _in_this_loop(function: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
-    """Return a form of the server's *function* that another thread's event loop can await."""
-    loop = asyncio.get_running_loop()
-
-    async def call(*args: Any) -> T:
-        return await function(*args)
-
-    return lambda *args: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(*args), loop))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from broker.errors import BrokerError
@@ -63,6 +63,16 @@ async def await_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, An
         return _result(future)
     finally:
         waiter.cancel()
+
+
+def in_this_loop(function: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+    """Return a form of *function* that runs in this event loop when another thread's loop awaits it."""
+    loop = asyncio.get_running_loop()
+
+    async def call(*args: Any) -> T:
+        return await function(*args)
+
+    return lambda *args: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(*args), loop))
 
 
 def block_on_loop(loop: asyncio.AbstractEventLoop, function: Callable[[], T]) -> T:

@@ -1,23 +1,17 @@
-"""MQTT over a WebSocket that an ASGI server has opened [ASGI HTTP and WebSocket 2.4].
-
-The broker gets one end of a memory pipe, and two tasks copy between the other end and the server. Each waits
-while its destination is full, so a slow client or a busy broker fills no buffer here.
-"""
+"""MQTT over a WebSocket that an ASGI server has opened [ASGI HTTP and WebSocket 2.4]."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, MutableMapping
 from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
 from broker.runtime.diagnostics import quote
-from broker.runtime.futures import cancel_and_wait, start_task
-from broker.transport.base import Accept, Peer, TransportOptions, host_port
+from broker.transport.base import Peer, TransportOptions, host_port
 from broker.transport.http11 import HttpError, Request
-from broker.transport.memory import MemoryConnection, pipe
 from broker.transport.origin import is_allowed_origin
+from broker.transport.relay import Relay
 from broker.transport.websocket import choose_subprotocol
 
 Scope = MutableMapping[str, Any]
@@ -26,7 +20,6 @@ Receive = Callable[[], Awaitable[Event]]
 Send = Callable[[Event], Awaitable[None]]
 
 LISTENER = "asgi:"
-CONNECTION_BYTES = 16 * 1024  # the pipe, the tasks and the scope, without the server's own objects
 CREDENTIAL_HEADERS = ("cookie", "authorization")  # a browser adds these whichever page opens the WebSocket
 
 # Close codes [RFC 6455 7.4.1]
@@ -87,55 +80,42 @@ async def refuse(scope: Scope, send: Send, error: HttpError) -> None:
     await send({"type": f"{prefix}.body", "body": f"{error}\n".encode()})
 
 
-class AsgiWebSocket:
+class AsgiWebSocket(Relay):
     """An accepted WebSocket. Afterwards, `violation` describes a message for which it was closed."""
 
     def __init__(self, receive: Receive, send: Send, options: TransportOptions) -> None:
+        super().__init__(options.linger)
         self._receive = receive
         self._send = send
         self._options = options
         self._close_code = NORMAL_CLOSURE
         self.violation = ""
 
-    async def serve(self, peer: Peer, accept: Accept) -> None:
-        """Pass the connection to *accept*, and return when either side has closed it."""
-        linger = self._options.linger
-        outer, inner = pipe(linger=linger)
-        inner.peer = peer
-        inner.cost = CONNECTION_BYTES
-        receiving = start_task(self._copy_input(outer))
-        sending = start_task(self._copy_output(outer))
-        try:
-            accept(inner)
-            await inner.wait_closed()
-            await asyncio.wait([sending], timeout=linger)  # the client may have stopped reading
-        finally:
-            outer.close()
-            await cancel_and_wait([receiving, sending])
+    async def _read(self) -> bytes | None:
+        event = await self._receive()
+        if event["type"] != "websocket.receive":
+            return None
+        data: bytes | None = event.get("bytes")
+        if data is None:
+            self._close_code = UNSUPPORTED_DATA
+            self.violation = "it sent a text message, and MQTT needs binary ones"
+        elif len(data) > self._options.websocket_maximum_message_size:
+            self._close_code = MESSAGE_TOO_BIG
+            self.violation = f"it sent a message of {len(data)} bytes (limits.maximum_packet_size)"
+            return None
+        return data
 
-    async def _copy_input(self, outer: MemoryConnection) -> None:
-        maximum = self._options.websocket_maximum_message_size
-        try:
-            while (event := await self._receive())["type"] == "websocket.receive":
-                data = event.get("bytes")
-                if data is None:
-                    self._close_code = UNSUPPORTED_DATA
-                    self.violation = "it sent a text message, and MQTT needs binary ones"
-                    return
-                if len(data) > maximum:
-                    self._close_code = MESSAGE_TOO_BIG
-                    self.violation = f"it sent a message of {len(data)} bytes (limits.maximum_packet_size)"
-                    return
-                outer.write(data)
-                if outer.pending():
-                    await outer.drain()
-        finally:
-            outer.close()
+    async def _write(self, data: bytes) -> None:
+        await self._send({"type": "websocket.send", "bytes": data})
 
-    async def _copy_output(self, outer: MemoryConnection) -> None:
-        # Servers raise various errors once the client has gone. `_copy_input` then ends the connection.
+    async def _run_input(self) -> None:
+        try:
+            await self._copy_input()
+        finally:
+            self._outer.close()
+
+    async def _run_output(self) -> None:
+        # Servers raise various errors once the client has gone. `_run_input` then ends the connection.
         with suppress(Exception):
-            with suppress(ConnectionResetError):  # the broker has aborted the connection
-                while data := await outer.read():
-                    await self._send({"type": "websocket.send", "bytes": data})
+            await self._copy_output()
             await self._send({"type": "websocket.close", "code": self._close_code})

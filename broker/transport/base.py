@@ -63,7 +63,7 @@ class Peer(NamedTuple):
     """The other end of a connection.
 
     *address* is `host:port` (IPv6 in brackets), `unix:/path` or `memory`; *transport* is `tcp`,
-    `tls`, `ws`, `wss`, `unix` or `memory`; *local* marks a peer on this machine (loopback, Unix
+    `tls`, `ws`, `wss`, `unix`, `memory` or `stream`; *local* marks a peer on this machine (loopback, Unix
     socket, memory); *certificate* is `SSLSocket.getpeercert()` of a verified client certificate.
     *remote_reason* explains why a peer with a loopback address is not *local*.
     """

@@ -161,6 +161,10 @@ class MemoryConnection:
     async def drain(self) -> None:
         await self._outgoing.drain()
 
+    def write_eof(self) -> None:
+        """End the output, but keep reading."""
+        self._outgoing.end()
+
     def close(self) -> None:
         if self._closing:
             return

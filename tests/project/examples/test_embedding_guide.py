@@ -23,7 +23,7 @@ from tests.system.platforms.pythons import NATIVE, ROOT
 GUIDE = (ROOT / "docs" / "python/embedding.md").read_text()
 PROGRAMS = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 APPLICATION, SCRIPT, ASYNCIO, BLOCKING, FLASK, *OTHERS = PROGRAMS
-*NOTEBOOK, FASTAPI, MANAGEMENT, CLOCK, LOOP_FACTORY = OTHERS
+*NOTEBOOK, FASTAPI, STREAMS, MANAGEMENT, CLOCK, LOOP_FACTORY = OTHERS
 ENVIRONMENT = os.environ | NATIVE.environ
 
 FROZEN = """
@@ -202,3 +202,13 @@ def test_pyinstaller_bundles_the_dashboard(tmp_path):
     ]
     subprocess.run(command, cwd=tmp_path, check=True)
     assert subprocess.check_output([tmp_path / "dist/app/app"], text=True) == "200\n"
+
+
+def test_streams(tmp_path):
+    port = free_port()
+    program = STREAMS.replace("1884", str(port)).replace(
+        "await server.serve_forever()", "print(server.is_serving())"
+    )
+    assert (
+        subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=ENVIRONMENT) == b"True\n"
+    )

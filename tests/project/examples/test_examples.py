@@ -46,6 +46,7 @@ RUN_HERE = {
     "postgresql_users": "test_postgresql_users",
     "redis_retained": "test_redis_retained",
     "replay": "test_replay",
+    "serial_port": "test_serial_port",
     "spark_alarms": "test_spark_alarms",
     "test_with_pytest": "test_in_your_pytest",
     "tls_and_websocket": "test_tls_and_websocket",
