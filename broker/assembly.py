@@ -244,7 +244,9 @@ def build_core(
 
         pager = context.pager = Pager(journal, context)
     sessions = SessionManager(context, SessionDirectory(journal))
-    hook_store = HookRetainedStore(hooks, clock, wall) if hooks.replaces_retained_store else None
+    hook_store = (
+        HookRetainedStore(hooks, clock, wall, context.budget) if hooks.replaces_retained_store else None
+    )
     router = MessageRouter(
         tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow, hook_store
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any, ClassVar, Final
 
 from broker.cluster.entries import HEADER, HEADER_BYTES, KEEP, Codec
@@ -98,7 +98,6 @@ class EntryStore(MemoryRetainedStore):
         self._index.set(message.topic_name, (sequence, message))
         return message
 
-    def find_up_to(self, topic_filter: str, now: float, last_sequence: int) -> Iterator[list[Retained]]:
-        for chunk in self._index.slices(topic_filter):
-            messages = [self._decoded(*found) for found in chunk if found[0] <= last_sequence]
-            yield [each for each in messages if each.expires_at is None or each.expires_at > now]
+    def select(self, entries: list[tuple[int, Stored]], now: float, last_sequence: int) -> list[Retained]:
+        messages = [self._decoded(*found) for found in entries if found[0] <= last_sequence]
+        return [each for each in messages if each.expires_at is None or each.expires_at > now]

@@ -495,6 +495,10 @@ class Access:
             "filter %s of %s refused: %.300s", quote(topic_filter), quote(client_id), refusal,
         )  # fmt: skip
 
+    def log_lost_retained(self, client_id: str, cause: MqttError) -> None:
+        text = "offline client %s must subscribe again to get the rest of its retained messages: %s"
+        self._refusal_log.log(logging.WARNING, "retained", client_id, text, quote(client_id), cause)
+
     # ---- quotas
 
     def check_connect_rate(self) -> None:

@@ -13,10 +13,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager
 from itertools import chain, count
-from typing import Final, NamedTuple
+from sys import getsizeof
+from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from broker.core.service import Problem, Service
@@ -24,11 +25,13 @@ from broker.hook.hooks import Hooks
 from broker.packet.message import Message, Retained, as_message
 from broker.runtime.futures import cancel_and_wait, start_task
 from broker.runtime.locks import KeyedLocks
+from broker.store.budget import REFERENCE_BYTES, ByteBudget
 from broker.topic.match import match
 
 log = logging.getLogger("broker.hook")
 
 CHUNK_MESSAGES: Final = 256
+OWED_TOPIC_BYTES: Final = 200  # an OwedTopic and its entry, without the name
 
 Deliver = Callable[[Message], None]
 
@@ -43,13 +46,82 @@ def deletes_retained(message: Message, now: float) -> bool:
     return not message.payload or (message.expires_at is not None and message.expires_at <= now)
 
 
+class OwedTopic:
+    """A topic whose value paused searches have yet to send. They share it, so the budget counts it once."""
+
+    __slots__ = ("__weakref__", "_budget", "_size", "is_current", "topic_name")
+
+    def __init__(self, topic_name: str, budget: ByteBudget) -> None:
+        self.topic_name = topic_name
+        self.is_current = True  # no newer value has been routed
+        self._budget = budget
+        self._size = OWED_TOPIC_BYTES + getsizeof(topic_name)
+        budget.reserve(self._size)
+
+    def __del__(self) -> None:
+        self._budget.release(self._size)
+
+
+class HookSearch:
+    """A RetainedSearch in an answer of `get_retained`. After a pause, it asks the hook again."""
+
+    def __init__(
+        self, store: HookRetainedStore, topic_filter: str, found: list[tuple[Message, set[int]]]
+    ) -> None:
+        self._store = store
+        self._topic_filter = topic_filter
+        self._found = found
+        self._position = 0
+        self._owed: list[OwedTopic] = []  # replaces `_found` from a pause until the next answer
+        self._is_paused = False
+        self._asking: asyncio.Task[None] | None = None
+
+    def __iter__(self) -> Iterator[list[Retained]]:
+        return self
+
+    def __next__(self) -> list[Retained]:
+        chunk = self._found[self._position : self._position + CHUNK_MESSAGES]
+        if not chunk:
+            raise StopIteration
+        self._position += CHUNK_MESSAGES
+        return self._store.select_current([message for message, _ in chunk])
+
+    def pause(self, unsent: list[Retained]) -> int:
+        store = self._store
+        rest = chain(filter(store.is_current, unsent), chain.from_iterable(self))
+        self._owed += [store.owe(as_message(each).topic_name) for each in rest]
+        self._found = []
+        self._position = 0
+        self._is_paused = True
+        return REFERENCE_BYTES * len(self._owed)
+
+    def resume(self, wake: Callable[[], None]) -> bool:
+        self._is_paused = False
+        if self._owed and (self._asking is None or self._asking.done()):
+            self._asking = self._store.spawn(self._ask_again())
+            self._asking.add_done_callback(lambda _: wake())
+        return not self._owed
+
+    async def _ask_again(self) -> None:
+        answer = await self._store.find(self._topic_filter, is_subscribed=True)
+        if not self._is_paused:
+            owed = {each.topic_name for each in self._owed if each.is_current}
+            self._found = [
+                (message, copies) for message, copies in answer._found if message.topic_name in owed
+            ]
+            self._owed = []
+
+
 class HookRetainedStore(Service):
     """Calls the two hooks, which see `expires_at` as Unix time, because their data outlives *clock*."""
 
-    def __init__(self, hooks: Hooks, clock: Callable[[], float], wall: Callable[[], float]) -> None:
+    def __init__(
+        self, hooks: Hooks, clock: Callable[[], float], wall: Callable[[], float], budget: ByteBudget
+    ) -> None:
         self._hooks = hooks
         self._clock = clock
         self._wall = wall
+        self._budget = budget
         self._locks = KeyedLocks()
         self._unrouted: dict[str, bytes] = {}  # the payloads that are being stored, by topic
         self._numbers = count()  # puts reads and changes in one order
@@ -57,6 +129,7 @@ class HookRetainedStore(Service):
         self._changes: OrderedDict[str, Change] = OrderedDict()  # since the oldest read, oldest first
         # The `id` of each current copy, by topic. The iterators from `find` keep these sets alive.
         self._copies: WeakValueDictionary[str, set[int]] = WeakValueDictionary()
+        self._owed: WeakValueDictionary[str, OwedTopic] = WeakValueDictionary()  # the current ones
         self._is_started = False
         self._early_requests: list[tuple[int, str, Deliver]] = []
         self._tasks: set[asyncio.Task[None]] = set()
@@ -112,15 +185,15 @@ class HookRetainedStore(Service):
         """Outdate the earlier values of a topic. In a cluster, another node may have stored *message*."""
         topic_name = message.topic_name
         self._copies.pop(topic_name, None)
+        if self._owed and (owed := self._owed.pop(topic_name, None)):
+            owed.is_current = False
         if self._reads:
             self._changes[topic_name] = Change(next(self._numbers), message)
             self._changes.move_to_end(topic_name)
 
     # ---- reading
 
-    async def find(
-        self, topic_filter: str, *, is_subscribed: bool, strict: bool = False
-    ) -> Iterator[list[Retained]]:
+    async def find(self, topic_filter: str, *, is_subscribed: bool, strict: bool = False) -> HookSearch:
         """Return the matching messages in chunks. A caller that *is_subscribed* gets newer values live."""
         return await self._finish_read(
             self._begin_read(), topic_filter, is_subscribed=is_subscribed, strict=strict
@@ -130,6 +203,25 @@ class HookRetainedStore(Service):
         """Return True if a message from an unfinished iterator has not been replaced or deleted."""
         return id(message) in self._copies.get(as_message(message).topic_name, ())
 
+    def select_current(self, messages: list[Message]) -> list[Retained]:
+        """Return those messages of an answer that are current, and neither empty nor expired."""
+        now = self._clock()
+        return [each for each in messages if self.is_current(each) and not deletes_retained(each, now)]
+
+    def owe(self, topic_name: str) -> OwedTopic:
+        """Return an object that notices when the topic's present value is replaced or deleted."""
+        owed = self._owed.get(topic_name)
+        if owed is None:
+            owed = self._owed[topic_name] = OwedTopic(topic_name, self._budget)
+        return owed
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run *work* in a task that `stop` cancels."""
+        task = start_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
     def deliver_later(self, topic_filter: str, deliver: Deliver) -> None:
         """Serve a new subscriber that cannot wait for `find`, as soon as the hooks have been initialised."""
         self._early_requests.append((self._begin_read(), topic_filter, deliver))
@@ -138,9 +230,7 @@ class HookRetainedStore(Service):
 
     def _start_deliveries(self) -> None:
         for request in self._early_requests:
-            task = start_task(self._deliver(*request))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self.spawn(self._deliver(*request))
         self._early_requests.clear()
 
     async def _deliver(self, read: int, topic_filter: str, deliver: Deliver) -> None:
@@ -154,7 +244,7 @@ class HookRetainedStore(Service):
 
     async def _finish_read(
         self, read: int, topic_filter: str, *, is_subscribed: bool, strict: bool = False
-    ) -> Iterator[list[Retained]]:
+    ) -> HookSearch:
         try:
             answer = await self._hooks.get_retained(topic_filter, strict=strict)
             stored = [each for each in answer if match(topic_filter, each.topic_name)]
@@ -167,7 +257,7 @@ class HookRetainedStore(Service):
                     found.append(message.with_(retain=True, expires_at=self._read_deadline(message)))
                 elif not is_subscribed:
                     found.append(change.message.with_())
-            return self._split_current([(each, self._track(each)) for each in found])
+            return HookSearch(self, topic_filter, [(each, self._track(each)) for each in found])
         finally:
             self._forget_read(read)
 
@@ -196,12 +286,6 @@ class HookRetainedStore(Service):
         copies = self._copies.setdefault(message.topic_name, set())
         copies.add(id(message))
         return copies
-
-    def _split_current(self, found: list[tuple[Message, set[int]]]) -> Iterator[list[Retained]]:
-        for start in range(0, len(found), CHUNK_MESSAGES):
-            now = self._clock()
-            chunk = found[start : start + CHUNK_MESSAGES]
-            yield [each for each, _ in chunk if self.is_current(each) and not deletes_retained(each, now)]
 
     def _forget_read(self, read: int) -> None:
         self._reads.pop(read, None)

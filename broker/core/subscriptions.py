@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from itertools import chain, islice
+from sys import getsizeof
 from typing import Any, Final
 
 from broker.config import Limits
@@ -18,6 +19,8 @@ from broker.packet.message import Message, Retained, as_message
 from broker.packet.packets import NO_PROPERTIES, Properties, SubscribeRequest
 from broker.session.context import SessionContext
 from broker.session.session import Session
+from broker.store.base import RetainedSearch
+from broker.store.retained import EMPTY_SEARCH
 from broker.topic.name import check_topic_filter, has_wildcard, levels, split_share
 from broker.topic.subscription import Subscriber, Subscription, footprint
 
@@ -231,14 +234,14 @@ class Subscriptions:
 
     # ---- the first messages of a subscription
 
-    async def initial_messages(self, topic_filter: str) -> Iterator[list[Retained]]:
+    async def initial_messages(self, topic_filter: str) -> RetainedSearch:
         """Return provided and retained messages in chunks. The caller applies the delivery hooks."""
         providers = self._providers_for(topic_filter)
         hook_store = self._router.hook_store
         if hook_store is None or _is_exclusive(providers):
             return self._builtin_initial_messages(providers, topic_filter)
         retained = await hook_store.find(topic_filter, is_subscribed=True)
-        return chain(_provided_messages(providers, topic_filter), retained)
+        return ProvidedSearch(providers, topic_filter, retained) if providers else retained
 
     def deliver_initial_messages(
         self, topic_filter: str, subscriber: Subscriber, deliver: Callable[[Message], None]
@@ -249,19 +252,52 @@ class Subscriptions:
         if hook_store is None or _is_exclusive(providers):
             chunks = self._builtin_initial_messages(providers, topic_filter)
         else:
-            chunks = _provided_messages(providers, topic_filter)
+            chunks = ProvidedSearch(providers, topic_filter, EMPTY_SEARCH)
             hook_store.deliver_later(topic_filter, deliver)
         for message in chain(*chunks):
             deliver(as_message(message))
 
-    def _builtin_initial_messages(
-        self, providers: list[FilterProvider], topic_filter: str
-    ) -> Iterator[list[Retained]]:
+    def _builtin_initial_messages(self, providers: list[FilterProvider], topic_filter: str) -> RetainedSearch:
         retained = self._router.retained.find_in_chunks(topic_filter, self._context.clock())
         if not providers:
             return retained
-        provided = _provided_messages(providers, topic_filter)
-        return provided if _is_exclusive(providers) else chain(provided, retained)
+        return ProvidedSearch(providers, topic_filter, EMPTY_SEARCH if _is_exclusive(providers) else retained)
+
+
+class ProvidedSearch:
+    """A RetainedSearch that begins with the messages of providers. After a pause, it asks them again."""
+
+    def __init__(self, providers: list[FilterProvider], topic_filter: str, retained: RetainedSearch) -> None:
+        self._providers = providers
+        self._topic_filter = topic_filter
+        self._retained = retained
+        self._provided: Iterator[list[Retained]] | None = _provided_messages(providers, topic_filter)
+        self._sent_topics: set[str] = set()
+
+    def __iter__(self) -> Iterator[list[Retained]]:
+        return self
+
+    def __next__(self) -> list[Retained]:
+        chunk = None if self._provided is None else next(self._provided, None)
+        if chunk is None:
+            self._provided = None
+            self._sent_topics.clear()
+            return next(self._retained)
+        chunk = [each for each in chunk if as_message(each).topic_name not in self._sent_topics]
+        self._sent_topics.update([as_message(each).topic_name for each in chunk])
+        return chunk
+
+    def pause(self, unsent: list[Retained]) -> int:
+        if self._provided is None:
+            return self._retained.pause(unsent)
+        self._provided = _provided_messages(self._providers, self._topic_filter)
+        self._sent_topics -= {as_message(each).topic_name for each in unsent}
+        return (
+            self._retained.pause([]) + getsizeof(self._sent_topics) + sum(map(getsizeof, self._sent_topics))
+        )
+
+    def resume(self, wake: Callable[[], None]) -> bool:
+        return self._retained.resume(wake)
 
 
 def _is_exclusive(providers: list[FilterProvider]) -> bool:

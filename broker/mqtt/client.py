@@ -56,7 +56,6 @@ from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import resolve, start_task
 from broker.session.alias import OutboundAliases, encode_aliased
 from broker.session.backlog import Backlog
-from broker.session.context import RetainedFeeds
 from broker.session.session import Session
 from broker.store.budget import CLIENT_RESERVE_BYTES, SMALL_MESSAGE_BYTES
 from broker.store.order import Action
@@ -521,11 +520,6 @@ class Client:
         self.count_publish_sent(count)
         self.count_payloads_sent(packets)
         self.output.put(packets, count)
-
-    def continue_retained_feeds(self, feeds: RetainedFeeds) -> None:
-        for topic_filter, iterators in feeds.items():
-            for steps in iterators:
-                self.output.add_retained_feed(topic_filter, steps)
 
     def count_payloads_sent(self, packets: bytes) -> None:
         """Count the payloads of PUBLISH packets that are encoded for this client."""

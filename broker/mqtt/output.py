@@ -28,7 +28,7 @@ from broker.hook.base import ClientInfo
 from broker.mqtt.gate import PUBACK, PUBLISH, TYPE_MASK, AckSubject, Gate, GateEntry, GateOwner
 from broker.runtime.futures import resolve
 from broker.runtime.timing import sleep
-from broker.session.context import RetainedFeeds, ignore
+from broker.session.context import ignore
 from broker.stats import Stats
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
@@ -52,6 +52,8 @@ MIN_FEED_COST_PER_CLIENT: Final = 4
 FINAL_ACKS: Final = (0x40, 0x70)  # the first bytes of PUBACK and PUBCOMP
 
 NO_PACKETS: Final[list[Octets]] = []  # shared by all empty queues, so it must never be modified
+
+RetainedFeeds = dict[str, list[Iterator[int]]]  # by Topic Filter; see retained_feed.py
 
 
 class Backpressure:

@@ -2,23 +2,30 @@
 
 Work is measured as a *cost*: sending one message on its own costs 1.
 
-A feed outlasts its connection: it waits in the offline session, and runs again in the next connection's write
-loop. So no step may keep a client in a variable while it yields.
+A feed outlasts its connection. It waits in the offline session without any payloads, and runs again in the
+next connection's write loop. It is then *owed*: the backlog's older messages go first, and the newer ones
+wait until the feed has ended.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 from broker.config.bridge import LOOP_PROPERTY
 from broker.core.state import Core
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
-from broker.mqtt.output import FEED_COST_PER_ITERATION, MIN_FEED_COST_PER_CLIENT
+from broker.mqtt.output import FEED_COST_PER_ITERATION, MIN_FEED_COST_PER_CLIENT, RetainedFeeds
 from broker.packet.enums import Version
 from broker.packet.message import Message, Retained, as_message, retained_packets
+from broker.session.context import OwedFeed
 from broker.session.session import Session
+from broker.store.base import RetainedSearch
+from broker.store.budget import CLIENT_RESERVE_BYTES
+from broker.store.order import Action
+from broker.store.retained import EMPTY_SEARCH
 from broker.topic.subscription import Subscription
 
 INITIAL_RETAINED_COST: Final = 256  # spent by one SUBSCRIBE before live messages can come in between
@@ -26,20 +33,53 @@ SEARCH_STEP_COST: Final = 16  # for finding one chunk
 BATCHED_MESSAGES_PER_COST: Final = 4  # for messages that are written together
 ENCODED_MESSAGES_PER_COST: Final = 8  # for those that are also stored as finished packets
 MAX_RETAINED_WRITE_BYTES: Final = 64 * 1024  # of the payloads that are written together
+PAUSED_FEED_BYTES: Final = 1536  # the objects of a feed and its search
 
 
 def cancel_retained_feed(session: Session, topic_filter: str) -> None:
     """Stop sending the session retained messages for *topic_filter*."""
-    if isinstance(session.client, Client):
-        session.client.output.cancel_retained_feed(topic_filter)
-    elif session.optional.retained_feeds:
-        session.optional.retained_feeds.pop(topic_filter, None)
+    owed = session.optional.owed_feeds
+    cancelled = owed.pop(topic_filter, None) if owed else None
+    client = session.client
+    if isinstance(client, Client):
+        client.output.cancel_retained_feed(topic_filter)
+        if cancelled:  # other messages may have waited for it
+            asyncio.get_running_loop().call_soon(client.on_writable)
+            client.output.resume_retained_feeds()
+    elif cancelled:
+        for feed in cancelled:
+            feed.release()
+
+
+def pause_retained_feeds(core: Core, session: Session, feeds: RetainedFeeds) -> None:
+    """Keep the unfinished *feeds* in the offline session, if a backlog of their size would be kept."""
+    if not session.expiry_interval:
+        return
+    budget = core.budget
+    used_before = budget.used
+    owed: dict[str, list[OwedFeed]] = {}
+    for topic_filter, iterators in feeds.items():
+        for feed in iterators:
+            if isinstance(feed, RetainedFeed):
+                feed.pause()
+                owed.setdefault(topic_filter, []).append(feed)
+    session.ensure_optional().owed_feeds = owed
+    size = budget.used - used_before
+    if size <= CLIENT_RESERVE_BYTES and budget.allows(Action.NEW_PERSISTENT_SESSION):
+        return
+    if size > session.context.shortage.backlog_limit(on_disk=False, is_connected=False):
+        for topic_filter in feeds:
+            cancel_retained_feed(session, topic_filter)
+        core.access.log_lost_retained(session.client_id, budget.limit_error())
 
 
 class RetainedFeed:
-    """The retained messages that one subscription has yet to receive."""
+    """The retained messages that one subscription has yet to receive. Implements OwedFeed."""
 
-    __slots__ = ("_core", "_fetches_own", "_latest", "_session", "_subscription")
+    __slots__ = (
+        "_backlog", "_backlog_mark", "_chunk", "_core", "_fetches_own", "_is_owed", "_latest",
+        "_reserved_bytes", "_search", "_session", "_singles", "_subscription",
+    )  # fmt: skip
 
     def __init__(
         self, core: Core, session: Session, subscription: Subscription, *, fetches_own: bool = False
@@ -50,51 +90,120 @@ class RetainedFeed:
         self._fetches_own = fetches_own
         # This is another object if one SUBSCRIBE has the filter twice. Each then keeps its own options.
         self._latest = session.subscriptions.get(subscription.topic_filter)
+        self._search: RetainedSearch = EMPTY_SEARCH
+        self._chunk: list[Retained] = []  # the rest of the search's last list
+        self._singles: list[Retained] = []  # taken from it to be sent one by one, the next one last
+        self._is_owed = False
+        self._reserved_bytes = 0
+        # The feed's place in the session's order.
+        self._backlog = session.backlog
+        self._backlog_mark = 0 if session.backlog is None else session.backlog.added_count
 
-    def start(self, chunks: Iterator[list[Retained]], allowance: int) -> int:
+    def start(self, search: RetainedSearch, allowance: int) -> int:
         """Send up to *allowance* now and leave the rest to the write loop. Return the unused allowance."""
         client = self._session.client
         if not isinstance(client, Client):
             return allowance
         output = client.output
-        steps = self._steps(chunks)
+        self._search = search
         while allowance > 0 and not output.has_retained_feed and not output.blocked:
-            cost = next(steps, None)
+            cost = self._step()
             if cost is None:
                 return allowance
             if cost == 0:
                 break
             allowance -= cost
-        output.add_retained_feed(self._subscription.topic_filter, steps)
+        output.add_retained_feed(self._subscription.topic_filter, self)
         return allowance
 
-    def _steps(self, chunks: Iterator[list[Retained]]) -> Iterator[int]:
-        """Send a few messages per step and yield their cost. Yield 0 to wait for the client."""
-        for chunk in chunks:
-            cost = SEARCH_STEP_COST
-            may_be_stale = False
-            while chunk:
-                if not self._follow_subscription():
-                    return
-                share = FEED_COST_PER_ITERATION // (self._core.stats.feeding or 1)
-                count = BATCHED_MESSAGES_PER_COST * max(MIN_FEED_COST_PER_CLIENT, share)
-                messages = chunk[:count]
-                chunk = chunk[count:]
-                if may_be_stale:
-                    messages = self._core.router.still_retained(messages)
-                if self._core.router.read_permissions is not None:
-                    cost += len(messages)
-                    messages = [each for each in messages if self._may_receive(each)]
-                singles, batch_cost = self._send_batch(messages)
-                cost += batch_cost
-                if cost:
-                    yield cost
-                for retained in singles:
-                    yield from self._send_single(retained)
-                cost = 0
-                may_be_stale = True
-            if cost:
-                yield cost
+    # ---- between connections
+
+    def pause(self) -> None:
+        """Let go of all messages, and reserve the memory that remains."""
+        self._is_owed = True
+        self._reserved_bytes = PAUSED_FEED_BYTES + self._search.pause(self._singles[::-1] + self._chunk)
+        self._session.reserve_fixed_bytes(self._reserved_bytes)
+        self._singles = []
+        self._chunk = []
+
+    def release(self) -> None:
+        self._session.reserve_fixed_bytes(-self._reserved_bytes)
+        self._reserved_bytes = 0
+
+    def resume(self) -> None:
+        self.release()
+        client = self._session.client
+        assert isinstance(client, Client)
+        client.output.add_retained_feed(self._subscription.topic_filter, self)
+
+    def wake(self) -> None:
+        client = self._session.client
+        if isinstance(client, Client):
+            client.output.resume_retained_feeds()
+
+    def has_older_messages(self) -> bool:
+        backlog = self._backlog  # the session replaces it only when it is empty
+        return backlog is not None and backlog.count > backlog.added_count - self._backlog_mark
+
+    def _has_turn(self) -> bool:
+        if self._session.inflight.resend or self.has_older_messages():
+            return False
+        return self._search.resume(self.wake)
+
+    def _end_turn(self) -> None:
+        """Let the messages go that have waited for this feed."""
+        topic_filter = self._subscription.topic_filter
+        owed = self._session.optional.owed_feeds
+        if owed and topic_filter in owed:
+            owed[topic_filter].remove(self)
+            if not owed[topic_filter]:
+                del owed[topic_filter]
+            self._session.send_pending()
+
+    # ---- sending
+
+    def __iter__(self) -> Iterator[int]:
+        return self
+
+    def __next__(self) -> Any:  # an int, but mypyc does not box the result of this method
+        if self._is_owed and not self._has_turn():
+            return 0
+        cost = self._step()
+        if cost is not None:
+            return cost
+        if self._is_owed:
+            self._end_turn()
+        raise StopIteration
+
+    def _step(self) -> int | None:
+        """Send a few messages and return their cost. Return 0 to wait for the client, and None at the end."""
+        if not self._follow_subscription():
+            return None
+        if self._singles:
+            return self._send_single()
+        if self._chunk:
+            return self._send_part(may_be_stale=True) or 1
+        chunk = next(self._search, None)
+        if chunk is None:
+            return None
+        self._chunk = chunk
+        return SEARCH_STEP_COST + (self._send_part(may_be_stale=False) if chunk else 0)
+
+    def _send_part(self, *, may_be_stale: bool) -> int:
+        """Send this client's share of the chunk, or leave it in `_singles`. Return the cost."""
+        share = FEED_COST_PER_ITERATION // (self._core.stats.feeding or 1)
+        count = BATCHED_MESSAGES_PER_COST * max(MIN_FEED_COST_PER_CLIENT, share)
+        messages = self._chunk[:count]
+        self._chunk = self._chunk[count:]
+        cost = 0
+        if may_be_stale:
+            messages = self._core.router.still_retained(messages)
+        if self._core.router.read_permissions is not None:
+            cost = len(messages)
+            messages = [each for each in messages if self._may_receive(each)]
+        singles, batch_cost = self._send_batch(messages)
+        self._singles = singles[::-1]
+        return cost + batch_cost
 
     def _may_receive(self, retained: Retained) -> bool:
         return self._core.router.may_receive(self._session, as_message(retained).topic_name)
@@ -175,22 +284,28 @@ class RetainedFeed:
         client = self._session.client
         if not isinstance(client, Client) or client.phase is Phase.CLOSED or client.full:
             return True
-        return self._session.should_defer(message, min(message.qos, self._subscription.qos))
+        qos = min(message.qos, self._subscription.qos)
+        if self._is_owed:
+            return qos > 0 and not self._session.can_overtake(message)
+        return self._session.should_defer(message, qos)
 
-    def _send_single(self, retained: Retained) -> Iterator[int]:
+    def _send_single(self) -> int:
+        """Send or skip the next of `_singles`. Return the cost, or 0 to wait for the client."""
         session = self._session
         router = self._core.router
-        message = as_message(retained)
-        while self._must_wait(message):
-            yield 0
-        if not self._follow_subscription() or self._is_hidden(message):
-            return
-        if not router.still_retained([retained]):
-            return
+        message = as_message(self._singles[-1])
+        if self._must_wait(message):
+            return 0
+        retained = self._singles.pop()
+        if self._is_hidden(message) or not router.still_retained([retained]):
+            return 1
         if router.read_permissions is not None and not self._may_receive(message):  # revoked while waiting
-            return
+            return 1
         if message.expires_at is None or message.expires_at > self._core.clock():
             allowed = router.apply_delivery_hooks(session.client_id, message)
             if allowed is not None:
-                session.deliver_retained(allowed, self._subscription.qos, self._subscription.identifiers)
-        yield 1
+                subscription = self._subscription
+                session.deliver_retained(
+                    allowed, subscription.qos, subscription.identifiers, overtakes=self._is_owed
+                )
+        return 1

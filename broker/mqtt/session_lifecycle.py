@@ -32,6 +32,7 @@ from broker.mqtt.client import Client
 from broker.mqtt.last_input import cut_off_partial_message, handle_last_input, has_input, stays_connected
 from broker.mqtt.last_replies import reply_before_takeover
 from broker.mqtt.refusal import describe
+from broker.mqtt.retained_feed import pause_retained_feeds
 from broker.mqtt.state import MqttState
 from broker.packet.packets import Connect
 from broker.runtime.diagnostics import log_event, quote
@@ -169,7 +170,7 @@ async def _detach(core: MqttState, client: Client, session: Session) -> None:
     if not was_attached:
         return
     if client.output.has_retained_feed:  # the session is still owed these messages [MQTT-3.3.1-9]
-        session.ensure_optional().retained_feeds = client.output.take_retained_feeds()
+        pause_retained_feeds(core, session, client.output.take_retained_feeds())
     for callback in core.on_session_detached:
         callback(session)
     connect_hooks = client.optional.connect_hooks_task

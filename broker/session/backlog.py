@@ -31,14 +31,15 @@ class Backlog:
     """A session has one only while it needs one. See `Session.ensure_backlog`."""
 
     __slots__ = (
-        "_extra_run_messages", "_qos_0_span", "disk", "entries", "expires_at", "qos_0_count", "session",
-        "shared_filters",
+        "_extra_run_messages", "_qos_0_span", "added_count", "disk", "entries", "expires_at", "qos_0_count",
+        "session", "shared_filters",
     )  # fmt: skip
 
     def __init__(self, session: BacklogOwner) -> None:
         self.session = session
         self.entries: deque[Delivery | QueuedRun] = NO_DELIVERIES  # those in memory
         self.disk: DiskQueue | None = None  # for this package and for a cluster's pager only
+        self.added_count = 0  # all messages ever appended, which lets a caller mark a place in the order
         self.qos_0_count = 0  # including those on disk; later QoS 0 messages must not overtake them [B12]
         self.shared_filters: set[str] | None = None  # the shared subscriptions that may have entries
         self.expires_at = NEVER  # the time of the next scan for expired messages
@@ -74,6 +75,7 @@ class Backlog:
             is_postponed = queue_limits.should_postpone(session, message)
             if is_postponed or context.must_spill is not None or self._must_page(cost):
                 context.pager.append_delivery(session, delivery, is_postponed)
+                self.added_count += 1
                 return True
         if not session.fits_budget(delivery, cost, is_next=False):
             return self.append_without_memory(delivery)
@@ -81,6 +83,7 @@ class Backlog:
             # Cached encodings must not stay in the queue. The router clears them only at QoS 1 and 2.
             delivery.message = message.bare()
         self.store_and_enqueue(delivery)
+        self.added_count += 1
         return True
 
     def append_without_memory(self, delivery: Delivery) -> bool:
@@ -90,12 +93,14 @@ class Backlog:
         pager = context.pager
         if pager is not None and session.uses_disk and not pager.must_postpone(delivery.message):
             pager.append_delivery(session, delivery)
+            self.added_count += 1
             return True
         context.dropped(session.client_id, delivery.message, "memory")
         return False
 
     def append_accepted(self, delivery: Delivery) -> None:
         """Keep a delivery to which the limits do not apply, because the session had already accepted it."""
+        self.added_count += 1
         pager = self.session.context.pager
         if self.disk is not None and pager is not None:
             pager.append_delivery(self.session, delivery)
@@ -109,6 +114,7 @@ class Backlog:
         """
         session = self.session
         pager = session.context.pager
+        self.added_count += run.count
         if pager is not None and self._must_page(run.cost):
             return pager.append_run(session, run, stored)
         if session.state_recorder is not None:

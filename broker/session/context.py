@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -16,7 +16,21 @@ from broker.topic.subscription import Subscription
 
 NEVER: Final = float("inf")  # a deadline that is not set
 
-RetainedFeeds = dict[str, list[Iterator[int]]]  # by Topic Filter; see mqtt/retained_feed.py
+
+class OwedFeed(Protocol):
+    """The retained messages that an earlier connection left unsent; see mqtt/retained_feed.py."""
+
+    def resume(self) -> None:
+        """Continue on the session's new connection, starting in a later callback."""
+
+    def wake(self) -> None:
+        """Try again to send, in a later callback."""
+
+    def release(self) -> None:
+        """Release the memory that was reserved while the session was offline."""
+
+    def has_older_messages(self) -> bool:
+        """Return True while the backlog has messages from before the subscription."""
 
 
 class SessionClient(Protocol):
@@ -50,9 +64,6 @@ class SessionClient(Protocol):
 
     def send(self, packet: Pubrel, after: int = 0) -> None:
         """Send a control packet, which is never dropped. See `publish` for *after*."""
-
-    def continue_retained_feeds(self, feeds: RetainedFeeds) -> None:
-        """Send what an earlier connection has left of *feeds*, starting in a later callback."""
 
     def fits_packet_size(self, message: Message, qos: int, identifiers: tuple[int, ...], /) -> bool:
         """Return True if the PUBLISH would be within the client's Maximum Packet Size."""

@@ -4,6 +4,7 @@ The router calls `deliver`. A QoS 0 message normally goes straight to the client
 becomes a `Delivery`, which `accept` puts in the `Inflight` table and sends if the window has room and nothing
 is ahead of it. Otherwise it waits in the `Backlog`. Each final acknowledgement frees a slot, and
 `send_pending` fills it. After a reconnect, unacknowledged messages are resent before queued ones.
+Retained messages that the session is still owed go between those queued before and after their SUBSCRIBE.
 
 No method suspends. With a store, the session reports each change to its recorder. A packet that must not
 be sent until a change is on disk is handed to the client with the number of the journal batch to wait for.
@@ -120,7 +121,7 @@ class Session:
 
     def release_idle_state(self) -> None:
         """Free whichever of the backlog, the optional state and the in-flight table are empty."""
-        if self.backlog is not None and self.backlog.is_empty:
+        if self.backlog is not None and self.backlog.is_empty and not self.optional.owed_feeds:
             self.backlog = None
         if self.optional is not EMPTY_SESSION_STATE and self.optional.is_empty:
             self.optional = EMPTY_SESSION_STATE
@@ -144,7 +145,9 @@ class Session:
 
     def has_unsent(self) -> bool:
         """Return True if messages wait to be sent or resent, so that a new one must queue behind them."""
-        return len(self.inflight.resend) > 0 or (self.backlog is not None and not self.backlog.is_empty)
+        if self.inflight.resend:
+            return True
+        return self.backlog is not None and (not self.backlog.is_empty or bool(self.optional.owed_feeds))
 
     @property
     def uses_disk(self) -> bool:
@@ -207,9 +210,11 @@ class Session:
         if self.optional is not EMPTY_SESSION_STATE:
             self.will_due = NEVER
             self.disconnect_slow = False  # an earlier overflow is not this connection's fault
-            if feeds := self.optional.retained_feeds:
-                self.optional.retained_feeds = None
-                client.continue_retained_feeds(feeds)
+            if self.optional.owed_feeds:
+                self.ensure_backlog()  # without one, new messages would not ask `has_unsent`
+                for feeds in self.optional.owed_feeds.values():
+                    for feed in feeds:
+                        feed.resume()
         if self._subscriptions:
             self.context.connection_generation += 1
         self.expand_runs()
@@ -264,14 +269,43 @@ class Session:
         else:
             self.accept(delivery)
 
-    def deliver_retained(self, message: Message, qos: int, identifiers: tuple[int, ...]) -> None:
-        """Deliver a retained message for a new subscription, with RETAIN set [MQTT5 3.3.1.3]."""
+    def deliver_retained(
+        self, message: Message, qos: int, identifiers: tuple[int, ...], *, overtakes: bool = False
+    ) -> None:
+        """Deliver a retained message for a new subscription, with RETAIN set [MQTT5 3.3.1.3].
+
+        If it *overtakes* the backlog, the caller checks `can_overtake` first.
+        """
         qos = min(qos, message.qos)
         copy = message.bare()  # keeps cached encodings out of the retained store
         if qos > 0:
-            self.accept(Delivery(copy, qos, True, identifiers, from_subscribe=True))
+            delivery = Delivery(copy, qos, True, identifiers, from_subscribe=True)
+            if overtakes and self.can_send:
+                self._overtake(delivery)
+            else:
+                self.accept(delivery)
         elif self.client is not None:
             self.client.publish(copy, 0, True, identifiers)
+
+    def can_overtake(self, message: Message) -> bool:
+        """Return True if *message* can be sent ahead of the backlog now, at QoS 1 or 2.
+
+        Such messages take about half of the queue's free bytes. The backlog waits for them and frees nothing
+        meanwhile, so a few may exceed the limit.
+        """
+        budget = self.context.budget
+        if not self.can_send or not budget.has_room_for_copy(message.payload):
+            return False
+        cost = message.size + self.context.overhead
+        free_bytes = max(CLIENT_RESERVE_BYTES, queue_limits.maximum_bytes(self) - self.backlog_bytes)
+        slots = min(free_bytes, self._inflight_limit()) // cost if budget.has_room(cost) else 0
+        return self.inflight.used_slots < max(1, slots)
+
+    def _overtake(self, delivery: Delivery) -> None:
+        self.reserve_delivery(delivery)
+        self._send(delivery, self.state_recorder)
+        if delivery.record is not None and self.queued_count:
+            self.ensure_optional().overtaking_id = delivery.packet_id
 
     def accept(self, delivery: Delivery) -> None:
         """Send the delivery now if possible. Otherwise queue it, or drop it if the limits require that."""
@@ -411,8 +445,16 @@ class Session:
 
     def _send_backlog(self, backlog: Backlog) -> None:
         had_room = self.can_send
+        optional = self.optional
         while backlog.entries and not self.inflight.resend and self.can_send:
-            if self.client is not None and self.client.publish_queued_run(backlog):
+            if (optional.owed_feeds or optional.overtaking_id) and self._waits_for_retained():
+                break
+            # A run can hold messages from both sides of a feed's place.
+            if (
+                not optional.owed_feeds
+                and self.client is not None
+                and self.client.publish_queued_run(backlog)
+            ):
                 continue
             if self._waits_for_memory(backlog.entries[0]):
                 break
@@ -425,6 +467,19 @@ class Session:
                 delivery.message.forget_frames()
         if had_room and backlog.entries:
             self.context.expect_reply()
+        if optional.owed_feeds:
+            next(iter(optional.owed_feeds.values()))[0].wake()
+
+    def _waits_for_retained(self) -> bool:
+        """Return True if owed retained messages must precede the next one in the backlog [MQTT-4.6.0-5]."""
+        optional = self.optional
+        # A store restores in-flight messages in the order of their rows, which would undo the overtaking.
+        if optional.overtaking_id in self.inflight.entries:
+            return True
+        optional.overtaking_id = 0
+        if not optional.owed_feeds:
+            return False
+        return not next(iter(optional.owed_feeds.values()))[0].has_older_messages()
 
     def _waits_for_memory(self, entry: Delivery | QueuedRun) -> bool:
         """Return True if the socket must not get its copy of a large message yet. The sweep tries again."""
@@ -871,8 +926,8 @@ class Session:
         source = self.optional.source
         if source is not None:
             source.close()
-        if self.optional.retained_feeds:
-            self.optional.retained_feeds = None  # ends a reference cycle
+        if self.optional.owed_feeds:
+            self.optional.owed_feeds = None  # ends a reference cycle
         for run in self.inflight.qos1_runs or ():
             self.release_run(run)
         if self.backlog is not None:

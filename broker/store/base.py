@@ -21,6 +21,23 @@ REFUSING_ATTEMPTS = 2
 IDENTITY_NOTE = "$store/identity"  # see core/store_identity.py
 
 
+class RetainedSearch(Protocol):
+    """An iterator over lists of messages, which can wait for an offline session without their payloads."""
+
+    def __iter__(self) -> Iterator[list[Retained]]: ...
+
+    def __next__(self) -> list[Retained]: ...
+
+    def pause(self, unsent: list[Retained]) -> int:
+        """Take back the *unsent* part of the last list, and let go of all messages.
+
+        Return the bytes that the caller must reserve for what the search keeps instead.
+        """
+
+    def resume(self, wake: Callable[[], None]) -> bool:
+        """Return True if the search can go on after `pause`. Otherwise call *wake* later, for another try."""
+
+
 class RetainedStore(Protocol):
     """The last retained message of each Topic Name [MQTT5 3.3.1.3]."""
 
@@ -39,7 +56,7 @@ class RetainedStore(Protocol):
     def delete(self, topic_name: str) -> None:
         """Forget the message of *topic_name*, if there is one."""
 
-    def find_in_chunks(self, topic_filter: str, now: float) -> Iterator[list[Retained]]:
+    def find_in_chunks(self, topic_filter: str, now: float) -> RetainedSearch:
         """Yield the unexpired messages that match, in short steps. A step may yield an empty list.
 
         A message may be replaced or deleted between steps; see `is_current`. Messages stored after the call

@@ -23,6 +23,7 @@ from broker.store.order import ORDER, Action, Level
 
 CLIENT_RESERVE_BYTES: Final = 1 << 16  # a client with at most this backlog may overdraw the budget
 SMALL_MESSAGE_BYTES: Final = 4096  # a client without a backlog always gets a message of up to this size
+REFERENCE_BYTES: Final = 8  # an item of a list
 MAX_INTERNED_INTS: Final = 4096
 MAX_LIVE_DISK_BYTES: Final = 256 << 20  # an eighth of the disk is kept from stored data, up to this much
 BACKLOG_ROOM_FACTOR: Final = 4

@@ -11,13 +11,15 @@ identifies expiry deadlines of messages that have since been replaced.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator
-from typing import Any, ClassVar, TypeAlias
+from collections.abc import Callable, Iterator
+from sys import getsizeof
+from typing import Any, ClassVar, Final, TypeAlias
 
 from broker.errors import QuotaExceeded
 from broker.packet.message import Message, Plain, Retained, as_message, as_plain, plain_size, retained_size
 from broker.runtime.extension import replaceable
-from broker.store.budget import ByteBudget, Shortage
+from broker.store.base import RetainedSearch
+from broker.store.budget import REFERENCE_BYTES, ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.retained_rows import RetainedRows
 from broker.topic.index import TopicIndex
@@ -41,6 +43,68 @@ class UncommittedPut:
 
 def _is_live(message: Message, now: float) -> bool:
     return message.expires_at is None or message.expires_at > now
+
+
+class EmptySearch:
+    """A RetainedSearch without results."""
+
+    def __iter__(self) -> Iterator[list[Retained]]:
+        return self
+
+    def __next__(self) -> list[Retained]:
+        raise StopIteration
+
+    def pause(self, unsent: list[Retained]) -> int:
+        return 0
+
+    def resume(self, wake: Callable[[], None]) -> bool:
+        return True
+
+
+EMPTY_SEARCH: Final = EmptySearch()
+
+
+class IndexSearch:
+    """A RetainedSearch for the matches that were stored up to *last_sequence*."""
+
+    __slots__ = ("_held", "_index", "_last_sequence", "_now", "_slices", "_store", "_unsent_topics")
+
+    def __init__(
+        self,
+        store: MemoryRetainedStore,
+        index: TopicIndex[tuple[int, Stored]],
+        topic_filter: str,
+        now: float,
+        last_sequence: int,
+    ) -> None:
+        self._store = store
+        self._index = index
+        self._now = now
+        self._last_sequence = last_sequence
+        self._held: list[int] = []
+        self._slices = index.slices(topic_filter, held=self._held)
+        self._unsent_topics: list[str] = []
+
+    def __iter__(self) -> Iterator[list[Retained]]:
+        return self
+
+    def __next__(self) -> list[Retained]:
+        if self._unsent_topics:
+            entries = self._index.values_of(self._unsent_topics)
+            self._unsent_topics = []
+        else:
+            entries = next(self._slices)
+        messages = self._store.select(entries, self._now, self._last_sequence)
+        entries.clear()  # the suspended generator still refers to this list
+        return messages
+
+    def pause(self, unsent: list[Retained]) -> int:
+        self._unsent_topics += [each.topic_name if isinstance(each, Message) else each[1] for each in unsent]
+        references = sum(self._held) + len(self._unsent_topics)
+        return REFERENCE_BYTES * references + sum(map(getsizeof, self._unsent_topics))
+
+    def resume(self, wake: Callable[[], None]) -> bool:
+        return True
 
 
 class MemoryRetainedStore:
@@ -103,19 +167,20 @@ class MemoryRetainedStore:
         entry = self._index.get(topic_name)
         return None if entry is None else entry[1]
 
-    def find_in_chunks(self, topic_filter: str, now: float) -> Iterator[list[Retained]]:
+    def find_in_chunks(self, topic_filter: str, now: float) -> RetainedSearch:
         """Iterate over unexpired matches. Later messages are skipped, since the subscriber gets them live."""
-        return self.find_up_to(topic_filter, now, self._sequence) if self._index else iter(())
+        if not self._index:
+            return EMPTY_SEARCH
+        return IndexSearch(self, self._index, topic_filter, now, self._sequence)
 
     @replaceable
-    def find_up_to(self, topic_filter: str, now: float, last_sequence: int) -> Iterator[list[Retained]]:
-        """Iterate over the unexpired matches that were stored up to *last_sequence*."""
-        for chunk in self._index.slices(topic_filter):
-            yield [
-                message
-                for sequence, message in chunk
-                if sequence <= last_sequence and (isinstance(message, tuple) or _is_live(message, now))
-            ]
+    def select(self, entries: list[tuple[int, Stored]], now: float, last_sequence: int) -> list[Retained]:
+        """Return the unexpired messages of those index entries that were stored up to *last_sequence*."""
+        return [
+            message
+            for sequence, message in entries
+            if sequence <= last_sequence and (isinstance(message, tuple) or _is_live(message, now))
+        ]
 
     def is_current(self, message: Retained) -> bool:
         """Return True if a message found earlier has not been replaced or deleted."""

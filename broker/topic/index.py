@@ -61,26 +61,33 @@ class TopicIndex(Generic[V]):
         self._discard(topic_name)
         return self._values.pop(topic_name)
 
-    def slices(self, topic_filter: str, size: int = 256) -> Iterator[list[V]]:
+    def slices(self, topic_filter: str, size: int = 256, held: list[int] | None = None) -> Iterator[list[V]]:
         """Yield the values of the matching names in lists, possibly empty, that each cost about *size* steps.
 
         *topic_filter* must have no share prefix. The index may change between lists. A name that exists
         throughout is yielded once, a removed one is skipped, and an added one may appear. The order is stable
         while nothing changes.
+
+        Between lists, the search refers to no value outside the last list, and to about `sum(held)` nodes.
         """
-        values = self._values
         left = size
         found: list[V] = []
-        for steps, names in self._walk(topic_filter, size):
+        for steps, names in self._walk(topic_filter, size, held):
             if steps > left < size:
                 yield found
                 found = []
                 left = size
-            found += [value for value in map(values.get, names) if value is not None]
+            found += self.values_of(names)
             left -= steps
         yield found
 
-    def _walk(self, topic_filter: str, limit: int) -> Iterator[tuple[int, Sequence[str]]]:
+    def values_of(self, topic_names: Sequence[str]) -> list[V]:
+        """Return the values of those names that exist."""
+        return [value for value in map(self._values.get, topic_names) if value is not None]
+
+    def _walk(
+        self, topic_filter: str, limit: int, held: list[int] | None = None
+    ) -> Iterator[tuple[int, Sequence[str]]]:
         """Yield (steps taken, matching names) for up to *limit* names at a time.
 
         Descending a level counts as one step. Some names may have been removed meanwhile.
@@ -91,6 +98,8 @@ class TopicIndex(Generic[V]):
         levels = topic_filter.split("/")
         # Each entry holds a snapshot of unvisited children and their depth.
         stack: list[tuple[Iterator[_Node], int]] = [(iter((self._root,)), 0)]
+        lengths = [] if held is None else held  # one for each entry of the stack
+        lengths.append(2 * limit)  # the first stands for `names` and `part`
         while stack:
             nodes, depth = stack[-1]
             wanted = _filter_level(levels, depth)
@@ -103,9 +112,12 @@ class TopicIndex(Generic[V]):
                     yield len(part), [name for name in part if match(topic_filter, name)]
             if branch is not None:
                 yield 1, ()
-                stack.append((iter(_matching_children(branch, depth, wanted)), depth + 1))
+                children = _matching_children(branch, depth, wanted)
+                stack.append((iter(children), depth + 1))
+                lengths.append(len(children))
             elif not names:
                 stack.pop()
+                lengths.pop()
 
     def _add(self, topic_name: str) -> None:
         parent: dict[str | None, _Node] | None = None

@@ -1,7 +1,9 @@
 """Retained messages come from the log and from snapshots, and the log is trimmed behind those."""
 
 import asyncio
+import gc
 import random
+import subprocess
 import threading
 from contextlib import suppress
 
@@ -17,6 +19,7 @@ from tests.cluster.sessions import WAIT_SECONDS, stream_state
 from tests.cluster.support import gauge, wait_rejoined
 from tests.conformance import wire
 from tests.support.nats import VERSIONS, find_server
+from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
 
 SMALL_LOG = {"cluster.log_bytes": 1 << 20}
@@ -309,3 +312,59 @@ def test_no_acknowledged_message_is_lost_when_all_nodes_are_killed_while_they_tr
         found = retained(reader)
         reader.stop()
         assert not [name for name, number in acknowledged.items() if int.from_bytes(found[name][:4]) < number]
+
+
+def subscribe_and_leave(node, client_id, filters):
+    command = [
+        require_tool("mosquitto_sub"),
+        "-h",
+        "127.0.0.1",
+        "-p",
+        str(node.port()),
+        "-c",
+        "-q",
+        "1",
+        "-E",
+    ]
+    flags = [flag for each in filters for flag in ("-t", each)]
+    subprocess.run([*command, "-i", client_id, *flags], check=True, timeout=WAIT_SECONDS)
+    wait_until(lambda: client_id not in node.broker.clients)
+
+
+@pytest.mark.parametrize("moves", ["never", "before", "during"])
+def test_resumed_session_gets_no_retained_value_after_a_newer_message(cluster, moves):
+    a, b = cluster.node(), cluster.node()
+    topics = [f"t/{number}" for number in range(600)]
+    b.run(publish_all(b, [(each, b"online") for each in topics], qos=1, retain=True))
+    panel = a.connect("panel", receive_maximum=5, **KEPT)
+    panel.subscribe("t/#", qos=1)
+    panel.drop()
+    wait_until(lambda: "panel" not in a.broker.clients)
+    b.run(publish_all(b, [(each, b"offline") for each in topics], qos=1))
+    if moves == "during":
+        panel = a.connect("panel", **KEPT)
+        for _ in range(20):
+            panel.expect("PUBLISH")
+    panel = (a if moves == "never" else b).connect("panel", **KEPT)
+    found = {each: [] for each in topics}
+    while not all(b"offline" in each for each in found.values()):
+        panel.ack(packet := panel.expect("PUBLISH"))
+        found[packet.topic_name].append(packet.payload)
+    panel.expect_nothing()
+    allowed = [[b"online", b"offline"]] + [[b"offline"]] * (moves != "never")
+    assert all(each in allowed for each in found.values())
+
+
+def test_offline_session_keeps_no_replaced_payloads(cluster):
+    def count_pictures():
+        gc.collect()
+        return sum(type(each) is Message and each.payload == picture for each in gc.get_objects())
+
+    settings = {"limits.maximum_queued_messages": 4, "limits.outbound_receive_maximum": 1}
+    a, b = cluster.node(settings), cluster.node(settings)
+    picture = b"picture" * 1000
+    topics = [f"cam/{number}" for number in range(100)]
+    b.run(publish_all(b, [(each, picture) for each in topics], qos=1, retain=True))
+    subscribe_and_leave(a, "viewer", ["cam/#"])
+    b.run(publish_all(b, [(each, b"new") for each in topics], qos=1, retain=True))
+    wait_until(lambda: count_pictures() < 10, timeout=10, interval=1)  # three are in the session's queue

@@ -54,11 +54,13 @@ class CountedIndex:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._index, name)
 
-    def slices(self, topic_filter: str, size: int = 256) -> Iterator[list[Any]]:
+    def slices(
+        self, topic_filter: str, size: int = 256, held: list[int] | None = None
+    ) -> Iterator[list[Any]]:
         self.begun += 1
         self.open += 1
         try:
-            for found in self._index.slices(topic_filter, size):
+            for found in self._index.slices(topic_filter, size, held):
                 self.looked_at += size
                 yield found
         finally:

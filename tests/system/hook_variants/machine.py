@@ -3,13 +3,14 @@
 In each round all devices act at once, and wait for no answer but CONNACK. A device publishes only to its own
 topics, so the right result does not depend on timing. Each payload is a number that is used once. After a
 round, a watcher's deliveries, the retained values and the devices' subscriptions must equal the model.
+At the end a panel's subscription is cut short, and each of its topics must be in order after it resumes.
 """
 
 import asyncio
 from collections import defaultdict
 from itertools import count
 
-from broker.packet.packets import Disconnect, Puback, Suback, Unsubscribe, Will
+from broker.packet.packets import Disconnect, Puback, Suback, Subscribe, SubscribeRequest, Unsubscribe, Will
 from tests.support.waiting import until
 from tests.system.hook_variants.clients import Link, new_packet_id
 
@@ -17,6 +18,7 @@ ROUNDS = 3
 STEPS_PER_ROUND = 6
 # The weights of the actions that every variant has.
 ACTIONS = {"publish": 5, "subscribe": 2, "unsubscribe": 1, "disconnect": 2, "vanish": 1, "connect": 1}
+PANEL_FILTERS = 24  # more than the broker serves along with a SUBACK
 LARGE_BYTES = 300_000  # takes the broker several reads
 MESSAGE_RATE = 30  # only `exceed_rate` reaches it
 # What the machine must have done while a hook was waiting.
@@ -166,6 +168,7 @@ class Machine:
                 await (self._round_with_restart() if number == restart_round else self._round())
                 await become_equal(lambda: self._received, self._expected)
                 await self._send_commands()
+            await self._cut_subscription_short()
             for device in self._devices:
                 await device.connect()
             await become_equal(lambda: self._received, self._expected)
@@ -220,6 +223,41 @@ class Machine:
         await reader.catch_up()
         await become_equal(lambda: {name: values[-1] for name, values in seen.items()}, self._retained)
         reader.close()
+
+    async def _cut_subscription_short(self):
+        """A topic's retained value must precede the messages that were published after the SUBSCRIBE."""
+        address = self.random.choice(self._brokers).addresses[0]  # only this node owes the values
+        topics = [f"panel/{number}" for number in range(PANEL_FILTERS)]
+        retained = {}
+        expected = defaultdict(list)
+        seen = defaultdict(list)
+
+        async def connect():
+            self._links.append(await Link.open(address, seen, "panel", is_persistent=True, clean_start=False))
+            return self._links[-1]
+
+        async def publish(topic_name, retain):
+            number = next(self.numbers)
+            await self._watcher.expect(Puback, self._watcher.publish(topic_name, number, 1, retain))
+            return number
+
+        for topic_name in topics[-3:]:
+            for retain in (True, self.random.random() < 0.5):
+                number = await publish(topic_name, retain)
+                if retain:
+                    retained[topic_name] = number
+        panel = await connect()
+        panel.send(Subscribe(new_packet_id(), [SubscribeRequest(each, 1) for each in topics]))
+        if self.random.random() < 0.75:
+            panel.send(Disconnect())
+        panel.close()
+        await self._wait_until_gone("panel")
+        for topic_name, number in retained.items():
+            expected[topic_name].append(number)
+            for _ in range(self.random.randrange(3)):
+                expected[topic_name].append(await publish(topic_name, retain=False))
+        await connect()
+        await become_equal(lambda: seen, expected)
 
     async def _send_commands(self):
         await asyncio.gather(*map(self._send_commands_to, self._devices))
