@@ -215,3 +215,11 @@ def test_dynamic_security_measures_fleets_and_commands() -> None:
     options = f"--rounds 1 --turns 1 --devices 20 --clients 50 --plugin {find_plugin()}"
     names = [row[0] for row in rows(run("dynamic_security", *options.split()))]
     assert {"steady", "with reconnects", "`createClient`", "`listRoles`"} <= set(names)
+
+
+def test_streams_prints_a_row_for_each_load() -> None:
+    assert "| 8 in flight, 16 KiB |" in run("streams", "--turns", "1")
+
+
+def test_viewers_prints_the_memory() -> None:
+    assert "| 2 |" in run("viewers", "--viewers", "2")
