@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterator
 
 from broker.config import Config, from_table, to_toml
-from broker.errors import ConfigError
+from broker.errors import ConfigError, UnreadableFile
 from broker.operations.migration.bridges import translate_bridge
 from broker.operations.migration.daemon import translate_daemon
 from broker.operations.migration.dynamic_security import translate_dynamic_security
@@ -40,12 +40,15 @@ def translate_file(path: str, folder: str) -> tuple[str, Report]:
 def translate_for_serving(path: str, report: Callable[[str, str], None] | None) -> Table:
     """Return the settings, and call *report* with the level and text of each warning and note.
 
-    After an error, raise ConfigError with a note for each error and warning.
+    After an error, raise ConfigError with a note for each error and warning. It is an UnreadableFile if this
+    user may not read an included part, whose absence can be the cause of the other errors.
     """
     config = _read_for_serving(path)
     table = _translate(config)
     if config.report.has_errors:
         error = ConfigError(f"{path} cannot be served, because of errors in its directives")
+        if denied := config.denied:
+            error = UnreadableFile(f"{denied.filename}: cannot be read: {denied.strerror}")
         for line in config.report.lines("error", "warning"):
             error.add_note(line)
         raise error

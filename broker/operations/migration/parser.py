@@ -24,6 +24,7 @@ class MosquittoConfig:
     def __init__(self, path: str, folder: str, *, is_served: bool) -> None:
         self.is_served = is_served
         self.report = Report()
+        self.denied: PermissionError | None = None  # why this user cannot read an included file or folder
         self._folder = folder
         self.general = self._new_scope(Directive(path, 1, "configuration", ""))
         self.listeners: list[Scope] = []
@@ -99,6 +100,9 @@ class MosquittoConfig:
                 self._read(os.path.join(folder, name), is_main=False)
         except (OSError, ConfigError) as error:
             self.report.add("error", directive, str(error))
+            cause = error.__cause__ or error
+            if isinstance(cause, PermissionError):
+                self.denied = cause
 
     def _finish_default_listener(self) -> None:
         default = self._default_listener
@@ -141,7 +145,7 @@ def _read_leniently(path: str) -> str:
         with open(path, "rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
-        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
+        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
     if len(data) > MAX_FILE_BYTES:
         raise ConfigError(f"{path}: too large for a mosquitto configuration (over 1 MiB)")
     is_utf16_file = b"\0" in data[:4] and os.path.isfile(path)  # a pipe cannot be read again
