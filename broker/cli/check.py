@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import logging
 import os
 
 from broker import Broker
@@ -31,7 +32,7 @@ from broker.cli.banner import (
     describe_store,
 )
 from broker.cli.options import add_config_options, describe_unused_settings, load_config
-from broker.cli.preflight import check_environment, describe_import
+from broker.cli.preflight import check_environment, check_import
 from broker.cli.serve import create_broker, loop_factory
 from broker.config import PATH, Config, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
@@ -55,6 +56,8 @@ def run(args: argparse.Namespace) -> int:
         raise ConfigError(f"give one configuration file, not both {args.config} and {args.file}")
     args.config = args.file or args.config
     config = load_config(args, prints_notes=True)
+    if not args.log_level:  # the settings' level is meant for the daemon
+        logging.root.setLevel(min(logging.root.level, logging.WARNING))
     privileges.change_user(config.user)
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
         broker = runner.run(create_broker(config))
@@ -84,8 +87,7 @@ def run(args: argparse.Namespace) -> int:
     if config.http.listen:
         print(describe_http(config.http.listen, config))
     print(describe_store(config))
-    if planned_import := describe_import(config):
-        print(planned_import)
+    problems += check_import(config)
     for key, value in changed_settings(config).items():
         setting = every_setting()[key]
         if key in DESCRIBED_TABLES or (key == "store.path" and value == default_store_path()):

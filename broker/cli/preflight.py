@@ -44,15 +44,16 @@ def check_environment(config: Config) -> None:
             raise ConfigError(f"store.fsync_for: {rule!r}: {error}") from None
 
 
-def describe_import(config: Config) -> str | None:
-    """Return what the next start would import from mosquitto, if anything. Raise StoreError."""
+def check_import(config: Config) -> list[str]:
+    """Print what the next start would import from mosquitto, and return any problem. Raise StoreError."""
     from broker.operations.migration.stored_data import is_pending, read_source, warn_if_not_imported
 
     if not is_pending(config):
-        warn_if_not_imported(config)
-        return None
-    found = read_source(config)
-    return found and f"would import {config.store.import_from} ({found[0].summary()})"
+        if warn_if_not_imported(config):
+            return [f"{config.store.import_from} will not be imported, because the store exists"]
+    elif found := read_source(config):
+        print(f"would import {config.store.import_from} ({found[0].summary()})")
+    return []
 
 
 def find_used_address(config: Config) -> str | None:

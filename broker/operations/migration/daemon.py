@@ -53,7 +53,8 @@ def _store(config: MosquittoConfig, log_file: str | None) -> Table:
     name = general.text("persistence_file") or DEFAULT_DATABASE
     source = os.path.normpath(f"{location}/{name}" if location else os.path.join(general.folder, name))
     if os.path.exists(source):
-        general.say("note", "persistence", f"the first start imports {source}; stop mosquitto before that")
+        text = f"the first start imports {source}; stop mosquitto before that, and give a trial its own store"
+        general.say("note", "persistence", text)
     else:
         general.say("note", "persistence", f"{source} was not found; the first start imports it if it exists")
     general.say("note", "persistence", FLASH_ADVICE)

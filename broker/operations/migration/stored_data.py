@@ -27,6 +27,11 @@ ADVICE = (
 )
 
 
+def _report_skipped(text: str, *values: object) -> None:
+    """Log data that the store lacks. A log without warnings must show this too, so there it is an error."""
+    log.log(logging.WARNING if log.isEnabledFor(logging.WARNING) else logging.ERROR, text, *values)
+
+
 def is_pending(config: Config) -> bool:
     """Return True if the next start tries to import, because there is no store yet. Raise StoreError."""
     if not config.store.import_from or config.store.path in ("", IN_MEMORY):
@@ -47,16 +52,18 @@ def read_source(config: Config) -> tuple[StoreRows, int] | None:
             database = parse_database(file.read())
         rows = StoreRows(database, config, time.time())
     except FileNotFoundError:
-        log.warning("%s does not exist, so the new store is empty (store.import_from)", source)
+        _report_skipped("%s does not exist, so the new store is empty (store.import_from)", source)
         return None
     except OSError as error:
         raise StoreError(f"{source} cannot be read: {error.strerror}; {ADVICE}") from None
     except ValueError as error:
         raise StoreError(f"{source} is {error}; {ADVICE}") from None
     for description in database.omissions:
-        log.warning("%s: leaving out %s", source, description)
+        _report_skipped("%s: leaving out %s", source, description)
     if not database.saved_at_shutdown:
-        log.warning("mosquitto was still running after it saved %s, so its later changes are missing", source)
+        _report_skipped(
+            "mosquitto was still running after it saved %s, so its later changes are missing", source
+        )
     return rows, modified_ns
 
 
@@ -101,20 +108,21 @@ def _create_store(path: str, rows: StoreRows, modified_ns: int) -> None:
     sync_folder(path)
 
 
-def warn_if_not_imported(config: Config) -> None:
-    """Warn if mosquitto has saved data that the existing store lacks, as after a trial run beside it."""
+def warn_if_not_imported(config: Config) -> bool:
+    """Warn and return True if mosquitto has saved data that the existing store lacks, as after a trial."""
     store = config.store
     try:
         modified_ns = os.stat(store.import_from).st_mtime_ns
         with open_read_only(store.path) as db:
             imported_ns = read_meta(db).get("imported")
     except (OSError, StoreError):
-        return  # the source has been removed, or opening the store reports the problem
+        return False  # the source has been removed, or opening the store reports the problem
     if imported_ns != modified_ns:
-        log.warning(
+        _report_skipped(
             "%s %s, because the store %s exists. Move the store away to import it. Otherwise move that file "
             "away, or remove the setting store.import_from",
             store.import_from,
             "is not imported" if imported_ns is None else "has changed but is not imported again",
             store.path,
         )
+    return imported_ns != modified_ns
