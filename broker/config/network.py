@@ -55,6 +55,8 @@ class Transport(Section):
     engine: Literal["auto", "epoll", "asyncio"] = "auto"
     """`epoll` is the broker's own engine for Linux and costs less per connection. `asyncio` uses the event
     loop's transports. `auto` picks `epoll` where it is available."""
+    socket_mode: Annotated[str, Like(r"(0[0-7]{3})?", 'an octal mode in quotes, like "0770"')] = ""
+    """Permissions of the socket files of `unix:` listeners. If empty, the umask decides."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)

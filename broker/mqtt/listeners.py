@@ -166,9 +166,11 @@ class Listeners(Service):
     def _transport_options(self, endpoint: Endpoint) -> TransportOptions:
         core = self._core
         settings = endpoint.settings
+        socket_mode = core.config.transport.socket_mode
         return replace(
             websocket_options(core.config),
             engine=core.config.transport.engine,
+            socket_mode=int(socket_mode, 8) if socket_mode else None,
             loop_iteration=core.loop_iteration,
             ssl_context=partial(self._context_of, endpoint),
             # The budget does not count unhandled input, so that input must stay small beside the budget.

@@ -272,6 +272,7 @@ class TransportOptions:
     on_refusal: Callable[[str, OSError], None] = lambda address, error: None
     long_read_room: int = 8 << 20  # bytes; see EpollEngine
     backlog: int = 1024
+    socket_mode: int | None = None  # of a Unix socket's file; None leaves it to the umask
     paced_accept: bool = False  # see Acceptor
     handshake_timeout: float = 30.0  # seconds for TLS, and again for the HTTP upgrade
     maximum_handshakes: int = 10_000  # TLS and HTTP upgrades in progress, per listener

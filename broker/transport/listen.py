@@ -183,7 +183,7 @@ class SocketListener:
     async def _bind(self) -> list[socket.socket]:
         address = self._address
         if address.scheme == "unix":
-            sock = bind_unix(address.path)
+            sock = bind_unix(address.path, self._options.socket_mode)
             self._socket_path = os.path.abspath(address.path)
             self._socket_file = _inode(address.path)
             return [sock]
@@ -361,13 +361,15 @@ def _bind_one(family: int, name: tuple[Any, ...]) -> socket.socket:
     return sock
 
 
-def bind_unix(path: str) -> socket.socket:
+def bind_unix(path: str, mode: int | None = None) -> socket.socket:
     """Return a socket bound to *path*, replacing a stale socket file. Raise OSError."""
     _remove_stale(path)
     sock = keep_from_children(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
     try:
         sock.setblocking(False)
         sock.bind(path)
+        if mode is not None:
+            os.chmod(path, mode)  # no client can connect before `listen`
     except OSError:
         sock.close()
         raise

@@ -65,9 +65,8 @@ class ControlListener(SocketListener):
 
     async def _bind(self) -> list[socket.socket]:
         with short_path(self.path) as name:
-            sock = bind_unix(name)
+            sock = bind_unix(name, 0o600)
         try:
-            os.chmod(self.path, 0o600)
             status = os.stat(self.path)
         except OSError:
             sock.close()

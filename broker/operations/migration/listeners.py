@@ -22,6 +22,7 @@ from broker.transport.psk import supports_psk
 
 TLS_VERSIONS = {"tlsv1": "1.1", "tlsv1.1": "1.1", "tlsv1.2": "1.2", "tlsv1.3": "1.3"}
 NAME_SOURCES = {"use_identity_as_username": "first_common_name", "use_subject_as_username": "subject"}
+SOCKET_MODE = "0770"  # mosquitto's, whatever the umask
 SIOCGIFADDR = 0x8915  # asks Linux for the IPv4 address of an interface
 
 
@@ -41,7 +42,10 @@ def translate_listeners(config: MosquittoConfig) -> Table:
         if path and not shares_acl:
             table["acl"] = {"file": path}
     _report_unverified_names(acls, tables)
+    # A served file can gain its first Unix listener at a reload, but a new mode needs a restart.
+    needs_mode = config.is_served or any(each["address"].startswith("unix:") for each in tables)
     shared = {
+        "transport": {"socket_mode": SOCKET_MODE if needs_mode else None},
         "acl": {"file": next(iter(acls.values())) if shares_acl else None},
         "websocket": {"origins": _origins(config.listeners, tables)},
         "http": _http(config),
