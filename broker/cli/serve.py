@@ -2,6 +2,7 @@
 
 Ctrl-C or SIGTERM stops it cleanly. A second signal ends it immediately.
 SIGHUP reloads the settings, passwords, access rules and certificates.
+SIGUSR1, SIGUSR2 and SIGRTMIN are ignored.
 
 examples:
   pybroker serve -c broker.toml
@@ -56,6 +57,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    system.survive_user_signals()
     config = load_config(args)
     settings = DaemonSettings(args, config)
     config = with_socket(config)

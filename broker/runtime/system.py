@@ -284,6 +284,13 @@ def reload_signals() -> tuple[signal.Signals, ...]:
     return _existing_signals("SIGHUP")
 
 
+def survive_user_signals() -> None:
+    """Keep the signals that mosquitto's scripts send from ending the process. Existing handlers stay."""
+    for number in _existing_signals("SIGUSR1", "SIGUSR2", "SIGRTMIN"):
+        if signal.getsignal(number) == signal.SIG_DFL:
+            signal.signal(number, lambda *_: None)  # programs that a hook starts would inherit SIG_IGN
+
+
 def add_signal_handler(number: signal.Signals, callback: Callable[[signal.Signals], object]) -> None:
     """Call `callback(number)` in the running loop when the signal arrives. Main thread only."""
     loop = asyncio.get_running_loop()
