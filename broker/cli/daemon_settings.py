@@ -9,7 +9,7 @@ import os
 from dataclasses import replace
 
 from broker import Broker, Config
-from broker.cli import health, options
+from broker.cli import health, options, privileges
 from broker.cli.audit import log_warnings
 from broker.core.service import Service, SettingsChange
 from broker.operations.installation import locations
@@ -30,6 +30,20 @@ class DaemonSettings(Service):
         self._default_store = locations.default_store_path()
         self._socket = locations.socket_path(config)
 
+    def change_user(self, config: Config) -> Config:
+        """Give up root, and return *config* with a control socket for the new user. Raise ConfigError."""
+        if config.user and self.has_default_socket and not locations.store_file(config):
+            from broker.cli.preflight import folder_problem
+
+            fallback = locations.RUNTIME_SOCKET.format(user=config.user)
+            folder = os.path.dirname(fallback)
+            privileges.change_user(config.user, own_folder=folder)
+            if folder_problem(os.path.dirname(self._socket)) and os.access(folder, os.W_OK):
+                self._socket = fallback
+        else:
+            privileges.change_user(config.user)
+        return self._with_socket(config)
+
     def attach(self, broker: Broker) -> None:
         self._broker = broker
         broker._core.services.insert(1, self)  # early services finish a reload last
@@ -46,6 +60,9 @@ class DaemonSettings(Service):
         config = options.read_settings(self._args)
         if config.store.path == locations.default_store_path():
             config = replace(config, store=replace(config.store, path=self._default_store))
+        return self._with_socket(config)
+
+    def _with_socket(self, config: Config) -> Config:
         return replace(config, http=replace(config.http, socket=config.http.socket or self._socket))
 
     def prepare_settings(self, config: Config) -> SettingsChange:

@@ -33,7 +33,7 @@ def check_environment(config: Config) -> None:
     _check_listeners(addresses)
     if config.store.path != IN_MEMORY and not config.cluster.enabled:
         _check_store(config.store.path)
-    if config.message_log.path and (problem := _folder_problem(config.message_log.path)):
+    if config.message_log.path and (problem := folder_problem(config.message_log.path)):
         raise ConfigError(f"message_log.path: {problem}")
     if config.log.file and (problem := _log_file_problem(config.log.file)):
         raise ConfigError(f"log.file: {problem}")
@@ -77,7 +77,7 @@ def _log_file_problem(path: str) -> str | None:
         is_writable = os.access(path, os.W_OK) and not os.path.isdir(path)
         return None if is_writable else f"this user cannot write to {path}"
     folder = os.path.dirname(os.path.abspath(path))
-    return _folder_problem(folder) if os.path.exists(folder) else f"the folder {folder} does not exist"
+    return folder_problem(folder) if os.path.exists(folder) else f"the folder {folder} does not exist"
 
 
 def _check_listeners(addresses: list[tuple[str, Address]]) -> None:
@@ -125,7 +125,7 @@ def _socket_file(address: Address) -> str:
         raise ConfigError(f"cannot listen on {address}: this system has no Unix sockets")
     if not path.parent.exists():
         raise OSError(f"the folder {path.parent} does not exist")
-    if problem := _folder_problem(str(path.parent)):
+    if problem := folder_problem(str(path.parent)):
         raise OSError(problem)
     if path.exists() and not path.is_socket():
         raise OSError(f"{path} exists and is not a socket")
@@ -136,7 +136,7 @@ def _check_store(path: str) -> None:
     if os.path.isdir(path) or not os.path.basename(path):
         example = os.path.join(path, "broker.db")
         raise StoreError(f"store.path: {path} is a folder; name a file, such as {example}")
-    if problem := _folder_problem(os.path.dirname(os.path.realpath(path))):
+    if problem := folder_problem(os.path.dirname(os.path.realpath(path))):
         raise StoreError(f"store.path: {problem}")
     if not os.path.exists(path):
         return
@@ -147,7 +147,7 @@ def _check_store(path: str) -> None:
             check_format(database, path)
 
 
-def _folder_problem(folder: str) -> str | None:
+def folder_problem(folder: str) -> str | None:
     """Return why *folder* cannot be created or written to, or None if it can."""
     path = Path(folder).absolute()
     existing = next((each for each in (path, *path.parents) if os.path.lexists(each)), path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 
@@ -17,8 +18,11 @@ def is_root() -> bool:
     return hasattr(os, "geteuid") and os.geteuid() == 0
 
 
-def change_user(name: str) -> None:
-    """Continue as the user *name* if the process belongs to root and a user is given. Raise ConfigError."""
+def change_user(name: str, *, own_folder: str = "") -> None:
+    """Continue as the user *name* if the process belongs to root and a user is given. Raise ConfigError.
+
+    Before that, try to create *own_folder* for that user.
+    """
     if not name or not is_root():
         return
     import pwd
@@ -29,6 +33,10 @@ def change_user(name: str) -> None:
         raise ConfigError(f"user: there is no account named {name!r}") from None
     if account.pw_uid == 0:
         return
+    if own_folder:
+        with contextlib.suppress(OSError):
+            os.mkdir(own_folder, 0o700)
+            os.chown(own_folder, account.pw_uid, account.pw_gid)
     try:
         os.initgroups(name, account.pw_gid)
         os.setgid(account.pw_gid)

@@ -36,7 +36,6 @@ from broker.cli.banner import (
 from broker.cli.daemon_settings import DaemonSettings
 from broker.cli.options import add_config_options, describe_unused_settings, load_config
 from broker.errors import BrokerError, ConfigError, StoreError
-from broker.operations.installation.locations import with_socket
 from broker.runtime import system
 from broker.runtime.futures import start_task
 from broker.transport.loop import new_event_loop
@@ -60,9 +59,8 @@ def run(args: argparse.Namespace) -> int:
     system.survive_user_signals()
     config = load_config(args)
     settings = DaemonSettings(args, config)
-    config = with_socket(config)
     system.raise_descriptor_limit()
-    privileges.change_user(config.user)
+    config = settings.change_user(config)
     if config.log.file:
         log_format.add_file(config.log.file, config.log.format)
     if unused := describe_unused_settings(args, "pybroker"):

@@ -116,6 +116,7 @@ class Search:
         home = glob.escape(os.path.dirname(self.settings_file))
         names = (STORE + SOCKET_SUFFIX, STORELESS_SOCKET)
         defaults = [os.path.join(folder, name) for folder in locations.state_folders() for name in names]
+        defaults += sorted(glob.glob(locations.RUNTIME_SOCKET.format(user="*")))
         if self._error is not None and locations.is_mosquitto_settings(self.settings_file):
             from broker.operations.migration.mosquitto import find_store
 

@@ -19,6 +19,7 @@ SERVICE_SETTINGS = "/etc/pybroker/broker.toml"
 DEFAULT_CONFIG = "PYBROKER_DEFAULT_CONFIG"  # set by an image, whose data folder may have settings
 SOCKET_SUFFIX = "-ctl"
 STORELESS_SOCKET = "ctl"
+RUNTIME_SOCKET = "/run/pybroker-{user}/ctl"  # for a daemon that has left root, and with it its state folder
 
 Reporter = Callable[[str, str], None]  # takes "warning" or "note", and the text
 
@@ -100,11 +101,6 @@ def socket_path(config: Config, state_folder: str = "") -> str:
     store = store_file(with_store(config, os.path.join(state_folder, STORE)))
     default = store + SOCKET_SUFFIX if store else os.path.join(state_folder, STORELESS_SOCKET)
     return config.http.socket or default
-
-
-def with_socket(config: Config) -> Config:
-    """Return the settings with the daemon's default for `http.socket`."""
-    return replace(config, http=replace(config.http, socket=socket_path(config)))
 
 
 def import_folders(config: Config, settings_file: str | None, working_folder: str) -> list[str]:
