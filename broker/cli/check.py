@@ -31,7 +31,7 @@ from broker.cli.banner import (
     describe_listener,
     describe_store,
 )
-from broker.cli.options import add_config_options, describe_unused_settings, load_config
+from broker.cli.options import add_config_options, describe_unused_settings, load_config, requires_log_file
 from broker.cli.preflight import check_environment, check_import
 from broker.cli.serve import create_broker, loop_factory
 from broker.config import PATH, Config, changed_settings, every_setting
@@ -58,10 +58,11 @@ def run(args: argparse.Namespace) -> int:
     config = load_config(args, prints_notes=True)
     if not args.log_level:  # the settings' level is meant for the daemon
         logging.root.setLevel(min(logging.root.level, logging.WARNING))
+    is_log_required = requires_log_file(args)
     privileges.change_user(config.user)
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
         broker = runner.run(create_broker(config))
-    check_environment(config)
+    problems = check_environment(config, is_log_required=is_log_required)
     warn_about_unused_tls(config)
     log_warnings(broker, args.config)
     certificates = broker._service(CertificateWatch)
@@ -73,7 +74,7 @@ def run(args: argparse.Namespace) -> int:
         print(line)
     for line in describe_bridges(config):
         print(line)
-    problems = [each.text for each in certificates.problems()[:1]]
+    problems += [each.text for each in certificates.problems()[:1]]
     if _admits_nobody(config, listeners):
         problems.append("nobody can connect")
     if any(each.auth.sql.url for each in config.listener_settings):

@@ -74,12 +74,12 @@ class LogFile(logging.Handler):
     A file that cannot be written is reported once on standard error, and tried again for each record.
     """
 
-    def __init__(self, path: str) -> None:
-        """Raise OSError if the file cannot be opened."""
+    def __init__(self, path: str, *, is_failing: bool = False) -> None:
+        """Raise OSError if the file cannot be opened, unless the caller knows that it *is_failing*."""
         super().__init__()
         self._path = os.path.abspath(path)
-        self._descriptor = self._open()
-        self._is_failing = False
+        self._descriptor = os.open(os.devnull, os.O_WRONLY) if is_failing else self._open()
+        self._is_failing = is_failing
 
     def _open(self) -> int:
         return system.open_file(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o640)
@@ -111,12 +111,16 @@ class LogFile(logging.Handler):
             self._is_failing = False
 
 
-def add_file(path: str, form: str) -> None:
-    """Send all logging of this process to a file as well. Raise ConfigError."""
+def add_file(path: str, form: str, *, is_required: bool = True) -> None:
+    """Send all logging of this process to a file as well. Raise ConfigError if a required one fails."""
     try:
         handler = LogFile(path)
     except OSError as error:
-        raise ConfigError(f"log.file: cannot write to {path}: {error.strerror}") from None
+        problem = f"log.file: cannot write to {path}: {error.strerror}"
+        if is_required:
+            raise ConfigError(problem) from None
+        logging.getLogger("broker").error("%s; logging only to standard error until that is fixed", problem)
+        handler = LogFile(path, is_failing=True)
     handler.setFormatter(FORMATTERS[form]())
     logging.getLogger().addHandler(handler)
 

@@ -169,6 +169,17 @@ def with_hooks(config: Config, hooks: list[str]) -> Config:
         raise BadSetting(error.key, error.value, error.allowed, "--hook") from None
 
 
+def requires_log_file(args: argparse.Namespace) -> bool:
+    """Return False for the log of a mosquitto.conf, because mosquitto serves even if it cannot open that.
+
+    Call this before a change of user, which can make the settings unreadable.
+    """
+    path = locations.named_settings(args.config)
+    return not (path and locations.is_mosquitto_settings(path)) or locations.is_overridden(
+        "log.file", args.sets
+    )
+
+
 def describe_unused_settings(args: argparse.Namespace, command: str) -> str | None:
     """A daemon reads only settings that are named, because a stray file could open ports and run hooks."""
     file = locations.nearby_settings(args.config)

@@ -20,8 +20,12 @@ from broker.transport.address import Address, parse_address
 from broker.transport.listen import uses_epoll
 
 
-def check_environment(config: Config) -> None:
-    """Raise the kind of BrokerError that `serve` would, so that both exit with the same status."""
+def check_environment(config: Config, *, is_log_required: bool = True) -> list[str]:
+    """Raise the kind of BrokerError that `serve` would, so that both exit with the same status.
+
+    Return the problems despite which it would start.
+    """
+    problems = []
     load_tls(config)
     uses_epoll(config.transport.engine)
     addresses = [(url, parse_address(url)) for url in config.addresses]
@@ -36,12 +40,15 @@ def check_environment(config: Config) -> None:
     if config.message_log.path and (problem := folder_problem(config.message_log.path)):
         raise ConfigError(f"message_log.path: {problem}")
     if config.log.file and (problem := _log_file_problem(config.log.file)):
-        raise ConfigError(f"log.file: {problem}")
+        if is_log_required:
+            raise ConfigError(f"log.file: {problem}")
+        problems.append(f"the log would go only to standard error: {problem}")
     for rule in config.store.fsync_for:
         try:
             check_topic_filter(rule.rpartition("=")[0])
         except MqttError as error:
             raise ConfigError(f"store.fsync_for: {rule!r}: {error}") from None
+    return problems
 
 
 def check_import(config: Config) -> list[str]:

@@ -34,7 +34,7 @@ from broker.cli.banner import (
     example_command,
 )
 from broker.cli.daemon_settings import DaemonSettings
-from broker.cli.options import add_config_options, describe_unused_settings, load_config
+from broker.cli.options import add_config_options, describe_unused_settings, load_config, requires_log_file
 from broker.errors import BrokerError, ConfigError, StoreError
 from broker.runtime import system
 from broker.runtime.futures import start_task
@@ -59,10 +59,11 @@ def run(args: argparse.Namespace) -> int:
     system.survive_user_signals()
     config = load_config(args)
     settings = DaemonSettings(args, config)
+    is_log_required = requires_log_file(args)
     system.raise_descriptor_limit()
     config = settings.change_user(config)
     if config.log.file:
-        log_format.add_file(config.log.file, config.log.format)
+        log_format.add_file(config.log.file, config.log.format, is_required=is_log_required)
     if unused := describe_unused_settings(args, "pybroker"):
         log.warning("%s", unused)
     if config.store.import_from or config.bridges:

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from broker.config import Config, changed_settings
-from broker.config.loading import from_text, variable_name
+from broker.config.loading import from_text
 from broker.config.paths import IN_MEMORY
 from broker.errors import BrokerError, ConfigError, NotFound
 from broker.operations.admin import control_socket
@@ -140,8 +140,7 @@ class Search:
         return is_expected and not has_other_address
 
     def _is_overridden(self, key: str) -> bool:
-        flags = (each.partition("=")[0].strip() for each in self._sets)
-        return key in flags or bool(os.environ.get(variable_name(key)))
+        return locations.is_overridden(key, self._sets)
 
     @property
     def names_no_port(self) -> bool:

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from broker.config import CONFIG_VARIABLE, Config, load
 from broker.config.file import is_mosquitto_file
-from broker.config.loading import is_stream, load_table
+from broker.config.loading import is_stream, load_table, variable_name
 from broker.config.paths import IN_MEMORY
 from broker.operations.installation.files import SETTINGS, STORE
 from broker.runtime import system
@@ -66,6 +66,12 @@ def load_settings(
 def is_mosquitto_settings(path: str) -> bool:
     path = os.path.expanduser(path)
     return not is_stream(path) and is_mosquitto_file(path)
+
+
+def is_overridden(key: str, sets: Iterable[str]) -> bool:
+    """Return True if a flag or a variable gives this setting."""
+    flags = (each.partition("=")[0].strip() for each in sets)
+    return key in flags or bool(os.environ.get(variable_name(key)))
 
 
 def is_same_file(first: str | None, second: str | None) -> bool:
