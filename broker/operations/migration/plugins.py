@@ -9,8 +9,8 @@ from broker.operations.migration.scope import Directive, Scope
 LOADING = ("plugin", "auth_plugin", "global_plugin", "plugin_load")
 OPTION_PREFIXES = ("plugin_opt_", "auth_opt_")
 # Each has one option, which has the name of the directive that the plugin replaces.
-FILE_PLUGIN = r"(?:.*[\\/])?mosquitto_(password_file|acl_file)\.(?:so|dll|dylib)"
-DYNAMIC_PLUGIN = r"(?:.*[\\/])?mosquitto_dynamic_security\.(?:so|dll|dylib)"
+FILE_PLUGIN = r"(?:.*[\\/])?(?:lib)?mosquitto_(password_file|acl_file)\.(?:so|dll|dylib)"
+DYNAMIC_PLUGIN = r"(?:.*[\\/])?(?:lib)?mosquitto_dynamic_security\.(?:so|dll|dylib)"
 DYNAMIC_SECURITY = "config_file"  # its option
 GO_AUTH_PLUGIN = r"(?:.*[\\/])?[\w-]*go[-_]auth[\w.-]*\.(?:so|dll|dylib)"
 UNTRANSLATABLE = (
