@@ -33,6 +33,7 @@ from urllib.parse import quote
 
 from broker.cli import ctl_bridges, ctl_capacity, ctl_dead, ctl_devices, ctl_nodes, ctl_trace, ctl_users
 from broker.cli.ctl_target import find_broker
+from broker.cli.options import SettingsArgument
 
 if TYPE_CHECKING:
     from broker.operations.admin.remote import RemoteBroker
@@ -127,10 +128,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         parser.add_argument_group(title, "\n".join(wrapped))
     assert not summaries, "each action needs a group"
 
+    settings_argument = SettingsArgument()
     for each in (parser, *actions.choices.values()):  # accept these before and after the action
         add = each.add_argument_group("common options", argument_default=argparse.SUPPRESS).add_argument
         add("--url", help="URL, HOST:PORT or port of the admin API, or unix:PATH of a control socket")
-        add("-c", "--config", metavar="FILE", help="the broker's settings")
+        add("-c", "--config", metavar="FILE", type=settings_argument, help="the broker's settings")
         add("--cafile", metavar="FILE", help="the certificate authority of an https:// URL")
         add("--json", action="store_true", help="print JSON instead of text")
     parser.set_defaults(url="", config=None, cafile=None, json=False)

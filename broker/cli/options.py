@@ -23,6 +23,23 @@ FRONT_ENDS = {
 }
 
 
+class SettingsArgument:
+    """The `type` of `-c`, which warns when a later file replaces an earlier one.
+
+    A parser and its subparsers share one, because each parses into a namespace of its own.
+    """
+
+    def __init__(self) -> None:
+        self._previous = ""
+
+    def __call__(self, path: str) -> str:
+        if self._previous and not locations.is_same_file(self._previous, path):
+            text = f"{self._previous} is ignored, because only the last -c counts"
+            print(f"pybroker: warning: {text}", file=sys.stderr)
+        self._previous = path
+        return path
+
+
 def add_config_options(parser: argparse.ArgumentParser) -> list[argparse.Action]:
     """Add the flags that `load_config` reads, and return them."""
     default = Config()
@@ -32,6 +49,7 @@ def add_config_options(parser: argparse.ArgumentParser) -> list[argparse.Action]
             "-c",
             "--config",
             metavar="FILE",
+            type=SettingsArgument(),
             help=f"TOML file or mosquitto.conf (default: ${CONFIG_VARIABLE}, if set)",
         ),
         add(
