@@ -1,5 +1,6 @@
 """`pybroker -c mosquitto.conf`. Only configurations on loopback ports are started."""
 
+import os
 import shutil
 import signal
 import subprocess
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from broker import BackgroundBroker
 from broker.cli.main import main
 from tests.operations.migration.support import Wire, mosquitto, write_config
 from tests.support.ports import free_port
@@ -231,3 +233,105 @@ def test_start_from_toml_does_not_import_the_translation(tmp_path):
         imports = process.end()[2]
     assert "broker.cli.options" in imports
     assert "migration" not in imports
+
+
+def test_quiet_log_hides_no_skipped_data(tmp_path, check):
+    lines = (f"listener {free_port()} 127.0.0.1", "allow_anonymous true", "persistence true")
+    write_config(tmp_path, *lines, "log_type error", "http_dir www")
+    with pybroker(tmp_path) as trial:
+        pass
+    assert "mosquitto.db does not exist" in trial.end()[2]
+    Path("mosquitto.db").write_text("saved after the trial")
+    with pybroker(tmp_path) as process:
+        process.until(process.err, "ERROR .*mosquitto.db is not imported")
+    assert "mosquitto.db will not be imported" in check(Path("m.conf").read_text()).splitlines()[-1]
+
+
+def test_only_a_flag_hides_the_warnings_of_check(check):
+    Path("users").touch()
+    Path("users").chmod(0o644)
+    text = OPEN + "log_type error\npassword_file users"
+    assert "run chmod" in check(text)
+    assert "run chmod" not in check(text, "--log-level", "error")
+
+
+def test_socket_from_a_reload_admits_the_group(tmp_path):
+    listener = f"listener {free_port()} 127.0.0.1"
+    write_config(tmp_path, listener)
+    Path("users").touch()
+    with pybroker(tmp_path):
+        for logins in ("allow_anonymous true", "password_file users"):  # the change binds it again
+            write_config(tmp_path, logins, listener, "listener 0 s")
+            assert main(["ctl", "-c", "m.conf", "reload"]) == 0
+            assert Path("s").stat().st_mode & 0o777 == 0o770
+
+
+def test_conversion_keeps_the_mode_of_a_socket(convert):
+    assert convert("listener 0 s")[0].transport.socket_mode == "0770"
+    assert convert(OPEN)[0].transport.socket_mode == ""
+
+
+@pytest.mark.parametrize("value", ["0o770", '"rwx"', '"0780"'])
+def test_unclear_socket_mode_is_refused(check, value):
+    assert "0770" in check(f"transport.socket_mode = {value}", status=2)
+
+
+def test_embedded_broker_leaves_signals_and_modes_alone():
+    handlers = [signal.getsignal(number) for number in (signal.SIGUSR1, signal.SIGUSR2)]
+    os.mkdir("by-umask")
+    with BackgroundBroker(listen="unix:s"):
+        assert handlers == [signal.getsignal(number) for number in (signal.SIGUSR1, signal.SIGUSR2)]
+        assert Path("s").stat().st_mode & 0o777 == Path("by-umask").stat().st_mode & 0o777
+
+
+def test_daemon_survives_signals_and_leaves_them_to_hooks(tmp_path):
+    port = free_port()
+    write_config(tmp_path, f"listener {port} 127.0.0.1", "allow_anonymous true")
+    Path("mine.py").write_text(
+        "import os, signal, broker\n"
+        "signal.signal(signal.SIGUSR2, lambda *_: os.write(1, b'handled\\n'))\n"
+        "class Mine(broker.HookBase): pass\n"
+    )
+    with pybroker(tmp_path, "--hook", "mine.py:Mine") as process:
+        for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGRTMIN):
+            process.process.send_signal(number)
+        process.until(process.out, "handled")
+        with Wire(port) as client:
+            client.ping()
+
+
+def test_unwritable_log_is_reported_and_tried_again(tmp_path, check):
+    port = free_port()
+    write_config(tmp_path, f"listener {port} 127.0.0.1", "allow_anonymous true", "log_dest file logs/a")
+    assert "logs does not exist" in check(Path("m.conf").read_text()).splitlines()[-1]
+    assert "log.file" in check(OPEN, "--set", "log.file=logs/b", status=2)
+    with pybroker(tmp_path) as process:
+        process.until(process.err, "ERROR .*cannot write to .*logs/a: No such file")
+        os.mkdir("logs")
+        Wire(port, "lamp").close()
+    assert "connected 'lamp'" in Path("logs/a").read_text()
+
+
+@pytest.mark.parametrize(
+    ("plugin", "option"),
+    [("password_file", "password_file"), ("acl_file", "acl_file"), ("dynamic_security", "config_file")],
+)
+def test_plugin_name_may_begin_with_lib(convert, plugin, option):
+    text = f"listener 1883 127.0.0.1\nplugin /usr/lib/libmosquitto_{plugin}.so\nplugin_opt_{option} file"
+    assert convert(text)[0] == convert(text.replace("libmosquitto", "mosquitto"))[0]
+
+
+@pytest.mark.parametrize(
+    ("command", "warns"),
+    [
+        ("check -c first --config=last", True),
+        ("-c first serve -clast", True),
+        ("ctl -c first --url 1 clients -c last", True),
+        ("check -c ./last -c last", False),
+    ],
+)
+def test_second_settings_file_names_the_ignored_one(capsys, command, warns):
+    assert main(command.split()) == 2
+    errors = capsys.readouterr().err
+    assert "last: cannot be read" in errors
+    assert errors.count("is ignored") == errors.count("first is ignored") == warns
