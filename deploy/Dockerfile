@@ -18,16 +18,24 @@ COPY spark spark
 RUN python3 -m venv /opt/pybroker && /opt/pybroker/bin/pip install --no-cache-dir -c constraints.txt ".[${EXTRAS}]"
 
 FROM ${BASE}
-RUN apt-get update && apt-get install -y --no-install-recommends mosquitto-clients && rm -rf /var/lib/apt/lists/*
+# Two tools are in the package of mosquitto's broker, which is only unpacked.
+RUN apt-get update && apt-get install -y --no-install-recommends mosquitto-clients \
+    && cd /tmp && apt-get download mosquitto && dpkg-deb --extract mosquitto_*.deb mosquitto \
+    && cp mosquitto/usr/bin/mosquitto_passwd mosquitto/usr/bin/mosquitto_ctrl /usr/bin/ \
+    && install -D mosquitto/usr/share/doc/mosquitto/copyright -m 644 -t /usr/share/doc/mosquitto \
+    && rm -rf mosquitto* /var/lib/apt/lists/*
 COPY --from=build /opt/pybroker /opt/pybroker
 COPY deploy/pybroker.sh /opt/entry/pybroker
 RUN groupadd --gid 1883 pybroker && useradd --uid 1883 --gid 1883 --home-dir /data pybroker \
     && install -d -o pybroker -g pybroker -m 700 /data
 # What users of eclipse-mosquitto rely on. Its account has the same number.
+# Its ash knows `[[` and `echo -e`, so bash is closer to it than dash.
 RUN groupadd --non-unique --gid 1883 mosquitto \
     && useradd --non-unique --uid 1883 --gid 1883 --home-dir /data mosquitto \
     && install -d -o 1883 -g 1883 /mosquitto /mosquitto/config /mosquitto/data /mosquitto/log \
     && printf 'listener 1883\nallow_anonymous true\n' >/mosquitto-no-auth.conf \
+    && printf '#!/bin/sh\nexec "$@"\n' >/docker-entrypoint.sh && chmod 755 /docker-entrypoint.sh \
+    && ln -s bash /bin/ash \
     && chmod 755 /opt/entry/pybroker && ln -s /opt/entry/pybroker /usr/sbin/mosquitto
 # Nothing here overrides a setting: the address applies only if the configuration has none.
 ENV PATH=/opt/entry:/opt/pybroker/bin:$PATH \

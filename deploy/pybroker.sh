@@ -6,7 +6,7 @@ program=/opt/pybroker/bin/pybroker
 record=${PYBROKER_ADDRESS_FILE-/dev/shm/pybroker}-mosquitto # the FILE of `mosquitto -c FILE`
 
 case ${1-} in
-    mosquitto | mosquitto_* | sh | bash | /*) exec "$@" ;; # the commands that mosquitto's image is given
+    mosquitto | mosquitto_* | sh | ash | bash | /*) exec "$@" ;; # the commands that mosquitto's image is given
     init | restore | import-mosquitto | passwd | pub | sub | bq) exec "$program" "$@" ;; # these read no settings
 esac
 

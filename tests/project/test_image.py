@@ -254,3 +254,23 @@ def test_own_settings_come_before_a_mosquitto_file(container, tmp_path):
         "mv own.toml broker.toml && pybroker check",
     ):
         assert ":3883" in container.execute(mounts, f"{line} || true")
+
+
+START_SCRIPT = """\
+#!/bin/ash
+set -eo pipefail
+cd /mosquitto/config
+[[ -e users ]] || mosquitto_passwd -b -c users ann right
+mosquitto_ctrl dynsec init unused.json admin right
+echo -e 'listener 2883\\npassword_file users' > made.conf
+exec /docker-entrypoint.sh /usr/sbin/mosquitto -c made.conf
+"""
+
+
+@pytest.mark.parametrize("command", [("/start.sh",), ("ash", "/start.sh")])
+def test_start_script_for_the_image_of_mosquitto(container, tmp_path, command):
+    script = tmp_path / "start.sh"
+    script.write_text(START_SCRIPT)
+    script.chmod(0o755)
+    with container.run("-v", f"{script}:/start.sh:ro", command=command):
+        assert container.admits("-p", "2883", *ANN) and not container.admits("-p", "2883")
