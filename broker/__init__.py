@@ -88,10 +88,10 @@ if TYPE_CHECKING:
     from broker.embedding.blocking import BlockingSubscription
     from broker.hook.dedup import Dedup
     from broker.message_log.hook import MessageLog
-    from broker.operations.accounts import User
     from broker.operations.device_info import DeviceInfo
     from broker.operations.management import SessionInfo, SubscriptionInfo
     from broker.operations.reloading import ReloadResult
+    from broker.operations.users.accounts import User
     from broker.queues.remote import RemoteQueues
 else:  # type checkers would accept any name from a module that has __getattr__
     _LAZY_CLASSES = {
@@ -110,7 +110,7 @@ else:  # type checkers would accept any name from a module that has __getattr__
         "RemoteQueues": "broker.queues.remote",
         "SessionInfo": "broker.operations.management",
         "SubscriptionInfo": "broker.operations.management",
-        "User": "broker.operations.accounts",
+        "User": "broker.operations.users.accounts",
     }
 
     def __getattr__(name: str) -> object:

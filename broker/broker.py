@@ -58,10 +58,10 @@ if TYPE_CHECKING:
     from broker.broadcast import BroadcastQueue
     from broker.cable.service import CableApi, CableService
     from broker.mqtt.asgi import AsgiApplication
-    from broker.operations.accounts import Audience, User
     from broker.operations.device_info import DeviceInfo
     from broker.operations.management import Management, SessionInfo, SubscriptionInfo
     from broker.operations.reloading import ReloadResult
+    from broker.operations.users.accounts import Audience, User
     from broker.queues.api import Queues, Streams
     from broker.transport.streams import StreamReader, StreamWriter
 
@@ -629,7 +629,7 @@ class Broker(Router):
 
     async def set_common_rules(self, audience: Audience, rules: Sequence[str], *, listener: str = "") -> None:
         """Replace the rules for `"anonymous"` clients, or the patterns for `"everyone"`. See `set_rules`."""
-        from broker.operations.accounts import AUDIENCES
+        from broker.operations.users.accounts import AUDIENCES
 
         if audience not in AUDIENCES:
             raise ValueError(f'audience must be "everyone" or "anonymous", got {audience!r}')

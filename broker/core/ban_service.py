@@ -19,7 +19,7 @@ log = logging.getLogger("broker.access")
 
 MAX_COVERING = 10
 NOTE_PREFIX = "$ban/"
-REMOVAL_PREFIX = "$removal/"  # of the notes of operations/removals.py
+REMOVAL_PREFIX = "$removal/"  # of the notes of operations/users/removals.py
 REMOVAL_KIND = "removal"  # of the same records in a cluster
 REMOVAL_REASON = "the user was removed"
 NOT_STORED = "the broker has no store file, so a restart ends this ban; set store.path to keep bans"

@@ -23,8 +23,8 @@ from broker.topic.name import check_topic_filter, check_topic_name, split_share
 from broker.topic.subscription import Subscription
 
 if TYPE_CHECKING:
-    from broker.operations.account_scope import AccountScope
-    from broker.operations.accounts import User
+    from broker.operations.users.account_scope import AccountScope
+    from broker.operations.users.accounts import User
 
 T = TypeVar("T")
 

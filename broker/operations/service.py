@@ -22,11 +22,11 @@ from broker.runtime.futures import start_task
 from broker.runtime.threads import wait_despite_cancellation
 
 if TYPE_CHECKING:
-    from broker.operations.access_record import AccessRecord
-    from broker.operations.account_scope import AccountScope
     from broker.operations.node_requests import NodeRequests
     from broker.operations.reloading import ReloadResult
-    from broker.operations.removals import Removals
+    from broker.operations.users.access_record import AccessRecord
+    from broker.operations.users.account_scope import AccountScope
+    from broker.operations.users.removals import Removals
 
 log = logging.getLogger("broker")
 
@@ -68,9 +68,9 @@ class Operations(Service):
         cluster = self._core.cluster
         if cluster is None:
             return
-        from broker.operations.access_record import AccessRecord
-        from broker.operations.cluster_import import ClusterImport
         from broker.operations.node_requests import NodeRequests
+        from broker.operations.users.access_record import AccessRecord
+        from broker.operations.users.cluster_import import ClusterImport
 
         self._record = AccessRecord(self._core, cluster)
         self.nodes = NodeRequests(cluster)
@@ -126,17 +126,17 @@ class Operations(Service):
     # ---- users and rules
 
     def accounts(self, listener: str) -> AccountScope:
-        from broker.operations.account_scope import AccountScope
+        from broker.operations.users.account_scope import AccountScope
 
         if self._core.config.dynamic_security.file:
-            from broker.operations.dynamic_users import DynamicScope
+            from broker.operations.users.dynamic_users import DynamicScope
 
             return DynamicScope(self._core, listener)
         return AccountScope(self._core, listener)
 
     @property
     def removals(self) -> Removals:
-        from broker.operations.removals import Removals
+        from broker.operations.users.removals import Removals
 
         if self._removals is None:
             self._removals = Removals(self._core)
@@ -154,7 +154,7 @@ class Operations(Service):
 
     async def change_users(self, action: str, **arguments: Any) -> Json:
         """Run a method of `UserChanges` on every node, and return its report. Raise BrokerError."""
-        from broker.operations.user_changes import prepare_arguments
+        from broker.operations.users.user_changes import prepare_arguments
 
         if self._core.config.dynamic_security.file:
             raise BrokerError(f"nothing was changed: {MANAGED_ELSEWHERE}")
@@ -180,7 +180,7 @@ class Operations(Service):
             await asyncio.gather(self._catch_up(), nodes.cluster.ask_all(CATCH_UP, timeout=5))
 
     async def _change_own_files(self, action: str, listener: str, **arguments: Any) -> Json:
-        from broker.operations.user_changes import UserChanges
+        from broker.operations.users.user_changes import UserChanges
 
         async def change() -> Json:
             changes = UserChanges(self._core, self.removals, listener)
@@ -212,8 +212,8 @@ class Operations(Service):
     ) -> ReloadResult:
         """Reload this node after the earlier changes. *running* returns the settings that it then has."""
         from broker.operations.mounts import find_replaced_files
-        from broker.operations.reload_report import add_effects
         from broker.operations.reloading import Reloader
+        from broker.operations.users.reload_report import add_effects
 
         core = self._core
 

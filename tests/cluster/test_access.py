@@ -8,7 +8,7 @@ import pytest
 
 from broker import AlreadyExists, BrokerError, NotFound
 from broker.cli.main import main
-from broker.operations import removals
+from broker.operations.users import removals
 from tests.auth.support import entry
 from tests.cluster.admin import Admin
 from tests.cluster.harness import KEPT

@@ -34,7 +34,7 @@ class AccessFileCheck:
         cluster.on_command(FINGERPRINTS_COMMAND, self._answer)
 
     async def _own_digests(self) -> dict[str, str]:
-        from broker.operations.accounts import Accounts
+        from broker.operations.users.accounts import Accounts
 
         accounts = Accounts(self._core)
         versions = accounts.versions()

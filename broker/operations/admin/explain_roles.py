@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from broker.core.state import Core
 from broker.dynamic_security.model import RECEIVE, SEND, SUBSCRIBE
 from broker.operations.admin.findings import Finding, Level
-from broker.operations.dynamic_users import current_model
+from broker.operations.users.dynamic_users import current_model
 from broker.runtime.diagnostics import quote
 from broker.session.session import Session
 

@@ -16,7 +16,7 @@ from broker.operations.admin.routing import API, Field, Json, not_found, route
 from broker.operations.service import MANAGED_ELSEWHERE, Operations
 
 if TYPE_CHECKING:
-    from broker.operations.accounts import User
+    from broker.operations.users.accounts import User
 
 MAX_BAN_SECONDS = 100 * 366 * 24 * 3600
 USER = record(
@@ -133,7 +133,7 @@ class UserRoutes:
     @route("GET", f"{API}/common-rules", ACCESS, LISTENER)
     async def get_common_rules(self, listener: str) -> Json:
         """Name the files, and list the patterns for every client and the rules for anonymous ones."""
-        from broker.operations.accounts import AUDIENCES
+        from broker.operations.users.accounts import AUDIENCES
 
         scope = self._operations.accounts(listener)
         accounts = scope.chosen

@@ -12,9 +12,9 @@ from broker.auth.password_file import edit_users, parse_hashes
 from broker.auth.removal_comments import read_decisions, write_decisions
 from broker.config import Config
 from broker.errors import BrokerError, ConfigError
-from broker.operations.accounts import list_briefly
 from broker.operations.installation.archive import ORIGIN_HEADER
-from broker.operations.removals import UNDECIDED
+from broker.operations.users.accounts import list_briefly
+from broker.operations.users.removals import UNDECIDED
 from broker.runtime.text_files import Lines, edit_file, edit_lines, read_file, read_lines
 
 

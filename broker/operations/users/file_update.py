@@ -13,7 +13,7 @@ from broker.auth.acl.file import RuleEdit, edit_rules, rules_by_subject
 from broker.auth.acl.rules import EVERYONE, Subject
 from broker.auth.password_file import edit_users, hashes_by_user
 from broker.errors import BrokerError
-from broker.operations.accounts import ChangedLine, is_denial
+from broker.operations.users.accounts import ChangedLine, is_denial
 from broker.runtime.text_files import Lines, edit_lines, read_lines
 
 COMMENT = "# pybroker cluster revision: "  # mosquitto_passwd needs a colon in every line

@@ -22,8 +22,9 @@ from broker.core.ban_service import REMOVAL_REASON
 from broker.embedding.arguments import check_text, wrong_type
 from broker.errors import AlreadyExists, BrokerError, ConfigError, NotFound
 from broker.mqtt.state import MqttState
-from broker.operations.account_scope import AccountScope
-from broker.operations.accounts import (
+from broker.operations.disconnection import Disconnector
+from broker.operations.users.account_scope import AccountScope
+from broker.operations.users.accounts import (
     AUDIENCES,
     MAX_LISTED,
     UNCHANGED,
@@ -32,11 +33,10 @@ from broker.operations.accounts import (
     is_denial,
     list_briefly,
 )
-from broker.operations.disconnection import Disconnector
-from broker.operations.login_permissions import warn_about_login_permissions
-from broker.operations.reload_report import describe_other_edits
-from broker.operations.removals import Removals
-from broker.operations.user_import import UserImport
+from broker.operations.users.login_permissions import warn_about_login_permissions
+from broker.operations.users.reload_report import describe_other_edits
+from broker.operations.users.removals import Removals
+from broker.operations.users.user_import import UserImport
 from broker.runtime.diagnostics import quote
 
 log = logging.getLogger("broker.access")

@@ -19,10 +19,10 @@ from broker.auth.acl.rules import EVERYONE
 from broker.core.cluster import ClusterNode
 from broker.core.state import Core
 from broker.errors import BrokerError, NotFound
-from broker.operations.accounts import Accounts, ChangedLine, list_briefly
-from broker.operations.file_update import Entry, FileUpdate, digest_hash
 from broker.operations.node_requests import Unrecorded
-from broker.operations.old_access_record import apply_old_requests, find_old_requests
+from broker.operations.users.accounts import Accounts, ChangedLine, list_briefly
+from broker.operations.users.file_update import Entry, FileUpdate, digest_hash
+from broker.operations.users.old_access_record import apply_old_requests, find_old_requests
 from broker.runtime.text_files import in_steps
 
 log = logging.getLogger("broker.cluster")

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from broker.core.state import Core
 from broker.dynamic_security.hook import RoleHook
 from broker.dynamic_security.model import Model
-from broker.operations.account_scope import AccountScope
-from broker.operations.accounts import User
+from broker.operations.users.account_scope import AccountScope
+from broker.operations.users.accounts import User
 
 
 def current_model(core: Core) -> Model:

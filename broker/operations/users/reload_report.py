@@ -9,9 +9,9 @@ from collections.abc import Container, Iterator
 from broker.auth.acl.report import find_mistakes
 from broker.auth.acl.rules import EVERYONE, Rule, RuleSet, Subject
 from broker.core.state import Core
-from broker.operations.accounts import Accounts, LoadedFiles, list_briefly
-from broker.operations.login_permissions import warn_about_login_permissions
 from broker.operations.reloading import ReloadResult
+from broker.operations.users.accounts import Accounts, LoadedFiles, list_briefly
+from broker.operations.users.login_permissions import warn_about_login_permissions
 from broker.runtime.text_files import in_steps
 
 log = logging.getLogger("broker.access")

@@ -17,8 +17,8 @@ from broker.auth.hashes import parse_hash
 from broker.auth.password_file import check_user_name
 from broker.core.bans import BanTable
 from broker.errors import AlreadyExists, BrokerError, ConfigError
-from broker.operations.account_scope import AccountScope
-from broker.operations.accounts import (
+from broker.operations.users.account_scope import AccountScope
+from broker.operations.users.accounts import (
     MAX_LISTED,
     SAVED,
     UNCHANGED,

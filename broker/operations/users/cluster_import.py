@@ -11,11 +11,11 @@ from typing import Any
 
 from broker.errors import ConfigError
 from broker.mqtt.state import MqttState
-from broker.operations.access_record import AccessRecord
-from broker.operations.accounts import Accounts, ChangedLine
 from broker.operations.node_requests import IMPORT_USERS, Json, NodeRequests
-from broker.operations.removals import Removals
-from broker.operations.user_changes import UserChanges
+from broker.operations.users.access_record import AccessRecord
+from broker.operations.users.accounts import Accounts, ChangedLine
+from broker.operations.users.removals import Removals
+from broker.operations.users.user_changes import UserChanges
 from broker.runtime.diagnostics import quote
 
 

@@ -19,8 +19,8 @@ from broker.core.ban_service import REMOVAL_KIND, REMOVAL_PREFIX, BanService
 from broker.core.bans import ban_key
 from broker.errors import BrokerError
 from broker.mqtt.state import MqttState
-from broker.operations.accounts import Accounts, check_writable, list_briefly
 from broker.operations.disconnection import Disconnector
+from broker.operations.users.accounts import Accounts, check_writable, list_briefly
 from broker.runtime.diagnostics import quote
 from broker.runtime.text_files import edit_lines, read_lines
 

@@ -15,7 +15,7 @@ from itertools import chain
 from broker.auth.acl.rules import EVERYONE, Subject
 from broker.core.state import Core
 from broker.errors import BrokerError
-from broker.operations.accounts import NAME_A_LISTENER, UNCHANGED, Accounts, User, is_denial
+from broker.operations.users.accounts import NAME_A_LISTENER, UNCHANGED, Accounts, User, is_denial
 from broker.runtime.diagnostics import quote
 
 

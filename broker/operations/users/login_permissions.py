@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator
 
 from broker.auth.acl.rules import EVERYONE, Subject
 from broker.core.state import Core
-from broker.operations.accounts import Accounts, list_briefly
 from broker.operations.topic_rules import has_python_login
+from broker.operations.users.accounts import Accounts, list_briefly
 
 
 def warn_about_login_permissions(core: Core, listener: str, subjects: Collection[Subject]) -> Iterator[str]:

@@ -16,10 +16,10 @@ from broker.auth.acl.rules import Subject
 from broker.core.cluster import ClusterNode
 from broker.core.state import Core
 from broker.errors import BrokerError
-from broker.operations.accounts import AUDIENCES, Accounts, is_denial, list_briefly
-from broker.operations.file_update import revision_of
 from broker.operations.node_requests import FINGERPRINTS_COMMAND
-from broker.operations.user_changes import normalize_rules
+from broker.operations.users.accounts import AUDIENCES, Accounts, is_denial, list_briefly
+from broker.operations.users.file_update import revision_of
+from broker.operations.users.user_changes import normalize_rules
 from broker.runtime.text_files import read_lines
 
 log = logging.getLogger("broker.cluster")

@@ -1,0 +1,1 @@
+"""List, change, import and remove users and their rules, on one broker or in a cluster."""
