@@ -14,7 +14,7 @@ from broker.auth.sql.database import Database, Fetch, UnfitValue
 from broker.auth.sql.queries import ACCESS, CLIENT_ID, USER_NAME
 from broker.auth.sql.rechecks import Rechecks, SqlLogin
 from broker.auth.sql.rules import RECEIVE, SUPERUSER, fetch_rules, first_cell, is_true, to_text
-from broker.auth.sql.verdicts import Verdicts
+from broker.auth.verdicts import Verdicts
 from broker.auth.workers import Workers
 from broker.config import SqlAuth
 from broker.errors import MqttError, NotAuthorized
