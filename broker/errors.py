@@ -88,6 +88,10 @@ class DestinationSuspected(DestinationRefused):
     """The refusal names nothing in the message, which therefore waits until another message succeeds."""
 
 
+class DestinationRejected(DestinationRefused, Reject):
+    """The refusal is final, as for a failed check, so the message is a dead letter at once."""
+
+
 class ConfigError(BrokerError):
     """A setting is invalid. The message names the setting, its source and how to fix it."""
 

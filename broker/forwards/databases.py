@@ -10,7 +10,7 @@ from decimal import Decimal
 from typing import Any, ClassVar, NamedTuple
 
 from broker.config.forward import OWN_CODE, Forward
-from broker.errors import ConfigError, DestinationRefused, Unavailable
+from broker.errors import ConfigError, DestinationRefused, DestinationRejected, Unavailable
 from broker.forwards.values import NUMBERS, Kind
 from broker.outgoing.secrets import hide
 from broker.runtime.extras import needs_extra
@@ -70,6 +70,12 @@ class Untyped(sa.types.UserDefinedType[Any]):
 
     def get_col_spec(self, **options: Any) -> str:
         return ""
+
+
+def make_refusal(text: str, *, is_bad_value: bool, is_duplicate: bool) -> DestinationRefused:
+    """A bad value fails every retry. Other refusals can depend on other rows, which may yet change."""
+    kind = DestinationRejected if is_bad_value else DestinationRefused
+    return kind(f"the database refused the row: {text}{ONLY_INSERTS if is_duplicate else ''}")
 
 
 def quote_name(name: str) -> str:

@@ -10,16 +10,16 @@ from decimal import Decimal
 from typing import Any, ClassVar
 
 from broker.config.forward import Forward
-from broker.errors import ConfigError, DestinationRefused, DestinationSuspected, Reject, Unavailable
+from broker.errors import ConfigError, DestinationSuspected, Reject, Unavailable
 from broker.forwards.databases import (
     MARK,
-    ONLY_INSERTS,
     Busy,
     Column,
     Database,
     Shape,
     TimedOut,
     exceeds_precision,
+    make_refusal,
     match_name,
 )
 from broker.forwards.documents import format_document
@@ -34,10 +34,11 @@ try:
 except ImportError as error:
     raise ConfigError(needs_extra("a database", "sql")) from error
 
-# Truncation, data exception, constraint, a view's check option, and SIGNAL in a trigger.
-MESSAGE_STATES = ("01", "22", "23", "44", "45")
-# These have a general state: a row's size, an invalid value, a check option, any SIGNAL, a failed check.
-MESSAGE_ERRORS = (1118, 1366, 1369, 1644, 3819)
+VALUE_STATES = ("01", "22", "44")  # truncation, data exception, and a view's check option
+# NULL, a row's size, an invalid value, a check option, and a failed check in MySQL and in MariaDB.
+VALUE_ERRORS = (1048, 1118, 1366, 1369, 3819, 4025)
+REFUSAL_STATES = ("23", "45")  # any constraint, and a trigger's own error
+SIGNAL = 1644  # from a trigger, with any state
 TABLE_ERRORS = (167, 1467, 1526)  # AUTO_INCREMENT is exhausted, or a partition is missing
 BUSY_ERRORS = (1205, 1213)  # a lock's timeout, and a deadlock
 CONNECTION_ERRORS = (2006, 2013)
@@ -274,9 +275,10 @@ class MySql(Database):
             )
         if number in TABLE_ERRORS:
             return DestinationSuspected(f"{self}: {text}")
-        if number in MESSAGE_ERRORS or (getattr(error, "sqlstate", None) or "").startswith(MESSAGE_STATES):
-            advice = ONLY_INSERTS if number == DUPLICATE_ENTRY else ""
-            return DestinationRefused(f"the database refused the row: {text}{advice}")
+        state = getattr(error, "sqlstate", None) or ""
+        is_bad_value = number in VALUE_ERRORS or (state.startswith(VALUE_STATES) and number != SIGNAL)
+        if is_bad_value or number == SIGNAL or state.startswith(REFUSAL_STATES):
+            return make_refusal(text, is_bad_value=is_bad_value, is_duplicate=number == DUPLICATE_ENTRY)
         return Unavailable(f"{self}: {text}")
 
 

@@ -9,16 +9,16 @@ from contextlib import contextmanager
 from typing import Any
 
 from broker.config.forward import Forward
-from broker.errors import ConfigError, DestinationRefused, DestinationSuspected, Unavailable
+from broker.errors import ConfigError, DestinationSuspected, Unavailable
 from broker.forwards.databases import (
     MARK,
     MAX_POSTGRESQL_NAME_BYTES,
-    ONLY_INSERTS,
     Busy,
     ConvertingDatabase,
     Shape,
     TimedOut,
     exceeds_precision,
+    make_refusal,
     quote_name,
     quote_or_null,
 )
@@ -35,6 +35,7 @@ except ImportError as error:
 
 # Data exception, constraint, a view's check option, size limit, and RAISE or ASSERT in a trigger.
 MESSAGE_STATES = ("22", "23", "44", "54", "P0")
+VALUE_STATES = ("22", "23502", "23514", "44", "54")  # of the constraints, only NOT NULL and CHECK
 SEQUENCE_EXHAUSTED = "2200H"
 UNIQUE_VIOLATION = "23505"
 QUERY_CANCELED = "57014"
@@ -241,10 +242,12 @@ class PostgreSql(ConvertingDatabase):
                 f"{self}: the table {self._table_name} is busy until another transaction ends ({text})"
             )
         # A policy's refusal has the state of a missing privilege, and its text may be translated.
-        source = getattr(getattr(error, "diag", None), "source_function", None)
+        details = getattr(error, "diag", None)
+        source = getattr(details, "source_function", None)
         if not (state.startswith(MESSAGE_STATES) or source == "ExecWithCheckOptions"):
             return Unavailable(f"{self}: {text}")
         if source == "ExecFindPartition" or state == SEQUENCE_EXHAUSTED:
             return DestinationSuspected(f"{self}: {text}")
-        advice = ONLY_INSERTS if state == UNIQUE_VIOLATION else ""
-        return DestinationRefused(f"the database refused the row: {text}{advice}")
+        is_from_trigger = "PL/pgSQL" in (getattr(details, "context", None) or "")
+        is_bad_value = state.startswith(VALUE_STATES) and not is_from_trigger
+        return make_refusal(text, is_bad_value=is_bad_value, is_duplicate=state == UNIQUE_VIOLATION)

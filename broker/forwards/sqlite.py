@@ -16,11 +16,11 @@ from broker.config.urls import sqlite_path
 from broker.errors import ConfigError, DestinationRefused, Reject, Unavailable
 from broker.forwards.databases import (
     MARK,
-    ONLY_INSERTS,
     Busy,
     Column,
     ConvertingDatabase,
     Shape,
+    make_refusal,
     quote_name,
     quote_or_null,
 )
@@ -35,6 +35,14 @@ except ImportError as error:
     raise ConfigError(needs_extra("a database", "sql")) from error
 
 MAX_SQLITE_INTEGER = 2**63 - 1
+CONSTRAINT_DATATYPE = 3091  # in a STRICT table; the module sqlite3 has no name for it
+VALUE_ERRORS = (
+    sqlite3.SQLITE_CONSTRAINT_CHECK,
+    sqlite3.SQLITE_CONSTRAINT_NOTNULL,
+    sqlite3.SQLITE_MISMATCH,
+    sqlite3.SQLITE_TOOBIG,
+    CONSTRAINT_DATATYPE,
+)
 THIS_TABLE = "WHERE type = 'table' AND name = ?"
 SQLITE_NUMBER = re.compile("NUM|DEC|REAL|FLOA|DOUB")  # SQLAlchemy also takes STRING or ANY for a number
 
@@ -174,8 +182,8 @@ class Sqlite(ConvertingDatabase):
     def _translate(self, error: BaseException, text: str) -> Exception:
         is_from_expression = text in ("malformed JSON", "integer overflow")  # in a check or a trigger
         if is_from_expression or isinstance(error, sqlite3.IntegrityError | sqlite3.DataError):
-            advice = ONLY_INSERTS if text.startswith("UNIQUE") else ""
-            return DestinationRefused(f"the database refused the row: {text}{advice}")
+            is_bad_value = is_from_expression or getattr(error, "sqlite_errorcode", 0) in VALUE_ERRORS
+            return make_refusal(text, is_bad_value=is_bad_value, is_duplicate=text.startswith("UNIQUE"))
         if getattr(error, "sqlite_errorname", "").startswith("SQLITE_BUSY"):
             return Busy(f"{self}: {text}")
         return Unavailable(f"{self}: {text}")

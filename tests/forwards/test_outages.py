@@ -70,7 +70,8 @@ def test_dead_letters_of_each_forward_stay_listed(webhook):
 
 
 def test_constraint_that_refuses_every_topic_is_an_outage(database):
-    database.query("CREATE TABLE states (machine text, celsius real CHECK (celsius < 0))")
+    database.query("CREATE TABLE machines (name text PRIMARY KEY)")
+    database.query("CREATE TABLE states (machine text REFERENCES machines, celsius real)")
     with Plant(forward(database.url, columns=COLUMNS)) as plant:
         for machine in "abc":
             plant.send(1, machine=machine)
