@@ -21,7 +21,7 @@ from broker.app.sessions import Delivery, WorkerLink
 from broker.app.threads import HandlerThreads
 from broker.app.timers import Timers
 from broker.app.turns import Lane
-from broker.errors import Reject, Unavailable
+from broker.errors import DestinationRefused, DestinationRejected, Reject, Unavailable
 from broker.packet.message import Message
 from broker.queues.handlers.reports import WorkerReport
 from broker.runtime.diagnostics import LogLimiter, quote
@@ -71,6 +71,7 @@ class Calls:
         self._is_ending = is_ending
         self._warnings = LogLimiter(log)
         self.worked_at = 0.0  # when the latest call that succeeded began
+        self.last_rejectable_offset = 0  # up to here, an operator has made a destination's refusals final
         self.threads = HandlerThreads(f"handler-{handler.name}")
 
     async def handle(self, items: list[Item], is_probe: bool) -> None:
@@ -119,6 +120,10 @@ class Calls:
             if self._is_ending() and isinstance(error, asyncio.CancelledError):
                 raise
             self._reporter.pending.failures += 1
+            if isinstance(error, DestinationRefused) and any(
+                0 < entry.delivery.offset <= self.last_rejectable_offset for entry in entries
+            ):
+                return None, DestinationRejected(str(error))
             return None, unwrap_group(error)
 
     async def _call(self, entries: list[Entry]) -> Any:

@@ -99,6 +99,12 @@ class Runner:
         """Start a batch that is waiting for more messages."""
         self._start_calls(has_collected=True)
 
+    def reject_refused(self, last_offset: int) -> None:
+        """Try the stalled messages again, and give up each up to this offset that its destination refuses."""
+        self._calls.last_rejectable_offset = last_offset
+        self.schedule.outage.end()
+        self._start_calls()
+
     def pause(self) -> None:
         self._is_paused = True
 

@@ -24,7 +24,12 @@ def add_actions(add_action: AddAction, table: Table) -> None:
     add("queue", metavar="NAME", help="the forward, handler or queue that they came from")
     add("--consumer", metavar="NAME", default="", help="only those of this client or $share/GROUP")
     add("--retry", metavar="INDEX|all", type=index_or_all, help="give back to the consumer that failed")
-    add("--reject", metavar="INDEX", type=int, help="give up the message for which a handler's topic waits")
+    add(
+        "--reject",
+        metavar="INDEX|all",
+        type=index_or_all,
+        help="give up a handler's waiting message, or all that a forward's destination refuses",
+    )
     add("--delete", action="store_true", help="delete all of them")
     add("--limit", metavar="N", type=index_or_all, default=0, help="list only this many")
     add = add_action(
@@ -55,6 +60,10 @@ def _reject(broker: RemoteBroker, args: argparse.Namespace) -> Output:
         raise BrokerError("--reject takes no --retry, --delete, --consumer or --limit")
     path = f"/handler-rejections/{quote(args.queue, safe='', errors='surrogateescape')}"
     result = broker.call("POST", path, {"index": args.reject})
+    if not args.reject:
+        return result, [
+            f"{args.queue} tries each waiting message once more; those that are refused become dead letters"
+        ]
     if result["rejected"]:
         return result, [f"moved message {args.reject} to the dead letters of {args.queue}"]
     return result, [

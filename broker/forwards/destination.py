@@ -12,7 +12,7 @@ from typing import Any
 
 from broker.app.application import Router
 from broker.config.forward import HANDLER_PREFIX, Forward
-from broker.errors import ConfigError, Reject, TopicFilterInvalid
+from broker.errors import ConfigError, DestinationRefused, Reject, TopicFilterInvalid
 from broker.forwards.values import is_text, to_text
 from broker.outgoing.secrets import hide
 from broker.packet.message import Message
@@ -47,6 +47,7 @@ class Destination(ABC):
         empty_columns: Those that are NULL in all rows that this object has saved, once there is a row.
         latest_error: The text of the latest failed call, and its time.
         failure: The same text, leaving out the messages that were rejected at once.
+        is_refusal: True if the destination was reached in that failure, and refused a message.
         is_failing: True from such a failure until the next success.
         fault: What the latest inspection has found, unless a call has succeeded since.
         doubts: Why stored values may be wrong, by column.
@@ -64,6 +65,7 @@ class Destination(ABC):
         self.empty_columns: list[str] = []
         self.latest_error: tuple[str, float] | None = None
         self.failure = ""
+        self.is_refusal = False
         self.is_failing = False
         self.fault = ""
         self.doubts: dict[str, str] = {}
@@ -91,6 +93,7 @@ class Destination(ABC):
             self.latest_error = (text, monotonic())
             if not isinstance(error, Reject):
                 self.failure = text
+                self.is_refusal = isinstance(error, DestinationRefused)
                 self.is_failing = True
             raise
         self.saved += tally.saved

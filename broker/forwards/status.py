@@ -47,7 +47,11 @@ class Status(NamedTuple):
         name = self.destination.forward.name
         backlog = self.backlog
         if outage := self.outage:
-            yield "; ".join([f"the forward {name} is failing: {outage}", *self._describe_backlog()])
+            parts = [f"the forward {name} is failing: {outage}", *self._describe_backlog()]
+            if self.destination.is_refusal and outage == self.destination.failure:
+                command = f"pybroker ctl dead {name} --reject all"
+                parts.append(f"fix the cause, or make dead letters of the refused messages with `{command}`")
+            yield "; ".join(parts)
         elif backlog.share > WARNING_SHARE or backlog.held_room:
             yield "; ".join([f"the forward {name} is behind", *self._describe_backlog()])
         if count := backlog.dead_letters:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from broker.app.service import HandlerService
 from broker.errors import NotFound
 from broker.operations.admin.messages import PREVIEW_BYTES, describe_payload
 from broker.operations.admin.openapi import BOOLEAN, DATE_TIME, INTEGER, STRING, record
@@ -86,17 +87,24 @@ class DeadLetterRoutes:
         "POST",
         API + "/handler-rejections/{name}",
         record(rejected=BOOLEAN),
-        Field("index", "The message's index, from the problem list.", 0),
+        Field("index", "The message's index, from the problem list. 0 is for a forward.", 0),
         scope="owner",
     )
     async def reject_waiting_message(self, name: str, index: int) -> Json:
         """Make a dead letter of a message that a handler with `on_failure="wait"` keeps retrying.
 
         `rejected` is false if the worker is busy. It then rejects the message instead of the next retry.
+        With the index 0, a forward begins to do so with each waiting message that its destination refuses.
         """
         self._queues._check(writing=True)
         try:
             queue = await self._queues._find_queue(name, only_handlers=True)
+            if not index:
+                services = self._service.core.services
+                next(each for each in services if isinstance(each, HandlerService)).reject_refused(
+                    QUEUE + queue
+                )
+                return {"rejected": False}
             return {"rejected": await self._service.handler_queues.reject(QUEUE + queue, index)}
         except NotFound as error:
             raise HttpError(404, str(error)) from None  # in a cluster, the next node is then asked

@@ -170,6 +170,8 @@ class HandlerQueues:
                     await sleep(RECALL_POLL_SECONDS)
                 return bool(held.error)
         queue = log_name.removeprefix(QUEUE)
+        if forward_name(log_name):
+            raise NotFound("a forward takes no index; `--reject all` gives up the messages that are refused")
         raise NotFound(f'no running handler with on_failure="wait" holds message {offset} of {queue!r}')
 
     # ---- moving backlogs
