@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from datetime import datetime, timedelta
 from decimal import Decimal
 from typing import Any, ClassVar
 
@@ -50,6 +51,15 @@ MAX_EXACT_INTEGER = 2**53
 INTEGER_BITS = {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32, "bigint": 64}
 FIXED_POINT = re.compile(r"decimal\((\d+),(\d+)\)")
 SHORT_TEXT = re.compile(r"(?:var)?char\((\d+)\)")
+MEMBER = re.compile(r"'((?:[^']|'')*)'")  # of an ENUM or SET
+POSITION = re.compile(r"\s*[+-]?\d+\s*")
+SQL_MODE = (
+    "STRICT_ALL_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_ENGINE_SUBSTITUTION"  # a default may be a zero date
+)
+READ_OFFSET = (
+    "SELECT timestampdiff(MINUTE, utc_timestamp(), convert_tz(utc_timestamp(), '+00:00', @server_zone))"
+)
+OFFSET_MINUTES = range(-13 * 60 + 1, 13 * 60 + 1)  # those that a session can have
 # The first pattern that matches the start of a column's type decides.
 COLUMN_KINDS = {
     r"tinyint\(1\)": Kind.BOOLEAN,
@@ -89,6 +99,9 @@ class MySql(Database):
         self._timeout = forward.timeout
         self._types: dict[str, str] = {}  # as the server spells them, by column
         self._exact_columns: set[str] = set()  # the DOUBLE columns of a marked table
+        self._timestamp_columns: set[str] = set()
+        self._members: dict[str, set[str]] = {}  # of each ENUM and SET column
+        self._offset = timedelta()  # from UTC, with which the session reads a TIMESTAMP
         self._max_packet_bytes = 0
         engine = sa.create_engine("mysql+pymysql://", creator=self._connect, pool_pre_ping=True)
         super().__init__(forward, engine, (secret, self._server.password))
@@ -100,7 +113,7 @@ class MySql(Database):
         """Without a strict mode, the server would cut a value to fit its column."""
         seconds = math.ceil(self._timeout)
         settings = (
-            "SET sql_mode = 'TRADITIONAL', time_zone = '+00:00', sql_quote_show_create = 1, "
+            f"SET sql_mode = '{SQL_MODE}', @server_zone = @@time_zone, sql_quote_show_create = 1, "
             f"lock_wait_timeout = {seconds}, innodb_lock_wait_timeout = {seconds}"
         )
         try:
@@ -170,6 +183,12 @@ class MySql(Database):
         is_marked = MARK in comment
         self._types = types
         self._exact_columns = {column for column in types if is_marked and types[column] == "double"}
+        self._timestamp_columns = {column for column in types if types[column].startswith("timestamp")}
+        self._members = {
+            column: set(MEMBER.findall(spelled))
+            for column, spelled in types.items()
+            if spelled.startswith(("enum(", "set("))
+        }
         return Shape(name, columns, list(keys.values()), is_marked, may_alter=is_marked)
 
     # ---- inserting
@@ -196,6 +215,7 @@ class MySql(Database):
         """
         if key and self._types[key[0]] == "uuid":
             raise Unavailable(f"{self}: the type UUID refuses some IDs; give {key[0]} the type CHAR(32)")
+        self._set_zone(connection, fills_timestamp=not self._timestamp_columns.isdisjoint(rows[0]))
         try:
             self._send(connection, shape, rows)
         except sa.exc.IntegrityError as error:
@@ -205,6 +225,24 @@ class MySql(Database):
             saved = self._find_saved(connection, shape, key, rows)
             if unsaved := [row for row in rows if row[key[0]] not in saved]:
                 self._send(connection, shape, unsaved)
+
+    def _set_zone(self, connection: sa.Connection, fills_timestamp: bool) -> None:
+        """Keep the server's local time, which defaults and triggers use.
+
+        A TIMESTAMP is read in the session's zone, where an hour occurs twice when summer time ends. So a
+        session that fills one gets the zone's present offset instead.
+        """
+        zone = "@server_zone"
+        current = connection.info.get("zone", zone)
+        if fills_timestamp:
+            minutes = self.execute(connection, READ_OFFSET).scalar_one()
+            if minutes not in OFFSET_MINUTES:
+                minutes = 0
+            self._offset = timedelta(minutes=minutes)
+            zone = "'{}{:02}:{:02}'".format("-" if minutes < 0 else "+", *divmod(abs(minutes), 60))
+        if zone != current:
+            self.execute(connection, f"SET time_zone = {zone}")
+            connection.info["zone"] = zone
 
     def _find_saved(
         self, connection: sa.Connection, shape: Shape, key: Sequence[str], rows: list[dict[str, Any]]
@@ -248,7 +286,12 @@ class MySql(Database):
         kind = shape.columns[name].kind
         values = [row[name] for row in rows]
         if kind is Kind.TIME:
-            return [value and value.removesuffix("+00:00") for value in values]
+            times = [value and value.removesuffix("+00:00") for value in values]
+            if self._offset and name in self._timestamp_columns:
+                return [time and _shift_time(name, time, self._offset) for time in times]
+            return times
+        if members := self._members.get(name):
+            return [None if value is None else _to_member(name, value, members) for value in values]
         if kind is Kind.JSON:
             return [None if value is None else format_document(value) for value in values]
         if kind in (*NUMBERS, Kind.OTHER):
@@ -285,6 +328,21 @@ class MySql(Database):
 def _format_values(connection: sa.Connection, values: Sequence[Any]) -> str:
     """Return the escaped values in parentheses."""
     text: str = connection.connection.escape(tuple(values))
+    return text
+
+
+def _shift_time(column: str, time: str, offset: timedelta) -> str:
+    try:
+        return (datetime.fromisoformat(time) + offset).isoformat()
+    except OverflowError:
+        raise Reject(f"the time {time} is out of range for the column {column}") from None
+
+
+def _to_member(column: str, value: Any, members: set[str]) -> str:
+    """Raise Reject for digits that the server would take for a position in an ENUM, or the bits of a SET."""
+    text = value if isinstance(value, str) else to_text(value)
+    if text.rstrip(" ") not in members and POSITION.fullmatch(text):
+        raise Reject(f"the column {column} has no member {show_value(value)}; send the member's text")
     return text
 
 

@@ -257,3 +257,45 @@ def test_tls_needs_the_right_authority(tmp_path):
             assert server.query("SHOW TABLES") == []
             plant.reload(forward(f"{url}/right", columns=COLUMNS))
             catch_up(plant, server, 1)
+
+
+@pytest.mark.parametrize("zone", ["SYSTEM", "-03:30"])
+@pytest.mark.parametrize("kind", ["datetime", "timestamp"])
+def test_default_time_is_local_and_a_filled_time_is_exact(mariadb, set_global, zone, kind):
+    set_global("time_zone", f"'{zone}'")
+    mariadb.query(
+        f"CREATE TABLE states (message_id char(32), at {kind} NULL, made datetime DEFAULT CURRENT_TIMESTAMP,"
+        "UNIQUE (at, message_id))"
+    )
+    # The server's clock shows 02:30 at both times in October.
+    times = [datetime(2030, month, 27, hour, 30) for month in (1, 7, 10) for hour in (0, 1)]
+    with Plant(forward(mariadb.url, columns={"at": "$.at"})) as plant:
+        plant.lose_the_first_answer()
+        plant.send(*({"at": f"{each.isoformat()}Z"} for each in times))
+        plant.use_up_retries()
+        assert not plant.problems()
+    assert max(read(mariadb, "abs(unix_timestamp(made) - unix_timestamp())")) < 1800
+    stored = mariadb.query("SET time_zone = '+00:00'; SELECT at FROM states ORDER BY at")
+    assert stored == [(each,) for each in times]
+
+
+@pytest.mark.parametrize(("kind", "default"), [("timestamp", "0000-00-00 00:00:00"), ("date", "2020-00-00")])
+def test_default_may_be_a_zero_date(mariadb, kind, default):
+    mariadb.query(
+        f"CREATE TABLE states (machine text, celsius real, old {kind} NOT NULL DEFAULT '{default}')"
+    )
+    with Plant(forward(mariadb.url, columns=COLUMNS)) as plant:
+        plant.send(1)
+    assert read(mariadb, "old") == [default]
+
+
+@pytest.mark.parametrize("kind", ["enum", "set"])
+def test_number_is_never_the_position_of_a_member(mariadb, kind):
+    mariadb.query(
+        f"CREATE TABLE states (id serial, machine text, celsius {kind}('off', 'on', '2', 'a''1''b'))"
+    )
+    bad = [1, "1", " 1", "1 ", "+1", "02", " 2", 0, "-0", 1.5, True]
+    with Plant(forward(mariadb.url, columns=COLUMNS)) as plant:
+        plant.send("ON", 2, "2", None, *bad)
+        assert read(mariadb, order="id") == ["on", "2", "2", None]
+        assert len(plant.errors()) == len(bad)

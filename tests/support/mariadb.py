@@ -15,6 +15,7 @@ from tests.support.tools import require_tool
 
 UNPACKED = Path(__file__).parents[2] / "build/mariadb"
 START_SECONDS = 120
+ZONE = "CET-1CEST,M3.5.0,M10.5.0/3"  # Berlin's, since UTC would hide a shifted time
 
 
 class MariaDb:
@@ -29,7 +30,7 @@ class MariaDb:
         self.port = free_port()
         self.url = f"mysql://root@127.0.0.1:{self.port}/test"
         libraries = [*UNPACKED.glob("usr/lib/*-linux-*"), *UNPACKED.glob("lib/*-linux-*")]
-        self._environ = {**os.environ, "LD_LIBRARY_PATH": os.pathsep.join(map(str, libraries))}
+        self._environ = {**os.environ, "TZ": ZONE, "LD_LIBRARY_PATH": os.pathsep.join(map(str, libraries))}
         options = ["--no-defaults", f"--datadir={folder}/data", f"--tmpdir={folder}", "--skip-name-resolve"]
         options += ["--user=root"] if os.geteuid() == 0 else []
         if mysqld := os.environ.get("TEST_MYSQLD"):
