@@ -25,7 +25,13 @@ CONNECTIONS = 4
 
 T = TypeVar("T")
 Row = dict[str, Any]  # by the column's name in lower case, in the order of the query
-Fetch = Callable[[Query, Mapping[str, str | int]], list[Row]]
+
+
+class Rows(list[Row]):
+    columns: list[str]  # known even if there is no row
+
+
+Fetch = Callable[[Query, Mapping[str, str | int]], Rows]
 
 
 class NoResult(Exception):
@@ -115,7 +121,7 @@ class Database:
             if idle is not self._idle:
                 _close_all(idle)
 
-    def _fetch(self, connection: Any, query: Query, values: Mapping[str, str | int]) -> list[Row]:
+    def _fetch(self, connection: Any, query: Query, values: Mapping[str, str | int]) -> Rows:
         """Return at most one row more than a login can have rules."""
         try:
             with closing(connection.cursor()) as cursor:
@@ -126,7 +132,9 @@ class Database:
             kind = UnfitValue if self._driver.is_unfit_value(error) else NoResult
             raise kind(f"{query.setting}: {self._driver.describe(error)}") from None
         first_positions = {name: names.index(name) for name in names}
-        return [{name: row[position] for name, position in first_positions.items()} for row in rows]
+        result = Rows([{name: row[position] for name, position in first_positions.items()} for row in rows])
+        result.columns = names
+        return result
 
 
 def _take(connections: list[Any]) -> Any:

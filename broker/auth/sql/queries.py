@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Literal, NamedTuple
 
+from broker.auth.sql.quoted import find_compared_texts
 from broker.errors import ConfigError
 
 Dialect = Literal["postgresql", "mysql", "sqlite"]
@@ -23,6 +24,9 @@ _SKIPPED = {
     "sqlite": rf"{_STANDARD}|`[^`]*`|\[[^]]*]",
 }
 _PLACEHOLDER = r"(?P<placeholder>\$\{[^}]*\}|(?<![\w$])\$\d+|\?\d*)"
+# In quoted text, the short forms count only by themselves, since a hash can begin with `$1$`.
+_QUOTED_PLACEHOLDER = re.compile(r"(\$\{\w+\}|(?:^|(?<=^%))\$1(?=%?$)|^(?:\$2|\?|%[uca])$)")
+_EMQX_4_PLACEHOLDERS = {"%u": "${username}", "%c": "${clientid}", "%a": "${peerhost}"}
 
 
 class Query(NamedTuple):
@@ -35,6 +39,12 @@ def parse_query(name: str, text: str, dialect: Dialect) -> Query:
     """Return the query in the setting *name* of `[auth.sql]`. Raise ConfigError."""
     setting = f"auth.sql.{name}"
     allowed = (USER_NAME, CLIENT_ID, ACCESS) if name == "acl_query" else (USER_NAME, CLIENT_ID)
+    if (corrected := _unquote_placeholders(text, dialect, has_access=ACCESS in allowed)) != text:
+        parse_query(name, corrected, dialect)  # an unknown placeholder needs other advice
+        raise ConfigError(
+            f"{setting} has a placeholder in quotes, which the database would compare as plain text; "
+            f"write it without quotes: `{corrected}`"
+        )
     if dialect == "mysql":
         text = text.replace("%", "%%")
     tokens = re.compile(f"{_SKIPPED[dialect]}|{_PLACEHOLDER}", re.DOTALL)
@@ -67,3 +77,21 @@ def parse_query(name: str, text: str, dialect: Dialect) -> Query:
             f"{setting} must look up the user name; write $1, ? or ${{username}} without quotes"
         )
     return Query(setting, text, tuple(parameters))
+
+
+def _unquote_placeholders(text: str, dialect: Dialect, has_access: bool) -> str:
+    """Return the query as it was meant."""
+    for token in reversed(list(find_compared_texts(text, _SKIPPED[dialect]))):
+        quote = token[0][-1]
+        prefix, _, content = token[0][:-1].partition(quote)
+        pieces = _QUOTED_PLACEHOLDER.split(content)
+        if len(pieces) == 1 or (content == "$2" and not has_access):  # bcrypt's hashes begin with that
+            continue
+        terms = [
+            _EMQX_4_PLACEHOLDERS.get(piece, piece) if index % 2 else f"{prefix}{quote}{piece}{quote}"
+            for index, piece in enumerate(pieces)
+            if piece
+        ]
+        joined = f"concat({', '.join(terms)})" if dialect == "mysql" else f"({' || '.join(terms)})"
+        text = text[: token.start()] + (joined if len(terms) > 1 else terms[0]) + text[token.end() :]
+    return text

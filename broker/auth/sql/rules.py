@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from decimal import Decimal
 from itertools import zip_longest
 from typing import Any
 
-from broker.auth.sql.database import Fetch, Row
+from broker.auth.sql.database import Fetch, Row, Rows
 from broker.auth.sql.queries import ACCESS, CLIENT_ID, USER_NAME, Query
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.restrictions import EVERY_TOPIC, MAX_RULES, LoginRule, LoginRules, read_rules
@@ -17,6 +17,13 @@ from broker.topic.name import check_topic_filter
 RECEIVE, PUBLISH, SUBSCRIBE = 1, 2, 4  # mosquitto's access numbers
 SOURCE = "auth.sql.acl_query"
 EMQX_COLUMNS = ("permission", "action", "topic")
+VERDICT_COLUMNS = ("allow", "allowed", "deny", "denied")
+ACCESS_COLUMNS = ("access", "acc", "rw")
+EMQX_4_QUERY = (
+    "SELECT CASE allow WHEN 1 THEN 'allow' ELSE 'deny' END AS permission, "
+    "CASE access WHEN 1 THEN 'subscribe' WHEN 2 THEN 'publish' WHEN 3 THEN 'all' END AS action, "
+    "replace(replace(topic, '%u', '${username}'), '%c', '${clientid}') AS topic FROM ..."
+)
 NAME_PLACEHOLDER = re.compile("%[uc]")
 SHARE_PREFIX = re.compile(r"^\$share/(?:[^/]*/|(?=#))")
 
@@ -61,18 +68,45 @@ def fetch_rules(fetch: Fetch, queries: Mapping[str, Query], names: Mapping[str, 
         return None
     if ACCESS in query.parameters:
         receivable, writable, subscribable = (
-            _read_filters(fetch(query, {**names, ACCESS: access}), names)
+            _read_filters(query, fetch(query, {**names, ACCESS: access}), names)
             for access in (RECEIVE, PUBLISH, SUBSCRIBE)
         )
         readable = _intersect_all(receivable, {SHARE_PREFIX.sub("", each) for each in subscribable} - {""})
         return _grant(readable, writable)
     rows = fetch(query, names)
-    if rows and rows[0].keys() >= set(EMQX_COLUMNS):
+    if rows and _has_emqx_rules(query, rows.columns):
         found = read_rules([_to_emqx_rule(row) for row in rows], SOURCE)
         assert found is not None
         return LoginRules(found.rules, True, hash(found))
-    topic_filters = _read_filters(rows, names)
+    topic_filters = _read_filters(query, rows, names)
     return _grant(topic_filters, topic_filters)
+
+
+def _has_emqx_rules(query: Query, columns: Collection[str]) -> bool:
+    return ACCESS not in query.parameters and all(name in columns for name in EMQX_COLUMNS)
+
+
+def check_columns(query: Query, columns: Collection[str]) -> None:
+    """Raise NotAuthorized if `acl_query` returns a restriction that the broker would overlook."""
+    if _has_emqx_rules(query, columns):
+        return
+    if "permission" in columns or "action" in columns:
+        raise NotAuthorized(f"{SOURCE} needs all of permission, action and topic, and then no access number")
+    if len(columns) == 1:  # it is the topic, whatever its name
+        return
+    for name in VERDICT_COLUMNS:
+        if name in columns:
+            raise NotAuthorized(
+                f"{SOURCE} returns the column {name}, but a denial would grant its topic; "
+                f"return permission, action and topic, as for EMQX 4's table: `{EMQX_4_QUERY}`"
+            )
+    for name in ACCESS_COLUMNS:
+        if name in columns and ACCESS not in query.parameters:
+            raise NotAuthorized(
+                f"{SOURCE} returns the column {name}, but each row would grant both reading and writing; "
+                "if 1 means reading, 2 writing and 3 both, write `SELECT topic FROM ... WHERE (...) "
+                f"AND {name} IN (3, CASE WHEN ${{access}} = 2 THEN 2 ELSE 1 END)`"
+            )
 
 
 def _to_emqx_rule(row: Row) -> dict[str, Any]:
@@ -83,11 +117,11 @@ def _to_emqx_rule(row: Row) -> dict[str, Any]:
     return rule
 
 
-def _read_filters(rows: list[Row], names: Mapping[str, str]) -> set[str]:
+def _read_filters(query: Query, rows: Rows, names: Mapping[str, str]) -> set[str]:
     if len(rows) > MAX_RULES:
         raise NotAuthorized(f"{SOURCE} returned more than {MAX_RULES} rows; use wildcards")
-    if rows and not rows[0].keys().isdisjoint(("permission", "action")):  # a denial would become a grant
-        raise NotAuthorized(f"{SOURCE} needs all of permission, action and topic, and then no access number")
+    if rows:
+        check_columns(query, rows.columns)
     values = {"%u": names[USER_NAME], "%c": names[CLIENT_ID]}
     unsafe = [name for name, value in values.items() if not value or re.search("[+#/]", value)]
     topic_filters = set()
