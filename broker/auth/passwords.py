@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import hashlib
-import hmac
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from broker.auth.hashes import cost_of, parse_hash
 from broker.auth.password_file import parse_hashes
+from broker.auth.verdicts import MAX_CHEAP_ITERATIONS, Verdicts
 from broker.auth.workers import Workers
 from broker.errors import NotAuthorized
 from broker.hook.login import Login
 from broker.runtime.diagnostics import quote
-from broker.runtime.text_files import in_steps, read_changed_lines
-
-MAX_REFUSED_DIGESTS = 100_000
-MAX_CHEAP_ITERATIONS = 1000  # such hashes have a thread of their own
-MAX_INLINE_ITERATIONS = 10  # these take less time than passing them to a thread
+from broker.runtime.text_files import read_changed_lines
 
 
 class Passwords:
@@ -28,14 +24,10 @@ class Passwords:
 
     def __init__(self, path: str, workers: Workers) -> None:
         self.path = path
-        self._workers = workers
-        self._cheap_workers = Workers("auth-cheap", 1)
+        self._verdicts = Verdicts(workers)
         self._key = os.urandom(32)
         self.hashes: dict[str, str] = {}  # as text, which the garbage collector need not visit
         self._decoys: list[str] = []
-        # A keyed digest of each password that has matched, so that reconnecting skips the slow hash.
-        self._verified: dict[str, bytes] = {}
-        self._refused: set[bytes] = set()  # likewise for wrong ones, which outdated devices keep sending
         self._file_digest = b""
         self.prepare_reload()()
 
@@ -54,18 +46,16 @@ class Passwords:
     def prepare_hashes(self, hashes: dict[str, str]) -> Callable[[], None]:
         """Return a function that replaces the users with these."""
         decoys = list(hashes.values())
-        verified = {each: self._verified[each] for each in in_steps(decoys) if each in self._verified}
 
         def apply() -> None:
             self.hashes = hashes
             self._decoys = decoys
-            self._verified = verified
-            self._refused = set()
+            self._verdicts.user_count = len(hashes)
 
         return apply
 
     def stop(self) -> None:
-        self._cheap_workers.stop()
+        self._verdicts.stop()
 
     def is_cheap(self, user_name: str) -> bool:
         """Return True if a login with this name needs no slow hash."""
@@ -76,52 +66,21 @@ class Passwords:
         """An unknown name always does the work of the same real entry, since entries can differ in cost."""
         if not self._decoys:
             return None
-        return self._decoys[int.from_bytes(self._digest(user_name.encode())) % len(self._decoys)]
+        digest = hashlib.blake2s(user_name.encode(), key=self._key).digest()
+        return self._decoys[int.from_bytes(digest) % len(self._decoys)]
 
     async def verify(self, user_name: str, password: bytes) -> Login:
         """Return the login or raise NotAuthorized."""
-        stored = self.hashes.get(user_name)
-        if stored is None:
-            if decoy := self._decoy_for(user_name):
-                await self._matches(user_name, decoy, password)
+        stored = self.hashes.get(user_name, "")
+        checked = stored or self._decoy_for(user_name)
+        matches = checked is not None and await self._verdicts.matches(
+            user_name, stored, password, cost_of(checked), lambda given: parse_hash(checked).matches(given)
+        )
+        if not stored:
             raise NotAuthorized(f"unknown user ({self.source})")  # the name may be a misplaced secret
-        if not await self._matches(user_name, stored, password):
+        if not matches:
             raise NotAuthorized(f"wrong password for user {quote(user_name)} ({self.source})")
         return PasswordLogin(user_name, passwords=self, stored=stored)
-
-    async def _matches(self, user_name: str, stored: str, password: bytes) -> bool:
-        cost = cost_of(stored)
-        if cost <= MAX_INLINE_ITERATIONS:
-            return parse_hash(stored).matches(password)
-        workers = self._cheap_workers if cost <= MAX_CHEAP_ITERATIONS else self._workers
-        digest = self._digest(self._digest(user_name.encode()) + password)
-        verified = self._verified
-        refused = self._refused
-
-        def recall() -> bool | None:
-            if hmac.compare_digest(verified.get(stored, b""), digest):
-                return True
-            return False if digest in refused else None
-
-        def compute() -> bool:
-            """Keep the result here, so that it serves the next attempt of a client that has given up."""
-            matches = recall()
-            if matches is None:
-                matches = parse_hash(stored).matches(password) and user_name in hashes
-            if matches:
-                verified[stored] = digest
-            else:
-                if len(refused) >= MAX_REFUSED_DIGESTS:
-                    refused.clear()
-                refused.add(digest)
-            return matches
-
-        hashes = self.hashes
-        known = recall()
-        return await workers.run(compute) if known is None else known
-
-    def _digest(self, data: bytes) -> bytes:
-        return hashlib.blake2s(data, key=self._key).digest()
 
 
 @dataclass(slots=True, kw_only=True, repr=False)

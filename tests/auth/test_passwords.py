@@ -178,3 +178,26 @@ async def test_user_removed_during_login_is_refused():
         await broker.reload()
         resume.set()
         assert await attempt == REFUSED
+
+
+@run_async
+async def test_new_user_may_have_the_hash_that_was_its_decoy():
+    write_users("ann")
+    async with make_broker() as broker:
+        assert await login(broker, "cy", "ann-secret") == REFUSED
+        Path("passwords").write_text(entry("ann").replace("ann:", "cy:"))
+        await broker.reload()
+        assert await login(broker, "cy", "ann-secret") == "cy"
+
+
+@run_async
+async def test_every_user_of_a_file_is_remembered_through_a_reload(monkeypatch):
+    monkeypatch.setattr("broker.auth.verdicts.MAX_VERDICTS", 1)
+    async with make_broker() as broker:
+        for name in ("ann", "bob"):
+            assert await login(broker, name, f"{name}-secret") == name
+        write_users("ann", "bob", "cy")
+        await broker.reload()
+        monkeypatch.delattr(hashlib, "pbkdf2_hmac")
+        for name in ("ann", "bob"):
+            assert await login(broker, name, f"{name}-secret") == name

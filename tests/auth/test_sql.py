@@ -4,8 +4,10 @@ import asyncio
 import json
 import logging
 import os
+import re
 import sqlite3
 import sys
+import tomllib
 from contextlib import closing
 from itertools import product
 from pathlib import Path
@@ -220,6 +222,8 @@ async def test_queries_of_emqx(database):
     "query",
     [
         "SELECT 'deny' AS permission, 'a' AS topic",
+        "SELECT 0 AS allow, 'a' AS topic WHERE $2 > 0",
+        "SELECT 'a', 1 AS deny",
         "WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n WHERE i < 1001) SELECT 't' || i FROM n",
     ],
 )
@@ -238,6 +242,163 @@ async def test_postgresql_infers_the_types(postgresql):
         assert await rights(broker, ["a?$2", "b"], name) == (["a?$2"], ["a?$2"])
         assert [await login(broker, "ann", "tulip") for _ in range(2)] == [REFUSED] * 2
         assert not problems(broker)
+
+
+@run_async
+async def test_remembered_password_serves_only_its_own_hash(database):
+    database.query(f"UPDATE people SET hash = '{hash_pbkdf2(b'tulip', 2000)}'")
+    insert(database, "people", ("cy", "!unusable", False))
+    async with make_broker(settings(database)) as broker:
+        assert await login(broker, "ann", "tulip") == "ann"
+        assert await login(broker, "ann", "rose") == REFUSED
+        assert [await login(broker, "cy", "tulip") for _ in range(2)] == [REFUSED] * 2
+        database.query(f"UPDATE people SET hash = '{hash_pbkdf2(b'rose', 2000)}'")
+        assert await login(broker, "ann", "tulip") == REFUSED
+        assert await login(broker, "ann", "rose") == "ann"
+
+
+# ---- queries that would widen a right
+
+
+@everywhere
+@pytest.mark.parametrize(
+    ("columns", "readable"),
+    [("allow, access, topic", ["in"]), ("topic, rw", ["no", "in"]), ("topic, ACCESS", ["no", "in"])],
+)
+@run_async
+async def test_column_that_restricts_its_row_refuses_and_the_advice_works(database, columns, readable):
+    database.query("CREATE TABLE acl (name text, allow int, access int, rw int, topic text)")
+    insert(database, "acl", ("ann", 0, 1, 1, "no"), ("ann", 1, 1, 1, "in"), ("ann", 1, 2, 2, "out"))
+    query = f"SELECT {columns} FROM acl WHERE name = $1"
+    async with make_broker(settings(database, acl_query=query)) as broker:
+        assert await login(broker, "ann", "tulip") == REFUSED
+        [advice] = re.findall("logins would fail: .*`(.*)`", "\n".join((await broker.reload()).warnings))
+    query = advice.replace("FROM ...", "FROM acl").replace("...", "name = $1")
+    async with make_broker(settings(database, acl_query=query)) as broker:
+        assert await rights(broker, ["no", "in", "out"]) == (["out"], readable)
+
+
+@everywhere
+@run_async
+async def test_quoted_placeholder_is_refused_and_the_advice_works(database):
+    database.query("CREATE TABLE acl (id int, name text, permission text, action text, topic text)")
+    insert(database, "acl", (1, "ann", "deny", "all", "valve"), (2, "$all", "allow", "all", "#"))
+    conditions = [
+        'name = "${username}"',
+        "name = /* who's it? */ '${username}'",
+        "'${username}' = name",
+        "name IN ('x', '$1')",
+        "name IN (SELECT '?')",
+        "name = '%u'",
+        "name = lower('${username}')",
+        "name LIKE '%${username}%'",
+        "'site/ann' = 'site/${username}'",
+        "topic <> '' AND '${clientid}' = 'device'",
+        "name = CASE WHEN id > 0 THEN '${username}' END",
+    ]
+    queries = [f"SELECT * FROM acl WHERE {each} OR name = '$all' ORDER BY id" for each in conditions]
+    queries += [
+        f"SELECT {each} AS permission, action, topic FROM acl ORDER BY id"
+        for each in (
+            "CASE name WHEN '${username}' THEN 'deny' ELSE 'allow' END",
+            "substr('allowdeny', 1 + 5 * CAST(name = '$1' AS integer), 5)",
+            "substr('allowdeny', 1 + 5 * CAST('$1' = name AS integer), 5)",
+        )
+    ]
+    for query in queries:
+        with pytest.raises(ConfigError, match="without quotes") as raised:
+            make_broker(settings(database, acl_query=query))
+        async with (
+            make_broker(settings(database, acl_query=str(raised.value).split("`")[1])) as broker,
+            connected(broker, "ann", "tulip", client_id="device") as client,
+        ):
+            assert client.result == "ann", raised.value
+            assert await client.publish("valve", b"x", qos=1) == REFUSED, query
+            assert await client.publish("lamp", b"x", qos=1) < 0x80, query
+
+
+ALLOW = "SELECT 'allow' AS permission, 'all' AS action, "
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT 7 AS id, name, topic FROM grants WHERE name = $1 -- name = '${username}'",
+        "SELECT * FROM grants WHERE (rw & $2) > 0",
+        "SELECT topic AS access FROM grants",
+        "SELECT topic FROM grants WHERE topic NOT IN ('a/${username}', '%u') UNION SELECT '%u'",
+        "SELECT topic FROM grants WHERE replace(name, '%u', $1) = $1",
+        ALLOW + "'own/${username}' AS topic, 1 AS allow",
+        ALLOW + "1 = 1, 'own/' || '${username}' AS topic",
+        ALLOW + "CASE WHEN $1 = 'ann' THEN 'own/${username}' ELSE '${clientid}' END AS topic",
+        ALLOW + "column1 AS topic FROM (VALUES ('${clientid}'), ('own/${username}'))",
+        ALLOW + "value AS topic FROM json_each(json_array('own/${username}'))",
+    ],
+)
+@run_async
+async def test_harmless_columns_and_constant_topics_work(database, query):
+    async with make_broker(settings(database, acl_query=query)) as broker:
+        assert await rights(broker, ["own/ann", "other"]) == (["own/ann"], ["own/ann"])
+        assert "logins would fail" not in str((await broker.reload()).warnings)
+
+
+# ---- the manual
+
+GUIDE = (Path(__file__).parents[2] / "docs/operations/sql-users.md").read_text(encoding="utf-8")
+EXAMPLES = [tomllib.loads(each)["auth"]["sql"] for each in re.findall("```toml\n(.*?)```", GUIDE, re.DOTALL)]
+ACL_LIST = json.dumps([{"topic": "devices/ann/#", "pattern": "devices/%u/#"}])
+# The tables of all examples, which give ann only `devices/ann/#`.
+EXAMPLE_TABLES = f"""
+INSERT INTO grants VALUES ('ann', 'devices/%u/#', 7);
+CREATE TABLE auth_user AS SELECT name AS username, hash AS password, true AS is_active FROM people;
+CREATE TABLE user_auth AS SELECT name AS username, hash AS password_hash FROM people;
+CREATE TABLE mqtt_user (username text, password text, password_hash text, salt text, is_superuser boolean);
+INSERT INTO mqtt_user VALUES ('ann', '{EMQX_VECTOR}', '{EMQX_VECTOR}', 'NaCl', false);
+CREATE TABLE mqtt_acl (id int, username text, ipaddr text, allow int, permission text, topic text,
+    access int DEFAULT 3, action varchar(9) DEFAULT 'all', clientid text, qos int, retain int);
+INSERT INTO mqtt_acl (id, username, ipaddr, allow, permission, topic) VALUES
+    (1, NULL, '192.0.2.1', 1, 'allow', '#'), (2, '$all', NULL, 0, 'deny', 'locks/%u'),
+    (3, '$all', NULL, 1, 'allow', 'locks/#'), (4, 'ann', NULL, 0, 'deny', 'devices/bob/#'),
+    (5, 'ann', NULL, 1, 'allow', 'devices/#');
+CREATE TABLE topic_auth (username text, publish_acl json, subscribe_acl json, receive_acl json);
+INSERT INTO topic_auth VALUES ('ann', '{ACL_LIST}', '{ACL_LIST}', '{ACL_LIST}');
+CREATE TABLE vmq_auth_acl AS
+    SELECT topic_auth.*, '' AS mountpoint, 'device' AS client_id, hash AS password FROM topic_auth, people
+"""
+
+
+@everywhere
+@run_async
+async def test_queries_of_the_manual(database):
+    assert len(re.findall("SELECT ", GUIDE)) == str(EXAMPLES).count("SELECT ")
+    database.query(EXAMPLE_TABLES)
+    for example in EXAMPLES:
+        if "json_" in example["acl_query"] and example["url"].split(":")[0] != database.url.split(":")[0]:
+            continue
+        changes = {name: value for name, value in example.items() if name not in ("url", "secret_file")}
+        async with make_broker(settings(database, **changes)) as broker:
+            assert await login(broker, "ann", "rose", client_id="device") == REFUSED
+            topics = ["devices/ann/a", "devices/bob/a", "locks/ann"]
+            assert await rights(broker, topics) == (topics[:1], topics[:1]), example
+
+
+@on_servers
+@pytest.mark.parametrize(("kind", "name"), [("int", "42"), ("uuid", "0b9e3a52-5d0c-4c5e-9d53-0d6c1f6f3a11")])
+@run_async
+async def test_advice_for_names_that_are_not_text(database, kind, name):
+    database.query(f"CREATE TABLE ids (id {kind}); INSERT INTO ids VALUES ('{name}')")
+    query = "SELECT hash FROM people, ids WHERE concat(id) = $1"
+    async with make_broker(settings(database, user_query=query)) as broker:
+        assert [await login(broker, each, "tulip") for each in (name, f"0{name}")] == [name, REFUSED]
+
+
+@pytest.mark.parametrize("database", ["mariadb"], indirect=True)
+@run_async
+async def test_advice_for_rules_under_another_spelling(database):
+    database.query("UPDATE grants SET name = 'Ann'")
+    query = "SELECT topic FROM grants WHERE name = CAST(? AS CHAR)"
+    async with make_broker(settings(database, acl_query=query)) as broker:
+        assert await rights(broker, ["own/a", "other"]) == (["own/a"], ["own/a"])
 
 
 # ---- connected clients
@@ -442,6 +603,10 @@ async def test_reload_reads_the_secret_again(database, caplog):
         ({"user_query": "SELECT $1, $2"}, r"placeholder \$2"),
         ({"acl_query": "SELECT ?, ?, ?"}, r"\? number 3"),
         ({"acl_query": "SELECT ${peerhost}"}, "peerhost"),
+        ({"acl_query": "SELECT topic FROM acl WHERE ip = '${peerhost}'"}, "unknown placeholder"),
+        ({"acl_query": "SELECT * FROM rules_of('${username}')"}, "without quotes"),
+        ({"superuser_query": "SELECT count(*) = 0 FROM guests WHERE name = '$1'"}, "without quotes"),
+        ({"user_query": "SELECT hash FROM people WHERE name = $1 AND lost <> '%c'"}, "without quotes"),
     ],
 )
 def test_bad_settings_name_the_cause(changes, text):

@@ -9,11 +9,11 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from broker.auth.hashes import PasswordHash, parse_salted_hash
+from broker.auth.hashes import DEFAULT_ITERATIONS, PasswordHash, Sha512Hash, parse_salted_hash
 from broker.auth.sql.database import Database, Fetch, UnfitValue
 from broker.auth.sql.queries import ACCESS, CLIENT_ID, USER_NAME
 from broker.auth.sql.rechecks import Rechecks, SqlLogin
-from broker.auth.sql.rules import RECEIVE, SUPERUSER, fetch_rules, first_cell, is_true, to_text
+from broker.auth.sql.rules import RECEIVE, SUPERUSER, check_columns, fetch_rules, first_cell, is_true, to_text
 from broker.auth.verdicts import Verdicts
 from broker.auth.workers import Workers
 from broker.config import SqlAuth
@@ -49,6 +49,7 @@ class SqlUsers:
         self._health = Health("the database of users (auth.sql.url)", logging.getLogger("broker.auth"), clock)
         self._database = Database(settings, self._read_secret(), self._health)
         self._verdicts = Verdicts(workers)
+        self._decoy: PasswordHash = Sha512Hash(DEFAULT_ITERATIONS, b"", b"")  # then the latest real hash
         self.rechecks = Rechecks(self._ask_again, settings, self._health, clock)
 
     def _read_secret(self) -> str:
@@ -76,13 +77,15 @@ class SqlUsers:
         self._database.stop()
 
     async def try_queries(self) -> str | None:
-        """Run each query for a made-up user. Return the cause if one fails."""
+        """Run each query for a made-up user. Return the cause if one fails, or is not understood."""
         values: dict[str, str | int] = {USER_NAME: "0", CLIENT_ID: "0", ACCESS: RECEIVE}
 
         def run_all(fetch: Fetch) -> None:
-            for query in self._database.queries.values():
+            for name, query in self._database.queries.items():
                 with suppress(UnfitValue):
-                    fetch(query, values)
+                    rows = fetch(query, values)
+                    if name == "acl_query":
+                        check_columns(query, rows.columns)
 
         try:
             await self._database.run(run_all)
@@ -94,8 +97,10 @@ class SqlUsers:
         """Return the login. Raise NotAuthorized, or MqttError 0x88 in an outage."""
         names = {USER_NAME: user_name, CLIENT_ID: client.client_id}
         account, hashed, problem = await self._database.run(partial(self._look_up, names))
-        stored = account.digest if account else b""
-        if not await self._verdicts.matches(user_name, stored, hashed, password) or account is None:
+        stored = account.digest if account and hashed else b""
+        checked = self._decoy = hashed or self._decoy
+        matches = await self._verdicts.matches(user_name, stored, password, checked.cost, checked.matches)
+        if not matches or account is None:
             if account is not None:
                 client.attributes[KNOWN_USER] = True
             raise NotAuthorized(f"{problem} ({SOURCE})")
