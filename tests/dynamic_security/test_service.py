@@ -389,3 +389,12 @@ def test_edits_and_existing_hashes_are_kept(serve, port, caplog, encoding):
 def test_refused_combinations(setting, error):
     with pytest.raises(ConfigError, match=error):
         load(None, {}, [f"dynamic_security.file={FILE}", *setting.split()])
+
+
+def test_open_defaults_allow_neither_commands_nor_banned_wildcards(serve, port):
+    roles = [role("exact", allowwildcardsubs=False)]
+    write_file(FILE, [user("ann", "exact")], roles, dict.fromkeys(USUAL_DEFAULTS, True))
+    serve()
+    with connect(port, "ann") as client:
+        assert client.publish(COMMANDS, CREATE) == 0x87
+        assert [client.subscribe(each) for each in ("a/#", "a/+", RESPONSES, "a/b")] == [0x87, 0x87, 0x87, 1]
