@@ -29,6 +29,7 @@ from broker.packet.codec import encode
 from broker.packet.packets import Publish
 from tests.support.influxdb import InfluxDb
 from tests.support.mariadb import run_mariadb
+from tests.support.postgresql import run_postgresql
 
 STALL_SECONDS = 120.0
 BURST_MESSAGES = 250
@@ -62,16 +63,26 @@ def start_mariadb(stack: contextlib.ExitStack) -> tuple[Any, str]:
     return server, TO_SQLITE.replace("sqlite:///history.db", server.url)
 
 
+def start_postgresql(stack: contextlib.ExitStack) -> tuple[Any, str]:
+    server = stack.enter_context(run_postgresql())
+    return server, TO_SQLITE.replace("sqlite:///history.db", server.url)
+
+
 # Each returns a server with `kill` and `start`, and the settings that lead to it.
-SERVERS = {"mariadb": start_mariadb, "influxdb": start_influxdb, "kafka": start_kafka}
+SERVERS = {
+    "postgresql": start_postgresql,
+    "mariadb": start_mariadb,
+    "influxdb": start_influxdb,
+    "kafka": start_kafka,
+}
 
 
 class Forwarder(SetUp):
-    def __init__(self, stack: contextlib.ExitStack, destination: str) -> None:
+    def __init__(self, stack: contextlib.ExitStack, destination: str, checkout: str = "") -> None:
         self._address = f"127.0.0.1:{free_port()}"
         self._opener = build_opener(ProxyHandler({}))
         settings = f'http.listen = "{self._address}"\n{FORWARD}{destination}'
-        super().__init__(stack, is_forward=True, settings=settings)
+        super().__init__(stack, is_forward=True, checkout=checkout, settings=settings)
 
     def fill(self, count: int) -> None:
         """Publish on all topics over one connection, as fast as the broker acknowledges."""
@@ -124,6 +135,10 @@ def is_refused(number: int) -> bool:
 def measure_cpu(stack: contextlib.ExitStack, options: argparse.Namespace) -> None:
     settings = {"sqlite": TO_SQLITE} | {name: SERVERS[name](stack)[1] for name in options.to}
     brokers = {name: Forwarder(stack, text) for name, text in settings.items()}
+    if options.against:
+        for name, text in settings.items():
+            own_table = text.replace('"states"', '"others"')
+            brokers[f"{name} of {options.against}"] = Forwarder(stack, own_table, options.against)
     for broker in brokers.values():  # to warm up
         broker.wait_for_saved(broker.send(options.rate, 4 * TURN_SECONDS))
     before = {name: (each.read_cpu_seconds(), each.sent) for name, each in brokers.items()}
@@ -192,6 +207,7 @@ def main() -> None:
     parser.add_argument("--refusal-rate", type=int, default=500, help="messages a second, for refusals")
     parser.add_argument("--turns", type=int, default=80, help="quarters of a second for each broker")
     parser.add_argument("--backlog", type=int, default=500_000, help="messages")
+    parser.add_argument("--against", default="", help="another checkout that takes turns too, for cpu")
     options = parser.parse_args()
     for part in options.parts:
         with contextlib.ExitStack() as stack:

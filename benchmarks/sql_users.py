@@ -2,6 +2,7 @@
 
     python -m benchmarks.sql_users logins [--database postgresql|mariadb|sqlite] [--users 2000]
     python -m benchmarks.sql_users messages [--rounds 30]
+    python -m benchmarks.sql_users versions --against CHECKOUT [--database ...] [--users 2000] [--rounds 30]
 
 The servers are those of the tests, which tests/install.sh installs.
 """
@@ -10,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import re
 import sqlite3
 import statistics
@@ -23,7 +23,8 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from benchmarks import acl
-from benchmarks.logins import PASSWORD, send_connect
+from benchmarks.handlers import started
+from benchmarks.logins import PASSWORD, expect, send_connect
 from broker import Broker
 from broker.auth.hashes import hash_pbkdf2
 from broker.config import load
@@ -61,8 +62,49 @@ def database(kind: str, folder: Path, grants: list[tuple[str, str, int]]) -> Ite
 
 
 def cpu_seconds(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    """Read Linux's CPU clock of the process."""
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def start_daemon(
+    stack: ExitStack, settings: list[str], checkout: str = ""
+) -> tuple[subprocess.Popen[str], int]:
+    """Return the process and its port."""
+    folder = stack.enter_context(tempfile.TemporaryDirectory())
+    command = [sys.executable, "-m", "broker", "--set", "listen=127.0.0.1:0"]
+    for setting in (f"http.socket={folder}/ctl", "store.path=:memory:", "log.level=warning", *settings):
+        command += ["--set", setting]
+    environ = {"PYTHONPATH": checkout, "PYTHONSAFEPATH": "1"} if checkout else {}
+    daemon = stack.enter_context(started(*command, **environ))
+    assert daemon.stdout is not None
+    return daemon, int(re.findall(r":(\d+) ", daemon.stdout.readline())[0])
+
+
+def compare_versions(kind: str, users: int, rounds: int, checkout: str, folder: Path) -> None:
+    """Two checkouts take turns. Each user logs in twice, so half of the passwords are remembered."""
+
+    def measure_turn(daemon: subprocess.Popen[str], port: int, turn: int) -> float:
+        numbers = [*range(turn, users, rounds)] * 2
+        before = cpu_seconds(daemon.pid)
+        for user in numbers:
+            with send_connect(port, user) as sock:
+                expect(sock, ACCEPTED)
+        return 1e6 * (cpu_seconds(daemon.pid) - before) / len(numbers)
+
+    passwords = folder / "passwords"
+    passwords.touch(0o600)
+    passwords.write_text("".join(f"u{user}:{hash_pbkdf2(PASSWORD, 101)}\n" for user in range(users)))
+    with database(kind, folder, [(f"u{user}", "devices/%u/#", 7) for user in range(users)]) as sql:
+        for name, settings in ((kind, sql), ("password file", [f"auth.password_file={passwords}"])):
+            with ExitStack() as stack:
+                daemons = [start_daemon(stack, settings, each) for each in ("", checkout)]
+                turns = [
+                    [measure_turn(*each, turn) for each in daemons] for turn in range(min(rounds, users))
+                ]
+            own, other = map(statistics.median, zip(*turns, strict=True))
+            print(
+                f"{name}: {own:.0f} µs of CPU for a login, {other:.0f} in {checkout}, ratio {other / own:.2f}"
+            )
 
 
 def measure_logins(kind: str, users: int, folder: Path) -> None:
@@ -70,17 +112,7 @@ def measure_logins(kind: str, users: int, folder: Path) -> None:
     system.raise_descriptor_limit()
     with ExitStack() as stack:
         grants = [(f"u{user}", "devices/%u/#", 7) for user in range(users)]
-        command = [sys.executable, "-m", "broker", "-p", "0", "--set", f"http.socket={folder / 'ctl'}"]
-        for setting in (
-            "store.path=:memory:",
-            "log.level=warning",
-            *stack.enter_context(database(kind, folder, grants)),
-        ):
-            command += ["--set", setting]
-        daemon = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
-        stack.callback(daemon.kill)
-        assert daemon.stdout is not None
-        port = int(re.findall(r":(\d+) ", daemon.stdout.readline())[0])
+        daemon, port = start_daemon(stack, stack.enter_context(database(kind, folder, grants)))
         cpu = cpu_seconds(daemon.pid)
         began = time.monotonic()
         sockets = [stack.enter_context(send_connect(port, user)) for user in range(users)]
@@ -136,7 +168,8 @@ async def compare(files: list[str], sql: list[str], qos: int, topics: int, round
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("figure", choices=("logins", "messages"))
+    parser.add_argument("figure", choices=("logins", "messages", "versions"))
+    parser.add_argument("--against", default=".", help="another checkout, for versions")
     parser.add_argument("--database", choices=("postgresql", "mariadb", "sqlite"), default="postgresql")
     parser.add_argument("--users", type=int, default=2000)
     parser.add_argument("--rounds", type=int, default=30)
@@ -144,6 +177,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         if args.figure == "logins":
             measure_logins(args.database, args.users, Path(folder))
+        elif args.figure == "versions":
+            compare_versions(args.database, args.users, args.rounds, args.against, Path(folder))
         else:
             asyncio.run(measure_messages(Path(folder), args.rounds))
 

@@ -94,6 +94,9 @@ class PostgreSql:
         if Path(self._folder, "data/postmaster.pid").exists():
             self._run("pg_ctl", "stop", "-m", "fast")
 
+    def kill(self):
+        self._run("pg_ctl", "stop", "-m", "immediate")
+
     def query(self, sql, autocommit=False):
         import psycopg
 
