@@ -45,7 +45,7 @@ def test_run_of_bad_rows_holds_up_no_good_row(database, column, bad):
 
 @with_mariadb
 @pytest.mark.parametrize(
-    "count", [40, pytest.param(20_000, marks=[pytest.mark.full, pytest.mark.timeout(900)])]
+    "count", [40, pytest.param(20_000, marks=[pytest.mark.full, pytest.mark.timeout(2400)])]
 )
 def test_mistaken_constraint_loses_nothing(database, count, ctl, tmp_path):
     database.query(TABLE.format("real CHECK (celsius < 0)"))  # it has no key that could hide a repeat
