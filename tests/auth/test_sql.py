@@ -321,6 +321,22 @@ ALLOW = "SELECT 'allow' AS permission, 'all' AS action, "
 
 
 @pytest.mark.parametrize(
+    ("topic", "result"),
+    [("dev/%u/cfg", REFUSED), ("%c/#", REFUSED), ("eq dev/%u", "ann"), ("host/%cpu", "ann")],
+)
+@run_async
+async def test_denial_with_a_placeholder_that_emqx_rules_lack_refuses(database, topic, result):
+    query = f"{ALLOW.replace('allow', 'deny')} '{topic}' AS topic UNION ALL {ALLOW} '#'"
+    async with make_broker(settings(database, acl_query=query)) as broker:
+        assert await login(broker, "ann", "tulip") == result
+
+
+def test_the_address_in_an_emqx_4_query_is_named_as_written(database):
+    with pytest.raises(ConfigError, match="%a"):
+        make_broker(settings(database, acl_query="SELECT topic FROM grants WHERE ipaddr = '%a'"))
+
+
+@pytest.mark.parametrize(
     "query",
     [
         "SELECT 7 AS id, name, topic FROM grants WHERE name = $1 -- name = '${username}'",

@@ -61,6 +61,8 @@ def parse_query(name: str, text: str, dialect: Dialect) -> Query:
         parameter = written[2:-1] if "{" in written else BY_POSITION.get(written[1:] or str(question_marks))
         if parameter is None or parameter not in allowed:
             shown = f"? number {question_marks}" if written == "?" else written
+            if parameter == "peerhost":
+                shown += " (EMQX 4's %a), since a query does not know the client's address"
             names = ", ".join(f"${{{each}}}" for each in allowed)
             raise ConfigError(f"{setting} has the unknown placeholder {shown}; it can use {names}")
         if dialect != "postgresql" or parameter not in parameters:

@@ -19,10 +19,12 @@ SOURCE = "auth.sql.acl_query"
 EMQX_COLUMNS = ("permission", "action", "topic")
 VERDICT_COLUMNS = ("allow", "allowed", "deny", "denied")
 ACCESS_COLUMNS = ("access", "acc", "rw")
+WHOLE_PLACEHOLDER = re.compile(r"%[uc](?![a-zA-Z0-9])")  # unlike the topic `%cpu`
+EMQX_4_TOPIC = "replace(replace(topic, '%u', '${username}'), '%c', '${clientid}') AS topic"
 EMQX_4_QUERY = (
     "SELECT CASE allow WHEN 1 THEN 'allow' ELSE 'deny' END AS permission, "
     "CASE access WHEN 1 THEN 'subscribe' WHEN 2 THEN 'publish' WHEN 3 THEN 'all' END AS action, "
-    "replace(replace(topic, '%u', '${username}'), '%c', '${clientid}') AS topic FROM ..."
+    f"{EMQX_4_TOPIC} FROM ..."
 )
 NAME_PLACEHOLDER = re.compile("%[uc]")
 SHARE_PREFIX = re.compile(r"^\$share/(?:[^/]*/|(?=#))")
@@ -98,7 +100,7 @@ def check_columns(query: Query, columns: Collection[str]) -> None:
         if name in columns:
             raise NotAuthorized(
                 f"{SOURCE} returns the column {name}, but a denial would grant its topic; "
-                f"return permission, action and topic, as for EMQX 4's table: `{EMQX_4_QUERY}`"
+                f"return permission, action and topic in order, as for EMQX 4's table: `{EMQX_4_QUERY}`"
             )
     for name in ACCESS_COLUMNS:
         if name in columns and ACCESS not in query.parameters:
@@ -114,6 +116,12 @@ def _to_emqx_rule(row: Row) -> dict[str, Any]:
     rule |= {name: text for name in ("qos", "retain") if (text := to_text(row.get(name)))}
     if rule.get("qos", "").replace(" ", "") == "0,1,2":
         del rule["qos"]
+    topic = rule["topic"]
+    if rule["permission"] != "allow" and not topic.startswith("eq ") and WHOLE_PLACEHOLDER.search(topic):
+        raise NotAuthorized(
+            f"{SOURCE} returns a denial with %u or %c, which would match no topic; "
+            f"return `{EMQX_4_TOPIC}` instead"
+        )
     return rule
 
 
