@@ -206,9 +206,7 @@ def test_pyinstaller_bundles_the_dashboard(tmp_path):
 
 def test_streams(tmp_path):
     port = free_port()
-    program = STREAMS.replace("1884", str(port)).replace(
-        "await server.serve_forever()", "print(server.is_serving())"
-    )
+    program = STREAMS.replace("1884", str(port)).replace("await broker.serve()", "print(server.is_serving())")
     assert (
         subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=ENVIRONMENT) == b"True\n"
     )
