@@ -84,6 +84,6 @@ def _finished_tasks() -> str:
             tracker = context.statusTracker()
             jobs = filter(None, map(tracker.getJobInfo, tracker.getActiveJobsIds()))
             stages = [stage for job in jobs for stage in map(tracker.getStageInfo, job.stageIds) if stage]
-            if total := sum(stage.numTasks for stage in stages):
+            if (total := sum(stage.numTasks for stage in stages)) > 1:
                 return f"{sum(stage.numCompletedTasks for stage in stages)}/{total} tasks"
     return ""

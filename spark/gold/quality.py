@@ -52,7 +52,9 @@ CANDIDATE = f"struct(NOT unjudged RLIKE '{BAD_WORD}', endswith(unjudged, '=192')
 LIKELY_GOOD = """array_max(
     filter(candidates, each -> startswith(each.unjudged, substring_index(doubted, '=', 1) || '='))
 ).unjudged"""
-DISCARDS_TIMES = "The rule discards all stated times, good ones too, and uses arrival."
+DISCARDS_TIMES = (
+    "The rule discards all stated times, good ones too, and uses arrival. A repeat then counts twice."
+)
 KEEPS_TIMES = (
     "Most times are good and are kept. The other readings are placed among them in the order of arrival."
     " No rule gives them their true times: correct the device's clock."

@@ -26,8 +26,8 @@ def reasons(result: Mapping[str, Any]) -> list[str]:
     if repeats := found.get("possible_repeats"):
         paragraphs.append(
             f"{counted(repeats, 'message')} may count twice after being sent again (DUP)."
-            " A repeat is left out only if its readings use a time from the payload,"
-            ' and its rule does not say repeats = "keep".'
+            " To count each once, put a time in the payload, and let its rule use that time"
+            ' without repeats = "keep". The column dup of bronze/messages shows the topics.'
         )
     return paragraphs
 
