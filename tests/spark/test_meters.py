@@ -157,9 +157,9 @@ def test_the_manual_says_where_a_doubt_stays_after_a_run_without_new_messages(la
     assert lake.doubts and lake.pipeline().update_sensors()["doubts"] == []
     [dip] = (row for row in lake.rows("gold/latest") if row["series"] == "rated/fleet device=dip")
     assert dip["doubtful_step"]
-    methods = (ROOT / "docs/analytics/spark.md").read_text().splitlines()
-    [row] = (line for line in methods if line.startswith("| `update_sensors()`"))
-    assert "`doubtful_step`" in row
+    paragraphs = (ROOT / "docs/analytics/spark.md").read_text().split("\n\n")
+    [text] = (each for each in paragraphs if each.startswith("`update_sensors()`"))
+    assert "`doubtful_step`" in text
 
 
 def test_a_doubtful_counter_gets_the_advice_to_use_a_total(lake):
