@@ -10,12 +10,17 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import resource
 from urllib.parse import urlsplit
 
 from broker import Broker, Capacity, Config, HookBase, Message
 
 BUDGET_MIB = 128
+
+
+def peak_kilobytes() -> int:
+    """`ru_maxrss` would include the memory of the process that started this one."""
+    with open("/proc/self/status") as status:
+        return next(int(line.split()[1]) for line in status if line.startswith("VmHWM:"))
 
 
 class Storage(HookBase):
@@ -27,7 +32,7 @@ class Storage(HookBase):
 
 
 def peak_mib() -> int:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
+    return peak_kilobytes() // 1024
 
 
 async def measure(viewers: int, has_hook: bool) -> None:
