@@ -48,7 +48,7 @@ def public_names():
 def members(cls):
     names = set()
     for base in cls.__mro__:
-        if base.__module__.startswith(("broker", "spark.")):
+        if (base.__module__ or "").startswith(("broker", "spark.")):
             names |= vars(base).keys() | inspect.get_annotations(base).keys()
     return sorted(name for name in names if not name.startswith("_") or name in SPECIAL_METHODS)
 
