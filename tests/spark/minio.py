@@ -11,6 +11,7 @@ from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
 INSTALLED = Path(__file__).parents[2] / "build" / "minio" / "bin" / "minio"
+CONSOLE_PORT = 13333  # MinIO refuses to serve there, even with its console off
 BUCKET = "lake"
 USER = "test-user"
 PASSWORD = "test-password"
@@ -20,7 +21,7 @@ PASSWORD = "test-password"
 def minio_server(folder):
     """Run a server that has BUCKET, and yield the environment variables for its clients."""
     program = require_tool("minio", str(INSTALLED), install="minio-server from conda-forge")
-    port = free_port()
+    port = next(each for each in iter(free_port, None) if each != CONSOLE_PORT)
     (folder / "data" / BUCKET).mkdir(parents=True)
     environment = {
         "HOME": str(folder),
