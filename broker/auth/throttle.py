@@ -210,6 +210,9 @@ def _is_outage(error: Exception) -> bool:
 
 
 def _source(address: str) -> str:
-    """Return the host, or its /64 network for IPv6, where one machine can use any address in that."""
-    host = host_of(address)
+    """Return the host, or its /64 network for IPv6, where one machine can use any address in that.
+
+    Without an IP address, return the stream's name, or `unix` for all Unix sockets.
+    """
+    host = host_of(address) or address.partition(":")[0]
     return str(ipaddress.ip_network((host.partition("%")[0], 64), strict=False)) if ":" in host else host

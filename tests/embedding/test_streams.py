@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import aiomqtt
 import pytest
@@ -121,6 +121,26 @@ async def test_passwords_and_rules_apply(address, tmp_path):
             await peer.connect("c", user_name="ann", password=b"right")
             assert await peer.publish("own", qos=1) < 0x80
             assert await peer.publish("other", qos=1) == 0x87
+
+
+@pytest.mark.parametrize(
+    ("guesser", "other", "reason_code"),
+    [("usb:1", "usb:2", 0), (None, "usb:2", 0), ("usb:1", None, 0), ("usb:1", "usb:1", 0x89)],
+)
+@run_async
+async def test_wrong_guesses_delay_only_streams_of_the_same_name(guesser, other, reason_code, tmp_path):
+    (tmp_path / "passwords").touch(0o600)
+    sets = [f"auth.password_file={tmp_path / 'passwords'}", "auth.failure_delay=60"]
+    sets.append("limits.authentication_timeout=1")
+    async with AsyncExitStack() as peers, Broker(load(environ={}, sets=sets), listen=[]) as broker:
+        await broker.add_user("ann", "right", iterations=1)
+        guessers = [await peers.enter_async_context(paired(broker, address=guesser)) for _ in range(20)]
+        for number, peer in enumerate(guessers):
+            peer.send(Connect(f"c{number}", user_name="ann", password=b"%d" % number))
+        await guessers[0].expect(Connack)
+        async with paired(broker, address=other) as peer:
+            answer = await peer.connect("c", user_name="ann", password=b"right")
+            assert answer.reason_code == reason_code
 
 
 @pytest.mark.parametrize("address", ["192.0.2.1", "192.0.2.1:5", ("::ffff:192.0.2.1", 5, 0, 0)])
