@@ -123,7 +123,7 @@ def commands(parent=""):
 
 def flags(command):
     option_lines = re.findall(r"^  (-.*?)(?:  |$)", help_text(command), re.MULTILINE)
-    return sorted(re.findall(r"(?<!\S)--?[a-z][a-z-]*", " ".join(option_lines)))
+    return sorted(re.findall(r"(?<!\S)--?[A-Za-z][a-z-]*", " ".join(option_lines)))
 
 
 def write_record(target, **parts):
