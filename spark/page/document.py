@@ -100,7 +100,7 @@ def facts(report: dict[str, Any]) -> str:
     share, qos0 = (n.percent(each / totals["messages"]) for each in (quarantined, totals["qos0"]))
     found = [
         ("Messages", n.count(totals["messages"]), f"{n.rate(totals['messages'] / seconds)} mean", ""),
-        ("Payload", n.size(totals["bytes"]), f"half are under {n.size(report['sizes']['p50'])}", ""),
+        ("Payload", n.size(totals["bytes"]), f"half have up to {n.payload_size(report['sizes']['p50'])}", ""),
         ("Topics", n.count(totals["topics"]), f"{len(report['dead'])} stopped arriving", ""),
         ("Publishers", n.count(totals["publishers"]), f"{qos0} at QoS 0", ""),
     ]
@@ -320,8 +320,8 @@ def sizes(report: dict[str, Any]) -> str:
         (size_label(bar), count, n.count(count), size_title(bar, count, whole))
         for bar, count in counts.items()
     ]
-    half, most, nearly = (n.size(found[share]) for share in ("p50", "p95", "p99"))
-    told = f"Half are under {half}, 95 % under {most}, 99 % under {nearly}."
+    half, most, nearly = (n.payload_size(found[share]) for share in ("p50", "p95", "p99"))
+    told = f"Half have up to {half}, 95 % up to {most}, 99 % up to {nearly}."
     return card(title, note, f'<div style="margin:16px 0">{plots.bars(rows)}</div><p class="note">{told}</p>')
 
 

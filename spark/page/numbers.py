@@ -25,6 +25,11 @@ def size(value: float | None) -> str:
     return NOTHING if value is None else scaled(value, 1000, (" B", " kB", " MB", " GB", " TB", " PB"))
 
 
+def payload_size(estimate: float | None) -> str:
+    """Return an estimated size in whole bytes, such as 21 B for 20.9."""
+    return size(estimate and round(estimate))
+
+
 def rate(value: float | None) -> str:
     return NOTHING if value is None else f"{count(value)}/s"
 

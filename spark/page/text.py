@@ -92,7 +92,7 @@ def headline(report: dict[str, Any]) -> str:
         f"{counted(totals['publishers'], 'publisher', n.count)}",
         f"  QoS 0/1/2: {n.count(totals['qos0'])} / {n.count(totals['qos1'])} / {n.count(totals['qos2'])}, "
         f"{n.count(totals['retained'])} retained, {n.count(totals['dup'])} sent again",
-        f"  payload p50 {n.size(sizes['p50'])}, p95 {n.size(sizes['p95'])}, p99 {n.size(sizes['p99'])}",
+        "  payload " + ", ".join(f"{key} {n.payload_size(sizes[key])}" for key in ("p50", "p95", "p99")),
     ]
     return "\n".join(lines)
 

@@ -128,6 +128,15 @@ def test_the_figures_are_in_the_page() -> None:
         assert figure in words
 
 
+def test_estimated_payload_sizes_are_whole_bytes() -> None:
+    report = full()
+    report["sizes"] |= {"p50": 20.9, "p95": 20.9, "p99": 1499.6}  # 20.9 is the estimate for 21 bytes
+    words = " ".join(Words(document(report)).words)
+    assert "half have up to 21 B" in words
+    assert "Half have up to 21 B, 95 % up to 21 B, 99 % up to 1.5 kB." in words
+    assert "payload p50 21 B, p95 21 B, p99 1.5 kB" in text(report)
+
+
 def test_latency_is_plotted_when_only_acknowledgements_are_logged() -> None:
     report = full()
     for point in report["latency"]["points"]:
