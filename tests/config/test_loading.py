@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import example, given
+from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.config import (
@@ -343,17 +343,26 @@ REQUIRED_WITH = {
     "auth.jwt.audience": "auth.jwt.key_file",
     "auth.jwt.audiences": "auth.jwt.key_file",
     "auth.jwt.issuer": "auth.jwt.key_file",
+    "auth.sql.acl_query": "auth.sql.url",
+    "auth.sql.superuser_query": "auth.sql.url",
+    "auth.sql.user_query": "auth.sql.url",
     "cluster.tls_key": "cluster.tls_certificate",
     "proxy.protocol": "proxy.networks",
 }
 
 
-@example("auth.jwt.audience", "0")
-@example("auth.jwt.audiences", "0")
-@example("cluster.tls_key", "0")
-@example("proxy.protocol", "1")
+@pytest.mark.parametrize("text", ["0", "1"])
+def test_each_setting_alone_loads_or_names_the_cause(text: str) -> None:
+    for key in every_setting():
+        check_single_setting(key, text)
+
+
 @given(st.sampled_from(sorted(every_setting())), st.text(max_size=20))
 def test_any_text_loads_or_raises_config_error(key: str, text: str) -> None:
+    check_single_setting(key, text)
+
+
+def check_single_setting(key: str, text: str) -> None:
     try:
         config = load(None, {}, [f"{key}={text}"])
     except ConfigError as error:
