@@ -13,6 +13,8 @@ import sys
 import sysconfig
 from pathlib import Path
 
+import pytest
+
 import broker
 from tests.support.mosquitto import stop_mosquitto
 from tests.support.tools import require, require_tool
@@ -51,7 +53,15 @@ class Debian:
         self.cleanup = cleanup
         self.service = None
         root.chmod(0o755)
-        for folder in (*FOLDERS, "/etc/mosquitto/conf.d", "/opt/pybroker/bin", "/python", "/site", "/source"):
+        for folder in (
+            *FOLDERS,
+            "/etc/mosquitto/conf.d",
+            "/opt/pybroker/bin",
+            "/python",
+            "/site",
+            "/libraries",
+            "/source",
+        ):
             self.path(folder).mkdir(parents=True)
         for folder in ("/var/lib/mosquitto", "/var/log/mosquitto"):
             os.chown(self.path(folder), ACCOUNT_ID, 0)
@@ -80,6 +90,7 @@ class Debian:
         root = self.root
         mounts = {
             sys.base_prefix: root / "python",
+            Path(pytest.__file__).parents[1]: root / "libraries",  # the compiled build borrows these
             sysconfig.get_path("purelib"): root / "site",
             Path(broker.__file__).parents[1]: root / "source",
             **{self.path(name): name for name in ("/etc/passwd", "/etc/group", "/run")},
@@ -87,7 +98,7 @@ class Debian:
         lines = [shlex.join(["mount", "-n", "--bind", *map(str, pair)]) for pair in mounts.items()]
         environment = {
             "PATH": f"{os.environ['PATH']}:/usr/sbin",
-            "PYTHONPATH": f"{root}/source:{root}/site",
+            "PYTHONPATH": f"{root}/source:{root}/site:{root}/libraries",
             "STATE_DIRECTORY": f"{root}/var/lib/pybroker",
         }
         lines += (f"PATH={root}/opt/pybroker/bin:$PATH", script)
