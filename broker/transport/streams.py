@@ -51,7 +51,9 @@ def _format_address(address: object) -> str:
         with suppress(ValueError):
             parsed = ip_address(host)
             return host_port(str(getattr(parsed, "ipv4_mapped", None) or parsed), int(port))
-    return text.replace(":", "-")
+    # The port changes with each connection, so a name with it would escape the throttle on password guesses.
+    name = str(address[0]) if isinstance(address, tuple) else text
+    return name.replace(":", "-")
 
 
 class StreamRelay(Relay):

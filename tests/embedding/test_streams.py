@@ -125,7 +125,16 @@ async def test_passwords_and_rules_apply(address, tmp_path):
 
 @pytest.mark.parametrize(
     ("guesser", "other", "reason_code"),
-    [("usb:1", "usb:2", 0), (None, "usb:2", 0), ("usb:1", None, 0), ("usb:1", "usb:1", 0x89)],
+    [
+        ("usb:1", "usb:2", 0),
+        (None, "usb:2", 0),
+        ("usb:1", None, 0),
+        ("usb:1", "usb:1", 0x89),
+        (None, None, 0x89),
+        (("gateway", 5001), ("gateway", 5002), 0x89),
+        ((3, 1025), (3, 1026), 0x89),  # a vsock's peername
+        (("gateway", 5001), ("other", 5001), 0),
+    ],
 )
 @run_async
 async def test_wrong_guesses_delay_only_streams_of_the_same_name(guesser, other, reason_code, tmp_path):
