@@ -48,10 +48,12 @@ class BackgroundBroker(Router):
         config: Config | str | os.PathLike[str] | None = None,
         *,
         hooks: Sequence[HookBase] | HookBase = (),
+        host: str | Sequence[str] | None = None,
+        port: int | str | None = None,
         listen: str | Sequence[str] | None = None,
         store: str | os.PathLike[str] | None = None,
     ) -> None:
-        self.broker = Broker(config, hooks=hooks, listen=listen, store=store)
+        self.broker = Broker(config, hooks=hooks, host=host, port=port, listen=listen, store=store)
         self._application = self.broker._application
         self._has_run = False
         self._thread: BrokerThread | None = None

@@ -26,7 +26,14 @@ from broker.core.housekeeping import begin_sweep
 from broker.core.revocation import refresh_permissions
 from broker.core.service import Service
 from broker.core.source import PROGRAM
-from broker.embedding.arguments import check_callable, check_text, make_config, settings_reader, wrong_type
+from broker.embedding.arguments import (
+    check_callable,
+    check_text,
+    choose_listen,
+    make_config,
+    settings_reader,
+    wrong_type,
+)
 from broker.embedding.lifecycle import Lifecycle, Parts
 from broker.embedding.local import LocalSubscription
 from broker.embedding.notes import ProgramNotes
@@ -83,7 +90,10 @@ class Broker(Router):
     Args:
         config: A Config or the path of a TOML file. Environment variables are not read.
         hooks: One hook or several. They run before the hooks named in *config*.
-        listen: One address or several. Overrides *config*.
+        host: The name or IP address to listen on, or several. The default is 127.0.0.1, and "" means every
+            interface. *host* and *port* are short for a *listen* with `tcp://`.
+        port: The TCP port. The default is 1883, and 0 picks a free one.
+        listen: One URL or several, instead of *host* and *port*. Overrides `listen` in *config*.
         store: The SQLite file for sessions and messages. Overrides *config*.
         clock: Returns monotonic seconds. Tests can replace it. By default, a suspension counts too.
         wall: Returns Unix time. Tests can replace it.
@@ -97,6 +107,8 @@ class Broker(Router):
         config: Config | str | os.PathLike[str] | None = None,
         *,
         hooks: Sequence[HookBase] | HookBase = (),
+        host: str | Sequence[str] | None = None,
+        port: int | str | None = None,
         listen: str | Sequence[str] | None = None,
         store: str | os.PathLike[str] | None = None,
         clock: Callable[[], float] = time.monotonic,
@@ -112,8 +124,9 @@ class Broker(Router):
         self._named_routers: dict[tuple[str, ...], Router] = {}  # by the value of the setting
         self._lifecycle = Lifecycle(self._renew_if_spent)
         self._burst_bytes = 0
-        settings = make_config(config, listen, store)
-        read_settings = settings_reader(config, None if listen is None else settings.listen, store)
+        urls = choose_listen(listen, host, port)
+        settings = make_config(config, urls, store)
+        read_settings = settings_reader(config, None if urls is None else settings.listen, store)
         self._assemble(replace(make_recipe(settings, hooks, clock, wall), read_settings=read_settings))
 
     def _assemble(self, recipe: Recipe) -> None:

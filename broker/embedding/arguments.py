@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
+from ipaddress import IPv6Address
 
 from broker.config import Config, load
 from broker.config.loading import is_stream
 from broker.errors import ConfigError, ProtocolError
 from broker.hook.base import HookBase
+from broker.transport.address import DEFAULT_PORTS, Address
+
+DEFAULT_HOST = "127.0.0.1"
+MAX_PORT = 65535
+HOST_NAME = re.compile(r"(?![0-9]+$)[\w.-]*|\*")  # or an IPv4 address
 
 
 def wrong_type(argument: str, expected: str, value: object) -> TypeError:
@@ -47,6 +54,44 @@ def check_qos(qos: object) -> None:
     """Raise ProtocolError unless *qos* is 0, 1 or 2."""
     if qos not in (0, 1, 2):
         raise ProtocolError(f"qos must be 0, 1 or 2, got {qos!r}")
+
+
+def choose_listen(listen: object, host: object, port: object) -> object:
+    """Return *listen*, or the URLs that *host* and *port* stand for. Raise TypeError or ConfigError."""
+    if host is None and port is None:
+        return listen
+    if listen is not None:
+        raise TypeError("pass either listen= or host= and port=, not both")
+    if host is None:
+        host = DEFAULT_HOST
+    hosts = host if isinstance(host, list | tuple) else [host]
+    if not hosts:
+        raise ConfigError("host must name at least one address; for no listener, pass listen=[]")
+    number = DEFAULT_PORTS["tcp"] if port is None else _parse_port(port)
+    return [str(Address(scheme="tcp", host=_parse_host(each), port=number)) for each in hosts]
+
+
+def _parse_port(port: object) -> int:
+    """Accept digits too, as asyncio does, because a port often comes from an environment variable."""
+    if isinstance(port, bool) or not isinstance(port, int | str):
+        raise wrong_type("port", "an integer", port)
+    if not re.fullmatch(r"[0-9]{1,5}", str(port)) or int(port) > MAX_PORT:
+        raise ConfigError(f"port must be a number from 0 to {MAX_PORT}, got {port!r}")
+    return int(port)
+
+
+def _parse_host(host: object) -> str:
+    if not isinstance(host, str):
+        raise wrong_type("host", 'a string such as "127.0.0.1", or a list of strings', host)
+    if HOST_NAME.fullmatch(host):
+        return host
+    try:
+        return str(IPv6Address(host.removeprefix("[").removesuffix("]")))
+    except ValueError:
+        raise ConfigError(
+            f"host must be a host name or an IP address, got {host!r}; "
+            "pass a port as port=, or a whole URL as listen="
+        ) from None
 
 
 def make_config(config: object, listen: object, store: object) -> Config:
