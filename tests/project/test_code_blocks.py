@@ -45,6 +45,7 @@ def test_python_block(page, code, tmp_path, monkeypatch, capsys):
         """Uses a free port, and stops as soon as it has started."""
 
         def __init__(self, *arguments, **options):
+            options.pop("port", None)
             super().__init__(*arguments, **options | {"listen": "127.0.0.1:0"})
 
         async def serve(self):

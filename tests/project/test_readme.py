@@ -62,7 +62,7 @@ def test_server_checks_logins_and_stops_quietly(tmp_path):
 def test_hook_greets_a_client_and_stops_quietly(tmp_path, stop, exit_code):
     port = free_port()
     command = [require_tool("mosquitto_pub", install="mosquitto-clients"), "-h", "127.0.0.1", "-p", str(port)]
-    source = HOOKED.replace("Broker(", f"Broker(listen='tcp://127.0.0.1:{port}', ")
+    source = HOOKED.replace("1883", str(port))
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "env": os.environ | NATIVE.environ}
     with subprocess.Popen([sys.executable, "-uc", source], text=True, cwd=tmp_path, **options) as server:
         try:

@@ -201,7 +201,8 @@ def check_readme(shell):
         (index, *blocks(index, "sh"), "first hello"),
     ):
         [program] = blocks(page, "python")
-        (shell.folder / "app.py").write_text(program.replace("Broker(", f"Broker(listen={address!r}, "))
+        program = program.replace("port=1883, ", "").replace("Broker(", f"Broker(port={port}, ")
+        (shell.folder / "app.py").write_text(program)
         serve_clients(clients, text, "python", "-u", "app.py")
     serve_clients(greeting + reading, "listening on", *record, "--listen", address)
     output = shell.run("sh", "-c", update + " 2>&1")
