@@ -11,6 +11,7 @@ examples:
   pybroker ctl ban --address 203.0.113.0/24 --for 1d
   pybroker ctl clients sensor
   pybroker ctl retained 'plant/#' --json
+  pybroker ctl retained 'plant/old/#' --delete --yes
   pybroker ctl trim queue orders --keep 1000
   pybroker ctl explain --client display-1 --topic plant/line1/temperature
   pybroker ctl trace --client display-1
@@ -32,6 +33,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from broker.cli import ctl_bridges, ctl_capacity, ctl_dead, ctl_devices, ctl_nodes, ctl_trace, ctl_users
+from broker.cli.ctl_retained import delete_retained
 from broker.cli.ctl_target import find_broker
 from broker.cli.options import SettingsArgument
 
@@ -64,7 +66,7 @@ LISTS = {
         "client_id user_name connected subscriptions queued expires_in",
     ),
     "subscriptions": ("list the subscriptions", "client_id filter qos"),
-    "retained": ("list the retained messages", "topic qos size payload"),
+    "retained": ("list the retained messages, or delete them by filter", "topic qos size payload"),
     "queues": ("list the queues and their lag", "name messages bytes consumers lag waiting"),
     "consumers": ("list the clients and groups of the queues", "name persistent active queues lag waiting"),
     "streams": ("list the streams", "name messages bytes"),
@@ -90,9 +92,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     ctl_dead.add_actions(add_action, _table)
     add_action("nodes", ctl_nodes.SUMMARY, partial(ctl_nodes.show_nodes, _table))
     for name, (summary, _) in LISTS.items():
-        add = add_action(name, summary, _list).add_argument
+        add = add_action(name, summary, _retained if name == "retained" else _list).add_argument
         if name == "retained":
             add("filter", metavar="FILTER", nargs="?", default="", help="a topic filter")
+            add("--delete", action="store_true", help="count the matches, and with --yes delete them")
+            add("--yes", action="store_true", help="confirm --delete")
         else:
             add("search", metavar="TEXT", nargs="?", default="", help="list only entries that contain this")
         if name == "subscriptions":
@@ -216,6 +220,10 @@ def _list(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     if items and "node" in items[0]:
         columns.append("node")
     return items, [] if args.json else _table(items, columns)
+
+
+def _retained(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    return delete_retained(broker, args) if args.delete or args.yes else _list(broker, args)
 
 
 def _summarize_cursors(consumer: Mapping[str, Any]) -> dict[str, Any]:

@@ -60,6 +60,19 @@ def test_lists_cover_all_nodes(admin, other, capsys):
     assert admin.request("GET", "clients?cursor=nonsense")[0] == 400
 
 
+def test_ctl_deletes_retained_messages_on_every_node(admin, other, capsys):
+    publisher = other.connect("publisher")
+    for topic in ("old/1", "old/2", "new"):
+        publisher.publish(topic, b"x", 1, retain=True)
+    assert "retained messages: 2" in admin.ctl(capsys, "retained", "old/#", "--delete").out
+    output = admin.ctl(capsys, "retained", "old/#", "--delete", "--yes").out
+    assert output == "deleted old/1, old/2\nretained messages: 2\n"
+    assert admin.column("retained", "topic") == ["new"]
+    publisher.publish("old/3", b"x", 1, retain=True)
+    publisher.subscribe("old/#")
+    publisher.expect("PUBLISH", topic_name="old/3")
+
+
 def test_actions_find_the_node_of_a_client(admin, other):
     client = other.connect("far/1", **KEPT)
     client.subscribe("t", qos=1)

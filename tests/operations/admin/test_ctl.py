@@ -195,3 +195,43 @@ def test_dead_letters_and_consumers(site, ctl):
     assert ctl(port, "delete", "consumer", "$share/audit") == "deleted the consumer $share/audit\n"
     assert ctl(port, "consumers").splitlines()[1].split()[:4] == ["$share/mailers", "yes", "no", "a/b?"]
     assert "audit" not in ctl(port, "consumers")
+
+
+def test_retained_messages_are_counted_and_deleted_only_with_yes(site, ctl, monkeypatch):
+    monkeypatch.setattr("broker.operations.admin.tree.MAX_DELETIONS", 3)
+    site.publish_all([*(f"a/{number}" for number in range(7)), "ab"], "x", retain=True)
+    command = (site.http_port, "retained", "a/#", "--delete")
+    result = "a/0, a/1, a/2, a/3, a/4, ...\nretained messages: 7\n"
+    assert ctl(*command) == f"with --yes, this would delete {result}"
+    assert json.loads(ctl(*command, "--json"))["deleted"] == 0
+    assert "/# to match a whole branch" in ctl(site.http_port, "retained", "a", "--delete", "--yes")
+    assert ctl(*command, "--yes") == f"deleted {result}"
+    assert site.column("retained", "topic") == ["ab"]
+    assert ctl(*command, "--yes") == "no retained message matches\n"
+
+
+def test_deleting_retained_messages_ends_although_they_come_back(site, ctl, monkeypatch):
+    monkeypatch.setattr("broker.operations.admin.tree.MAX_DELETIONS", 2)
+    call = RemoteBroker.call
+
+    def retain_and_call(*arguments, **query):
+        site.publish_all(["a", "b", "c"], "x", retain=True)
+        return call(*arguments, **query)
+
+    monkeypatch.setattr(RemoteBroker, "call", retain_and_call)
+    assert "stop their publishers" in ctl(site.http_port, "retained", "#", "--delete", "--yes")
+
+
+@pytest.mark.parametrize(
+    ("words", "status", "text"),
+    [
+        ("--delete --yes", 2, "needs a topic filter"),
+        ("# --yes", 2, "--yes needs --delete"),
+        ("# --delete --yes --limit 0", 2, "narrow the filter"),
+        ("a# --delete --yes", 1, "#"),
+    ],
+)
+def test_unclear_deletion_of_retained_messages_deletes_nothing(site, ctl, words, status, text):
+    site.publish_all(["a"], "x", retain=True)
+    assert text in ctl(site.http_port, "retained", *words.split(), status=status)
+    assert site.column("retained", "topic") == ["a"]
