@@ -41,6 +41,7 @@ from broker.mqtt.listener_tls import warn_about_unused_tls
 from broker.mqtt.listeners import Listeners
 from broker.operations.certificate_watch import CertificateWatch, read_certificates
 from broker.operations.installation.locations import default_store_path
+from broker.queues.service import QueueService
 from broker.runtime.diagnostics import quote
 
 DESCRIBED_TABLES = ("listeners", "bridges", "forwards")
@@ -65,6 +66,7 @@ def run(args: argparse.Namespace) -> int:
     problems = check_environment(config, is_log_required=is_log_required)
     warn_about_unused_tls(config)
     log_warnings(broker, args.config)
+    broker._service(QueueService).warn_about_settings()
     certificates = broker._service(CertificateWatch)
     certificates.use(read_certificates(config))
     listeners = [describe_listener(each.address, broker, each) for each in config.listener_settings]
