@@ -24,6 +24,7 @@ from broker.auth.hashes import GENERATED_ITERATIONS, generate_password, hash_pbk
 from broker.auth.password_file import check_user_name
 from broker.config import load
 from broker.config.http import DEFAULT_HTTP_PORT
+from broker.config.limits import SMALL_CLIENT_WINDOW
 from broker.errors import BrokerError, ConfigError
 from broker.operations.installation.files import (
     AUTHORITY,
@@ -57,6 +58,10 @@ password_file = "passwords"
 
 [acl]
 file = "rules.acl"
+
+[limits]
+# Small clients fail if they are sent more at once. Raise it for a consumer that acknowledges in batches.
+default_receive_maximum = {window}
 
 [protocol]
 overlap = "per_identifier"   # Node-RED on MQTT 5 needs this where its filters overlap
@@ -125,7 +130,12 @@ def _create(folder: Path, hosts: list[str], args: argparse.Namespace) -> None:
     authority = create_authority()
     server = create_server(authority, hosts)
     settings = SETTINGS_TEMPLATE.format(
-        name=SETTINGS, port=args.port, http_port=args.http, token=token, store=STORE
+        name=SETTINGS,
+        port=args.port,
+        http_port=args.http,
+        token=token,
+        store=STORE,
+        window=SMALL_CLIENT_WINDOW,
     )
     contents = {
         AUTHORITY: (authority.certificate, PUBLIC_MODE),

@@ -92,13 +92,16 @@ def _connect_packet(args: argparse.Namespace) -> Connect:
         raise ConfigError("-P needs -u")
     if password is None and args.user_name is not None:
         password = os.environ.get(PASSWORD_VARIABLE) or None
+    properties = {"receive_maximum": 65535}  # without one, a broker may send only 20 messages at a time
+    if args.is_persistent:
+        properties["session_expiry_interval"] = NEVER_EXPIRES
     return Connect(
         args.client_id or f"pybroker{secrets.token_hex(7)}",  # a form that servers must allow [MQTT-3.1.3-5]
         clean_start=not args.is_persistent,
         keep_alive=KEEP_ALIVE_SECONDS,
         user_name=args.user_name,
         password=None if password is None else os.fsencode(password),
-        properties={"session_expiry_interval": NEVER_EXPIRES} if args.is_persistent else {},
+        properties=properties,
     )
 
 

@@ -27,6 +27,7 @@ QueuePolicy = Literal["slow_publishers", "refuse", "drop_newest", "drop_oldest",
 DEFAULT_QUEUED_BYTES = Default(64 * MIB)
 DEFAULT_STORED_BYTES = 1024 * MIB
 DEFAULT_SEND_WINDOW = Default(10_000)
+SMALL_CLIENT_WINDOW = 20  # mosquitto's default, on which small clients rely
 DEFAULT_QOS_2_WINDOW_3X = 20  # mosquitto, as a bridge, discards the QoS 2 messages beyond this many
 
 
@@ -92,6 +93,10 @@ class Limits(Section):
     outbound_receive_maximum: PositiveUInt16 = DEFAULT_SEND_WINDOW
     """Unacknowledged QoS 1 and 2 messages that the broker sends to a client, unless it asks for fewer.
     `auto` is 10,000, but at most 20 unfinished QoS 2 messages for an MQTT 3 client."""
+    default_receive_maximum: PositiveUInt16 = 65535
+    """Unacknowledged QoS 1 and 2 messages for a client that names no Receive Maximum, as in MQTT 3, up to
+    `outbound_receive_maximum`. 20 suits small clients, but throttles one that acknowledges in batches.
+    See [troubleshooting.md](../operations/troubleshooting.md#a-client-fails-or-lags-under-a-backlog)."""
     outbound_topic_alias_maximum: UInt16 = 64
     """Number of Topic Aliases that the broker uses for a client that allows them."""
     maximum_outbound_packets: Count = 0

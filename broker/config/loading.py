@@ -73,9 +73,12 @@ def load_table(
     sets: Iterable[str],
     listen: Iterable[str],
 ) -> Config:
-    """Like `load`, for a table that stands for the file *source*."""
+    """Like `load`, for the translation of the mosquitto.conf *source*."""
     given = _read_table(Config, table, source, "", "")
-    return _build_with_flags(given | _from_environ(environ, given), sets, listen)
+    overrides = _from_environ(environ, given) | _from_sets(sets)
+    if "limits.outbound_receive_maximum" in overrides:  # a chosen window replaces the one that is implied
+        given.pop("limits.default_receive_maximum", None)
+    return _build_with_flags(given | overrides, (), listen)
 
 
 def from_text(

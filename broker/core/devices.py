@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from broker.core.denials import MAX_TEXT_CHARACTERS, Denials
 from broker.errors import MqttError, ReasonCode
 from broker.packet.message import Message
+from broker.runtime.bounded import BoundedCache
 
 MAX_REGULAR: Final = 20_000
 MAX_VISITORS = 5_000
@@ -105,14 +106,24 @@ class Devices:
         self.history = DeviceHistory()
         self.denied_writes = Denials(clock)
         self.denied_reads = Denials(clock)
+        # By ClientID, the messages left unacknowledged by a last connection that may have got too many.
+        self.floods: BoundedCache[str, int] = BoundedCache(MAX_VISITORS, MAX_TEXT_CHARACTERS)
         self.events: EventPublisher | None = None  # set once the pipeline exists
 
     def record_refusal(self, client_id: str, message: Message, error: MqttError) -> None:
         if error.reason == ReasonCode.NOT_AUTHORIZED:
             self.denied_writes.record(client_id, message.topic_name)
 
+    def record_flood(self, client_id: str, count: int) -> None:
+        """Update `floods` for a connection that has ended. A *count* of 0 means that it was not flooded."""
+        if count:
+            self.floods.store(client_id, count)
+        else:
+            self.floods.pop(client_id, None)
+
     def forget(self, client_id: str) -> None:
         client_id = client_id[:MAX_TEXT_CHARACTERS]
+        self.floods.pop(client_id, None)
         self.history.forget(client_id)
         self.denied_writes.by_client.pop(client_id, None)
         self.denied_reads.by_client.pop(client_id, None)

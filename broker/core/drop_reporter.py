@@ -71,6 +71,7 @@ class DropReporter:
     def __init__(self, config: Config, clock: Callable[[], float]) -> None:
         self._explanations = drop_explanations(config)
         self._limiter = LogLimiter(log, clock)
+        self.describe_full_window: Callable[[str], str] = lambda client_id: ""  # as in `FlowControl`
         self.refusal_observers: list[Callable[[str, Message, MqttError], None]] = []
 
     def dropped(self, client_id: str, message: Message | None, reason: str) -> None:
@@ -82,6 +83,8 @@ class DropReporter:
             explanation = LOCAL_QUEUE_FULL
         elif reason == "queue_full" and client_id.startswith(FORWARD_CLIENT):
             explanation = FORWARD_FULL
+        elif reason == "queue_full":
+            explanation += self.describe_full_window(client_id)
         what = f"a message on {'an unknown topic' if message is None else quote(message.topic_name)}"
         if reason == "log_trimmed":
             what = "an unknown number of messages"

@@ -108,6 +108,7 @@ class ConnectOptions:
     maximum_packet_size: int | None  # bytes
     request_problem_information: bool
     is_bridge: bool
+    has_default_window: bool  # see window.py
 
 
 _interned_options: dict[tuple[object, ...], ConnectOptions] = {}
@@ -120,9 +121,13 @@ def intern_connect_options(
     maximum_packet_size: int | None = None,
     problem_information: bool = True,
     bridge: bool = False,
+    has_default_window: bool = False,
 ) -> ConnectOptions:
     """Return the shared `ConnectOptions` with these values."""
-    values = (clean_start, keep_alive, expiry_interval, maximum_packet_size, problem_information, bridge)
+    values = (
+        clean_start, keep_alive, expiry_interval, maximum_packet_size, problem_information, bridge,
+        has_default_window,
+    )  # fmt: skip
     options = _interned_options.get(values)
     if options is None:
         options = ConnectOptions(*values)

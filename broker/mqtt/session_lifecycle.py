@@ -34,6 +34,7 @@ from broker.mqtt.last_replies import reply_before_takeover
 from broker.mqtt.refusal import describe
 from broker.mqtt.retained_feed import pause_retained_feeds
 from broker.mqtt.state import MqttState
+from broker.mqtt.window import count_flooding
 from broker.packet.packets import Connect
 from broker.runtime.diagnostics import log_event, quote
 from broker.runtime.futures import start_task
@@ -161,9 +162,11 @@ async def _detach(core: MqttState, client: Client, session: Session) -> None:
     if client.quota_user_name is not None:
         core.access.count_user(client, None)
     closed_at = core.clock()
+    flood_count = count_flooding(client)
     was_attached = session.detach(client)
     if was_connected:
         cause = _cause_of_end(client)
+        core.access.devices.record_flood(session.client_id, flood_count)
         core.access.devices.leave(
             session.client_id, client.describe_visit(), _ended_by(cause), describe(cause)
         )

@@ -99,7 +99,7 @@ class Server:
             user_name=self._user_name,
             password=self._password,
             clean_start=not session,
-            properties=session,
+            properties={"receive_maximum": 65535, **session},  # `limits.default_receive_maximum` may be 20
         )
         backoff = Backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS, factor=1.5)
         health = Health("the connection to the broker", log, backoff=backoff)

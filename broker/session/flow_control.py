@@ -158,6 +158,8 @@ class FlowControl:
         # The connections opened during a congestion, each with the number of the latest one at that time.
         self._arrivals: dict[PacedPublisher, int] = {}
         self.node_count = 1  # each node of a cluster grants its own allowance
+        # Given a client ID, returns a clause for a report if a setting holds that subscriber back.
+        self.describe_full_window: Callable[[str], str] = lambda client_id: ""
         self.slowdown_count = 0
         # By the client IDs of the publisher and the subscriber, the most recent last.
         self.slowdowns: dict[tuple[str, str], Slowdown] = {}
@@ -420,8 +422,9 @@ class FlowControl:
             del self.slowdowns[next(iter(self.slowdowns))]
         self._log.log(
             logging.WARNING, "slow", key,
-            "slowing publisher %s because client %s has a full queue (%s)",
+            "slowing publisher %s because client %s has a full queue (%s)%s",
             quote(publisher_id), quote(subscriber.client_id), subscriber.describe_full_limit(),
+            self.describe_full_window(subscriber.client_id),
         )  # fmt: skip
 
     def waiting(self) -> set[tuple[str, str]]:

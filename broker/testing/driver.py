@@ -124,6 +124,7 @@ class Driver:
         self.broker = self._loan.create_broker(self.config, self._hooks, self._monotonic, self.wall)
         self.injector.install(self.broker._mqtt_server._context)
         core = self.broker._core
+        self.history.refused_connections = core.stats.refusals
         core.hooks.caller.failure_observers.append(self.history.record_hook_error)
         core.publishing.drop_reporter.refusal_observers.append(self.history.record_refusal)
         self.broker._mqtt_server.failure_observers.append(self._record_outcome)

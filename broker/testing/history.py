@@ -16,6 +16,7 @@ from broker.errors import MqttError, ReasonCode
 from broker.hook.base import ClientInfo, HookBase, Origin
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
+from broker.stats import Refusals
 
 T = TypeVar("T")
 
@@ -137,6 +138,7 @@ class History(HookBase):
         self._explanations = drop_explanations(config)
         self.hook_errors: list[tuple[str, BaseException]] = []  # with the name of each method
         self.unfit_messages: list[str] = []  # why each did not reach its handler
+        self.refused_connections = Refusals()  # replaced by those of the running broker
         self.changed = asyncio.Event()
         self.from_test: set[int] = set()  # the id() of each message that the test is publishing
         self.clear()
@@ -199,6 +201,9 @@ class History(HookBase):
         if reason:
             self.refusals.items.append(ConnectionEvent(client.client_id, reason, describe_reason(reason)))
             outcome = f"was refused: {describe_reason(reason)}"
+            refusal = self.refused_connections.last_of(client.client_id)
+            if refusal is not None and refusal.address == client.address:
+                outcome += f": {refusal.text}"
         else:
             outcome = "resumed its session" if session_present else "connected"
         self.note(f"{shorten(client.client_id)} {outcome}")

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import socket
 from pathlib import Path
 from unittest.mock import ANY
 
@@ -9,7 +10,11 @@ import aiomqtt
 import pytest
 
 from broker import HookBase, MqttError
+from broker.packet.codec import encode
+from broker.packet.enums import Version
+from broker.packet.packets import Connect, Will
 from broker.testing import MqttBroker
+from tests.support.waiting import wait_until
 from tests.testing.support import failure, send
 
 PAYLOAD = '{"t": 21.5, "tags": ["é"]}'
@@ -187,3 +192,17 @@ def test_forgotten_await_fails_and_names_the_line(call):
 def test_bad_arguments(kit, call, error, text):
     with pytest.raises(error, match=text):
         call(kit)
+
+
+@pytest.mark.parametrize(
+    ("will", "setting"),
+    [("$aws/things/hub/w", "protocol.dollar_topics"), ("a/" * 200, "limits.maximum_topic_levels")],
+    ids=["dollar", "levels"],
+)
+def test_client_that_is_refused_for_its_will_is_named(kit, will, setting):
+    packet = Connect("hub", Version.MQTT_3_1_1, will=Will(will, b""))
+    with socket.create_connection((kit.host, kit.port)) as connection:
+        connection.sendall(encode(packet, packet.version))
+        wait_until(lambda: "was refused" in failure(kit.expect, "#"))
+    text = failure(kit.expect, "#")
+    assert "'hub' was refused: topic name invalid (0x90): will topic" in text and setting in text

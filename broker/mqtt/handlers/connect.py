@@ -38,6 +38,7 @@ from broker.mqtt.session_lifecycle import (
     take_over_session,
 )
 from broker.mqtt.state import MqttState
+from broker.mqtt.window import choose_window, has_default_window
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Connack, Connect, Properties, Will
@@ -67,6 +68,7 @@ async def handle_connect(core: MqttState, client: Client, packet: Connect) -> No
     if client.phase is not Phase.NEW:
         raise ProtocolError("the client sent a second CONNECT")
     core.access.check_connect_rate()
+    client.client_id = packet.client_id  # for the reports of a refusal
     _check_version(core, packet)
     client.version = packet.version
     client.options = _connect_options(core, packet, packet.keep_alive)
@@ -355,9 +357,8 @@ def _attach_session(
     if keep_alive != packet.keep_alive or core.hooks.has_hooks:  # a hook may have changed the packet
         client.options = _connect_options(core, packet, keep_alive)
     _enable_outbound_aliases(core, client, properties)
-    window = min(properties.get("receive_maximum", 65535), limits.outbound_receive_maximum)
     core.clients[session.client_id] = client
-    session.attach(client, window)
+    session.attach(client, choose_window(limits, packet))
     core.access.count_user(client, client.user_name)
     client.phase = Phase.CONNECTED
     client.mark_authenticated()
@@ -420,6 +421,7 @@ def _connect_options(core: MqttState, packet: Connect, keep_alive: int) -> Conne
         properties.get("maximum_packet_size"),
         bool(properties.get("request_problem_information", 1)),
         packet.bridge,
+        has_default_window(packet),
     )
 
 

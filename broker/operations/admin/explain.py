@@ -6,10 +6,12 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import get_args
 
+from broker.config.limits import SMALL_CLIENT_WINDOW
 from broker.config.queues import parse_rule
 from broker.core.state import Core
 from broker.errors import MqttError
 from broker.mqtt.client import Client
+from broker.mqtt.window import describe_full_window
 from broker.operations.admin.bridges import find_links
 from broker.operations.admin.drops import DropHistory, drop_causes
 from broker.operations.admin.findings import Finding, Level
@@ -86,6 +88,7 @@ class Explainer:
         drops = list(self._recent_drops(client, topic))
         with self._core.access.devices.denied_reads.paused():
             findings = [*self._last_refusal(client), *self._examine(client, topic, qos, size), *drops]
+        findings += self._last_flood(client)
         findings.sort(key=lambda each: each.code == "connection_refused" and each.level == "warning")
         levels = {finding.level for finding in findings}
         verdict = "no" if "problem" in levels else "later" if "delay" in levels else "yes"
@@ -120,7 +123,7 @@ class Explainer:
         qos = min(qos, max((each.qos for each in matching), default=qos))
         if any(map(self._log_name, matching)):
             yield from _check_groups(session, matching)
-            yield from _check_log_reader(session)
+            yield from _check_log_reader(self._core, session)
         elif matching:
             yield from self._check_delivery(session, Message(topic_name, b"").size + size, qos)
         elif not session.connected:
@@ -213,10 +216,11 @@ class Explainer:
                 else "memory"
             )
             state = "is full" if is_at_maximum else "cannot grow"
-            text = f"Its queue {state} ({session.describe_full_limit(cost)}, limits.queue_full = {policy})."
+            text = f"Its queue {state} ({session.describe_full_limit(cost)}, limits.queue_full = {policy})"
+            text += f"{describe_full_window(self._core, session.client_id)}."
             yield Finding("delay" if slows or evicts else "problem", code, text, ADVICE[code])
         elif session.connected and not session.can_send:
-            yield _slow_client(session)
+            yield _slow_client(self._core, session)
 
     def _check_size(self, session: Session, topic_name: str, qos: int, size: int) -> Iterator[Finding]:
         packet_size = _packet_size(session, topic_name, qos, size)
@@ -252,7 +256,7 @@ class Explainer:
             findings += [*self._last_departure(client_id), Finding("delay", "offline", text)]
         verdict = "yes" if client is not None else "no" if findings[0].level == "problem" else "later"
         summary = "The client is connected." if client is not None else "The client is not connected."
-        findings += self._denials(client_id)
+        findings += [*self._last_flood(client_id), *self._denials(client_id)]
         if is_denied(core, client_id):
             summary += " It has been denied a topic."
         return {"verdict": verdict, "summary": summary, "findings": [each._asdict() for each in findings]}
@@ -291,6 +295,15 @@ class Explainer:
     def _last_departure(self, client_id: str) -> Iterator[Finding]:
         if departure := self._core.access.devices.history.last_departure(client_id):
             yield Finding("ok", "left", f"It last left {self._ago(departure.left_at)}: {departure.reason}.")
+
+    def _last_flood(self, client_id: str) -> Iterator[Finding]:
+        if count := self._core.access.devices.floods.get(client_id):
+            text = f"It named no Receive Maximum, and last left with {count} messages unacknowledged."
+            advice = (
+                "If the client is small or slow, send it fewer at once: set "
+                f"limits.default_receive_maximum = {SMALL_CLIENT_WINDOW} and restart."
+            )
+            yield Finding("warning", "flooded", text, advice)
 
     def _last_refusal(self, client_id: str) -> Iterator[Finding]:
         refusal = self._core.stats.refusals.last_of(client_id)
@@ -334,22 +347,22 @@ def _packet_size(session: Session, topic_name: str, qos: int, payload_size: int)
     return 1 + (remaining.bit_length() + 6) // 7 + remaining
 
 
-def _slow_client(session: Session) -> Finding:
+def _slow_client(core: Core, session: Session) -> Finding:
     text = (
         f"The client is behind, with {_count_messages(session.inflight.used_slots)} unacknowledged "
-        f"and {session.queued_count} queued."
+        f"and {session.queued_count} queued{describe_full_window(core, session.client_id)}."
     )
     return Finding("delay", "slow_client", text, "Make the client read and acknowledge its messages.")
 
 
-def _check_log_reader(session: Session) -> Iterator[Finding]:
+def _check_log_reader(core: Core, session: Session) -> Iterator[Finding]:
     if not session.connected:
         text = "The client is offline. The queue or stream keeps messages within its retention limits."
         yield Finding("delay", "offline", text, "Reconnect the client.")
     elif session.can_send:
         yield Finding("ok", "connected", "The client is connected.")
     else:
-        yield _slow_client(session)
+        yield _slow_client(core, session)
 
 
 def _check_groups(session: Session, matching: list[Subscription]) -> Iterator[Finding]:

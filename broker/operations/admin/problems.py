@@ -10,6 +10,7 @@ from broker.core.drop_reporter import EXPECTED_REASONS, FORWARD_CLIENT, FORWARD_
 from broker.core.service import Problem
 from broker.core.state import Core
 from broker.errors import MqttError, ReasonCode
+from broker.mqtt.window import describe_full_window
 from broker.operations.admin.drops import drop_causes
 from broker.operations.device_info import is_denied
 from broker.packet.message import Message
@@ -58,12 +59,15 @@ class ProblemFinder:
                     cause = self._last_refusal or cause
                 elif reason == "queue_full" and client_id.startswith(FORWARD_CLIENT):
                     cause = FORWARD_FULL
+                elif reason == "queue_full":
+                    cause += describe_full_window(core, client_id)
                 text = f"most recently for {quote(client_id)}: {cause} [{reason}]"
                 yield Problem(f"messages were dropped in the last minute, {text}")
         yield from self._denied_devices(denial)
         if waiting := core.flow.waiting():
             publisher_id, subscriber_id = min(waiting)
             text = f"{quote(publisher_id)} waits for {quote(subscriber_id)}"
+            text += describe_full_window(core, subscriber_id)
             yield Problem(f"slow subscribers are holding up publishers: {text}", "capacity")
         refusals = core.stats.refusals
         if now - max(refusals.last_at.values(), default=-inf) < RECENT_SECONDS:

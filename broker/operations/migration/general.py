@@ -7,6 +7,7 @@ from collections import defaultdict
 from typing import Any
 
 from broker.config import DAY, every_setting
+from broker.config.limits import SMALL_CLIENT_WINDOW
 from broker.errors import ConfigError
 from broker.operations.migration.directives import LOGIN_SECONDS
 from broker.operations.migration.parser import MosquittoConfig
@@ -17,6 +18,11 @@ from broker.session.session import NEVER_EXPIRES_INTERVAL
 HEADER_ALLOWANCE_BYTES = 1 << 17  # for the topic and the properties
 VERSION_SETTINGS = {"3": "mqtt_3_1", "4": "mqtt_3_1_1", "5": "mqtt_5"}
 SECONDS_PER_UNIT = {"s": 1, "h": 3600, "d": DAY, "w": 7 * DAY, "m": 30 * DAY, "y": 365 * DAY}
+IMPLIED_WINDOW_NOTE = (
+    f"without max_inflight_messages, a client that names no Receive Maximum gets {SMALL_CLIENT_WINDOW} "
+    "messages at a time, as in mosquitto; if a consumer acknowledges in batches, as Telegraf does, "
+    "raise that directive or limits.default_receive_maximum"
+)
 
 # The setting for each numeric directive, and the value that 0 stands for. With None, the default stays.
 NUMBERS = {
@@ -61,6 +67,9 @@ def translate_general(config: MosquittoConfig) -> Table:
         needed = (limits["maximum_payload_size"] or MAXIMUM_PACKET_SIZE) + HEADER_ALLOWANCE_BYTES
         if needed > every_setting()["limits.maximum_packet_size"].default:
             limits.setdefault("maximum_packet_size", min(needed, MAXIMUM_PACKET_SIZE))
+    if general.last("max_inflight_messages") is None:
+        limits["default_receive_maximum"] = SMALL_CLIENT_WINDOW
+        general.say("note", "max_inflight_messages", IMPLIED_WINDOW_NOTE)
     limits["session_expiry_interval"] = limits["session_expiry_interval_3x"] = _session_expiry(general)
     limits["connect_timeout"] = LOGIN_SECONDS
     _add_listener_limits(table, config)
