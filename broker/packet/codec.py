@@ -15,10 +15,10 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 from broker.errors import MalformedPacket, ProtocolError
 from broker.packet.connect import decode_connack, decode_connect, encode_connack, encode_connect
 from broker.packet.dialect import (
-    MQTT_3_1,
     MQTT_5,
     Dialect,
     check_end,
+    check_header_flags,
     known,
     read_block,
     read_packet_id,
@@ -396,7 +396,10 @@ Decode = Callable[[int, bytes, Dialect], Any]
 
 
 class Codec(NamedTuple):
-    """The class, header flags, decoder and encoder of a packet type. *flags* is None if they vary."""
+    """The class, header flags, decoder and encoder of a packet type.
+
+    *flags* is None if the decoder checks them.
+    """
 
     packet: type[Any]
     flags: int | None
@@ -405,7 +408,7 @@ class Codec(NamedTuple):
 
 
 CODECS: Final = {
-    PacketType.CONNECT: Codec(Connect, 0, decode_connect, encode_connect),
+    PacketType.CONNECT: Codec(Connect, None, decode_connect, encode_connect),  # its body names the version
     PacketType.CONNACK: Codec(Connack, 0, decode_connack, encode_connack),
     PacketType.PUBLISH: Codec(Publish, None, decode_publish, encode_publish),
     PacketType.PUBACK: Codec(Puback, 0, *_ack(Puback, 0x40, Place.PUBACK, _PUBLISH_CODES)),
@@ -426,8 +429,6 @@ _ENCODE: Final[dict[type[Any], Callable[[Any, Version], bytes]]] = {
 }
 _ONLY_CLIENTS: Final = {PacketType.CONNECT, PacketType.SUBSCRIBE, PacketType.UNSUBSCRIBE, PacketType.PINGREQ}
 _ONLY_SERVERS: Final = {PacketType.CONNACK, PacketType.SUBACK, PacketType.UNSUBACK, PacketType.PINGRESP}
-# MQTT 3.1 had a DUP flag on these too.
-_DUP_IN_3_1: Final = {PacketType.SUBSCRIBE, PacketType.UNSUBSCRIBE, PacketType.PUBREL}
 _TOPIC_NAMES: Final = {strict: TopicNames(strict) for strict in (True, False)}
 
 
@@ -455,14 +456,8 @@ def check_header(packet_type: int, flags: int, dialect: Dialect) -> Codec:
     if packet_type in (_ONLY_SERVERS if dialect.from_client else _ONLY_CLIENTS):
         raise ProtocolError(f"{PacketType(packet_type).name} is not allowed in this direction")
     if flags != codec.flags and codec.flags is not None:
-        _check_flags(packet_type, flags, codec.flags, dialect)
+        check_header_flags(packet_type, flags, codec.flags, dialect.version)
     return codec
-
-
-def _check_flags(packet_type: int, flags: int, wanted: int, dialect: Dialect) -> None:
-    dup_allowed = dialect.version == MQTT_3_1 and packet_type in _DUP_IN_3_1
-    if not dup_allowed or flags & ~0x08 != wanted:
-        raise MalformedPacket(f"invalid flags {flags:04b} on {PacketType(packet_type).name}")
 
 
 def encode(packet: Packet, version: Version) -> bytes:

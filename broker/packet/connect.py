@@ -16,6 +16,7 @@ from broker.packet.dialect import (
     Dialect,
     check_authentication,
     check_end,
+    check_header_flags,
     dialect_of,
     known,
     read_block,
@@ -25,7 +26,7 @@ from broker.packet.dialect import (
     whole,
     write_block,
 )
-from broker.packet.enums import Version
+from broker.packet.enums import PacketType, Version
 from broker.packet.packets import Connack, Connect, Will
 from broker.packet.properties import Place
 from broker.packet.wire import (
@@ -75,6 +76,8 @@ def read_protocol(body: bytes) -> tuple[Version, bool, int]:
 
 def decode_connect(flags: int, body: bytes, dialect: Dialect) -> Connect:
     version, bridge, at = read_protocol(body)
+    if flags:
+        check_header_flags(PacketType.CONNECT, flags, 0, version)
     dialect = dialect_of(version, dialect.strict, dialect.from_client, dialect.names)
     bits, at = read_uint8(body, at)
     _check_connect_flags(bits, dialect)
@@ -101,12 +104,15 @@ def _left_out(body: bytes, at: int, version: Version) -> bool:
 
 
 def _check_connect_flags(bits: int, dialect: Dialect) -> None:
-    """Validate the Connect Flags [MQTT5 3.1.2.3]."""
-    if bits & 0x01:
+    """Validate the Connect Flags [MQTT5 3.1.2.3].
+
+    MQTT 3.1 disregards the reserved flag, and the will's QoS and RETAIN if there is no will.
+    """
+    if bits & 0x01 and dialect.version != MQTT_3_1:
         raise MalformedPacket("reserved connect flag is set")
-    if bits & 0x18 == 0x18:
+    if bits & 0x1C == 0x1C:
         raise MalformedPacket("will QoS must be 0, 1 or 2, got 3")
-    if bits & 0x38 and not bits & 0x04:
+    if bits & 0x38 and not bits & 0x04 and dialect.version != MQTT_3_1:
         raise MalformedPacket("will QoS or will retain without a will")
     if bits & 0xC0 == 0x40 and not dialect.five:
         raise MalformedPacket("password without user name")

@@ -6,7 +6,7 @@ from collections.abc import Container
 from typing import Final
 
 from broker.errors import MalformedPacket, ProtocolError
-from broker.packet.enums import Version
+from broker.packet.enums import PacketType, Version
 from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.properties import Place, PropertyBlocks, read_properties, write_properties
 from broker.packet.wire import TopicNames, read_uint16, varint_bytes, write_uint16
@@ -56,6 +56,12 @@ def read_block(body: bytes, at: int, place: Place, dialect: Dialect) -> tuple[Pr
     if not dialect.five:
         return NO_PROPERTIES, at
     return read_properties(body, at, len(body), place, dialect.strings)
+
+
+def check_header_flags(packet_type: int, flags: int, wanted: int, version: Version) -> None:
+    """Validate the fixed flags in a packet's first byte [MQTT5 2.1.3]. MQTT 3.1 disregards them."""
+    if flags != wanted and version != MQTT_3_1:
+        raise MalformedPacket(f"invalid flags {flags:04b} on {PacketType(packet_type).name}")
 
 
 def check_end(body: bytes, at: int) -> None:

@@ -167,6 +167,8 @@ class PacketReader:
                 length, start = _read_length(data, at + 1)
                 if length < 0:
                     return None, size + 1
+                if not data[start - 1]:
+                    self._check_padding()
         end = start + length
         if end - at > self.maximum_packet_size:
             check_header(first >> 4, first & 0x0F, self._dialect)
@@ -182,8 +184,16 @@ class PacketReader:
                 raise ProtocolError("packet identifier must not be 0")
             return _SHORT_ACKS[first](packet_id), end
         if first & 0xF0 == 0x10:
-            return self._read_connect(first, data[start:end]), end
+            connect = self._read_connect(first, data[start:end])
+            if not data[start - 1]:
+                self._check_padding()  # only now is the version known
+            return connect, end
         return decode_body(first >> 4, first & 0x0F, data[start:end], self._dialect), end
+
+    def _check_padding(self) -> None:
+        """Refuse a Remaining Length with spare bytes in MQTT 5 [MQTT-1.5.5-1]. MQTT 3 has no such rule."""
+        if self._version == MQTT_5:
+            raise MalformedPacket("remaining length is longer than needed")
 
     def _read_connect(self, first: int, body: bytes) -> Packet:
         if self._dialect.from_client and self._version is not None:
@@ -248,8 +258,6 @@ def _read_length(data: bytes, at: int) -> tuple[int, int]:
     for index, byte in enumerate(data[at : at + 4]):
         length |= (byte & 0x7F) << 7 * index
         if byte < 0x80:
-            if byte == 0:
-                raise MalformedPacket("remaining length is longer than needed")
             return length, at + index + 1
     if len(data) >= at + 4:
         raise MalformedPacket("remaining length of more than four bytes")

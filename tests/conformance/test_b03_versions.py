@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from broker import ClientInfo, HookBase, Message
 from tests.conformance import wire
 from tests.conformance.client import Raw
 from tests.conformance.codes import MALFORMED, REFUSED_3X, REFUSED_5
@@ -139,8 +140,135 @@ def test_b03__dup_on_requests_of_3_1_alone(server: Server, raw: bytes, answer: s
     client.expect(answer, packet_id=1)
     client.expect_nothing()
     server.expect_breach(raw, codes=MALFORMED, version=4)
-    for first in (raw[0] & 0xF0, raw[0] | 1, raw[0] | 4):
-        server.expect_breach(bytes([first]) + raw[1:], codes=MALFORMED, version=3)
+
+
+def with_flags(raw: bytes, flags: int) -> bytes:
+    return bytes([raw[0] & 0xF0 | flags]) + raw[1:]
+
+
+@pytest.mark.parametrize("flags", range(16))
+def test_b03__3_1_disregards_header_flags_except_in_publish(server: Server, flags: int) -> None:
+    watcher, publisher = server.watch("will"), server.connect("p")
+    client = server.client(version=3)
+    client.send(with_flags(wire.connect("c", version=3, clean_start=False, will=wire.will("will")), flags))
+    client.expect("CONNACK", reason_code=0)
+    client.send(with_flags(wire.subscribe(1, ("t", 2), version=3), flags))
+    client.expect("SUBACK", packet_id=1)
+
+    publisher.publish("t", b"1", qos=1)
+    client.send(wire.packet(0x40 | flags, wire.two(client.expect("PUBLISH", qos=1).packet_id)))
+    publisher.publish("t", b"2", qos=2)
+    packet_id = wire.two(client.expect("PUBLISH", qos=2).packet_id)
+    client.send(wire.packet(0x50 | flags, packet_id))
+    client.expect("PUBREL")
+    client.send(wire.packet(0x70 | flags, packet_id))
+
+    client.send(with_flags(wire.unsubscribe(2, "t", version=3), flags))
+    client.expect("UNSUBACK", packet_id=2)
+    client.send(
+        wire.publish("u", b"3", qos=2, packet_id=3, version=3), wire.packet(0x60 | flags, wire.two(3))
+    )
+    client.expect("PUBREC", packet_id=3)
+    client.expect("PUBCOMP", packet_id=3)
+    client.send(wire.packet(0xC0 | flags))
+    client.expect("PINGRESP")
+    client.send(wire.packet(0xE0 | flags))
+    client.expect_close()
+    watcher.expect_nothing()
+    server.connect("c", version=3, clean_start=False).expect_nothing()  # both deliveries are complete
+
+
+@pytest.mark.parametrize("flags", [0x0A, 0x12, 0x1A, 0x22, 0x03, 0x3B])
+def test_b03__3_1_alone_disregards_unused_connect_flags(server: Server, flags: int) -> None:
+    """Dart's mqtt_client sends 0x0A, a will QoS without a will."""
+    watcher, client = server.watch(), server.client(version=3)
+    client.send(wire.connect("phone", version=3, flags=flags))
+    client.expect("CONNACK", reason_code=0)
+    client.drop()
+    watcher.expect_nothing()
+    server.expect_refused(wire.connect("phone", version=4, flags=flags), version=4)
+    server.expect_refused(wire.connect("phone", flags=flags), codes=MALFORMED)
+
+
+def test_b03__3_1_keeps_the_flags_of_a_will(server: Server) -> None:
+    watcher, will = server.watch(), wire.will("w", b"gone")
+    server.expect_refused(wire.connect("c", version=3, will=will, flags=0x1E), version=3)
+    client = server.client(version=3)
+    client.send(wire.connect("c", version=3, will=will, flags=0x2F))
+    client.expect("CONNACK", reason_code=0)
+    client.drop()
+    watcher.expect("PUBLISH", payload="gone", qos=1, retain=True)
+
+
+def padded(raw: bytes, width: int) -> bytes:
+    """Return the packet with a Remaining Length of at least *width* bytes."""
+    return wire.packet(raw[0], raw[2 if raw[1] < 0x80 else 3 :], length_width=width)
+
+
+@pytest.mark.parametrize("width", [2, 3, 4])
+def test_b03__mqtt_3_alone_may_pad_the_length_of_connect(server: Server, width: int) -> None:
+    for version in (3, 4):
+        client = server.client(version)
+        client.send(padded(wire.connect("c", version=version), width), padded(wire.pingreq(), width))
+        client.expect("CONNACK", reason_code=0)
+        client.expect("PINGRESP")
+        client.disconnect()
+    server.expect_refused(padded(wire.connect("c"), width), wire.publish("t"), codes=MALFORMED)
+
+
+class PassesAll(HookBase):
+    def on_publish(self, client: ClientInfo, message: Message) -> None:
+        """The fast lane parses each packet for such a hook."""
+
+
+@pytest.mark.parametrize("hooks", [[], [PassesAll()]], ids=["plain", "hooked"])
+@pytest.mark.parametrize("retain", [False, True])
+@pytest.mark.parametrize("qos", [0, 1])
+@pytest.mark.parametrize("version", [3, 4])
+def test_b03__padded_publishes_leave_in_the_shortest_form(
+    serve: Serve, version: int, qos: int, retain: bool, hooks: list[HookBase]
+) -> None:
+    """The subscribers fail on a padded length. Plain neighbors bring the padded packets to the fast lane."""
+    server = serve(hooks=hooks)
+    watchers = [server.watch("t", f"watcher-{each}", qos=1, version=each) for each in (4, 5)]
+    away = server.connect("away", version=4, clean_start=False)
+    away.subscribe("t", qos=1)
+    away.disconnect()
+    sent = []
+    for widths in ([1, 1, 1], [2, 2, 2], [1, 1, 2, 1, 3, 1, 1, 4], [4, 1, 1], [2]):
+        for size in (1, 200):
+            client = server.connect(f"publisher-{len(sent)}", version)
+            payloads = [b"%0*d" % (size, len(sent) + index) for index in range(len(widths))]
+            packets = [
+                wire.publish(
+                    "t", payload, qos=qos, packet_id=number if qos else None, retain=retain, version=4
+                )
+                for number, payload in enumerate(payloads, 1)
+            ]
+            client.send(b"".join(map(padded, packets, widths)))
+            assert [each.packet_id for each in client.drain()] == list(range(1, qos * len(widths) + 1))
+            for watcher in watchers:
+                watcher.expect_messages(*payloads)
+            assert server.retained("t") == [("t", payloads[-1])] * retain
+            sent += payloads
+    resumed = server.connect("away", clean_start=False)
+    assert [each.payload for each in resumed.drain()] == sent * qos
+
+
+@pytest.mark.parametrize("version", [3, 4])
+def test_b03__padded_acknowledgements_among_plain_ones(server: Server, version: int) -> None:
+    client, publisher = server.connect("c", version, clean_start=False), server.connect("p", version)
+    client.send(padded(wire.subscribe(1, ("t", 1), version=version), 2))
+    client.expect("SUBACK", packet_id=1)
+    widths = [1, 1, 2, 1, 1, 3, 4, 1]
+    packets = [wire.publish("t", b"x", qos=1, packet_id=index + 1, version=4) for index in range(len(widths))]
+    publisher.send(b"".join(packets))
+    packet_ids = [wire.two(client.expect("PUBLISH").packet_id) for _ in widths]
+    client.send(
+        b"".join(padded(b"\x40\2" + each, width) for each, width in zip(packet_ids, widths, strict=True))
+    )
+    client.disconnect()
+    server.connect("c", version, clean_start=False).expect_nothing()
 
 
 def test_b03__3_1_may_resend_while_connected(server: Server) -> None:

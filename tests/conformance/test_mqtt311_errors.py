@@ -54,7 +54,6 @@ BREACHES: dict[str, bytes] = {
     "disconnect flags": bytes.fromhex("E1 00"),
     "disconnect body": bytes.fromhex("E0 01 00"),
     "length of five bytes": bytes.fromhex("30 80 80 80 80 01"),
-    "length longer than needed": bytes.fromhex("C0 80 00"),
     "packet too large": wire.packet(0x30, b"", length=268_435_455),
 }
 

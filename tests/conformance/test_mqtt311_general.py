@@ -207,18 +207,16 @@ def test_x3_03__remaining_length_of_five_bytes(server: Server, first: int, last:
     breach(server, bytes([first]) + bytes.fromhex("FF FF FF FF" + last))
 
 
-@pytest.mark.parametrize(
-    "raw",
-    ["C0 80 00", "C0 80 80 00", "C0 80 80 80 00", "30 84 00 00 01 74 78", "40 82 80 00 00 01", "E0 80 00"],
-)
-def test_x3_03__remaining_length_longer_than_needed(server: Server, raw: str) -> None:
-    breach(server, bytes.fromhex(raw))
+@pytest.mark.parametrize("length", ["84 00", "84 80 00", "84 80 80 00"])
+def test_x3_03__remaining_length_longer_than_needed(server: Server, length: str) -> None:
+    watcher = server.watch()
+    server.connect("c", 4).send(bytes.fromhex(f"30 {length} 00 01 74 78"))
+    watcher.expect("PUBLISH", topic_name="t", payload="x")
 
 
 def test_x3_03__remaining_length_of_a_first_packet(server: Server) -> None:
     server.expect_refused(bytes.fromhex("10 FF FF FF FF 01"), version=4)
-    connect = wire.connect("c", version=4)
-    server.expect_refused(connect[:1] + bytes([connect[1] | 0x80, 0]) + connect[2:], version=4)
+    server.expect_refused(bytes.fromhex("10 8D 80 80 80 00") + wire.connect("c", version=4)[2:], version=4)
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ SERVER_FLAGS = {CONNACK: 0, PUBACK: 0, PUBREC: 0, PUBREL: 2, PUBCOMP: 0, SUBACK:
 
 
 def varint(value: int, width: int = 0) -> bytes:
-    """A Variable Byte Integer; *width* forces more bytes than it needs (a breach)."""
+    """A Variable Byte Integer; *width* forces more bytes than it needs (a breach in MQTT 5)."""
     out = bytearray()
     while True:
         value, low = divmod(value, 128)

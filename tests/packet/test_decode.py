@@ -234,8 +234,6 @@ OTHER_BREACHES = [
         0x82, "0001040b010b01" + "00016100", V5, PROTOCOL, id="Subscription Identifier twice [X5-16]"
     ),
     pytest.param(0x8A, "0001" + "00016100", V4, MALFORMED, id="3.1.1: SUBSCRIBE with DUP [3.8.1-1]"),
-    pytest.param(0x88, "0001" + "00016100", V3, MALFORMED, id="3.1: SUBSCRIBE with DUP and QoS 0"),
-    pytest.param(0x48, "0001", V3, MALFORMED, id="3.1: PUBACK with DUP"),
     pytest.param(0xA2, "000100", V5, PROTOCOL, id="UNSUBSCRIBE without a filter [3.10.3-2]"),
     pytest.param(0xA2, "0001", V4, PROTOCOL, id="3.1.1: UNSUBSCRIBE without a filter [3.10.3-2]"),
     pytest.param(0xA2, "0000" + "000161", V4, PROTOCOL, id="UNSUBSCRIBE identifier 0 [2.3.1-1]"),
@@ -351,6 +349,7 @@ ACCEPTED: list[Any] = [
         Connect("\x01c", V3, True, 60),
         id="3.1: control characters",
     ),
+    pytest.param(0x48, "0001", V3, Puback(1), id="3.1: PUBACK with DUP"),
     pytest.param(0x6A, "0001", V3, Pubrel(1), id="3.1: PUBREL with DUP"),
     pytest.param(
         0x8A, "0001" + "00016101", V3, Subscribe(1, [SubscribeRequest("a", 1)]), id="3.1: SUBSCRIBE with DUP"
