@@ -54,6 +54,7 @@ from broker.packet.payloads import payload_bytes
 from broker.packet.reader import PacketReader, Readers
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import resolve, start_task
+from broker.runtime.misspellings import advise_user_name
 from broker.session.alias import OutboundAliases, encode_aliased
 from broker.session.backlog import Backlog
 from broker.session.session import Session
@@ -775,3 +776,6 @@ class Client:
         if self.optional.inbound_aliases is not None:
             self.optional.inbound_aliases.clear()
         self.connection.close()
+
+
+advise_user_name(Client)

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, NoReturn
 
 from broker.packet.enums import Version
+from broker.runtime.misspellings import advise_user_name
 
 Properties = Mapping[str, Any]
 
@@ -86,6 +87,9 @@ class Connect:
     will: Will | None = None
     properties: Properties = NO_PROPERTIES
     bridge: bool = False
+
+
+advise_user_name(Connect)
 
 
 @dataclass(slots=True)
