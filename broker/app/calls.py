@@ -97,7 +97,8 @@ class Calls:
     def prepare(self, lane: Lane, delivery: Delivery) -> Entry:
         if count_hops(delivery.message) >= MAX_HOPS:
             raise Reject(f"a loop: handlers have published {MAX_HOPS} messages in a row to their own topics")
-        return Entry(lane, delivery, self._handler.arguments(delivery.message))
+        message = delivery.message.copy()
+        return Entry(lane, delivery, message, self._handler.arguments(message))
 
     async def _attempt(self, entries: list[Entry], is_probe: bool) -> None:
         schedule = self._schedule
@@ -128,7 +129,7 @@ class Calls:
 
     async def _call(self, entries: list[Entry]) -> Any:
         handler = self._handler
-        messages = [entry.delivery.message for entry in entries]
+        messages = [entry.message for entry in entries]
         arguments = entries[0].arguments
         if handler.options.batch:
             arguments = {name: [entry.arguments[name] for entry in entries] for name in arguments}
@@ -187,7 +188,7 @@ class Calls:
                 self.skip(entry.lane)
             return
         if result is not None and not self._handler.options.batch:
-            await self._answer(entries[0].delivery.message, result)
+            await self._answer(entries[0].message, result)
         for entry in entries:
             entry.delivery.ack()
         self._schedule.record_success([entry.lane for entry in entries])
@@ -215,7 +216,7 @@ class Calls:
 
         try:
             result = await self._run(
-                partial(self._handler.function.run, refuse), [delivery.message], (None, None)
+                partial(self._handler.function.run, refuse), [delivery.message.copy()], (None, None)
             )
         except Reject as rejection:
             self._policy.give_up(lane, rejection)

@@ -15,6 +15,7 @@ from broker.app.schedule import LaneObserver, Schedule
 from broker.app.sessions import Delivery
 from broker.app.turns import Lane
 from broker.errors import Reject, Unavailable
+from broker.packet.message import Message
 
 WAIT_REMEDY = (
     'to set such messages aside, remove on_failure="wait"; or run the `pybroker ctl dead ... --reject` '
@@ -25,6 +26,7 @@ WAIT_REMEDY = (
 class Entry(NamedTuple):
     lane: Lane
     delivery: Delivery
+    message: Message  # the copy for this call, so that a retry does not see its changes
     arguments: dict[str, Any]
 
 

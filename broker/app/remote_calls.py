@@ -97,7 +97,7 @@ class Caller(JobPublisher):
     def _dispatch(self, packet: Publish) -> None:
         message = Message(packet.topic_name, packet.payload, packet.qos, packet.retain, packet.properties)
         if packet.retain:
-            resolve(self._retained.get(packet.topic_name), message)
+            resolve(self._retained.get(packet.topic_name), message.copy())
         else:
             self.requests.receive(message)
 

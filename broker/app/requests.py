@@ -100,6 +100,6 @@ class Requests:
                 == ReasonCode.NO_MATCHING_SUBSCRIBERS
             ):
                 raise TimeoutError(f"no client or handler has subscribed to {quote(message.topic_name)}")
-            return await answer
+            return (await answer).copy()
         finally:
             del self._waiting[topic_name]

@@ -179,7 +179,7 @@ class HookRetainedStore(Service):
             now = self._clock()
             payload = b"" if deletes_retained(message, now) else message.payload
             message = message.with_(payload=payload, expires_at=message.expires_at - now + self._wall())
-        await self._hooks.store_retained(message)
+        await self._hooks.store_retained(message.copy())
 
     def record_routed(self, message: Message) -> None:
         """Outdate the earlier values of a topic. In a cluster, another node may have stored *message*."""

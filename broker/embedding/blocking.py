@@ -8,10 +8,10 @@ import math
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from broker.embedding.arguments import check_callable
-from broker.embedding.local import LocalSubscription
+from broker.embedding.local import NOT_A_DECORATOR, LocalSubscription
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
 from broker.runtime.timing import monotonic
@@ -70,6 +70,12 @@ class BlockingSubscription:
 
     def __exit__(self, *exc_info: object) -> None:
         self.close()
+
+    if not TYPE_CHECKING:  # so that type checkers also reject the call
+
+        def __call__(self, *args, **kwargs):
+            self.close()
+            raise TypeError(NOT_A_DECORATOR)
 
 
 def check_callback(callback: Callable[[Message], object] | None) -> None:

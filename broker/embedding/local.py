@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from types import TracebackType
+from typing import TYPE_CHECKING
 
 from broker.errors import BrokerError
 from broker.packet.message import Message
@@ -17,6 +18,10 @@ from broker.session.flow_control import CEILING_MARGIN_BYTES, MESSAGE_OVERHEAD_B
 from broker.store.budget import ByteBudget
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
+
+NOT_A_DECORATOR = (
+    'subscribe() is not a decorator; use @broker.on("topic") to call a function for each message'
+)
 
 
 class LocalSubscription:
@@ -118,7 +123,7 @@ class LocalSubscription:
     def _take(self) -> Message:
         message = self._waiting.popleft()
         call_in_loop(self._broker_loop(), self._release, message.size)
-        return message
+        return message.copy()  # other subscribers and the retained store share the waiting one
 
     def _release(self, size: int) -> None:
         if not self._closed:
@@ -225,3 +230,9 @@ class LocalSubscription:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+    if not TYPE_CHECKING:  # so that type checkers also reject the call
+
+        def __call__(self, *args, **kwargs):
+            self.close()
+            raise TypeError(NOT_A_DECORATOR)

@@ -10,7 +10,7 @@ from typing import Any
 
 from broker.core.state import Core
 from broker.embedding.arguments import check_qos, check_text, wrong_type
-from broker.embedding.local import LocalSubscription
+from broker.embedding.local import NOT_A_DECORATOR, LocalSubscription
 from broker.errors import ProtocolError
 from broker.packet.message import Message, travelling
 from broker.packet.packets import NO_PROPERTIES, Properties
@@ -69,6 +69,8 @@ def forwarded_properties(properties: Properties) -> Properties:
 
 def check_subscription(topic_filter: str, qos: int, maximum: int) -> None:
     """Validate the arguments of `Broker.subscribe`."""
+    if callable(topic_filter):
+        raise TypeError(NOT_A_DECORATOR)
     check_text("topic_filter", topic_filter)
     check_qos(qos)
     if not isinstance(maximum, int | float):

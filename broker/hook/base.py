@@ -20,6 +20,7 @@ from broker.hook.verdicts import describe_verdict, split_verdict
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, Properties, SubscribeRequest
+from broker.runtime.misspellings import advise_user_name
 
 P = ParamSpec("P")
 
@@ -74,6 +75,9 @@ class ClientInfo(ContextOwner):
         if self._attributes is None:
             self._attributes = {}
         return self._attributes
+
+
+advise_user_name(ClientInfo)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -271,7 +275,7 @@ class HookBase:
 
     @_plain_or_async
     async def on_publish_received(self, client: ClientInfo, message: Message) -> Message:
-        """Return the message to publish: *message* itself, or a copy from `message.with_`."""
+        """Return the message to publish: *message*, changed or not, or a copy from `message.with_`."""
         return message
 
     def on_accepted(self, client: ClientInfo, message: Message) -> bool | Refusal | None:
@@ -284,7 +288,10 @@ class HookBase:
         """Called when a message is refused after `on_accepted` allowed it."""
 
     def on_publish_deliver(self, client_id: str, message: Message) -> Message:
-        """Return the message to deliver to this client, or raise NotAuthorized to withhold it."""
+        """Return the message to deliver to this client, or raise NotAuthorized to withhold it.
+
+        *message* is a copy, so a change reaches only this client.
+        """
         return message
 
     def user_may_receive(self, user_name: str | None, client_id: str, topic_name: str) -> bool:

@@ -3,6 +3,9 @@
 Call an event with the arguments of its method in `HookBase`. Those that run for every delivery or run have
 named methods, which are faster. A handler fails if it raises anything but a MqttError or exceeds the
 timeout. Failures are logged. Where a handler decides on a request, they also refuse it with 0x83.
+
+A user's handler never gets a message that the broker uses, and the broker never uses one that a handler has
+returned. Both are copied, because the handler may keep the object and change it later.
 """
 
 from __future__ import annotations
@@ -24,13 +27,14 @@ from broker.hook.validation import (
     SLOW_CALL_SECONDS,
     FailureObserver,
     HookMethod,
+    adopt_changes,
     check_denial,
     check_notification_result,
     check_verdict,
     combine_futures,
     combine_holds,
-    drop_stale_encoding,
     hook_failure_error,
+    is_unchanged,
     log_hook_failure,
     note_slow_call,
     validate_auth_step,
@@ -38,6 +42,7 @@ from broker.hook.validation import (
     validate_message,
 )
 from broker.packet.message import Message
+from broker.packet.packets import NO_PROPERTIES
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.timing import monotonic, sleep
 
@@ -80,6 +85,16 @@ class HookCaller:
             check_notification_result(method, self.call_now(method, args))
         except (Exception, asyncio.CancelledError):
             log_hook_failure(method)
+
+    def notify_of_message(self, method: HookMethod, args: tuple[Any, ...]) -> None:
+        """Like `notify_now`, with a copy of the second argument, of which only the mark is kept."""
+        message: Message | None = args[1]
+        if message is None or method.is_built_in:
+            self.notify_now(method, args)
+            return
+        given = message.copy()
+        self.notify_now(method, (args[0], given, *args[2:]))
+        message.mark = given.mark
 
     async def call(self, method: HookMethod, *args: Any) -> Any:
         """Return the result of a handler that may wait. One that never suspends needs no timeout."""
@@ -183,22 +198,39 @@ class FirstRefusal(Event[*Args]):
             check_verdict(method, await self._caller.decide(method, *args))
 
 
+class PublishVerdicts(Event[ClientInfo, Message]):
+    """`on_publish` as a mere question, for a message that is published later or under another topic."""
+
+    async def __call__(self, client: ClientInfo, message: Message) -> None:
+        """The caller discards *message*. Raise MqttError if a hook refuses it or makes it invalid."""
+        for method in self.handlers:
+            given = message.copy()
+            check_verdict(method, await self._caller.decide(method, client, given))
+            adopt_changes(method, given, message)
+
+
 class FirstRefusalWithUndo(Event[ClientInfo, Message]):
-    def __init__(self, caller: HookCaller, undo: NotifyAllNow[ClientInfo, Message]) -> None:
+    def __init__(self, caller: HookCaller, undo: NotifyAllOfMessage[ClientInfo, Message]) -> None:
         super().__init__(caller, HookBase.on_accepted)
         self._undo = undo
 
     def __call__(self, client: ClientInfo, message: Message) -> None:
         """If a hook refuses, call `on_taken_back` on the hooks before it and raise MqttError."""
         for method in self.handlers:
+            given = message if method.is_built_in else message.copy()
             try:
-                check_verdict(method, self._caller.call_now(method, (client, message)))
+                try:
+                    check_verdict(method, self._caller.call_now(method, (client, given)))
+                finally:
+                    message.mark = given.mark
+                if given is not message:
+                    adopt_changes(method, given, message)
             except AcknowledgeOnly:
                 raise
             except (Exception, asyncio.CancelledError) as error:
                 for undo in self._undo.handlers:
                     if undo.position < method.position:
-                        self._caller.notify_now(undo, (client, message))
+                        self._caller.notify_of_message(undo, (client, message))
                 if isinstance(error, MqttError):
                     raise
                 raise hook_failure_error(method) from error
@@ -253,8 +285,9 @@ class PublishChain(TransformChain[Message]):
     async def __call__(self, client: ClientInfo, message: Message) -> Message:
         deadline = message.expires_at
         interval = None if deadline is None else message.properties.get(EXPIRY_INTERVAL)
-        message = await super().__call__(client, message)
-        return self._expiry.update(drop_stale_encoding(message), interval, deadline)
+        if self.is_handled:
+            message = await super().__call__(client, message.copy())
+        return self._expiry.update(message, interval, deadline)
 
 
 class DeliveryChain(Event[str, Message]):
@@ -265,12 +298,16 @@ class DeliveryChain(Event[str, Message]):
     def apply(self, client_id: str, message: Message) -> Message | str:
         """Return the message for this client, or the reason for dropping the delivery."""
         for method in self.handlers:
+            given = message.copy()
             try:
-                changed = self._contexts.initial.copy().run(method.call, client_id, message)
-                if changed is not message:
-                    changed = validate_message(method, changed)
+                result = self._contexts.initial.copy().run(method.call, client_id, given)
+                if result is given and given.mark is message.mark and is_unchanged(given, message):
+                    continue  # the subscribers go on sharing the message and its cached frames
+                changed = validate_message(method, result)
+                if changed.properties is not NO_PROPERTIES:
                     interval = message.properties.get(EXPIRY_INTERVAL)
-                    message = self._expiry.update(changed, interval, message.expires_at)
+                    changed = self._expiry.update(changed, interval, message.expires_at)
+                message = changed
             except NotAuthorized as refusal:
                 refusal.__traceback__ = None  # it would grow if the hook raises one object again and again
                 return "not_authorized"
@@ -294,6 +331,14 @@ class NotifyAllNow(Event[*Args]):
     def __call__(self, *args: *Args) -> None:
         for method in self.handlers:
             self._caller.notify_now(method, args)
+
+
+class NotifyAllOfMessage(Event[*Args]):
+    """Like `NotifyAllNow`, for an event whose second argument is a message."""
+
+    def __call__(self, *args: *Args) -> None:
+        for method in self.handlers:
+            self._caller.notify_of_message(method, args)
 
 
 class NotifyAllPerRun(Event[ClientInfo, bytes, int]):
@@ -323,19 +368,24 @@ class CollectHolds(Event[ClientInfo | None, Message, bool, Origin]):
         context = None if client is None else self._contexts.for_connection(client)
         held: Hold | None = None
         for method in self.handlers:
+            given = message if method.is_built_in else message.copy()
             try:
                 if context is None or context.entered:
-                    found = self._contexts.select(client).run(method.call, client, message, dup, origin)
+                    found = self._contexts.select(client).run(method.call, client, given, dup, origin)
                 else:
                     context.entered = True  # ConnectionContext.run, inlined on this hot path
                     try:
-                        found = context.variables.run(method.call, client, message, dup, origin)
+                        found = context.variables.run(method.call, client, given, dup, origin)
                     finally:
                         context.entered = False
             except MqttError:
                 raise
             except (Exception, asyncio.CancelledError) as error:
                 raise hook_failure_error(method) from error
+            finally:
+                message.mark = given.mark
+            if given is not message:
+                adopt_changes(method, given, message)
             if found is not None:
                 held = combine_holds(held, validate_hold(method, found))
         if held is not None and held.acknowledgement is not None:

@@ -24,14 +24,13 @@ from broker.hook.validation import (
     SLOW_CALL_SECONDS,
     HookMethod,
     check_verdict,
-    drop_stale_encoding,
     hook_failure_error,
     is_unchanged,
-    snapshot_fields,
     validate_message,
     validate_request,
 )
 from broker.packet.message import Message
+from broker.packet.packets import NO_PROPERTIES
 from broker.runtime.diagnostics import quote
 from broker.runtime.timing import monotonic
 
@@ -70,9 +69,9 @@ class Hooks:
         self.on_unsubscribed = dispatch.NotifyAllNow(caller, HookBase.on_unsubscribed)
 
         self.may_publish = dispatch.Event(caller, HookBase.may_publish)  # called by the PermissionCache
-        self.on_publish = dispatch.FirstRefusal(caller, HookBase.on_publish)
+        self.on_publish = dispatch.PublishVerdicts(caller, HookBase.on_publish)
         self.on_publish_received = dispatch.PublishChain(caller, expiry)
-        self.on_taken_back = dispatch.NotifyAllNow(caller, HookBase.on_taken_back)
+        self.on_taken_back = dispatch.NotifyAllOfMessage(caller, HookBase.on_taken_back)
         self.on_accepted = dispatch.FirstRefusalWithUndo(caller, self.on_taken_back)
         self.on_taken = dispatch.CollectHolds(caller, HookBase.on_taken)
         self.on_taken_run = dispatch.NotifyAllPerRun(caller, HookBase.on_taken_run)
@@ -83,9 +82,9 @@ class Hooks:
         self.may_move_group = dispatch.AllMustPass(caller, HookBase.may_move_group)
         self.can_read = dispatch.AllMustPassPerDelivery(caller, HookBase.can_read)
         self.on_publish_deliver = dispatch.DeliveryChain(caller, expiry)
-        self.on_delivered = dispatch.NotifyAllNow(caller, HookBase.on_delivered)
-        self.on_acknowledged = dispatch.NotifyAllNow(caller, HookBase.on_acknowledged)
-        self.on_dropped = dispatch.NotifyAllNow(caller, HookBase.on_dropped)
+        self.on_delivered = dispatch.NotifyAllOfMessage(caller, HookBase.on_delivered)
+        self.on_acknowledged = dispatch.NotifyAllOfMessage(caller, HookBase.on_acknowledged)
+        self.on_dropped = dispatch.NotifyAllOfMessage(caller, HookBase.on_dropped)
 
         self.store_retained = dispatch.FirstProvider(caller, HookBase.store_retained)
         self.get_retained = dispatch.FirstMessageProvider(caller, HookBase.get_retained)
@@ -173,29 +172,39 @@ class Hooks:
     def inspect_publish(self, client: ClientInfo, message: Message) -> Message | Awaitable[Message]:
         """Run every `on_publish`, then every `on_publish_received`, and return the resulting message.
 
-        The result is *message* itself only if no hook changed it, and an awaitable only if a hook suspends.
-        Raise MqttError if a hook refuses or fails.
+        The hooks get a copy. The result is *message* itself only if no hook changed it, and an awaitable only
+        if a hook suspends. Raise MqttError if a hook refuses or fails.
         """
         context = self.caller.contexts.for_connection(client)
-        if context.entered:
-            return context.variables.copy().run(self.inspect_publish_in_context, context, client, message)
+        given = message.copy()
+        was_entered = context.entered
+        variables = context.variables.copy() if was_entered else context.variables
         context.entered = True  # ConnectionContext.run, inlined because this runs for every message
         try:
-            return context.variables.run(self.inspect_publish_in_context, context, client, message)
+            result = variables.run(self.inspect_publish_in_context, context, client, given, message)
         finally:
-            context.entered = False
+            context.entered = was_entered
+            message.mark = given.mark
+        return message if result is given else result
 
     def inspect_publish_in_context(
-        self, context: HookContext, client: ClientInfo, message: Message
+        self, context: HookContext, client: ClientInfo, message: Message, original: Message | None
     ) -> Message | Awaitable[Message]:
-        """Run the publish hooks until one suspends. This is a hot path, so the call is inlined."""
-        before = snapshot_fields(message)
+        """Run the publish hooks until one suspends. Return *message* itself if they left it unchanged.
+
+        The hooks may keep *message*, so the caller must not route it. It is a copy of *original*, which is
+        None in the fast lane. This is a hot path, so the call and `is_unchanged` are inlined.
+        """
+        topic_name = message.topic_name
+        payload = message.payload
+        qos = message.qos
+        retain = message.retain
+        client_id = message.client_id
+        deadline = message.expires_at
+        properties = NO_PROPERTIES if original is None else original.properties
         methods = iter(self._publish_handlers)
         in_place = self.caller.outside_task
         given = message
-        changed = False
-        deadline = message.expires_at
-        interval = None if deadline is None else message.properties.get(dispatch.EXPIRY_INTERVAL)
         for method in methods:
             started_at = monotonic()
             try:
@@ -217,21 +226,29 @@ class Hooks:
             if monotonic() - started_at > SLOW_CALL_SECONDS:
                 self.caller.check_duration(method, started_at)
             if type(result) is StartedCoroutine:
-                rest = self._inspect_later(methods, method, result, client, message, interval, deadline)
+                if original is None:
+                    original = Message(topic_name, payload, qos, retain, properties, client_id, deadline)
+                rest = self._inspect_later(methods, method, result, client, message, original)
                 return PendingResult(result, rest)
             if not method.transforms:
                 if result is not method.usual_verdict:
                     check_verdict(method, result)
-            elif not (result is message and is_unchanged(message, before)):
+                result = message
+            if not (
+                result is given
+                and message is given
+                and given.topic_name is topic_name
+                and given.payload is payload
+                and given.qos is qos
+                and given.retain is retain
+                and given.client_id is client_id
+                and given.expires_at == deadline
+                and (given.properties is properties or given.properties == properties)
+            ):
                 message = validate_message(method, result)
-                changed = True
-                before = snapshot_fields(message)
-        if not self.on_publish_received.is_handled and not is_unchanged(message, before):
-            changed = True  # on_publish modified the message in place
-        if not changed:
+        if message is given or message.properties is NO_PROPERTIES:
             return message
-        message = self._expiry.update(drop_stale_encoding(message), interval, deadline)
-        return message.with_() if message is given else message
+        return self._expiry.update(message, properties.get(dispatch.EXPIRY_INTERVAL), deadline)
 
     async def _inspect_later(
         self,
@@ -240,19 +257,25 @@ class Hooks:
         started: StartedCoroutine,
         client: ClientInfo,
         message: Message,
-        interval: int | None,
-        deadline: float | None,
+        original: Message,
     ) -> Message:
-        """Finish `inspect_publish` after *method* has suspended."""
-        result = await dispatch.refuse_on_failure(method, self.caller.wait(started))
-        if inspect.isawaitable(result):
-            context = self.caller.contexts.select(client)
-            result = await dispatch.refuse_on_failure(method, self.caller.finish(result, context))
-        message = _apply_publish_result(method, result, message)
-        for method in methods:
-            result = await self.caller.decide(method, client, message)
-            message = _apply_publish_result(method, result, message)
-        return self._expiry.update(drop_stale_encoding(message), interval, deadline)
+        """Finish `inspect_publish` after *method* has suspended with *message*."""
+        try:
+            result = await dispatch.refuse_on_failure(method, self.caller.wait(started))
+            if result is not None and inspect.isawaitable(result):
+                context = self.caller.contexts.select(client)
+                result = await dispatch.refuse_on_failure(method, self.caller.finish(result, context))
+            current = _apply_publish_result(method, result, message, original)
+            for method in methods:
+                message = message if current is original else current
+                result = await self.caller.decide(method, client, message)
+                current = _apply_publish_result(method, result, message, original)
+        finally:
+            original.mark = message.mark
+        if current is original:
+            return original
+        interval = original.properties.get(dispatch.EXPIRY_INTERVAL)
+        return self._expiry.update(current, interval, original.expires_at)
 
 
 def _is_unawaited(result: Any) -> bool:
@@ -260,12 +283,14 @@ def _is_unawaited(result: Any) -> bool:
     return result is not True and type(result) is not StartedCoroutine and inspect.isawaitable(result)
 
 
-def _apply_publish_result(method: HookMethod, result: Any, message: Message) -> Message:
-    """Return the message for the next hook. Raise MqttError if *result* refuses it."""
-    if method.transforms:
-        return validate_message(method, result)
-    check_verdict(method, result)
-    return message
+def _apply_publish_result(method: HookMethod, result: Any, message: Message, original: Message) -> Message:
+    """Return *original*, or else a copy with the hooks' changes. Raise MqttError if *result* refuses."""
+    if not method.transforms:
+        check_verdict(method, result)
+        result = message
+    if result is message and is_unchanged(message, original):
+        return original
+    return validate_message(method, result)
 
 
 def _has_async_handler(hook: HookBase) -> bool:

@@ -10,12 +10,19 @@ from collections.abc import Callable, Sequence
 from math import isfinite
 from typing import Any, Final, TypeVar
 
-from broker.errors import AcknowledgeOnly, ImplementationSpecificError, MqttError, NotAuthorized, ReasonCode
+from broker.errors import (
+    AcknowledgeOnly,
+    ImplementationSpecificError,
+    MqttError,
+    NotAuthorized,
+    ReasonCode,
+    TopicNameInvalid,
+)
 from broker.hook.base import AuthStep, Hold, HookBase
 from broker.hook.verdicts import describe_verdict, is_refusing_value, split_verdict
 from broker.packet.message import Message
-from broker.packet.packets import SubscribeRequest
-from broker.packet.properties import Place, property_block
+from broker.packet.packets import NO_PROPERTIES, SubscribeRequest
+from broker.packet.properties import Place, convert_properties, property_block
 from broker.runtime.diagnostics import LogLimiter
 from broker.topic.name import check_topic_name
 
@@ -23,6 +30,7 @@ log = logging.getLogger("broker.hook")
 
 SLOW_CALL_SECONDS: Final = 0.05
 BLOCKED_WARNING_SECONDS: Final = 0.5
+EVENTS_RETURNING_MESSAGES: Final = ("on_publish_received", "on_publish_deliver", "get_retained")
 
 T = TypeVar("T")
 Future = asyncio.Future[None]
@@ -33,8 +41,8 @@ class HookMethod:
     """One hook's handler for one event."""
 
     __slots__ = (
-        "blocked_seconds", "call", "event", "hook", "observers", "position", "returned_none",
-        "returned_verdict", "transforms", "usual_verdict", "warned",
+        "blocked_seconds", "call", "event", "hook", "is_built_in", "observers", "position",
+        "returned_none", "returned_verdict", "transforms", "usual_verdict", "warned",
     )  # fmt: skip
 
     def __init__(
@@ -45,6 +53,7 @@ class HookMethod:
         self.position = position  # of the hook, among all hooks
         self.event = event
         self.call: Callable[..., Any] = getattr(hook, event)
+        self.is_built_in = type(hook).__module__.startswith("broker.")  # so it needs no copy of a message
         self.transforms = event == "on_publish_received"  # its result replaces the message
         self.blocked_seconds = 0.0  # in slow calls since the last warning; see `note_slow_call`
         self.warned = False  # an unexpected result has been logged
@@ -181,75 +190,80 @@ def validate_type(kind: type[T], method: HookMethod, value: Any) -> T:
 
 
 def validate_message(method: HookMethod, value: Any) -> Message:
-    """Return *value* if it is a Message that can be encoded and stored, and reset its caches.
+    """Return a copy of *value*, which the hook cannot change later, if it can be encoded and stored.
 
     Raise MqttError otherwise. An invalid Topic Name gives 0x90, as it does for a client.
     """
-    message = validate_type(Message, method, value)
+    message = value if isinstance(value, Message) else validate_type(Message, method, value)
     try:
-        _check_fields(message)
-        message.client_id.encode()
-        property_block(message.properties, Place.PUBLISH)
-        check_topic_name(message.topic_name)
+        return _checked_copy(message)
+    except TopicNameInvalid as error:
+        log.error("%s.%s set an invalid topic_name: %s", method.hook, method.event, error)
+        raise
     except (AttributeError, TypeError, ValueError, KeyError, OverflowError) as error:
-        raise invalid_result_error(method, value, "Message", f" ({error})") from error
-    message.changed()
-    return message
+        if method.event in EVENTS_RETURNING_MESSAGES:
+            raise invalid_result_error(method, value, "Message", f" ({error})") from error
+        log.error("%s.%s made the message invalid: %s", method.hook, method.event, error)
+        raise ImplementationSpecificError(f"{method.hook}.{method.event} made the message invalid") from error
 
 
-def _check_fields(message: Any) -> None:
-    """Raise TypeError or ValueError, naming the field that is wrong."""
-    if not isinstance(message.topic_name, str):
+def _checked_copy(message: Any) -> Message:
+    """Raise TypeError, ValueError or TopicNameInvalid, naming the field that is wrong."""
+    topic_name = message.topic_name
+    if not isinstance(topic_name, str):
         raise TypeError("topic_name must be a string")
-    if not isinstance(message.payload, bytes):
+    payload = message.payload
+    if not isinstance(payload, bytes):
         raise TypeError("payload must be bytes; message.with_(payload=...) also takes text")
-    if not isinstance(message.qos, int) or message.qos not in (0, 1, 2):
+    qos = message.qos
+    if not isinstance(qos, int) or qos not in (0, 1, 2):
         raise ValueError("qos must be 0, 1 or 2")
-    if not isinstance(message.retain, int) or message.retain not in (0, 1):
+    retain: Any = message.retain
+    if retain is not False and (not isinstance(retain, int) or retain not in (0, 1)):
         raise ValueError("retain must be True or False")
-    if not isinstance(message.client_id, str):
+    client_id = message.client_id
+    if not isinstance(client_id, str):
         raise TypeError("client_id must be a string")
+    client_id.encode()
     expires_at = message.expires_at
     if expires_at is not None and not (isinstance(expires_at, int | float) and isfinite(expires_at)):
         raise ValueError("expires_at must be a finite number or None")
+    properties = message.properties
+    if properties is not NO_PROPERTIES:
+        property_block(properties, Place.PUBLISH)
+        properties = convert_properties(properties)
+    check_topic_name(topic_name)
+    copy = Message(topic_name, payload, qos, message.retain, properties, client_id, message.expires_at)
+    copy.mark = message.mark
+    return copy
 
 
-def snapshot_fields(message: Message) -> tuple[Any, ...]:
-    """Return a snapshot of the message for `is_unchanged`."""
+def is_unchanged(copy: Message, original: Message) -> bool:
+    """Return True if a hook has left its *copy* as it was, apart from the mark."""
     return (
-        message.topic_name,
-        message.payload,
-        message.qos,
-        message.retain,
-        message.client_id,
-        message.expires_at,
+        copy.topic_name is original.topic_name
+        and copy.payload is original.payload
+        and copy.qos is original.qos
+        and copy.retain is original.retain
+        and copy.client_id is original.client_id
+        and copy.expires_at == original.expires_at
+        and (copy.properties is original.properties or copy.properties == original.properties)
     )
 
 
-def is_unchanged(message: Message, before: tuple[Any, ...]) -> bool:
-    """Return True if the message has not been modified in place since the snapshot *before*."""
-    topic_name, payload, qos, retain, client_id, expires_at = before
-    return (
-        message.topic_name is topic_name
-        and message.payload is payload
-        and message.qos is qos
-        and message.retain is retain
-        and message.client_id is client_id
-        and message.expires_at is expires_at
-        and (not message.properties if message.block is None else _is_current(message))
-    )
-
-
-def _is_current(message: Message) -> bool:
-    """Return True if the cached property block still matches the message's properties."""
-    return message.block is not None and message.properties == message.block.travels
-
-
-def drop_stale_encoding(message: Message) -> Message:
-    """Discard the cached property block if a hook changed the properties, and return the message."""
-    if message.block is not None and not _is_current(message):
-        message.block = None
-    return message
+def adopt_changes(method: HookMethod, copy: Message, original: Message) -> None:
+    """Apply a hook's assignments to a message that has not been routed. Raise MqttError for invalid ones."""
+    if is_unchanged(copy, original):
+        return
+    valid = validate_message(method, copy)
+    original.topic_name = valid.topic_name
+    original.payload = valid.payload
+    original.qos = valid.qos
+    original.retain = valid.retain
+    original.properties = valid.properties
+    original.client_id = valid.client_id
+    original.expires_at = valid.expires_at
+    original.block = None  # `size` stays, because a session may have reserved that much for a QoS 2 message
 
 
 def validate_request(method: HookMethod, value: Any) -> SubscribeRequest:

@@ -15,6 +15,7 @@ from broker.packet.properties import (
     PropertyBlocks,
     block_size,
     convert_properties,
+    copy_properties,
     properties_size,
     publish_block,
     text_size,
@@ -25,6 +26,7 @@ from broker.packet.raw import packet_id_bytes as halves
 from broker.packet.raw import topic_size
 from broker.packet.wire import Seen, TopicNames, read_varint, string_bytes, varint_bytes
 from broker.runtime.bounded import BoundedCache
+from broker.runtime.misspellings import advise_user_name
 from broker.runtime.payloads import encode_payload
 
 if TYPE_CHECKING:
@@ -110,7 +112,7 @@ class Arrival:
 
 @dataclass(slots=True, init=False)
 class Message:
-    """An MQTT Application Message. Subscribers share it, so use `with_` instead of setting a field.
+    """An MQTT Application Message. Each hook, handler and subscription gets a copy of its own.
 
     Attributes:
         topic_name: The topic, with any alias resolved.
@@ -263,20 +265,28 @@ class Message:
         self._left = None
         self._ages_at = 0.0
 
+    def copy(self) -> Message:
+        """Return a copy whose fields and properties can be changed without affecting this message."""
+        properties = self.properties
+        if properties is not NO_PROPERTIES:
+            properties = copy_properties(properties)
+        copy = Message(
+            self.topic_name, self.payload, self.qos, self.retain, properties, self.client_id, self.expires_at
+        )
+        copy.mark = self.mark
+        return copy
+
     def with_(self, **changes: Any) -> Message:
         """Return a copy with the given fields replaced. Raise AttributeError for an unknown field.
 
         `payload`, `json` and `properties` take the same values as in `Broker.publish`, and `topic` sets
         `topic_name`.
         """
+        properties = self.properties
+        if properties is not NO_PROPERTIES and "properties" not in changes:
+            properties = copy_properties(properties)
         copy = Message(
-            self.topic_name,
-            self.payload,
-            self.qos,
-            self.retain,
-            self.properties,
-            self.client_id,
-            self.expires_at,
+            self.topic_name, self.payload, self.qos, self.retain, properties, self.client_id, self.expires_at
         )
         copy.mark = self.mark
         for name, value in changes.items():
@@ -347,6 +357,9 @@ class Message:
         """
         self._size = size
         self._preset = varint_bytes(len(wire)) + wire
+
+
+advise_user_name(Message)
 
 
 def _split_at_packet_id(packet: bytes) -> tuple[bytes, bytes]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -233,15 +233,35 @@ def travelling(properties: Properties) -> Properties:
 
 
 def convert_properties(properties: Properties) -> Properties:
-    """Accept a mapping or an iterator as `user_property`, and text as `correlation_data`."""
-    pairs = properties.get("user_property", ())
-    if not isinstance(pairs, (list, tuple)) and isinstance(pairs, (Mapping, Iterator)):
-        listed = list(pairs.items() if isinstance(pairs, Mapping) else pairs)
-        properties = {**properties, "user_property": listed}
-    correlation = properties.get("correlation_data")
+    """Return a caller's properties in their usual types, sharing nothing that the caller can change.
+
+    Accept a mapping or any iterable as `user_property`, and text as `correlation_data`.
+    """
+    if properties is NO_PROPERTIES:
+        return properties
+    converted = {**properties}
+    pairs = converted.get("user_property")
+    if isinstance(pairs, (list, Iterable)) and not isinstance(pairs, str):
+        if not isinstance(pairs, list) and isinstance(pairs, Mapping):
+            pairs = pairs.items()
+        converted["user_property"] = [tuple(pair) if isinstance(pair, list) else pair for pair in pairs]
+    correlation = converted.get("correlation_data")
     if isinstance(correlation, str):
-        properties = {**properties, "correlation_data": correlation.encode()}
-    return properties
+        converted["correlation_data"] = correlation.encode()
+    elif isinstance(correlation, (bytearray, memoryview)):
+        converted["correlation_data"] = bytes(correlation)
+    return converted
+
+
+def copy_properties(properties: Properties) -> Properties:
+    """Return a copy of a message's properties, with its own list of User Properties."""
+    if properties is NO_PROPERTIES:
+        return properties
+    copy = {**properties}
+    pairs = copy.get("user_property")
+    if isinstance(pairs, list):
+        copy["user_property"] = pairs.copy()
+    return copy
 
 
 def publish_block(properties: Properties, raw: bytes | None = None) -> PropertyBlock:

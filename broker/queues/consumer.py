@@ -292,7 +292,6 @@ class BaseConsumer(ABC):
             core.dropped(member.client_id, message, "not_authorized")
             return message if self.is_group else None  # skipping would lose it for the whole group
         if core.hooks.inspects_delivery:
-            message.changed()  # drops the preset encoding, since a hook may modify the message
             return core.router.apply_delivery_hooks(member.client_id, message)
         return message
 

@@ -50,7 +50,7 @@ class StreamRecord:
     """
 
     def __init__(self, assignment: Assignment) -> None:
-        self.message = assignment.message
+        self.message = assignment.message.copy()
         self.offset = assignment.record.offset
         self.epoch = assignment.consumer.log.epoch
         self.dropped = assignment.dropped  # the first and last offset lost to retention before this one

@@ -19,6 +19,7 @@ from broker.embedding.thread import BrokerThread
 from broker.errors import BrokerError, LeaseLost, ReasonCode
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Properties, Publish
+from broker.packet.properties import copy_properties
 from broker.queues.arguments import build_job, check_client_name, check_group, queue_log_names
 from broker.queues.names import DELAY_PROPERTY, QUEUE, format_seconds, parse_in_flight, parse_start
 from broker.queues.remote_links import Answer, Job, JobPublisher, Server, SharingSubscriber
@@ -288,7 +289,8 @@ class RemoteDelivery:
     def __init__(self, job: Job, session: RemoteSession) -> None:
         packet = job.packet
         fields = job.fields
-        self.message = Message(packet.topic_name, packet.payload, packet.qos, False, packet.properties)
+        properties = copy_properties(packet.properties)  # equal packets share theirs
+        self.message = Message(packet.topic_name, packet.payload, packet.qos, False, properties)
         self.queue = fields.get("queue") or packet.topic_name.removeprefix(QUEUE)
         self.index = self.offset = int(fields.get("offset", 0))
         self.epoch = fields.get("epoch", "")

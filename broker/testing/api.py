@@ -8,6 +8,7 @@ import threading
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, Self, cast
@@ -19,6 +20,7 @@ from broker.embedding.thread import BrokerThread
 from broker.errors import BrokerError, ReasonCode
 from broker.hook.base import HookBase
 from broker.mqtt.refusal import CONNACK_CODES, DISCONNECT_CODES
+from broker.packet.properties import copy_properties
 from broker.runtime.payloads import Payload
 from broker.runtime.threads import acquire_in_thread
 from broker.runtime.timing import monotonic, sleep_blocking
@@ -232,7 +234,7 @@ class MqttBroker:
         The broker first handles the packets that have arrived.
         """
         self._settle()
-        return self._driver.history.messages.items.copy()
+        return list(map(_copy_record, self._driver.history.messages.items))
 
     def clear(self) -> Any:
         """Forget the recorded messages and events. Clients, sessions and retained messages stay."""
@@ -326,7 +328,7 @@ class MqttBroker:
                 raise self._driver.failure(
                     f"No message {expectation} arrived within {seconds:g} s.", *nearest
                 )
-            return message
+            return _copy_record(message)
 
         return cast(MessageResult, self._calls.run("expect", wait))
 
@@ -652,3 +654,8 @@ def _check_client_id(client_id: object) -> None:
 
 def _event_claimer(events: Records[ConnectionEvent], client_id: str | None) -> Callable[[], object]:
     return events.claimer(lambda event: client_id in (None, event.client_id))
+
+
+def _copy_record(message: RecordedMessage) -> RecordedMessage:
+    """A record shares its User Properties with the routed message, so a test gets its own."""
+    return replace(message, properties=copy_properties(message.properties)) if message.properties else message

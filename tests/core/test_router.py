@@ -366,7 +366,7 @@ async def test_retained_hook_replaces_the_builtin_store() -> None:
     empty = Message("t", b"", retain=True)
     await bench.publish(Message("t", b"1", retain=True))
     await bench.publish(empty)
-    assert hook.stored[1] is empty, "deleting is the hook's as well"
+    assert hook.stored[1] == empty, "deleting is the hook's as well"
     hook.stored[1:] = [Message("u", b"2", retain=True, expires_at=bench.clock() + 5)]
     assert (bench.stored(), await found(bench)) == ({}, [b"1", b"2"])
     bench.clock.now += 5

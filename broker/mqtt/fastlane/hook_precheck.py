@@ -194,13 +194,18 @@ class HookPrecheck:
             if clock() > self._deadline:
                 break
 
-            message = Message(topic_name, data[payload_start:end], qos, False, NO_PROPERTIES, client_id)
+            payload = data[payload_start:end]
+            message = Message(topic_name, payload, qos, False, NO_PROPERTIES, client_id)
+            result: HookResult
             try:
-                result = hooks.inspect_publish_in_context(context, info, message)
+                result = hooks.inspect_publish_in_context(context, info, message, None)
             except MqttError as refusal:
-                return message, refusal
+                result = refusal
             if result is not message or message.mark is not None:
-                return message, result
+                # The handler checks and reports the message as it was sent, whatever the hooks did to theirs.
+                sent = Message(topic_name, payload, qos, False, NO_PROPERTIES, client_id)
+                sent.mark = message.mark
+                return sent, sent if result is message else result
             self._approved.append(message)
             self._approved_end = end
             offset = end
@@ -232,7 +237,8 @@ class HookPrecheck:
         if end < len(packets):
             forwarded_count = _count_packets(packets, end)
             for message in messages[forwarded_count:]:
-                _leave_to_handler(client, message, message)
+                copy = message.copy()  # a hook may have kept the message
+                _leave_to_handler(client, copy, copy)
         if not self._run_notifier.enabled:  # otherwise the notifier counts them
             client.info.publish_received += forwarded_count
 
