@@ -33,6 +33,8 @@ missing_packages() {
     has chromium || has chromium-browser || has google-chrome || echo chromium
     compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || echo libfaketime
     [ "$suite" != --full ] || has mvn || echo maven
+    [ "$suite" != --full ] || has javac || echo default-jdk-headless
+    [ "$suite" != --full ] || [ -e /usr/include/MQTTClient.h ] || echo libpaho-mqtt-dev
     [ "$suite" != --full ] || has buildah || echo buildah
     [ "$suite" != --full ] || [ -e /usr/include/mbedtls/x509_crt.h ] || echo libmbedtls-dev
     [ "$suite" != --full ] || [ -e /usr/include/bearssl/bearssl.h ] || echo libbearssl-dev
