@@ -33,7 +33,7 @@ def expect_will(server: Server, watcher: Raw, after: float | None = 0) -> None:
 
 
 def breach(server: Server, client: Raw) -> None:
-    client.send(bytes.fromhex("C1 00"))
+    client.send(bytes.fromhex("C0 01 00"))  # PINGREQ with a body
     client.expect_close(MALFORMED)
     client.drop()
 
