@@ -16,9 +16,11 @@ import platform
 import re
 import resource
 import shlex
+import signal
 import statistics
 import subprocess
 import sys
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -32,6 +34,7 @@ from tables import COMPILED, RELEASE, SOURCE, between, markdown, short
 
 DOCUMENT = peers.HERE.parent / "docs" / "reference/performance.md"
 TURN_SECONDS = 0.25
+STALL_SECONDS = 0.02
 DEVICE_BUDGET_US = 5e6  # half of a core during the ten seconds between two messages of a device
 CONNECTS_PER_TURN = 500
 PASSWORD = "benchmark"
@@ -105,6 +108,7 @@ SETUPS = {
     "offline": Setup(
         "One at a time to an offline session, then delivered", "", load=f"{BACKLOG} --count 300 --window 1"
     ),
+    "stalling": optional("persistent sessions, with a stall in each turn", "", "properties session stall"),
     "login": optional("embedded, with `on_connect`", "", "embedded login"),
     "fan-out": optional("Single messages to 100 subscribers", f"latency {ONE_TURN} --rate 200 --subs 100"),
     "identical-0": optional("Pipelined: identical packets, QoS 0", f"throughput {ONE_TURN}"),
@@ -243,6 +247,15 @@ class Contender:
         """What the kernel has counted so far, without the file system's own journal."""
         return read_number(self.pid, "io", "write_bytes")
 
+    def _stall(self) -> None:
+        """Stop the broker for a moment, as a busy machine does, so that a backlog forms."""
+        time.sleep(STALL_SECONDS)
+        os.kill(self.pid, signal.SIGSTOP)
+        try:
+            time.sleep(STALL_SECONDS)
+        finally:
+            os.kill(self.pid, signal.SIGCONT)
+
     def take_turn(self, rate: float = 0) -> tuple[float, float]:
         """Return the CPU time for each message or device, and the p99 latency, both in µs.
 
@@ -260,6 +273,8 @@ class Contender:
         else:
             assert self._fleet.stdin is not None and self._fleet.stdout is not None
             print(f"0 {rate}" if rate else "", file=self._fleet.stdin, flush=True)
+            if self._setup.has("stall"):
+                self._stall()
             result = json.loads(self._fleet.stdout.readline() or sys.exit("the load generator failed"))
             count = result["delivered"] - self.count
         self.count += count

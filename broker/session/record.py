@@ -140,6 +140,8 @@ class SessionRecord:
         journal.put(DELIVERY, delivery.row_id, delivery_row, delivery)
         if delivery.qos == 1 and (delivery.batch == journal.open_batch or journal.failure is not None):
             return 0
+        if delivery.qos == 1 and delivery.batch:
+            journal.close_soon()  # a small window would otherwise drain no faster than a fleet fills it
         delivery.batch = journal.open_batch
         return journal.require_commit(ALL_CHANGES, delivery.message.topic_name)
 
@@ -315,6 +317,7 @@ class StoredRunPart:
         self.save()
         if self.batch == journal.open_batch or journal.failure is not None:
             return 0
+        journal.close_soon()
         return journal.require_commit(ALL_CHANGES)
 
     def mark_acknowledged(self, count: int) -> None:

@@ -151,7 +151,7 @@ class Journal:
         self._is_stalled = False
         self._stall_error: StoreError | None = None
         self._pacer = CommitPacer()
-        self._is_urgent = False  # the open batch changes a table that is not paced
+        self._is_urgent = False  # the open batch changes a table that is not paced, or holds up a backlog
         self._is_hurried = False  # more than the acknowledgement of a message waits for it
         self._awaits_subscribers = False  # it is kept open for them, without sustained load
         self._close_at = 0.0  # the `monotonic` time until which the open batch is kept open, or 0
@@ -414,6 +414,11 @@ class Journal:
         if self._close_at and not self._pacer.is_sustained:
             self._schedule()
 
+    def close_soon(self) -> None:
+        """Exempt the open batch from all pacing, because a backlog cannot be sent before its commit."""
+        self._is_urgent = True
+        self._schedule()
+
     def record_clock_jump(self) -> None:
         """Record a jump of the wall clock, which the next start would otherwise count as downtime."""
         if (
@@ -421,8 +426,7 @@ class Journal:
             and abs(self._wall() - self._clock() - self._wall_offset) > CLOCK_RECORD_SECONDS
         ):
             self._clock_record_due = True
-            self._is_urgent = True
-            self._schedule()
+            self.close_soon()
 
     async def wait_committed(
         self, number: int, message: Message | None = None, *, ends_at_stall: bool = False
