@@ -214,7 +214,9 @@ def _checked_copy(message: Any) -> Message:
         raise TypeError("topic_name must be a string")
     payload = message.payload
     if not isinstance(payload, bytes):
-        raise TypeError("payload must be bytes; message.with_(payload=...) also takes text")
+        if not isinstance(payload, bytearray | memoryview):
+            raise TypeError("payload must be bytes; message.with_(payload=...) also takes text")
+        payload = bytes(payload)
     qos = message.qos
     if not isinstance(qos, int) or qos not in (0, 1, 2):
         raise ValueError("qos must be 0, 1 or 2")

@@ -133,7 +133,7 @@ async def test_refusal_propagates_and_skips_later_hooks(late: bool) -> None:
 
 IN_PLACE: dict[str, Any] = {
     "topic_name": "a/#",
-    "payload": bytearray(b"x"),
+    "payload": "x",
     "qos": 3,
     "retain": "yes",
     "client_id": None,

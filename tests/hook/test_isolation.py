@@ -413,9 +413,10 @@ async def test_invalid_assignment_refuses_the_message_and_names_the_hook(event, 
 
 
 @pytest.mark.parametrize(("event", "waits"), ASSIGNING)
+@pytest.mark.parametrize("kind", [bytes, bytearray, memoryview])
 @run_async
-async def test_valid_assignment_reaches_the_subscriber(event, waits):
-    async with memory_broker(hooks=[assigning(event, "payload", b"new", waits)]) as broker:
+async def test_valid_assignment_reaches_the_subscriber(event, waits, kind):
+    async with memory_broker(hooks=[assigning(event, "payload", kind(b"new"), waits)]) as broker:
         subscriber = await connect(broker, "s", "#")
         assert await (await connect(broker, "p")).publish("t", b"x", 1) == 0
         assert (await subscriber.expect(Publish)).payload == b"new"
