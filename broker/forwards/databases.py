@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import date, datetime
 from decimal import Decimal
 from typing import Any, ClassVar, NamedTuple
 
 from broker.config.forward import OWN_CODE, Forward
-from broker.errors import ConfigError, DestinationRefused, DestinationRejected, Unavailable
+from broker.errors import (
+    ConfigError,
+    DestinationRefused,
+    DestinationRejected,
+    DestinationSuspected,
+    Unavailable,
+)
 from broker.forwards.values import NUMBERS, Kind
 from broker.outgoing.secrets import hide
 from broker.runtime.extras import needs_extra
@@ -120,6 +126,8 @@ class Database(ABC):
         self._schema = schema or None
         self._engine = engine
         self._secrets = secrets
+        self._row_columns: set[str] = set()  # those that the latest insert has filled or generated
+        self._default_columns: set[str] = set()  # the table's other columns
 
     @contextmanager
     def transaction(self) -> Iterator[sa.Connection]:
@@ -207,6 +215,22 @@ class Database(ABC):
     def find_missing_privileges(self, shape: Shape, columns: Sequence[str], key: Sequence[str]) -> list[str]:
         """Return what the user lacks to insert these columns. This has a transaction of its own."""
         return []
+
+    def describe_misread_times(self, shape: Shape, columns: Sequence[str]) -> list[str]:
+        """Return a note for each column whose times the server may shift. This has its own transaction."""
+        return []
+
+    def record_filled(self, shape: Shape, names: Collection[str]) -> None:
+        """Call this before an insert, so that its error can be traced to the row or to a default."""
+        generated = (name for name, column in shape.columns.items() if column.is_generated)
+        self._row_columns = {*names, *generated}
+        self._default_columns = shape.columns.keys() - self._row_columns
+
+    def _blame_column(self, name: str, text: str) -> DestinationRefused:
+        """Return the error for a value that does not fit this column, which may be in a trigger's table."""
+        if name in self._default_columns:
+            return DestinationSuspected(f"{self}: {text}")
+        return make_refusal(text, is_bad_value=name in self._row_columns, is_duplicate=False)
 
     @abstractmethod
     def insert(

@@ -24,7 +24,7 @@ from broker.forwards.databases import (
     match_name,
 )
 from broker.forwards.documents import format_document
-from broker.forwards.values import NUMBERS, Kind, show_value, to_text
+from broker.forwards.values import NUMBERS, Kind, is_text, show_value, to_text
 from broker.outgoing.databases import MySqlServer
 from broker.outgoing.secrets import hide
 from broker.runtime.extras import needs_extra
@@ -38,6 +38,9 @@ except ImportError as error:
 VALUE_STATES = ("01", "22", "44")  # truncation, data exception, and a view's check option
 # NULL, a row's size, an invalid value, a check option, and a failed check in MySQL and in MariaDB.
 VALUE_ERRORS = (1048, 1118, 1366, 1369, 3819, 4025)
+# The end of a bad value's error. MariaDB may put the database and the table before the column.
+NAMED_COLUMN = re.compile(r".*[Cc]olumn (?:`.*`\.)?['`](.*)['`] (?:at row \d+|cannot be null)", re.DOTALL)
+EXPRESSION_OVERFLOW = 1690  # its text has the expression
 REFUSAL_STATES = ("23", "45")  # any constraint, and a trigger's own error
 SIGNAL = 1644  # from a trigger, with any state
 TABLE_ERRORS = (167, 1467, 1526)  # AUTO_INCREMENT is exhausted, or a partition is missing
@@ -59,6 +62,19 @@ SQL_MODE = (
 READ_OFFSET = (
     "SELECT timestampdiff(MINUTE, utc_timestamp(), convert_tz(utc_timestamp(), '+00:00', @server_zone))"
 )
+# London's offset is 0 only in winter.
+IS_SERVER_IN_UTC = """
+SELECT min(moment = convert_tz(moment, '+00:00', @server_zone))
+FROM (SELECT utc_timestamp() AS moment UNION SELECT utc_timestamp() + INTERVAL 6 MONTH) AS seasons
+"""
+# The statement of a trigger is NULL for a user without the privilege TRIGGER.
+LIST_EXPRESSIONS = """
+SELECT action_statement FROM information_schema.triggers WHERE event_manipulation = 'INSERT'
+AND event_object_schema = coalesce(:schema, database()) AND event_object_table = :name
+UNION ALL SELECT coalesce(column_default, '') FROM information_schema.columns
+WHERE table_schema = coalesce(:schema, database()) AND table_name = :name
+"""
+CONVERTED_TIME = re.compile(r"convert_tz\s*\([^,]*", re.IGNORECASE)
 OFFSET_MINUTES = range(-13 * 60 + 1, 13 * 60 + 1)  # those that a session can have
 # The first pattern that matches the start of a column's type decides.
 COLUMN_KINDS = {
@@ -114,7 +130,8 @@ class MySql(Database):
         seconds = math.ceil(self._timeout)
         settings = (
             f"SET sql_mode = '{SQL_MODE}', @server_zone = @@time_zone, sql_quote_show_create = 1, "
-            f"lock_wait_timeout = {seconds}, innodb_lock_wait_timeout = {seconds}"
+            f"lock_wait_timeout = {seconds}, innodb_lock_wait_timeout = {seconds}, "
+            "lc_messages = 'en_US'"  # for NAMED_COLUMN
         )
         try:
             connection = self._server.connect(init_command=settings, read_timeout=seconds + REPORT_SECONDS)
@@ -190,6 +207,20 @@ class MySql(Database):
             if spelled.startswith(("enum(", "set("))
         }
         return Shape(name, columns, list(keys.values()), is_marked, may_alter=is_marked)
+
+    def describe_misread_times(self, shape: Shape, columns: Sequence[str]) -> list[str]:
+        names = [name for name in columns if self._types[name].startswith("datetime")]
+        with self.transaction() as connection:
+            if not names or self.execute(connection, IS_SERVER_IN_UTC).scalar():
+                return []
+            table = {"schema": self._schema, "name": shape.name}
+            expressions = connection.scalars(sa.text(LIST_EXPRESSIONS), table).all()
+        return [
+            f"the column {name} gets UTC, but a trigger or default that reads it takes it for the server's "
+            f"local time; read it as CONVERT_TZ(NEW.{name}, '+00:00', @@time_zone), in a default without NEW"
+            for name in names
+            if any(each is None or _reads_unconverted(each, name) for each in expressions)
+        ]
 
     # ---- inserting
 
@@ -320,6 +351,11 @@ class MySql(Database):
             return DestinationSuspected(f"{self}: {text}")
         state = getattr(error, "sqlstate", None) or ""
         is_bad_value = number in VALUE_ERRORS or (state.startswith(VALUE_STATES) and number != SIGNAL)
+        if is_bad_value and (found := NAMED_COLUMN.fullmatch(str(error.args[-1]))):
+            return self._blame_column(found[1], text)
+        if number == EXPRESSION_OVERFLOW:
+            is_from_row = any(self._quote(name) in text for name in self._row_columns)
+            return make_refusal(text, is_bad_value=is_from_row, is_duplicate=False)
         if is_bad_value or number == SIGNAL or state.startswith(REFUSAL_STATES):
             return make_refusal(text, is_bad_value=is_bad_value, is_duplicate=number == DUPLICATE_ENTRY)
         return Unavailable(f"{self}: {text}")
@@ -331,6 +367,12 @@ def _format_values(connection: sa.Connection, values: Sequence[Any]) -> str:
     return text
 
 
+def _reads_unconverted(expression: str, column: str) -> bool:
+    """Return True if a trigger has `NEW.column`, or a default has the quoted column, outside CONVERT_TZ."""
+    name = re.escape(column)
+    return bool(re.search(rf"(?i)\bnew\.{name}\b|`{name}`", CONVERTED_TIME.sub("", expression)))
+
+
 def _shift_time(column: str, time: str, offset: timedelta) -> str:
     try:
         return (datetime.fromisoformat(time) + offset).isoformat()
@@ -339,7 +381,9 @@ def _shift_time(column: str, time: str, offset: timedelta) -> str:
 
 
 def _to_member(column: str, value: Any, members: set[str]) -> str:
-    """Raise Reject for digits that the server would take for a position in an ENUM, or the bits of a SET."""
+    """Raise Reject for binary data, and for digits that the server would take for a position or for bits."""
+    if isinstance(value, bytes) and not is_text(value):
+        raise Reject(f"the column {column} needs text, got {show_value(value)}")
     text = value if isinstance(value, str) else to_text(value)
     if text.rstrip(" ") not in members and POSITION.fullmatch(text):
         raise Reject(f"the column {column} has no member {show_value(value)}; send the member's text")

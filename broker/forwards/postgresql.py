@@ -37,6 +37,19 @@ except ImportError as error:
 MESSAGE_STATES = ("22", "23", "44", "54", "P0")
 VALUE_STATES = ("22", "23502", "23514", "44", "54")  # of the constraints, only NOT NULL and CHECK
 SEQUENCE_EXHAUSTED = "2200H"
+NOT_NULL_VIOLATION = "23502"
+LIMIT_EXCEEDED = "54000"
+# The server's own limits have the same state as a value that is too long for an index. These source files
+# raise it before a wraparound of transaction or multixact IDs, and for a table or index of the largest size.
+SERVER_LIMIT_FILES = ("varsup.c", "multixact.c", "md.c", "bufmgr.c", "hashovfl.c")
+PARTITION_FUNCTIONS = ("ExecFindPartition", "ExecPartitionCheckEmitError")
+# By type, the function that fits a default, such as a sequence's number. Other functions read the batch.
+CAST_FUNCTIONS = {
+    "integer": "int84",
+    "smallint": "int82",
+    "character varying": "varchar",
+    "character": "bpchar",
+}
 UNIQUE_VIOLATION = "23505"
 QUERY_CANCELED = "57014"
 BUSY_STATES = ("55P03", "40P01")  # a lock's timeout, and a deadlock
@@ -246,8 +259,19 @@ class PostgreSql(ConvertingDatabase):
         source = getattr(details, "source_function", None)
         if not (state.startswith(MESSAGE_STATES) or source == "ExecWithCheckOptions"):
             return Unavailable(f"{self}: {text}")
-        if source == "ExecFindPartition" or state == SEQUENCE_EXHAUSTED:
+        if state == LIMIT_EXCEEDED and getattr(details, "source_file", None) in SERVER_LIMIT_FILES:
+            return Unavailable(f"{self}: {text}")
+        if source in PARTITION_FUNCTIONS or state == SEQUENCE_EXHAUSTED:
             return DestinationSuspected(f"{self}: {text}")
         is_from_trigger = "PL/pgSQL" in (getattr(details, "context", None) or "")
         is_bad_value = state.startswith(VALUE_STATES) and not is_from_trigger
+        if is_bad_value and self._is_cast_of_default(source):
+            return DestinationSuspected(f"{self}: {text}")
+        if is_bad_value and state == NOT_NULL_VIOLATION and (name := getattr(details, "column_name", None)):
+            return self._blame_column(name, text)
         return make_refusal(text, is_bad_value=is_bad_value, is_duplicate=state == UNIQUE_VIOLATION)
+
+    def _is_cast_of_default(self, function: str | None) -> bool:
+        """The error of a cast names no column, so look for a column of that type among the defaults."""
+        types = (self._types.get(name, "").partition("(")[0] for name in self._default_columns)
+        return any(function == CAST_FUNCTIONS.get(each, "") for each in types)

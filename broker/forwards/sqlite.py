@@ -43,6 +43,7 @@ VALUE_ERRORS = (
     sqlite3.SQLITE_TOOBIG,
     CONSTRAINT_DATATYPE,
 )
+COLUMN_ERROR = re.compile(r"(?:NOT NULL constraint failed:|cannot store \w+ value in \w+ column) .*?\.(.*)")
 THIS_TABLE = "WHERE type = 'table' AND name = ?"
 SQLITE_NUMBER = re.compile("NUM|DEC|REAL|FLOA|DOUB")  # SQLAlchemy also takes STRING or ANY for a number
 
@@ -180,6 +181,8 @@ class Sqlite(ConvertingDatabase):
         return bool(inspector.bind.scalar(query, {"mark": MARK, "name": table_name}))
 
     def _translate(self, error: BaseException, text: str) -> Exception:
+        if isinstance(error, sqlite3.IntegrityError) and (found := COLUMN_ERROR.fullmatch(text)):
+            return self._blame_column(found[1], text)
         is_from_expression = text in ("malformed JSON", "integer overflow")  # in a check or a trigger
         if is_from_expression or isinstance(error, sqlite3.IntegrityError | sqlite3.DataError):
             is_bad_value = is_from_expression or getattr(error, "sqlite_errorcode", 0) in VALUE_ERRORS

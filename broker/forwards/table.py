@@ -150,6 +150,11 @@ class Table(Destination):
                 self._plan = None
                 plan = self._make_plan(self._own.fill_in_kinds(shape, []), [])
                 notes = [f"the column {name} will be added with its first value" for name in plan.pending]
+                filled = [writer.name for writer in plan.writers]
+                for note in self._database.describe_misread_times(plan.shape, filled):
+                    notes.append(note)
+                    if may_convert:  # `check` prints the note itself
+                        self.warn_once(note)
                 return notes if plan.key else [*notes, self._describe_repeats()]
             except DestinationRefused as error:
                 raise Unavailable(str(error)) from None
@@ -199,6 +204,7 @@ class Table(Destination):
         for writer in plan.writers:
             writer.nulls = 0
         rows = [self._make_row(plan, values) for values in batch]
+        self._database.record_filled(plan.shape, rows[0])
         with self._database.transaction() as connection:
             self._database.insert(connection, plan.shape, plan.key, rows)
         self._record_rows(plan, rows, batch)

@@ -6,6 +6,7 @@ from decimal import Decimal
 
 import pytest
 
+from broker.cli.main import main
 from tests.forwards.support import COLUMNS, Plant, catch_up, forward
 from tests.support.mariadb import run_mariadb
 
@@ -299,3 +300,63 @@ def test_number_is_never_the_position_of_a_member(mariadb, kind):
         plant.send("ON", 2, "2", None, *bad)
         assert read(mariadb, order="id") == ["on", "2", "2", None]
         assert len(plant.errors()) == len(bad)
+
+
+@pytest.mark.parametrize("types", [{}, {"mode": "bytes"}])
+def test_binary_payload_for_a_set_is_a_dead_letter_at_once(mariadb, types):
+    mariadb.query("CREATE TABLE states (id serial, mode set('x', 'y'))")
+    with Plant(forward(mariadb.url, columns={"mode": "payload"}, types=types)) as plant:
+        plant.send(b"x", b"\xff\xfe", b"x\0", b"y")
+        assert read(mariadb, "mode", order="id") == ["x", "y"]
+        assert ["needs text" in each for each in plant.errors()] == [True, True]
+
+
+EPOCH = "ALTER TABLE states MODIFY epoch bigint DEFAULT (unix_timestamp({}))"
+EPOCH_TRIGGER = (
+    "CREATE OR REPLACE TRIGGER stamp BEFORE INSERT ON states FOR EACH ROW SET NEW.epoch = unix_timestamp({})"
+)
+
+
+@pytest.mark.parametrize(
+    ("zone", "statement", "time", "is_noted"),
+    [
+        ("SYSTEM", EPOCH, "received_at", True),
+        ("SYSTEM", EPOCH_TRIGGER, "new.Received_At", True),
+        ("+00:00", EPOCH_TRIGGER, "NEW.received_at", False),
+        ("SYSTEM", EPOCH, "now()", False),
+        ("SYSTEM", EPOCH_TRIGGER, "now()", False),
+        ("SYSTEM", EPOCH, "CONVERT_TZ(received_at, '+00:00', @@time_zone)", False),
+        ("SYSTEM", EPOCH_TRIGGER, "CONVERT_TZ(NEW.received_at, '+00:00', @@time_zone)", False),
+    ],
+)
+def test_time_that_the_server_misreads_is_noted(
+    mariadb, set_global, caplog, capsys, zone, statement, time, is_noted
+):
+    set_global("time_zone", f"'{zone}'")
+    mariadb.query("CREATE TABLE states (machine text, celsius real, received_at datetime(6), epoch bigint)")
+    mariadb.query(statement.format(time))
+    advice = "CONVERT_TZ(NEW.received_at, '+00:00', @@time_zone)"
+    with Plant(forward(mariadb.url, columns=COLUMNS)) as plant:
+        plant.send(1)
+        if is_noted:
+            plant.wait_until(lambda: advice in caplog.text)
+        assert (advice in str(plant.reload(forward(mariadb.url, columns=COLUMNS)).notes)) == is_noted
+    assert caplog.text.count(advice) == is_noted
+    assert (read(mariadb, "abs(epoch - unix_timestamp())")[0] > 1800) == is_noted
+    setting = (
+        f'forwards=[{{name="a", topic="a", to="{mariadb.url}", table="states", columns={{celsius="$"}}}}]'
+    )
+    assert main(["check", "--set", setting]) == 0
+    assert (advice in capsys.readouterr().out) == is_noted
+
+
+def test_trigger_is_noted_for_a_user_who_cannot_read_it(mariadb):
+    user = "plain@'127.0.0.1'"
+    mariadb.query(
+        "CREATE TABLE states (machine text, celsius real, received_at datetime(6), epoch bigint);"
+        f"CREATE OR REPLACE USER {user}; GRANT SELECT, INSERT ON states TO {user};"
+        + EPOCH_TRIGGER.format("NEW.received_at")
+    )
+    history = forward(mariadb.url.replace("root@", "plain@"), columns=COLUMNS)
+    with Plant(history) as plant:
+        assert "CONVERT_TZ" in str(plant.reload(history).notes)
