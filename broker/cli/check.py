@@ -6,6 +6,7 @@ certificates and checks addresses and paths, so run it as the broker's user.
 It runs the queries of auth.sql and looks at the tables of forwards, but writes
 nothing and calls no webhook.
 It reads the version of each NATS server of a cluster with replicas.
+The exit status is 2 if logins would fail, unless the database is merely down.
 It is safe to run beside a running broker.
 
 examples:
@@ -20,6 +21,7 @@ import argparse
 import asyncio
 import logging
 import os
+from collections.abc import Iterator
 
 from broker import Broker
 from broker.cli import privileges
@@ -79,8 +81,14 @@ def run(args: argparse.Namespace) -> int:
     problems += [each.text for each in certificates.problems()[:1]]
     if _admits_nobody(config, listeners):
         problems.append("nobody can connect")
+    status = 0
     if any(each.auth.sql.url for each in config.listener_settings):
-        problems += asyncio.run(_check_logins(broker._service(Listeners)))
+        from broker.auth.sql.database import OUTAGE
+
+        failures = asyncio.run(_check_logins(broker._service(Listeners)))
+        problems += failures
+        if any(OUTAGE not in each for each in failures):
+            status = 2
     if config.forwards:
         problems += _check_forwards(broker)
     if config.cluster.enabled and config.cluster.replicas > 1:
@@ -91,19 +99,24 @@ def run(args: argparse.Namespace) -> int:
         print(describe_http(config.http.listen, config))
     print(describe_store(config))
     problems += check_import(config)
+    if changes := list(_describe_changes(config)):
+        print("settings that differ from pybroker's defaults:", *changes, sep="\n")
+    subject = "the configuration"
+    if unused := describe_unused_settings(args, "pybroker check"):
+        subject = "the configuration without a file"
+        problems.append(unused)
+    print(f"{subject} is valid" + (f", but {', and '.join(problems)}" if problems else ""))
+    return status
+
+
+def _describe_changes(config: Config) -> Iterator[str]:
     for key, value in changed_settings(config).items():
         setting = every_setting()[key]
         if key in DESCRIBED_TABLES or (key == "store.path" and value == default_store_path()):
             continue
         if setting.resolver is PATH and isinstance(value, str) and value not in ("", IN_MEMORY):
             value = os.path.abspath(value)
-        print(f"set: {key} = {setting.format(value)}")
-    subject = "the configuration"
-    if unused := describe_unused_settings(args, "pybroker check"):
-        subject = "the configuration without a file"
-        problems.append(unused)
-    print(f"{subject} is valid" + (f", but {', and '.join(problems)}" if problems else ""))
-    return 0
+        yield f"set: {key} = {setting.format(value)}"
 
 
 def _admits_nobody(config: Config, listeners: list[str]) -> bool:

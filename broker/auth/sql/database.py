@@ -22,6 +22,7 @@ from broker.runtime.slots import Slots
 from broker.runtime.timing import monotonic
 
 CONNECTIONS = 4
+OUTAGE = "the database of users failed"  # begins the text of each failure that may pass by itself
 
 T = TypeVar("T")
 Row = dict[str, Any]  # by the column's name in lower case, in the order of the query
@@ -36,6 +37,10 @@ Fetch = Callable[[Query, Mapping[str, str | int]], Rows]
 
 class NoResult(Exception):
     """The database could not be asked. The text has neither a secret nor a client's name."""
+
+
+class Mistake(NoResult):
+    """The database is up, and refuses a query or the broker's account."""
 
 
 class UnfitValue(NoResult):
@@ -87,7 +92,8 @@ class Database:
         except (NoResult, TimeoutError) as error:
             cause = str(error) or f"no answer within {self._timeout:g} s (auth.sql.timeout)"
             self._health.record_failure(cause)
-            raise MqttError(f"the database of users failed: {cause}", ReasonCode.SERVER_UNAVAILABLE) from None
+            text = cause if isinstance(error, Mistake) else f"{OUTAGE}: {cause}"
+            raise MqttError(text, ReasonCode.SERVER_UNAVAILABLE) from None
         self._health.record_success()
         return result
 
@@ -102,6 +108,8 @@ class Database:
             connection = self._driver.connect()
         except Exception as error:
             text = hide(" ".join(str(error).split()), self.secret, self._driver.password)
+            if self._driver.is_mistake(error):
+                raise Mistake(f"cannot connect to auth.sql.url: {text}") from None
             raise NoResult(f"cannot connect: {text}") from None
         return self._use(connection, work, idle)
 
@@ -129,7 +137,9 @@ class Database:
                 names = [column[0].lower() for column in cursor.description]
                 rows = cursor.fetchmany(MAX_RULES + 1)
         except Exception as error:  # drivers raise more than their own errors
-            kind = UnfitValue if self._driver.is_unfit_value(error) else NoResult
+            kind = Mistake if self._driver.is_mistake(error) else NoResult
+            if self._driver.is_unfit_value(error):
+                kind = UnfitValue
             raise kind(f"{query.setting}: {self._driver.describe(error)}") from None
         first_positions = {name: names.index(name) for name in names}
         result = Rows([{name: row[position] for name, position in first_positions.items()} for row in rows])

@@ -17,6 +17,9 @@ from broker.outgoing.watchdog import Watchdog
 from broker.runtime.timing import monotonic
 
 SETTING = "auth.sql.url"
+# A missing feature, a wrong login, no such database or schema, and bad syntax, names or privileges.
+MISTAKE_STATES = ("0A", "28", "3D", "3F", "42")
+MYSQL_USER_LIMITS = (1203, 1226)  # these have the state 42000, but pass by themselves
 SQLITE_STEPS = 100_000  # between two looks at the clock
 
 
@@ -45,6 +48,10 @@ class Driver(ABC):
     def is_unfit_value(self, error: Exception) -> bool:
         """Return True if a parameter does not fit the type of its column."""
         return False
+
+    def is_mistake(self, error: Exception) -> bool:
+        """Return True if the database is up, and refuses the query or the account."""
+        return (getattr(error, "sqlstate", None) or "").startswith(MISTAKE_STATES)
 
 
 class PostgreSql(Driver):
@@ -76,6 +83,10 @@ class PostgreSql(Driver):
     def is_unfit_value(self, error: Exception) -> bool:
         return isinstance(error, self._server.driver.DataError)
 
+    def is_mistake(self, error: Exception) -> bool:
+        # libpq gives no state for a failure to connect.
+        return super().is_mistake(error) or "password authentication failed" in str(error)
+
 
 class MySql(Driver):
     DIALECT = "mysql"
@@ -93,6 +104,9 @@ class MySql(Driver):
     def describe(self, error: Exception) -> str:
         code = next((each for each in error.args if isinstance(each, int)), 0)
         return f"{name_mysql_error(code) or type(error).__name__} {code or ''}".rstrip()
+
+    def is_mistake(self, error: Exception) -> bool:
+        return super().is_mistake(error) and error.args[0] not in MYSQL_USER_LIMITS
 
 
 class Sqlite(Driver):
@@ -116,6 +130,10 @@ class Sqlite(Driver):
         if str(error).startswith(("no such ", "near ")):  # these share one code, and quote only the query
             return str(error)
         return f"{type(error).__name__} {getattr(error, 'sqlite_errorname', '')}".rstrip()
+
+    def is_mistake(self, error: Exception) -> bool:
+        is_invalid = getattr(error, "sqlite_errorname", "") == "SQLITE_ERROR"
+        return is_invalid or isinstance(error, sqlite3.ProgrammingError)
 
 
 def make_driver(url: str, secret: str, timeout: float) -> Driver:

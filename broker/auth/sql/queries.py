@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Literal, NamedTuple
 
-from broker.auth.sql.quoted import find_compared_texts
+from broker.auth.sql.quoted import ComparedText, find_compared_texts
 from broker.errors import ConfigError
 
 Dialect = Literal["postgresql", "mysql", "sqlite"]
@@ -24,8 +25,9 @@ _SKIPPED = {
     "sqlite": rf"{_STANDARD}|`[^`]*`|\[[^]]*]",
 }
 _PLACEHOLDER = r"(?P<placeholder>\$\{[^}]*\}|(?<![\w$])\$\d+|\?\d*)"
+WHOLE_PLACEHOLDER = re.compile(r"%[uc](?![a-zA-Z0-9])")  # unlike the topic `%cpu`
 # In quoted text, the short forms count only by themselves, since a hash can begin with `$1$`.
-_QUOTED_PLACEHOLDER = re.compile(r"(\$\{\w+\}|(?:^|(?<=^%))\$1(?=%?$)|^(?:\$2|\?|%[uca])$)")
+_QUOTED = r"\$\{[\w.-]+\}|(?:^|(?<=^%))\$1(?=%?$)|^(?:\$2|\?|%[uca])$"
 _EMQX_4_PLACEHOLDERS = {"%u": "${username}", "%c": "${clientid}", "%a": "${peerhost}"}
 
 
@@ -39,12 +41,7 @@ def parse_query(name: str, text: str, dialect: Dialect) -> Query:
     """Return the query in the setting *name* of `[auth.sql]`. Raise ConfigError."""
     setting = f"auth.sql.{name}"
     allowed = (USER_NAME, CLIENT_ID, ACCESS) if name == "acl_query" else (USER_NAME, CLIENT_ID)
-    if (corrected := _unquote_placeholders(text, dialect, has_access=ACCESS in allowed)) != text:
-        parse_query(name, corrected, dialect)  # an unknown placeholder needs other advice
-        raise ConfigError(
-            f"{setting} has a placeholder in quotes, which the database would compare as plain text; "
-            f"write it without quotes: `{corrected}`"
-        )
+    _refuse_quoted_placeholders(name, text, dialect, has_access=ACCESS in allowed)
     if dialect == "mysql":
         text = text.replace("%", "%%")
     tokens = re.compile(f"{_SKIPPED[dialect]}|{_PLACEHOLDER}", re.DOTALL)
@@ -81,19 +78,71 @@ def parse_query(name: str, text: str, dialect: Dialect) -> Query:
     return Query(setting, text, tuple(parameters))
 
 
-def _unquote_placeholders(text: str, dialect: Dialect, has_access: bool) -> str:
-    """Return the query as it was meant."""
-    for token in reversed(list(find_compared_texts(text, _SKIPPED[dialect]))):
+def _refuse_quoted_placeholders(name: str, text: str, dialect: Dialect, has_access: bool) -> None:
+    """Raise ConfigError with the query as it was meant."""
+    found = [
+        each
+        for each in find_compared_texts(text, _SKIPPED[dialect])
+        if len(_split(each)) > 1 and (has_access or each.token[0][1:-1] != "$2")  # bcrypt's hashes begin so
+    ]
+    if not found:
+        return
+    setting = f"auth.sql.{name}"
+    # Without the quotes, the database would put a ClientID such as `+` into a topic, as a wildcard.
+    if name == "acl_query" and (doubtful := [each for each in found if not each.is_certain]):
+        raise ConfigError(
+            f"{setting} has a placeholder in the quoted text {doubtful[0].token[0]}. If the query compares "
+            "that text, write the placeholder without quotes. If the text is a topic or a part of one, "
+            f"keep the quotes and split the placeholder: `{_rewrite(text, doubtful[:1], dialect, _disguise)}`"
+        )
+    corrected = _rewrite(text, found, dialect, _unquote)
+    alternative = f"If you mean the text itself, write `{_rewrite(text, found, dialect, _disguise)}`"
+    try:
+        parse_query(name, corrected, dialect)  # an unknown placeholder needs other advice
+    except ConfigError as error:
+        raise ConfigError(f"{error}. {alternative}") from None
+    raise ConfigError(
+        f"{setting} has a placeholder in quotes, which the database would compare as plain text; "
+        f"write it without quotes: `{corrected}`. {alternative}"
+    )
+
+
+def _split(text: ComparedText) -> list[str]:
+    """Return the content of a quoted text, with its placeholders at the odd positions."""
+    written = text.token[0]
+    is_name = text.is_certain and not text.is_pattern  # as in `name = 'user:%u'`
+    pattern = f"({_QUOTED}|{WHOLE_PLACEHOLDER.pattern})" if is_name else f"({_QUOTED})"
+    return re.split(pattern, written[:-1].partition(written[-1])[2])
+
+
+def _unquote(pieces: list[str], quoted: str) -> list[str]:
+    return [
+        _EMQX_4_PLACEHOLDERS.get(piece, piece) if index % 2 else quoted.format(piece)
+        for index, piece in enumerate(pieces)
+        if piece
+    ]
+
+
+def _disguise(pieces: list[str], quoted: str) -> list[str]:
+    """Return terms that give the same text, but are cut after the first character of each placeholder."""
+    if pieces[1] == "?":
+        return ["trim(' ?')"]
+    parts = [pieces[0]]
+    for placeholder, rest in zip(pieces[1::2], pieces[2::2], strict=True):
+        parts[-1] += placeholder[0]
+        parts.append(placeholder[1:] + rest)
+    return [quoted.format(part) for part in parts]
+
+
+def _rewrite(
+    query: str, texts: list[ComparedText], dialect: Dialect, make_terms: Callable[[list[str], str], list[str]]
+) -> str:
+    """Replace each text with a concatenation. *make_terms* gets its pieces, and a format that quotes one."""
+    for text in reversed(texts):
+        token = text.token
         quote = token[0][-1]
-        prefix, _, content = token[0][:-1].partition(quote)
-        pieces = _QUOTED_PLACEHOLDER.split(content)
-        if len(pieces) == 1 or (content == "$2" and not has_access):  # bcrypt's hashes begin with that
-            continue
-        terms = [
-            _EMQX_4_PLACEHOLDERS.get(piece, piece) if index % 2 else f"{prefix}{quote}{piece}{quote}"
-            for index, piece in enumerate(pieces)
-            if piece
-        ]
+        prefix = token[0].partition(quote)[0]
+        terms = make_terms(_split(text), f"{prefix}{quote}{{}}{quote}")
         joined = f"concat({', '.join(terms)})" if dialect == "mysql" else f"({' || '.join(terms)})"
-        text = text[: token.start()] + (joined if len(terms) > 1 else terms[0]) + text[token.end() :]
-    return text
+        query = query[: token.start()] + (joined if len(terms) > 1 else terms[0]) + query[token.end() :]
+    return query

@@ -9,7 +9,7 @@ from itertools import zip_longest
 from typing import Any
 
 from broker.auth.sql.database import Fetch, Row, Rows
-from broker.auth.sql.queries import ACCESS, CLIENT_ID, USER_NAME, Query
+from broker.auth.sql.queries import ACCESS, CLIENT_ID, USER_NAME, WHOLE_PLACEHOLDER, Query
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.restrictions import EVERY_TOPIC, MAX_RULES, LoginRule, LoginRules, read_rules
 from broker.topic.name import check_topic_filter
@@ -19,7 +19,6 @@ SOURCE = "auth.sql.acl_query"
 EMQX_COLUMNS = ("permission", "action", "topic")
 VERDICT_COLUMNS = ("allow", "allowed", "deny", "denied")
 ACCESS_COLUMNS = ("access", "acc", "rw")
-WHOLE_PLACEHOLDER = re.compile(r"%[uc](?![a-zA-Z0-9])")  # unlike the topic `%cpu`
 EMQX_4_TOPIC = "replace(replace(topic, '%u', '${username}'), '%c', '${clientid}') AS topic"
 EMQX_4_QUERY = (
     "SELECT CASE allow WHEN 1 THEN 'allow' ELSE 'deny' END AS permission, "

@@ -55,8 +55,6 @@ def _store(config: MosquittoConfig, log_file: str | None) -> Table:
     if os.path.exists(source):
         text = f"the first start imports {source}; stop mosquitto before that, and give a trial its own store"
         general.say("note", "persistence", text)
-    else:
-        general.say("note", "persistence", f"{source} was not found; the first start imports it if it exists")
     general.say("note", "persistence", FLASH_ADVICE)
     folder, name = os.path.split(source)
     local_ids = {scope.heading.word: scope.text("local_clientid") for scope in config.bridges}
