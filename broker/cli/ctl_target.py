@@ -45,9 +45,14 @@ def find_broker(url: str, settings_file: str | None, cafile: str | None) -> Remo
     http = search.config.http
     advice = "check that the broker runs" if http.listen else HTTP_ADVICE
     if search.failures:
+        remedy = "If the broker runs, give its settings with -c FILE or its socket"
+        if settings_file and search.settings_file:
+            remedy = (
+                f"ctl found no broker that runs with {search.settings_file}. If one does, give its socket"
+            )
         advice = (
-            f"nor its socket ({'; '.join(search.failures)}). If the broker runs, give its settings with "
-            "-c FILE or its socket with --url unix:PATH, and run this command as its user or as root"
+            f"nor its socket ({'; '.join(search.failures)}). {remedy} with --url unix:PATH, "
+            "and run this command as its user or as root"
         )
     address = _address_of(http.listen or str(DEFAULT_HTTP_PORT))
     authority = _authority_beside(search.settings_file)

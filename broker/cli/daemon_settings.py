@@ -14,6 +14,9 @@ from broker.cli.audit import log_warnings
 from broker.core.service import Service, SettingsChange
 from broker.operations.installation import locations
 from broker.operations.installation.last_run import save_last_run
+from broker.runtime import system
+
+PROBE_SECONDS = 1
 
 
 class DaemonSettings(Service):
@@ -32,7 +35,8 @@ class DaemonSettings(Service):
 
     def change_user(self, config: Config) -> Config:
         """Give up root, and return *config* with a control socket for the new user. Raise ConfigError."""
-        if config.user and self.has_default_socket and not locations.store_file(config):
+        has_shared_socket = self.has_default_socket and not locations.store_file(config)
+        if config.user and has_shared_socket:
             from broker.cli.preflight import folder_problem
 
             fallback = locations.RUNTIME_SOCKET.format(user=config.user)
@@ -42,6 +46,8 @@ class DaemonSettings(Service):
                 self._socket = fallback
         else:
             privileges.change_user(config.user)
+        if has_shared_socket and not _claim_socket(self._socket) and self.settings_file:
+            self._socket = locations.spare_socket_path(self._socket, self.settings_file)
         return self._with_socket(config)
 
     def attach(self, broker: Broker) -> None:
@@ -73,3 +79,21 @@ class DaemonSettings(Service):
                 self.announce()
 
         return SettingsChange(lambda: logging.getLogger().setLevel(config.log.level.upper()), finish)
+
+
+def _claim_socket(path: str) -> bool:
+    """Return False if another daemon has this socket, or is about to open it."""
+    from broker.operations.admin.control_socket import connect
+
+    if not system.has_unix_sockets():
+        return True
+    with contextlib.suppress(OSError):
+        folder = os.path.dirname(path)
+        os.makedirs(folder, 0o700, exist_ok=True)
+        descriptor = os.open(folder, os.O_RDONLY)  # its lock lasts until the process ends
+        if not system.try_lock(descriptor):
+            os.close(descriptor)
+            return False
+        connect(path, PROBE_SECONDS).close()  # releases up to 0.10.0 take no lock
+        return False
+    return True

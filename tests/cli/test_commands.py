@@ -18,6 +18,7 @@ from broker.cli.main import COMMANDS, parse_arguments
 from broker.config import Protocol, changed_settings, every_setting, load
 from broker.operations.installation.locations import default_store_path
 from tests.store.contents import write_fixed
+from tests.support.ports import free_port
 
 LOCAL = "clients of this machine, without authentication"
 HOOKS = """\
@@ -178,6 +179,26 @@ def test_check_output_is_valid_input(run):
     assignments = re.findall("^set: (.*)", first[1], re.MULTILINE)
     assert len(assignments) >= 3
     assert run("check " + shlex.join(f"--set={each}" for each in assignments)) == first
+
+
+def test_check_heads_its_settings_and_reports_a_missing_import_once(run, caplog):
+    Path("m.conf").write_text(f"user root\npersistence true\npersistence_location {os.getcwd()}\n")
+    status, output, errors = run("check m.conf")
+    assert status == 0
+    assert output.partition("\nset: ")[0].endswith("\nsettings that differ from pybroker's defaults:")
+    assert (
+        len(re.findall("mosquitto.db (?:was not found|does not exist)", output + errors + caplog.text)) == 1
+    )
+
+
+def test_ctl_says_that_no_broker_runs_with_the_named_file(run, monkeypatch, tmp_path):
+    monkeypatch.setattr("broker.operations.installation.locations.RUNTIME_SOCKET", f"{tmp_path}/{{user}}/ctl")
+    Path("b.toml").write_text(f'http.listen = "127.0.0.1:{free_port()}"')
+    status, _, errors = run("ctl clients -c b.toml")
+    assert status == 1
+    assert (
+        f"found no broker that runs with {os.path.realpath('b.toml')}" in errors and "-c FILE" not in errors
+    )
 
 
 def test_settings_prints_a_template_of_the_defaults(run):

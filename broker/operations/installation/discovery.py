@@ -116,7 +116,10 @@ class Search:
         home = glob.escape(os.path.dirname(self.settings_file))
         names = (STORE + SOCKET_SUFFIX, STORELESS_SOCKET)
         defaults = [os.path.join(folder, name) for folder in locations.state_folders() for name in names]
-        defaults += sorted(glob.glob(locations.RUNTIME_SOCKET.format(user="*")))
+        for folder in sorted(glob.glob(os.path.dirname(locations.RUNTIME_SOCKET).format(user="*"))):
+            defaults.append(os.path.join(folder, STORELESS_SOCKET))
+        shared = [path for path in defaults if os.path.basename(path) == STORELESS_SOCKET]
+        defaults += [locations.spare_socket_path(path, self.settings_file) for path in shared]
         if self._error is not None and locations.is_mosquitto_settings(self.settings_file):
             from broker.operations.migration.mosquitto import find_store
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -107,6 +108,12 @@ def socket_path(config: Config, state_folder: str = "") -> str:
     store = store_file(with_store(config, os.path.join(state_folder, STORE)))
     default = store + SOCKET_SUFFIX if store else os.path.join(state_folder, STORELESS_SOCKET)
     return config.http.socket or default
+
+
+def spare_socket_path(shared: str, settings_file: str) -> str:
+    """Return the socket of a daemon without a store, for when another such daemon has *shared*."""
+    digest = hashlib.sha256(os.fsencode(os.path.realpath(settings_file))).hexdigest()
+    return f"{shared}-{digest[:12]}"
 
 
 def import_folders(config: Config, settings_file: str | None, working_folder: str) -> list[str]:

@@ -174,3 +174,15 @@ def test_socket_leaves_the_state_folder_only_if_it_must(debian, folder):
     debian.start(f"pybroker -c {file}")
     assert debian.path(f"{folder}/ctl").is_socket()
     debian.run(f"pybroker ctl clients -c {file}")
+
+
+@pytest.mark.parametrize("user", ["mosquitto", "root"])
+def test_ctl_reaches_each_daemon_without_a_store(debian, user):
+    text = f'listen = 0\nuser = "{user}"\nstore.path = ":memory:"\nhttp.listen = "127.0.0.1:0"\n'
+    files = [debian.write(f"/{name}.toml", text) for name in ("first", "second")]
+    state = [f"export STATE_DIRECTORY={debian.path('/state')}"] * (user == "root")
+    for file in files:
+        debian.start(f"pybroker -c {file}", before=state)
+    for number, file in enumerate(files):
+        file.write_text(f"{text}limits.maximum_qos = {number}\n")
+        assert "limits.maximum_qos" in debian.run("\n".join([*state, f"pybroker ctl reload -c {file}"]))
