@@ -496,7 +496,7 @@ class Access:
         )  # fmt: skip
 
     def log_lost_retained(self, client_id: str, cause: MqttError) -> None:
-        text = "offline client %s must subscribe again to get the rest of its retained messages: %s"
+        text = "client %s must subscribe again to get the rest of its retained messages: %s"
         self._refusal_log.log(logging.WARNING, "retained", client_id, text, quote(client_id), cause)
 
     # ---- quotas

@@ -21,16 +21,19 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from broker.core.service import Problem, Service
+from broker.errors import MqttError
 from broker.hook.hooks import Hooks
 from broker.packet.message import Message, Retained, as_message
 from broker.runtime.futures import cancel_and_wait, start_task
 from broker.runtime.locks import KeyedLocks
+from broker.runtime.timing import sleep
 from broker.store.budget import REFERENCE_BYTES, ByteBudget
 from broker.topic.match import match
 
 log = logging.getLogger("broker.hook")
 
 CHUNK_MESSAGES: Final = 256
+RETRY_SECONDS = (1.0, 2.0)  # after `get_retained` has failed for a session that resumes
 OWED_TOPIC_BYTES: Final = 200  # an OwedTopic and its entry, without the name
 
 Deliver = Callable[[Message], None]
@@ -49,17 +52,24 @@ def deletes_retained(message: Message, now: float) -> bool:
 class OwedTopic:
     """A topic whose value paused searches have yet to send. They share it, so the budget counts it once."""
 
-    __slots__ = ("__weakref__", "_budget", "_size", "is_current", "topic_name")
+    __slots__ = ("__weakref__", "_budget", "_holders", "_size", "is_current", "topic_name")
 
     def __init__(self, topic_name: str, budget: ByteBudget) -> None:
         self.topic_name = topic_name
         self.is_current = True  # no newer value has been routed
         self._budget = budget
         self._size = OWED_TOPIC_BYTES + getsizeof(topic_name)
-        budget.reserve(self._size)
+        self._holders = 0
 
-    def __del__(self) -> None:
-        self._budget.release(self._size)
+    def hold(self) -> None:
+        if not self._holders:
+            self._budget.reserve(self._size)
+        self._holders += 1
+
+    def release(self) -> None:
+        self._holders -= 1
+        if not self._holders:
+            self._budget.release(self._size)
 
 
 class HookSearch:
@@ -74,6 +84,8 @@ class HookSearch:
         self._position = 0
         self._owed: list[OwedTopic] = []  # replaces `_found` from a pause until the next answer
         self._is_paused = False
+        self._holds_owed = False  # in the budget
+        self._failure: MqttError | None = None  # that `resume` has yet to raise
         self._asking: asyncio.Task[None] | None = None
 
     def __iter__(self) -> Iterator[list[Retained]]:
@@ -87,23 +99,54 @@ class HookSearch:
         return self._store.select_current([message for message, _ in chunk])
 
     def pause(self, unsent: list[Retained]) -> int:
+        self.release()
         store = self._store
         rest = chain(filter(store.is_current, unsent), chain.from_iterable(self))
         self._owed += [store.owe(as_message(each).topic_name) for each in rest]
         self._found = []
         self._position = 0
         self._is_paused = True
+        self._holds_owed = True
+        for owed in self._owed:
+            owed.hold()
         return REFERENCE_BYTES * len(self._owed)
+
+    def release(self) -> None:
+        if self._holds_owed:
+            self._holds_owed = False
+            for owed in self._owed:
+                owed.release()
 
     def resume(self, wake: Callable[[], None]) -> bool:
         self._is_paused = False
+        if self._failure is not None:
+            failure = self._failure
+            self._failure = None
+            raise failure
         if self._owed and (self._asking is None or self._asking.done()):
             self._asking = self._store.spawn(self._ask_again())
             self._asking.add_done_callback(lambda _: wake())
         return not self._owed
 
     async def _ask_again(self) -> None:
-        answer = await self._store.find(self._topic_filter, is_subscribed=True)
+        """Ask only a few times, because newer messages wait meanwhile."""
+        for delay_seconds in (0, *RETRY_SECONDS):
+            if delay_seconds:
+                await sleep(delay_seconds)
+            if self._is_paused:
+                return
+            try:
+                answer = await self._store.find(self._topic_filter, is_subscribed=True, strict=True)
+            except MqttError as error:
+                failure = error
+            else:
+                self._continue_with(answer)
+                return
+        if not self._is_paused:
+            self._failure = failure
+            self._owed = []
+
+    def _continue_with(self, answer: HookSearch) -> None:
         if not self._is_paused:
             owed = {each.topic_name for each in self._owed if each.is_current}
             self._found = [

@@ -296,6 +296,9 @@ class ProvidedSearch:
             self._retained.pause([]) + getsizeof(self._sent_topics) + sum(map(getsizeof, self._sent_topics))
         )
 
+    def release(self) -> None:
+        self._retained.release()
+
     def resume(self, wake: Callable[[], None]) -> bool:
         return self._retained.resume(wake)
 

@@ -3,8 +3,8 @@
 Work is measured as a *cost*: sending one message on its own costs 1.
 
 A feed outlasts its connection. It waits in the offline session without any payloads, and runs again in the
-next connection's write loop. It is then *owed*: the backlog's older messages go first, and the newer ones
-wait until the feed has ended.
+next connection's write loop. It is then *owed*, and has a place in the order of the backlog; see
+session/owed_feeds.py.
 """
 
 from __future__ import annotations
@@ -15,12 +15,15 @@ from typing import Any, Final
 
 from broker.config.bridge import LOOP_PROPERTY
 from broker.core.state import Core
+from broker.errors import MqttError
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
 from broker.mqtt.output import FEED_COST_PER_ITERATION, MIN_FEED_COST_PER_CLIENT, RetainedFeeds
 from broker.packet.enums import Version
 from broker.packet.message import Message, Retained, as_message, retained_packets
+from broker.session.backlog import Backlog
 from broker.session.context import OwedFeed
+from broker.session.owed_feeds import OwedFeeds
 from broker.session.session import Session
 from broker.store.base import RetainedSearch
 from broker.store.budget import CLIENT_RESERVE_BYTES
@@ -39,16 +42,13 @@ PAUSED_FEED_BYTES: Final = 1536  # the objects of a feed and its search
 def cancel_retained_feed(session: Session, topic_filter: str) -> None:
     """Stop sending the session retained messages for *topic_filter*."""
     owed = session.optional.owed_feeds
-    cancelled = owed.pop(topic_filter, None) if owed else None
+    was_owed = owed is not None and owed.cancel(topic_filter)
     client = session.client
     if isinstance(client, Client):
         client.output.cancel_retained_feed(topic_filter)
-        if cancelled:  # other messages may have waited for it
+        if was_owed:  # other messages may have waited for it
             asyncio.get_running_loop().call_soon(client.on_writable)
             client.output.resume_retained_feeds()
-    elif cancelled:
-        for feed in cancelled:
-            feed.release()
 
 
 def pause_retained_feeds(core: Core, session: Session, feeds: RetainedFeeds) -> None:
@@ -63,7 +63,10 @@ def pause_retained_feeds(core: Core, session: Session, feeds: RetainedFeeds) -> 
             if isinstance(feed, RetainedFeed):
                 feed.pause()
                 owed.setdefault(topic_filter, []).append(feed)
-    session.ensure_optional().owed_feeds = owed
+    optional = session.ensure_optional()
+    if optional.owed_feeds is None:
+        optional.owed_feeds = OwedFeeds()
+    optional.owed_feeds.replace(owed)
     size = budget.used - used_before
     if size <= CLIENT_RESERVE_BYTES and budget.allows(Action.NEW_PERSISTENT_SESSION):
         return
@@ -78,7 +81,7 @@ class RetainedFeed:
 
     __slots__ = (
         "_backlog", "_backlog_mark", "_chunk", "_core", "_fetches_own", "_is_owed", "_latest",
-        "_reserved_bytes", "_search", "_session", "_singles", "_subscription",
+        "_reserved_bytes", "_search", "_session", "_singles", "_subscription", "_was_paused",
     )  # fmt: skip
 
     def __init__(
@@ -93,11 +96,23 @@ class RetainedFeed:
         self._search: RetainedSearch = EMPTY_SEARCH
         self._chunk: list[Retained] = []  # the rest of the search's last list
         self._singles: list[Retained] = []  # taken from it to be sent one by one, the next one last
+        self._was_paused = False
         self._is_owed = False
         self._reserved_bytes = 0
         # The feed's place in the session's order.
-        self._backlog = session.backlog
-        self._backlog_mark = 0 if session.backlog is None else session.backlog.added_count
+        self._backlog: Backlog | None = None
+        self._backlog_mark = 0
+        self._go_to_end_of_backlog()
+
+    def _go_to_end_of_backlog(self) -> None:
+        self._backlog = self._session.backlog
+        self._backlog_mark = 0 if self._backlog is None else self._backlog.added_count
+
+    def _is_at_end_of_backlog(self) -> bool:
+        backlog = self._session.backlog
+        if backlog is None or backlog.is_empty:
+            return True
+        return backlog is self._backlog and backlog.added_count == self._backlog_mark
 
     def start(self, search: RetainedSearch, allowance: int) -> int:
         """Send up to *allowance* now and leave the rest to the write loop. Return the unused allowance."""
@@ -120,6 +135,7 @@ class RetainedFeed:
 
     def pause(self) -> None:
         """Let go of all messages, and reserve the memory that remains."""
+        self._was_paused = True
         self._is_owed = True
         self._reserved_bytes = PAUSED_FEED_BYTES + self._search.pause(self._singles[::-1] + self._chunk)
         self._session.reserve_fixed_bytes(self._reserved_bytes)
@@ -128,6 +144,7 @@ class RetainedFeed:
 
     def release(self) -> None:
         self._session.reserve_fixed_bytes(-self._reserved_bytes)
+        self._search.release()
         self._reserved_bytes = 0
 
     def resume(self) -> None:
@@ -141,23 +158,29 @@ class RetainedFeed:
         if isinstance(client, Client):
             client.output.resume_retained_feeds()
 
+    def give_up_place(self) -> None:
+        self._is_owed = False
+
     def has_older_messages(self) -> bool:
         backlog = self._backlog  # the session replaces it only when it is empty
         return backlog is not None and backlog.count > backlog.added_count - self._backlog_mark
 
     def _has_turn(self) -> bool:
-        if self._session.inflight.resend or self.has_older_messages():
+        session = self._session
+        if self._is_owed and (session.inflight.resend or self.has_older_messages()):
             return False
-        return self._search.resume(self.wake)
+        try:
+            return self._search.resume(self.wake)
+        except MqttError as error:
+            self._core.access.log_lost_retained(session.client_id, error)
+            session.give_up_order()  # the next feed would make the backlog wait as long again
+            return True
 
     def _end_turn(self) -> None:
         """Let the messages go that have waited for this feed."""
-        topic_filter = self._subscription.topic_filter
         owed = self._session.optional.owed_feeds
-        if owed and topic_filter in owed:
-            owed[topic_filter].remove(self)
-            if not owed[topic_filter]:
-                del owed[topic_filter]
+        if owed is not None:
+            owed.finish(self._subscription.topic_filter, self)
             self._session.send_pending()
 
     # ---- sending
@@ -166,7 +189,7 @@ class RetainedFeed:
         return self
 
     def __next__(self) -> Any:  # an int, but mypyc does not box the result of this method
-        if self._is_owed and not self._has_turn():
+        if self._was_paused and not self._has_turn():
             return 0
         cost = self._step()
         if cost is not None:
@@ -285,9 +308,14 @@ class RetainedFeed:
         if not isinstance(client, Client) or client.phase is Phase.CLOSED or client.full:
             return True
         qos = min(message.qos, self._subscription.qos)
-        if self._is_owed:
-            return qos > 0 and not self._session.can_overtake(message)
-        return self._session.should_defer(message, qos)
+        session = self._session
+        if self._is_owed and qos > 0:
+            if not session.can_overtake(message):
+                return True
+            if not session.queued_count or session.has_ample_room(message.size + session.context.overhead):
+                return False
+            session.give_up_order()
+        return session.should_defer(message, qos)
 
     def _send_single(self) -> int:
         """Send or skip the next of `_singles`. Return the cost, or 0 to wait for the client."""
@@ -305,7 +333,10 @@ class RetainedFeed:
             allowed = router.apply_delivery_hooks(session.client_id, message)
             if allowed is not None:
                 subscription = self._subscription
+                was_at_end = self._is_at_end_of_backlog()
                 session.deliver_retained(
                     allowed, subscription.qos, subscription.identifiers, overtakes=self._is_owed
                 )
+                if was_at_end:  # the messages that this feed has queued need not wait for its others
+                    self._go_to_end_of_backlog()
         return 1

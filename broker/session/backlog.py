@@ -40,7 +40,7 @@ class Backlog:
         self.entries: deque[Delivery | QueuedRun] = NO_DELIVERIES  # those in memory
         self.disk: DiskQueue | None = None  # for this package and for a cluster's pager only
         self.added_count = 0  # all messages ever appended, which lets a caller mark a place in the order
-        self.qos_0_count = 0  # including those on disk; later QoS 0 messages must not overtake them [B12]
+        self.qos_0_count = 0  # including those on disk; later QoS 0 messages must not overtake them
         self.shared_filters: set[str] | None = None  # the shared subscriptions that may have entries
         self.expires_at = NEVER  # the time of the next scan for expired messages
         self._extra_run_messages = 0  # messages in `entries` minus the number of entries

@@ -29,6 +29,9 @@ class OwedFeed(Protocol):
     def release(self) -> None:
         """Release the memory that was reserved while the session was offline."""
 
+    def give_up_place(self) -> None:
+        """Continue as an ordinary feed, for which no message waits."""
+
     def has_older_messages(self) -> bool:
         """Return True while the backlog has messages from before the subscription."""
 

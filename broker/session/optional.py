@@ -5,7 +5,8 @@ from __future__ import annotations
 from enum import IntFlag
 from typing import Final
 
-from broker.session.context import NEVER, DeliverySource, OwedFeed
+from broker.session.context import NEVER, DeliverySource
+from broker.session.owed_feeds import OwedFeeds
 from broker.session.will import PendingWill
 
 
@@ -22,8 +23,8 @@ class OptionalSessionState:
     """Call `Session.ensure_optional` before setting a field."""
 
     __slots__ = (
-        "disconnect_slow", "grant", "overtaking_id", "owed_feeds", "recheck", "rewritten_filters", "source",
-        "will", "will_client_info", "will_due",
+        "disconnect_slow", "grant", "owed_feeds", "recheck", "rewritten_filters", "source", "will",
+        "will_client_info", "will_due",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -31,8 +32,7 @@ class OptionalSessionState:
         self.disconnect_slow = False
         self.recheck = Recheck.NONE
         self.grant: object = None  # the topic rules of the latest connection, if clients have different ones
-        self.owed_feeds: dict[str, list[OwedFeed]] | None = None  # by Topic Filter, oldest first
-        self.overtaking_id = 0  # the packet ID of their last stored message that went ahead of the backlog
+        self.owed_feeds: OwedFeeds | None = None
         self.rewritten_filters: dict[str, str] | None = None  # granted filters, by those that were requested
         self.will: PendingWill | None = None
         self.will_due = NEVER
@@ -43,7 +43,7 @@ class OptionalSessionState:
         """True if EMPTY_SESSION_STATE can replace this object."""
         if self.recheck or self.disconnect_slow or self.source is not None:
             return False
-        if self.grant is not None or self.rewritten_filters or self.owed_feeds or self.overtaking_id:
+        if self.grant is not None or self.rewritten_filters or self.owed_feeds is not None:
             return False
         return self.will is None and self.will_due == NEVER and self.will_client_info is None
 

@@ -4,7 +4,7 @@ The router calls `deliver`. A QoS 0 message normally goes straight to the client
 becomes a `Delivery`, which `accept` puts in the `Inflight` table and sends if the window has room and nothing
 is ahead of it. Otherwise it waits in the `Backlog`. Each final acknowledgement frees a slot, and
 `send_pending` fills it. After a reconnect, unacknowledged messages are resent before queued ones.
-Retained messages that the session is still owed go between those queued before and after their SUBSCRIBE.
+Retained messages that the session is still owed have a place among the queued ones; see owed_feeds.py.
 
 No method suspends. With a store, the session reports each change to its recorder. A packet that must not
 be sent until a change is on disk is handed to the client with the number of the journal batch to wait for.
@@ -26,6 +26,7 @@ from broker.session.context import NEVER, SessionClient, SessionContext, Session
 from broker.session.delivery import DONE, WAIT_PUBACK, WAIT_PUBCOMP, Delivery
 from broker.session.inflight import Inflight, empty_inflight
 from broker.session.optional import EMPTY_SESSION_STATE, OptionalSessionState
+from broker.session.owed_feeds import OwedFeeds
 from broker.session.runs import QueuedRun, SentRun
 from broker.session.will import PendingWill
 from broker.store.budget import CLIENT_RESERVE_BYTES, MIN_SHARED_BYTES, SMALL_MESSAGE_BYTES, intern_int
@@ -121,7 +122,7 @@ class Session:
 
     def release_idle_state(self) -> None:
         """Free whichever of the backlog, the optional state and the in-flight table are empty."""
-        if self.backlog is not None and self.backlog.is_empty and not self.optional.owed_feeds:
+        if self.backlog is not None and self.backlog.is_empty and self.optional.owed_feeds is None:
             self.backlog = None
         if self.optional is not EMPTY_SESSION_STATE and self.optional.is_empty:
             self.optional = EMPTY_SESSION_STATE
@@ -147,7 +148,8 @@ class Session:
         """Return True if messages wait to be sent or resent, so that a new one must queue behind them."""
         if self.inflight.resend:
             return True
-        return self.backlog is not None and (not self.backlog.is_empty or bool(self.optional.owed_feeds))
+        backlog = self.backlog
+        return backlog is not None and (not backlog.is_empty or self.optional.owed_feeds is not None)
 
     @property
     def uses_disk(self) -> bool:
@@ -210,11 +212,9 @@ class Session:
         if self.optional is not EMPTY_SESSION_STATE:
             self.will_due = NEVER
             self.disconnect_slow = False  # an earlier overflow is not this connection's fault
-            if self.optional.owed_feeds:
+            if self.optional.owed_feeds is not None:
                 self.ensure_backlog()  # without one, new messages would not ask `has_unsent`
-                for feeds in self.optional.owed_feeds.values():
-                    for feed in feeds:
-                        feed.resume()
+                self.optional.owed_feeds.resume()
         if self._subscriptions:
             self.context.connection_generation += 1
         self.expand_runs()
@@ -290,22 +290,34 @@ class Session:
     def can_overtake(self, message: Message) -> bool:
         """Return True if *message* can be sent ahead of the backlog now, at QoS 1 or 2.
 
-        Such messages take about half of the queue's free bytes. The backlog waits for them and frees nothing
-        meanwhile, so a few may exceed the limit.
+        Such messages take about half of the ample room, and leave the rest to those that wait for them.
         """
         budget = self.context.budget
         if not self.can_send or not budget.has_room_for_copy(message.payload):
             return False
         cost = message.size + self.context.overhead
-        free_bytes = max(CLIENT_RESERVE_BYTES, queue_limits.maximum_bytes(self) - self.backlog_bytes)
-        slots = min(free_bytes, self._inflight_limit()) // cost if budget.has_room(cost) else 0
+        slots = min(self._ample_bytes(), self._inflight_limit()) // cost if budget.has_room(cost) else 0
         return self.inflight.used_slots < max(1, slots)
+
+    def has_ample_room(self, cost: int = 0) -> bool:
+        """Return True if the queue is at most half full with *cost* more bytes."""
+        return 2 * self.queued_count <= self.context.maximum_queued_messages and cost <= self._ample_bytes()
+
+    def _ample_bytes(self) -> int:
+        return self.limit_bytes // 2 - self.backlog_bytes
+
+    def give_up_order(self) -> None:
+        """Stop holding messages back for owed retained ones."""
+        if self.optional.owed_feeds is not None:
+            self.optional.owed_feeds.give_up_place()
+            self.send_pending()
 
     def _overtake(self, delivery: Delivery) -> None:
         self.reserve_delivery(delivery)
         self._send(delivery, self.state_recorder)
-        if delivery.record is not None and self.queued_count:
-            self.ensure_optional().overtaking_id = delivery.packet_id
+        owed = self.optional.owed_feeds
+        if owed is not None and delivery.record is not None and self.queued_count:
+            owed.overtaking_id = delivery.packet_id
 
     def accept(self, delivery: Delivery) -> None:
         """Send the delivery now if possible. Otherwise queue it, or drop it if the limits require that."""
@@ -316,7 +328,10 @@ class Session:
         if delivery.qos == 0 and not budget.allows(Action.KEEP_QOS_0):
             context.dropped(self.client_id, message, "memory")
         elif not self._is_next(message, cost):
-            if self.ensure_backlog().append(delivery, cost):
+            backlog = self.ensure_backlog()
+            if backlog.append(delivery, cost):
+                if self.optional.owed_feeds is not None and self.client is not None:
+                    self._send_backlog(backlog)  # a feed that waits for a hook brings no acknowledgements
                 self._slow_publisher(delivery)
         elif budget.used + cost > budget.maximum and not self.fits_budget(delivery, cost, is_next=True):
             self.ensure_backlog().append_without_memory(delivery)
@@ -383,6 +398,8 @@ class Session:
             return 0
         inflight = self.inflight
         if self.client is None or ((self.backlog is not None or inflight.resend) and self.has_unsent()):
+            if self.client is not None and self.optional.owed_feeds is not None:
+                return 0  # each message may end the wait for them
             return 0 if recorder is None and self.uses_disk else queue_limits.free_queue_slots(self, size)
         if inflight.is_shared_empty:
             inflight = self.ensure_inflight()
@@ -447,14 +464,10 @@ class Session:
         had_room = self.can_send
         optional = self.optional
         while backlog.entries and not self.inflight.resend and self.can_send:
-            if (optional.owed_feeds or optional.overtaking_id) and self._waits_for_retained():
-                break
-            # A run can hold messages from both sides of a feed's place.
-            if (
-                not optional.owed_feeds
-                and self.client is not None
-                and self.client.publish_queued_run(backlog)
-            ):
+            if optional.owed_feeds is not None:  # a run can hold messages from both sides of a feed's place
+                if self._waits_for_retained(optional.owed_feeds):
+                    break
+            elif self.client is not None and self.client.publish_queued_run(backlog):
                 continue
             if self._waits_for_memory(backlog.entries[0]):
                 break
@@ -467,19 +480,21 @@ class Session:
                 delivery.message.forget_frames()
         if had_room and backlog.entries:
             self.context.expect_reply()
-        if optional.owed_feeds:
-            next(iter(optional.owed_feeds.values()))[0].wake()
+        owed = optional.owed_feeds
+        if owed is not None:
+            owed.wake_oldest()
+            if owed.are_finished(self.inflight):
+                optional.owed_feeds = None
 
-    def _waits_for_retained(self) -> bool:
-        """Return True if owed retained messages must precede the next one in the backlog [MQTT-4.6.0-5]."""
-        optional = self.optional
-        # A store restores in-flight messages in the order of their rows, which would undo the overtaking.
-        if optional.overtaking_id in self.inflight.entries:
-            return True
-        optional.overtaking_id = 0
-        if not optional.owed_feeds:
-            return False
-        return not next(iter(optional.owed_feeds.values()))[0].has_older_messages()
+    def _waits_for_retained(self, owed: OwedFeeds) -> bool:
+        """Return True if owed retained messages precede the next one in the backlog, and there is room."""
+        if owed.precede_backlog(self.inflight):
+            if self.has_ample_room():
+                return True
+            owed.give_up_place()
+        if owed.are_finished(self.inflight):
+            self.optional.owed_feeds = None
+        return False
 
     def _waits_for_memory(self, entry: Delivery | QueuedRun) -> bool:
         """Return True if the socket must not get its copy of a large message yet. The sweep tries again."""
@@ -926,8 +941,9 @@ class Session:
         source = self.optional.source
         if source is not None:
             source.close()
-        if self.optional.owed_feeds:
-            self.optional.owed_feeds = None  # ends a reference cycle
+        if self.optional.owed_feeds is not None:
+            self.optional.owed_feeds.cancel_all()
+            self.optional.owed_feeds = None
         for run in self.inflight.qos1_runs or ():
             self.release_run(run)
         if self.backlog is not None:

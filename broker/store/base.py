@@ -34,8 +34,14 @@ class RetainedSearch(Protocol):
         Return the bytes that the caller must reserve for what the search keeps instead.
         """
 
+    def release(self) -> None:
+        """Release what `pause` has reserved itself, because the session resumes or gives up the search."""
+
     def resume(self, wake: Callable[[], None]) -> bool:
-        """Return True if the search can go on after `pause`. Otherwise call *wake* later, for another try."""
+        """Return True if the search can go on after `pause`. Otherwise call *wake* later, for another try.
+
+        Raise MqttError, once, if the remaining messages are lost.
+        """
 
 
 class RetainedStore(Protocol):

@@ -57,6 +57,9 @@ class EmptySearch:
     def pause(self, unsent: list[Retained]) -> int:
         return 0
 
+    def release(self) -> None:
+        pass
+
     def resume(self, wake: Callable[[], None]) -> bool:
         return True
 
@@ -102,6 +105,9 @@ class IndexSearch:
         self._unsent_topics += [each.topic_name if isinstance(each, Message) else each[1] for each in unsent]
         references = sum(self._held) + len(self._unsent_topics)
         return REFERENCE_BYTES * references + sum(map(getsizeof, self._unsent_topics))
+
+    def release(self) -> None:
+        pass
 
     def resume(self, wake: Callable[[], None]) -> bool:
         return True
