@@ -15,9 +15,18 @@ CONFIG = Config(protocol=Protocol(anonymous="everywhere"))  # a stream's client 
 
 
 async def serve_port(broker: Broker, port: str) -> None:
+    is_missing = False
     while True:  # the port is closed after each MQTT connection
-        reader, writer = await open_serial_connection(url=port, baudrate=115200)
-        await broker.handle_connection(reader, writer, address=port)
+        try:
+            reader, writer = await open_serial_connection(url=port, baudrate=115200)
+        except OSError as error:
+            if not is_missing:
+                print(f"waiting for {port}: {error}", file=sys.stderr)
+            is_missing = True
+            await asyncio.sleep(1)
+        else:
+            is_missing = False
+            await broker.handle_connection(reader, writer, address=port)
 
 
 async def main(port: str) -> None:

@@ -61,7 +61,12 @@ class StreamRelay(Relay):
 
     def __init__(self, reader: StreamReader, writer: StreamWriter, *, crosses_threads: bool) -> None:
         async def send(data: bytes) -> None:
-            writer.write(data)
+            try:
+                writer.write(data)
+            except RuntimeError as error:
+                if hasattr(writer, "is_closing") and writer.is_closing():  # uvloop reports the loss like this
+                    raise ConnectionResetError("the connection is lost") from error
+                raise
             await writer.drain()
 
         super().__init__(LINGER_SECONDS)

@@ -4,7 +4,9 @@ import asyncio
 import os
 import runpy
 
-from broker import Broker
+from broker import Broker, Version
+from broker.packet.codec import encode
+from broker.packet.packets import Connect
 from tests.support.peer import run_async
 from tests.support.releases import ROOT
 from tests.support.tools import require_tool
@@ -48,3 +50,27 @@ async def test_device_connects_again_and_again():
             loop.remove_reader(device)
             os.close(device)
             os.close(port)
+
+
+@run_async
+async def test_port_may_be_unplugged_and_plugged_in_again(tmp_path, capsys):
+    example = runpy.run_path(str(ROOT / "examples/serial_port.py"))
+    path = tmp_path / "ttyUSB0"
+    async with Broker(example["CONFIG"], listen=[]) as broker:
+        serving = asyncio.create_task(example["serve_port"](broker, str(path)))
+        try:
+            for count in (1, 2):
+                await until(lambda: serving.done() or "ttyUSB0" in capsys.readouterr().err, "a report")
+                assert not serving.done()
+                device, port = os.openpty()
+                path.symlink_to(os.ttyname(port))
+                await until(lambda count=count: broker.stats.connections == count, "the port is open")
+                os.write(device, encode(Connect("meter"), Version.MQTT_5))
+                await until(lambda: "meter" in broker.clients)
+                path.unlink()
+                os.close(device)
+                os.close(port)
+                await until(lambda: not broker.clients)
+        finally:
+            serving.cancel()
+            await asyncio.wait([serving])
