@@ -72,16 +72,22 @@ class Stored(NamedTuple):
     data: bytes
 
 
-require_methods(Client, "nats", "_close")
+require_methods(Client, "nats", "_close", "_process_info")
 
 
 class TidyClient(Client):
-    """A client that also ends its tasks and its socket if the last buffered bytes cannot be sent.
+    """Makes up for two things that nats-py omits, and for which it has no public method."""
 
-    nats-py sends them first when it closes, and skips the rest of its clean-up if that fails.
-    """
+    payload_limit = 1 << 20  # the server's latest `max_payload` for this connection
+
+    async def _process_info(self, info: dict[str, Any], *args: Any, **options: Any) -> None:
+        """The limit of an account or user comes in an INFO after the login. nats-py reads only the first."""
+        if info.get("max_payload", 0) > 0:
+            self.payload_limit = info["max_payload"]
+        await super()._process_info(info, *args, **options)
 
     async def _close(self, status: int, do_cbs: bool = True) -> None:
+        """End the tasks and the socket even if the last buffered bytes cannot be sent."""
         try:
             await super()._close(status, do_cbs)
         except (OSError, asyncio.CancelledError) as error:
@@ -94,9 +100,9 @@ class TidyClient(Client):
 
 
 class Sockets(NamedTuple):
-    control: Client
-    traffic: Client
-    bulk: Client
+    control: TidyClient
+    traffic: TidyClient
+    bulk: TidyClient
 
 
 class NatsConnection:
@@ -146,8 +152,20 @@ class NatsConnection:
     # ---- connecting
 
     async def open(self) -> None:
-        """Wait for a connection, and keep it up. Raise ClusterError if waiting cannot help."""
-        while not await self._connect_to_next():
+        """Wait for a connection, and keep it up. Raise ClusterError once every server has refused it."""
+        refusals: dict[str, str] = {}  # by URL
+        while True:
+            url = next(self._urls)
+            try:
+                if await self._connect(url):
+                    break
+            except ClusterError as error:
+                refusals[url] = str(error)
+                if refusals.keys() == set(self._settings.servers):
+                    raise
+                self.report(refusals[url])
+            if refusals:  # for the error of a timeout, since waiting is less likely to end this problem
+                self.last_problem = next(iter(refusals.values()))
             await sleep(2 * RETRY_SECONDS)
         self.lease.spawn(self._reconnect_forever(), is_vital=True)
 
@@ -159,15 +177,14 @@ class NatsConnection:
                 self.disconnect()
             if not self.is_connected or monotonic() - self._failing_since > patience:
                 try:
-                    if await self._connect_to_next():
+                    if await self._connect(next(self._urls)):
                         log.info("reconnected to NATS at %s", self.url)
                 except ClusterError as error:
                     self.report(str(error))
                     await sleep(1)
 
-    async def _connect_to_next(self) -> bool:
-        """Keep the present sockets until the next server has answered, because that may be the dead one."""
-        url = next(self._urls)
+    async def _connect(self, url: str) -> bool:
+        """Keep the present sockets until this server has answered, because it may be the dead one."""
         node_id = self.lease.node_id
         sockets = Sockets(TidyClient(), TidyClient(), TidyClient())
         causes: deque[Exception] = deque(maxlen=1)
@@ -190,8 +207,8 @@ class NatsConnection:
             await _subscribe(sockets.control, f"{self._prefix}.cmd.all", self._on_command)
             await _subscribe(sockets.control, f"{self._inbox}.*", self._on_reply)
             await _subscribe(sockets.bulk, f"{self._inbox}.bulk.*", self._on_reply)
-            await sockets.traffic.flush(2)
-            await sockets.bulk.flush(2)
+            for client in sockets:  # the INFO that follows the login has then arrived
+                await client.flush(2)
             if self.lease.is_held():
                 self._sockets = sockets
                 self.url = url
@@ -203,9 +220,10 @@ class NatsConnection:
                 self._close_later(sockets)
         self.lease.check(node_id)
         self._failing_since = inf
-        version = sockets.control.connected_server_version
+        control = sockets.control
+        version = control.connected_server_version
         self.server_version = (version.major, version.minor, version.patch)
-        self.max_bytes = min(sockets.control.max_payload, self._settings.log_bytes) - HEADER_ALLOWANCE_BYTES
+        self.max_bytes = min(control.payload_limit, self._settings.log_bytes) - HEADER_ALLOWANCE_BYTES
         return True
 
     def _explain_failure(self, url: str, cause: Exception) -> None:
