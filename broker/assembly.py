@@ -118,7 +118,7 @@ def build_services(core: MqttState) -> list[Service]:
     if node is not None:
         from broker.cluster.sessions import ClusterSessions
 
-        services.append(ClusterSessions(core, node))
+        services.append(ClusterSessions(core, node, events))
     if core.journal.has_store:
         from broker.core.device_records import DeviceRecords
 

@@ -59,10 +59,9 @@ class HandlerService(Service):
     async def load(self) -> None:
         log_names = map(self.log_name, self._application.handlers.values())
         self._queues.handler_queues.keep_embedded(log_names)  # some may have left since the previous run
-        for handler in self._application.handlers.values():
-            if not self._core.config.cluster.enabled:  # before any new message can get ahead of the backlog
-                adopt = self._queues.handler_queues.adopt
-                await adopt(self.log_name(handler), self._describe(handler), lambda log_name: True)
+        adopt = self._queues.handler_queues.adopt
+        for handler in self._application.handlers.values():  # before a new message can overtake the backlog
+            await adopt(self.log_name(handler), self._describe(handler), lambda log_name: True)
             self._queues.feed_handler(self.log_name(handler))
 
     @property
@@ -139,7 +138,12 @@ class HandlerService(Service):
     def leftovers(self) -> Iterator[str]:
         for log_name in sorted(self._removed):
             queue = log_name.removeprefix(QUEUE)
-            if log_name.startswith(SHARED) and log_name in self._queues.logs:
+            if log_name.startswith(SHARED) and (heir := self._queues.handler_queues.find_heir(log_name)):
+                yield (
+                    f"the queue {queue} has no handler on this node; about a minute after no node has one, "
+                    f"its messages move to {heir.removeprefix(QUEUE)} by themselves"
+                )
+            elif log_name.startswith(SHARED) and log_name in self._queues.logs:
                 yield (
                     f"the queue {queue} has no handler on this node, and goes on filling; once no node has "
                     "one, move its messages with `pybroker ctl move`, or delete the queue"

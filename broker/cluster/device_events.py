@@ -1,23 +1,34 @@
-"""Sends online and offline events to the subscribers on all nodes.
+"""Sends online and offline events to the subscribers on all nodes, in the order in which they happened.
 
 A node does not know the subscriptions of the others. So one that has a subscriber for `$SYS` keeps a shared
 record fresh, and all nodes put their events in the cluster's log while it is.
+
+A node stores a client's `offline` before the save that lets another node admit the client. A silent node may
+store it later, so the client's `online` is repeated once that node has answered.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from contextlib import suppress
 from math import inf
 
-from broker.cluster.node import Node
+from broker.cluster.errors import NoAnswer
+from broker.cluster.migration import ORDERED_EVENTS_FROM_STATE
+from broker.cluster.node import SYNC_COMMAND, Node
 from broker.cluster.records import Record
+from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.core.device_events import DeviceEvents
+from broker.core.devices import Visit
 from broker.core.service import Service
 
 KIND = "events"
 NAME = "wanted"
 RENEWAL_SECONDS = 600
 LIFETIME_SECONDS = 3 * RENEWAL_SECONDS
+REPEAT_COMMAND = "repeat_online"
+OLDER_NODE_SECONDS = 0.5  # for which a CONNACK waits
 
 
 class SharedDeviceEvents(DeviceEvents, Service):
@@ -26,8 +37,14 @@ class SharedDeviceEvents(DeviceEvents, Service):
         super().__init__(core.publishing, core.tree, core.sinks, core.store_time.now)
         self._node = node
         self._renewed_at = -inf  # store time
-        self._renewal: asyncio.Task[int] | None = None
+        self._renewal: asyncio.Task[None] | None = None
+        self._doubted: dict[str, set[str]] = {}  # ClientIDs, by the node that may have a late `offline`
+        self.on_offline: Callable[[str], None] = lambda client_id: None  # follows each such event
         node.shared.watch(KIND, self._on_record)
+        node.on_command(REPEAT_COMMAND, self._answer_repeat)
+        node.on_fence.append(self._doubted.clear)
+
+    # ---- whether any node has a subscriber
 
     def _on_record(self, record: Record) -> None:
         self._renewed_at = float(record.value or -inf)
@@ -38,14 +55,74 @@ class SharedDeviceEvents(DeviceEvents, Service):
 
     @property
     def are_wanted(self) -> bool:
-        return self._node.is_available and (super().are_wanted or self._age < LIFETIME_SECONDS)
+        """While NATS is silent the node keeps its clients, and their events wait with their messages."""
+        return self._node.distributor.has_joined and (super().are_wanted or self._age < LIFETIME_SECONDS)
 
     def has_reader(self, topic_name: str) -> bool:
         return self._age < LIFETIME_SECONDS or super().has_reader(topic_name)
 
     def sweep(self, now: float) -> tuple[()]:
-        node = self._node
-        is_idle = self._renewal is None or self._renewal.done()
-        if node.core.tree.system_count and is_idle and node.is_available and self._age >= RENEWAL_SECONDS:
-            self._renewal = node.spawn(node.shared.put(KIND, NAME, b"%f" % node.core.store_time.now()))
+        if self._node.core.tree.system_count and self._node.is_available and self._age >= RENEWAL_SECONDS:
+            self._start_renewal()
         return ()
+
+    def announce_first_subscriber(self) -> asyncio.Task[None] | None:
+        """Return the task that tells the other nodes of a subscriber here, unless they have been told."""
+        if not self._node.core.tree.system_count or self._age < LIFETIME_SECONDS:
+            return None
+        return self._start_renewal()
+
+    def _start_renewal(self) -> asyncio.Task[None]:
+        if self._renewal is None or self._renewal.done():
+            self._renewal = self._node.spawn(self._renew())
+        return self._renewal
+
+    async def _renew(self) -> None:
+        node = self._node
+        await node.shared.reach(await node.shared.put(KIND, NAME, b"%f" % node.core.store_time.now()))
+        await node.try_sync()
+
+    # ---- the order of one client's events
+
+    def publish(self, state: str, client_id: str, visit: Visit, **details: object) -> None:
+        super().publish(state, client_id, visit, **details)
+        if state == "offline":
+            self.on_offline(client_id)
+
+    async def wait_for_older_nodes(self, client_id: str) -> None:
+        """Call this before admitting a client. Earlier releases let it go before its `offline` is stored."""
+
+        async def wait_for(node_id: str) -> None:
+            try:
+                await self._node.ask(node_id, SYNC_COMMAND, timeout=OLDER_NODE_SECONDS)
+            except NoAnswer:
+                self.repeat_online_after(node_id, client_id)
+
+        if self.are_wanted and (node_ids := self._node.members.ids_older_than(ORDERED_EVENTS_FROM_STATE)):
+            await asyncio.gather(*map(wait_for, node_ids))
+
+    def repeat_online_after(self, node_id: str, client_id: str) -> None:
+        """Once that node has stored its events, repeat the client's `online` if it is still connected."""
+        if self.are_wanted:
+            if node_id not in self._doubted:
+                self._node.spawn(self._repeat_all(node_id))
+            self._doubted.setdefault(node_id, set()).add(client_id)
+
+    async def _repeat_all(self, node_id: str) -> None:
+        node = self._node
+        try:
+            while client_ids := self._doubted[node_id]:
+                self._doubted[node_id] = set()
+                await node.sync_with(node_id)
+                for client_id in client_ids:
+                    with suppress(NoAnswer, ValueError):  # its record is empty if it has left for good
+                        head = Head.decode((await node.records.get(RECORD_KIND, client_id)).value)
+                        await node.ask(head.owner, REPEAT_COMMAND, client_id.encode())  # it may have moved on
+        finally:
+            self._doubted.pop(node_id, None)
+
+    async def _answer_repeat(self, data: bytes) -> bytes:
+        client = self._node.core.access.find(data.decode())
+        if client is not None and self.are_wanted:
+            self.publish("online", client.client_id, client.describe_visit())
+        return b""

@@ -109,8 +109,14 @@ class Members:
 
     def older_than(self, state_format: int) -> list[str]:
         """Return the names of the live nodes that cannot read this format."""
-        live = (peer.fields for peer in self._peers.values() if peer.state == "live")
-        return sorted(fields["name"] for fields in live if fields.get("format", 1) < state_format)
+        return sorted(map(self.name_of, self.ids_older_than(state_format)))
+
+    def ids_older_than(self, state_format: int) -> list[str]:
+        return [
+            node_id
+            for node_id, peer in self._peers.items()
+            if peer.state == "live" and peer.fields.get("format", 1) < state_format
+        ]
 
     def name_of(self, node_id: str) -> str:
         peer = self._peers.get(node_id)
@@ -280,14 +286,18 @@ class Members:
 
     async def _watch_forever(self) -> None:
         while True:
-            asked_at = elapsed()
-            await self._shared.catch_up()  # proves that no renewal before `asked_at` was missed
-            for node_id, peer in tuple(self._peers.items()):
-                if peer.state != "live":
-                    self._report(node_id, peer)
-                elif asked_at - peer.seen_at > allowed_silence(peer.fields):
-                    await self._declare_dead(node_id, peer)
+            await self.look_for_dead()
             await sleep(self.renewal_seconds)
+
+    async def look_for_dead(self) -> None:
+        """Declare the nodes dead whose leases have run out."""
+        asked_at = elapsed()
+        await self._shared.catch_up()  # proves that no renewal before `asked_at` was missed
+        for node_id, peer in tuple(self._peers.items()):
+            if peer.state != "live":
+                self._report(node_id, peer)
+            elif asked_at - peer.seen_at > allowed_silence(peer.fields):
+                await self._declare_dead(node_id, peer)
 
     async def _declare_dead(self, node_id: str, peer: Peer) -> None:
         if node_id == self._lease.node_id or self._lease.has_lapsed:

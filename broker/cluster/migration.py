@@ -25,9 +25,10 @@ from broker.runtime.timing import monotonic, sleep
 log = logging.getLogger("broker.cluster")
 
 # Of the whole state; each node's record names it, except in release 0.2.0. Later states only add to state 2.
-FORMAT = 4
+FORMAT = 5
 SHARED_USERS_FROM_STATE = 3
 PARKED_LANES_FROM_STATE = 4
+ORDERED_EVENTS_FROM_STATE = 5
 RETAINED_KIND = "retained"
 POLL_SECONDS = 0.25
 

@@ -26,7 +26,7 @@ from broker.cluster.groups import Groups
 from broker.cluster.lease import Lease
 from broker.cluster.members import Members
 from broker.cluster.messages import ClusterDistributor
-from broker.cluster.migration import FORMAT, SHARED_USERS_FROM_STATE, Migration
+from broker.cluster.migration import FORMAT, PARKED_LANES_FROM_STATE, SHARED_USERS_FROM_STATE, Migration
 from broker.cluster.quota import Quota
 from broker.cluster.records import Records, SharedRecords
 from broker.cluster.rewind import LatestRewind
@@ -48,6 +48,7 @@ log = logging.getLogger("broker.cluster")
 UNAVAILABLE_AFTER_SECONDS = 2.0
 PACKET_ALLOWANCE_BYTES = 3072  # for the ClientID and the shared subscriptions that an entry names
 MIN_LEAVE_SECONDS = 1.0
+SYNC_COMMAND = "sync"
 
 T = TypeVar("T")
 
@@ -66,7 +67,8 @@ class Node(ClusterNode):
         self.waiting_sessions = 0  # offline sessions of former nodes, for which no node has room
         self.on_fence: list[Callable[[], None]] = []  # close clients and forget state, without writing
         self.on_rejoin: list[Callable[[], Awaitable[None]]] = []  # run under the new ID, before "ready"
-        self.on_sync: list[Callable[[], Awaitable[None]]] = []  # finish the writes begun so far
+        self.on_sync: list[Callable[[], Awaitable[None]]] = []  # catch up with the other nodes
+        self.on_flush: list[Callable[[], Awaitable[None]]] = []  # finish the appends begun so far
         # Called with each new record of a queue or stream, or with None if some were missed.
         self.on_log_record: list[Callable[[Stored | None], None]] = []
         self.background_syncs: dict[str, asyncio.Task[None]] = {}  # the latest of each ClientID
@@ -95,7 +97,7 @@ class Node(ClusterNode):
         self._version_warning: str | None = None
         self._servers_behind: set[str] = set()  # as last logged
         self._supervisor: asyncio.Task[None] | None = None
-        self.on_command("sync", self._answer_sync)
+        self.on_command(SYNC_COMMAND, self._answer_sync)
         self.on_event(HOLD_EVENT, lambda sender, data: nats.hold_writes(bool(data)))
         core.router.directory = self.groups
 
@@ -131,9 +133,12 @@ class Node(ClusterNode):
         if older := self.members.older_than(SHARED_USERS_FROM_STATE):
             names = ", ".join(map(quote, older))
             found.append(f"an older pybroker runs on {names}, and ignores bans and changes to users")
-        elif older := self.members.older_than(FORMAT):
+        elif older := self.members.older_than(PARKED_LANES_FROM_STATE):
             names = ", ".join(map(quote, older))
             found.append(f"an older pybroker runs on {names}, so one topic's backlog can hold up a handler")
+        elif older := self.members.older_than(FORMAT):
+            names = ", ".join(map(quote, older))
+            found.append(f"an older pybroker runs on {names}, so some device events can be lost or late")
         if self.waiting_sessions:
             found.append(
                 f"{self.waiting_sessions} offline sessions of a former node wait for a node with room; "
@@ -389,24 +394,24 @@ class Node(ClusterNode):
     async def sync(self) -> None:
         """Wait until each live node has seen the shared records so far and stored its earlier batches."""
         own_id = self.id
-
-        async def sync_with(node_id: str) -> None:
-            timeout = 1.0
-            while self.members.is_live(node_id):
-                with contextlib.suppress(NoAnswer):
-                    await self.ask(node_id, "sync", timeout=timeout)
-                    return
-                timeout = min(2 * timeout, self.settings.lease / 2)
-                await sleep(RETRY_SECONDS)
-
         await self.shared.catch_up()
-        await asyncio.gather(*map(sync_with, self.members.live()))
+        await asyncio.gather(*map(self.sync_with, self.members.live()))
         self._lease.check(own_id)
+
+    async def sync_with(self, node_id: str) -> None:
+        """Like `sync`, for one node. This also returns once that node has stopped or died."""
+        timeout = 1.0
+        while self.members.is_live(node_id):
+            with contextlib.suppress(NoAnswer):
+                await self.ask(node_id, SYNC_COMMAND, timeout=timeout)
+                return
+            timeout = min(2 * timeout, self.settings.lease / 2)
+            await sleep(RETRY_SECONDS)
 
     async def try_sync(self) -> bool:
         """Like `sync`, for the other nodes. Return False if one of them does not answer at once."""
         others = set(self.members.live()) - {self.id}
-        return others <= (await self.ask_all("sync")).keys()
+        return others <= (await self.ask_all(SYNC_COMMAND)).keys()
 
     def sync_in_background(self, client_id: str) -> None:
         """Begin a `sync` for which the client's next SUBACK waits."""
@@ -422,8 +427,14 @@ class Node(ClusterNode):
         await self.shared.catch_up()
         for callback in self.on_sync:
             await callback()
-        await self.log.flush()
+        await self.flush()
         return b""
+
+    async def flush(self) -> None:
+        """Wait until the messages that this node has taken are stored, in the log and in queues."""
+        await self.log.flush()
+        for callback in self.on_flush:
+            await callback()
 
     # ---- receiving
 

@@ -1,6 +1,6 @@
-"""Keeps the topic permissions of a login with its stored session, as a note.
+"""Keeps the topic permissions of a login with its stored session: as a note, or in a cluster's record.
 
-A restored session without this note queues every message that its subscriptions match, and those that its
+A restored session without them queues every message that its subscriptions match, and those that its
 next login may not read are removed then.
 """
 
@@ -20,13 +20,16 @@ def save_login_rules(core: Core, session: Session) -> None:
     """Store the rules of the session's new connection, unless they depend on its listener as well."""
     grant = session.optional.grant
     rules = grant.login_rules if isinstance(grant, Grant) else None
-    if not (isinstance(rules, LoginRules) and rules.is_complete and session.state_recorder is not None):
-        delete_login_rules(core, session)
-    elif core.journal.has_store:
-        key = NOTE_PREFIX + session.client_id
-        note = json.dumps(rules.rules, separators=(",", ":")).encode()
-        if core.notes.get(key) != note:
-            core.notes.put(key, note)
+    stored = b""
+    if isinstance(rules, LoginRules) and rules.is_complete and session.state_recorder is not None:
+        stored = json.dumps(rules.rules, separators=(",", ":")).encode()
+    key = NOTE_PREFIX + session.client_id
+    if core.sessions.directory.is_shared:
+        core.sessions.directory.save_login_rules(session.client_id, stored)
+    elif not stored:
+        core.notes.delete(key)
+    elif core.journal.has_store and core.notes.get(key) != stored:
+        core.notes.put(key, stored)
 
 
 def delete_login_rules(core: Core, session: Session) -> None:
@@ -38,12 +41,16 @@ def restore_login_rules(core: Core) -> None:
     for key, note in core.notes.items_with_prefix(NOTE_PREFIX):
         core.access.begin_enforcing()
         session = core.sessions.get(key.removeprefix(NOTE_PREFIX))
-        grants = core.access.grants
-        if session is None or grants is None or not grants.has_login_rules:
+        if session is None or not restore_grant(core, session, note):
             core.notes.delete(key)
-        else:
-            rules = tuple(LoginRule(*fields) for fields in json.loads(note))
-            session.ensure_optional().grant = Grant(
-                LoginRules(rules, is_complete=True, _hash=hash(rules)), None
-            )
     core.tree.forget_routes()
+
+
+def restore_grant(core: Core, session: Session, stored: bytes) -> bool:
+    """Give a session its stored rules. Return False instead if logins no longer come with rules."""
+    grants = core.access.grants
+    if grants is None or not grants.has_login_rules:
+        return False
+    rules = tuple(LoginRule(*fields) for fields in json.loads(stored))
+    session.ensure_optional().grant = Grant(LoginRules(rules, is_complete=True, _hash=hash(rules)), None)
+    return True

@@ -23,10 +23,7 @@ from broker.queues.storage import Append, Cursor, Log, Logs, Record
 from broker.queues.storage.generations import Origin
 from broker.queues.storage.policy import Unread
 from broker.runtime.diagnostics import quote
-from broker.runtime.locks import KeyedLocks
 from broker.runtime.store_time import StoreTime
-
-_locks = KeyedLocks()  # by log
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,10 +107,10 @@ async def retry_dead_letters(logs: Logs, queue: str, index: int | None, consumer
     A log has no holes, so the records before a match move to the end of the dead-letter queue. Each page is
     stored before it is deleted, so an interruption can repeat a dead letter but not lose one.
     """
-    log = await _dead_log(logs, queue)
-    if log is None:
-        return 0
-    async with _locks.lock(log):
+    async with logs.claim(QUEUE + queue):
+        log = await _dead_log(logs, queue)
+        if log is None:
+            return 0
         retry = DeadLetterRetry(logs, log, queue, index, consumer)
         try:
             await retry.run()

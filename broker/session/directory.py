@@ -68,6 +68,9 @@ class SessionDirectory:
         if self._journal is not None:
             attach_recorder(session, self._journal)
 
+    def save_login_rules(self, client_id: str, rules: bytes) -> None:
+        """Store the encoded rules of a login with its session, or delete them if *rules* is empty."""
+
     async def route_earlier_messages(self) -> None:
         """Route the messages that this node has received, and those that any node has acknowledged."""
 

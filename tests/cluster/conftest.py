@@ -8,6 +8,7 @@ import pytest
 from tests.cluster.harness import Cluster
 from tests.conformance.conftest import pytest_configure  # noqa: F401  (markers of test_as_one_broker.py)
 from tests.support.nats import VERSIONS, find_server
+from tests.support.releases import unpack_release
 
 REPLICATED_VERSIONS = ["2.10", "newest"]
 
@@ -25,6 +26,12 @@ def make_cluster(tmp_path_factory):
             return cleanup.enter_context(cluster)
 
         yield make
+
+
+@pytest.fixture(scope="session")
+def release_0_10_0(tmp_path_factory):
+    """Its source tree, for the argument `root` of `Cluster.daemon`."""
+    return unpack_release("98c0dbd9", tmp_path_factory.mktemp("release"), ("broker", "_pybroker"))
 
 
 def pytest_generate_tests(metafunc):

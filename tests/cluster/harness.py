@@ -204,9 +204,11 @@ class Cluster:
         self.cleanup.callback(node.stop)
         return node
 
-    def daemon(self, settings=None, *, listen=TCP, flags=(), wait=True, **cluster_settings) -> DaemonNode:
+    def daemon(
+        self, settings=None, *, listen=TCP, flags=(), wait=True, root=ROOT, **cluster_settings
+    ) -> DaemonNode:
         sets = [f"--set={item}" for item in self._sets(settings, cluster_settings)]
-        node = self.serve(*flags, *sets, *(f"--listen={address}" for address in listen))
+        node = self.serve(*flags, *sets, *(f"--listen={address}" for address in listen), root=root)
         return node.wait_ready() if wait else node
 
     def serve(self, *flags, root=ROOT) -> DaemonNode:

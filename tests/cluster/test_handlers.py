@@ -155,3 +155,26 @@ def test_waiting_message_is_rejected_through_another_node(cluster, capsys):
     admin.ctl(capsys, "dead", "save", "--reject", "1")
     wait_until(lambda: 1 in seen, "the next message")
     wait_until(lambda: "ZeroDivisionError" in admin.ctl(capsys, "dead", "save").out, "the dead letter")
+
+
+def test_dead_letters_that_two_nodes_retry_at_once_come_once(cluster):
+    nodes = [cluster.node(), cluster.node()]
+    seen = []
+
+    @nodes[0].broker.on("t")
+    def save(number: int):
+        seen.append(number)
+        if len(seen) <= 20:
+            raise Reject
+
+    async def retry():
+        return await asyncio.gather(*(node.broker.queues.retry_dead_letters("save") for node in nodes))
+
+    publisher = nodes[1].connect()
+    for number in range(20):
+        publisher.publish("t", str(number), 1)
+    wait_until(lambda: "20 dead letters" in problems(nodes[1].broker))
+    assert sum(nodes[0].run(retry())) == 20
+    publisher.publish("t", "20", 1)
+    wait_until(lambda: 20 in seen, "the last message")
+    assert seen[20:] == list(range(21))

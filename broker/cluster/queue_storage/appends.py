@@ -41,6 +41,7 @@ class SharedAppend(Append):
         self.may_be_stored = False  # by the node that had that session before
         self.found_at: dict[str, int] = {}  # the offsets at which another node has stored it, by log name
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.deleted_logs: tuple[str, ...] = ()  # of handlers; they were deleted while it waited
         self._results: dict[str, tuple[SharedLog, int]] = {}
 
     @property
@@ -57,10 +58,17 @@ class SharedAppend(Append):
 
     def stored(self, log: SharedLog, offset: int) -> None:
         self._results[log.name] = (log, offset)
+        self._finish_if_complete()
+
+    def skip(self, name: str) -> None:
+        self.names = [each for each in self.names if each != name]
+        self._finish_if_complete()
+
+    def _finish_if_complete(self) -> None:
         if len(self._results) == len(self.names):
             self.logs = [self._results[name][0] for name in self.names]
             self.offsets = [self._results[name][1] for name in self.names]
-            if self.on_commit is not None:
+            if self.on_commit is not None and self.logs:
                 self.on_commit(self)
             self.done.set_result(None)
 
@@ -120,6 +128,15 @@ class SharedAppender:
             if append.release_key in releases:
                 append.found_at[name] = releases[append.release_key]
 
+    def measure_waiting(self, name: str) -> tuple[int, int]:
+        waiting = self._waiting.get(name, ())
+        return len(waiting), sum(len(append.encoded) for append in waiting)
+
+    def skip_waiting(self, name: str) -> None:
+        """Treat the messages that wait for a deleted log as if they had been deleted with it."""
+        for append in self._waiting.get(name, ()):
+            append.deleted_logs += (name,)
+
     async def flush(self) -> None:
         """Wait until the appends made so far are stored or refused."""
         if last := [waiting[-1].done for waiting in self._waiting.values() if waiting]:
@@ -149,8 +166,10 @@ class SharedAppender:
                 return
             log = self._mirror.get(name)
             for append in batch:
-                outcome = outcomes[self._pop(waiting)]
-                if isinstance(outcome, MqttError):
+                self._pop(waiting)
+                if name in append.deleted_logs:
+                    append.skip(name)
+                elif isinstance(outcome := outcomes[append], MqttError):
                     append.fail(outcome)
                 elif log is None:
                     append.fail(unavailable(f"{name!r:.100} was deleted during the append"))
@@ -187,6 +206,8 @@ class SharedAppender:
         size = 0
         accepted: list[bytes] = []
         for append in batch:
+            if block.name in append.deleted_logs:
+                continue
             if block.name in append.found_at:
                 outcomes[append] = append.found_at[block.name]
                 continue

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import count
 from typing import cast
@@ -16,6 +16,7 @@ from broker.cluster.node import Node
 from broker.cluster.queue_storage.access import store_errors, unavailable
 from broker.cluster.queue_storage.appends import Mirror, SharedAppend, SharedAppender
 from broker.cluster.queue_storage.blocks import Block, decode_block
+from broker.cluster.queue_storage.claims import release_claim, take_claim
 from broker.cluster.queue_storage.clients import SharedClients
 from broker.cluster.queue_storage.follower import BlockFollower
 from broker.cluster.queue_storage.log import SharedLog
@@ -73,6 +74,7 @@ class SharedLogs(Logs):
         node.quota.on_excess = self._start_giving_way
         node.on_rejoin.append(self.start)
         node.on_sync.append(self._catch_up_if_serving)
+        node.on_flush.append(self.appender.flush)
         node.on_command(EXPIRED_COMMAND, self._answer_expired)
         node.on_command(IDLE_COMMAND, self._answer_idle)
 
@@ -120,6 +122,23 @@ class SharedLogs(Logs):
         with store_errors():
             await self._node.shared.catch_up()
             await self._follower.catch_up()
+
+    async def sync_nodes(self) -> None:
+        with store_errors():
+            await self._node.sync()
+        await self.catch_up()
+
+    @asynccontextmanager
+    async def claim(self, name: str) -> AsyncIterator[None]:
+        node = self._node
+        async with super().claim(name):
+            try:
+                with store_errors():
+                    await take_claim(node, name)
+                await self.catch_up()
+                yield
+            finally:  # a cancelled `take_claim` may have stored the record too
+                await asyncio.wait([node.spawn(release_claim(node, name))], timeout=STOP_SECONDS)
 
     async def _catch_up_if_serving(self) -> None:
         if self._node.state != "joining":  # `start` catches up, and other parts may sync before it runs
@@ -170,6 +189,8 @@ class SharedLogs(Logs):
 
     def _forget(self, log: SharedLog) -> None:
         del self._storage.logs[log.row_id]
+        if handler_filter(log.name):  # a waiting append would define it again, and all nodes would fill it
+            self.appender.skip_waiting(log.name)
         self.delete(log.name)
 
     # ---- defining and deleting
@@ -265,6 +286,9 @@ class SharedLogs(Logs):
             if name not in self._logs:
                 self._count_pending(name, append)
         return append
+
+    def measure_waiting(self, name: str) -> tuple[int, int]:
+        return self.appender.measure_waiting(name)
 
     def _count_pending(self, name: str, append: SharedAppend) -> None:
         pending = self._pending_names[self._policy_for(name)]

@@ -21,7 +21,7 @@ import logging
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from broker.cluster.errors import Fenced, NoAnswer, WriteConflict
@@ -48,6 +48,9 @@ from broker.session.attempts import ABANDONED, SUPERSEDED, Attempt
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.store.order import Action
 
+if TYPE_CHECKING:
+    from broker.cluster.device_events import SharedDeviceEvents
+
 log = logging.getLogger("broker.cluster")
 
 CLOSE = "close_session"
@@ -67,7 +70,10 @@ CONCURRENT_ADOPTIONS = 32  # also bounds the wills that live messages have to qu
 class Claims:
     """Runs each claim in a task of its own, because it must finish even if the client gives up."""
 
-    def __init__(self, node: Node, writer: RecordWriter, restore_source: RestoreSource) -> None:
+    def __init__(
+        self, node: Node, writer: RecordWriter, events: SharedDeviceEvents, restore_source: RestoreSource
+    ) -> None:
+        self._events = events
         self._core = writer.core
         self._node = node
         self._writer = writer
@@ -193,6 +199,7 @@ class Claims:
                     continue
             answered[head.owner] = await self._ask(head.owner, CLOSE, client_id, sequence)
         node.counters["claims"] += 1
+        await self._events.wait_for_older_nodes(client_id)
         await self._loader.load(recorder)
         await self._settle(recorder)
 
@@ -273,16 +280,16 @@ class Claims:
             self._writer.report_false_conflict(head.client_id)  # no other node would adopt it now
             token = record.sequence
         if self._may_be_live(former):
-            node.spawn(self._tell_former_owner(former, head.client_id, token))
+            node.spawn(self._tell_former_owner(former, head.client_id, token, was_connected=head.connected))
         return Recorder(self._writer, head, token)
 
     async def _settle(self, recorder: Recorder) -> None:
         """Finish what the former owner left undone, and save so that checkpoints cover the session."""
         session = recorder.session
         head = recorder.head
+        if head.connected:  # also for a client that is connecting, since it may yet be refused
+            self._core.access.devices.report_lost(head.client_id, head.user_name, "its node was lost")
         if head.client_id not in self._writer.connecting:
-            if head.connected:
-                self._core.access.devices.report_lost(head.client_id, head.user_name, "its node was lost")
             self._writer.save_now(recorder)
         if session is None:
             return
@@ -300,9 +307,15 @@ class Claims:
             return bool(await self._node.ask(owner, command, f"{sequence} {client_id}".encode(), timeout))
         return False
 
-    async def _tell_former_owner(self, owner: str, client_id: str, token: int) -> None:
+    async def _tell_former_owner(
+        self, owner: str, client_id: str, token: int, *, was_connected: bool
+    ) -> None:
         async with self._reminder_slots.setdefault(owner, asyncio.Semaphore(CONCURRENT_REMINDERS)):
-            while self._may_be_live(owner) and not await self._ask(owner, LOSE, client_id, token):
+            while self._may_be_live(owner):
+                if await self._ask(owner, LOSE, client_id, token):
+                    if was_connected:  # it may have seen the connection end meanwhile
+                        self._events.repeat_online_after(owner, client_id)
+                    return
                 await sleep(1)
                 if not self._node.members.is_live(owner):
                     return
@@ -382,4 +395,6 @@ class Claims:
         recorder = await self._owned_since(client_id, int(token))
         if recorder is not None:
             self._writer.forget(recorder, SessionTakenOver("taken over by a client of another node"))
+        if client_id not in self._writer.owned:  # the device would be listed as offline here
+            self._core.access.devices.history.forget(client_id)
         return b"forgotten"

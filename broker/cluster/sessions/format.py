@@ -55,7 +55,12 @@ Change = tuple[bytes, ...]  # encoded, in pieces so that a payload is not copied
 ATTEMPT_TIME = struct.Struct(">d")
 ATTEMPT_PREFIX = CHANGE.pack(Kind.SOURCE, 1, ATTEMPT_TIME.size) + b"t"
 LOGIN_RULES_MARK = CHANGE.pack(Kind.SOURCE, 1, 1) + b"w1"  # the next change, if `Head.will_has_login_rules`
+# Earlier releases keep the item under RULES_KEY even after a login with other rules. So the item counts only
+# if the next change names the record's owner, which is no longer so once such a node has taken the session.
+NODE_ID_BYTES = 16
+RULES_OWNER_PREFIX = CHANGE.pack(Kind.SOURCE, 1, NODE_ID_BYTES) + b"o"
 # Further keys of Kind.SOURCE that earlier releases pass over.
+RULES_KEY = "r"  # the topic rules of the latest login, as `core/stored_rules.py` encodes them
 FIRST_QUEUED_KEY = "q"  # no delivery with this number or a higher one had been sent
 POSITION_KEY_PREFIX = "p"  # and the number of a shared QoS 2 delivery: its message's position in the log
 
@@ -85,10 +90,11 @@ class Head:
     attempt_at: float = 0.0  # when the CONNECT of its latest client arrived, or 0 if that is unknown
     tail: bytes = b""
     will_has_login_rules: bool = False  # the login of the will's client came with topic rules
+    has_rules: bool = False  # the item under `RULES_KEY` is valid
 
     def encode(self) -> bytes:
         fields = {name: getattr(self, name) for name in self.__dataclass_fields__}
-        del fields["attempt_at"], fields["tail"], fields["will_has_login_rules"]
+        del fields["attempt_at"], fields["tail"], fields["will_has_login_rules"], fields["has_rules"]
         if not self.payloads:
             del fields["payloads"]
         if not self.spill:
@@ -97,7 +103,8 @@ class Head:
         text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
         attempt = ATTEMPT_PREFIX + ATTEMPT_TIME.pack(self.attempt_at) if self.attempt_at else b""
         mark = LOGIN_RULES_MARK if self.will_has_login_rules else b""
-        return HEAD.pack(version, len(text)) + text + attempt + mark + self.tail
+        rules_mark = RULES_OWNER_PREFIX + self.owner.encode() if self.has_rules else b""
+        return HEAD.pack(version, len(text)) + text + attempt + mark + rules_mark + self.tail
 
     @classmethod
     def decode(cls, data: bytes) -> Head:
@@ -114,6 +121,9 @@ class Head:
             if data.startswith(LOGIN_RULES_MARK, end):
                 fields["will_has_login_rules"] = True
                 end += len(LOGIN_RULES_MARK)
+            if data.startswith(RULES_OWNER_PREFIX, end):  # a void one is dropped, since its node may return
+                end += len(RULES_OWNER_PREFIX) + NODE_ID_BYTES
+                fields["has_rules"] = data[end - NODE_ID_BYTES : end].decode() == fields.get("owner")
             return cls(**fields, tail=data[end:])
         except (struct.error, TypeError) as error:
             raise ValueError(f"the record is damaged: {error}") from None

@@ -12,6 +12,7 @@ from broker.cluster.node import Node
 from broker.cluster.sessions.format import (
     POSITION_KEY_PREFIX,
     RECORD_KIND,
+    RULES_KEY,
     Head,
     Items,
     Kind,
@@ -31,6 +32,7 @@ from broker.cluster.sessions.replay import Replay
 from broker.cluster.sessions.salvage import salvage_items
 from broker.cluster.sessions.writer import RecordWriter
 from broker.core.revocation import mark_restored_session
+from broker.core.stored_rules import restore_grant
 from broker.core.will_permissions import restored_client_info
 from broker.errors import MqttError
 from broker.packet.enums import Version
@@ -98,6 +100,7 @@ class Loader:
         self._core.access.forget_reads(client_id)  # the client has logged in elsewhere since they were cached
         try:
             if recorder.head.version:
+                self._core.access.devices.history.forget(client_id)  # it may have been active since
                 await self._read(recorder)
             if recorder.session is not None and recorder.session.subscriptions:
                 await self._join_replay(recorder)
@@ -194,6 +197,7 @@ class Loader:
             self._writer.discard_session(recorder.session, Fenced())
         recorder.session = None
         recorder.will = None
+        recorder.rules = b""
         recorder.held_ids.clear()
 
     def _build_session(self, recorder: Recorder, items: Items, payloads: dict[str, bytes]) -> Session:
@@ -239,6 +243,9 @@ class Loader:
             recorder.held_ids[int(packet_id)] = unique_id
             session.ensure_inflight().hold(int(packet_id), message)
             session.reserve_bytes(message.size + session.context.overhead)
+        rules = items[Kind.SOURCE].get(RULES_KEY) if head.has_rules else None
+        if rules and restore_grant(core, session, rules):
+            recorder.rules = rules
         if head.spill:
             self._writer.pager.open(session, head.spill)
         if source := items[Kind.SOURCE].get(""):

@@ -15,6 +15,7 @@ from broker.cluster.sessions.format import (
     FIRST_QUEUED_KEY,
     POSITION_KEY_PREFIX,
     PROGRESS,
+    RULES_KEY,
     Change,
     Head,
     Kind,
@@ -84,7 +85,7 @@ class Recorder:
         "_attempt_sequence", "_changes", "_deliveries", "_is_spill_changed", "_last_delivery",
         "_saved_attempt_at", "_saver", "_source_bytes", "encode_source", "head", "held_ids", "id",
         "is_contested", "is_persistent", "lost_at", "needs_flush", "needs_rewrite", "prerequisites",
-        "sequence", "session", "token", "unsaved_bytes", "unstored_payloads", "will",
+        "rules", "sequence", "session", "token", "unsaved_bytes", "unstored_payloads", "will",
     )  # fmt: skip
 
     is_committed = True
@@ -98,6 +99,7 @@ class Recorder:
         self.id = token
         self.session: Session | None = None
         self.is_persistent = False
+        self.rules = b""  # of the latest login, if it had any
         self.is_contested = False  # another node has asked for the session, and may take it at any moment
         self.will: PendingWill | None = None  # outlasts `session.will` until it has been published
         # If that will's client was connected to a node that is lost, the log position that the node reached.
@@ -123,6 +125,7 @@ class Recorder:
         if session is not self.session:
             self.session = session
             self.encode_source = None
+            self.rules = b""
             self.needs_rewrite = True
         self.is_persistent = session.expiry_interval > 0
         session.recorder = self
@@ -235,6 +238,12 @@ class Recorder:
             self.head.will_allowed = core.admission.may_publish(source, will.message.topic_name)
             self.head.will_has_login_rules = has_own_rules(info)
         self._saver.save_now(self)
+
+    def save_rules(self, rules: bytes) -> None:
+        if rules != self.rules:
+            self.rules = rules
+            self._saver.quota.count(len(rules))
+            self._change(Kind.SOURCE, RULES_KEY, None)
 
     def save_subscription(self, subscription: Subscription) -> None:
         if self.is_persistent or subscription.share_name:
@@ -354,6 +363,7 @@ class Recorder:
         if session is None or self.has_ended:
             head.version = 0
             head.connected = False
+            head.has_rules = False
             head.payloads = {}
             self.needs_rewrite = True
             return iter(()), 0
@@ -366,6 +376,7 @@ class Recorder:
         head.version = int(session.version)
         head.connected = session.connected
         head.attempt_at = session.attempt_at
+        head.has_rules = bool(self.rules)
         head.expiry_interval = session.expiry_interval if self.is_persistent else 0
         head.expires_at = None if session.expires_at == NEVER else session.expires_at + clock_offset
         head.will_delay = 0 if self.will is None else self.will.delay
@@ -397,7 +408,7 @@ class Recorder:
         room = quota.writable_bytes - quota.unsaved_bytes
         if head.pages and session.message_bytes > max(MAX_TAIL_BYTES, room):
             return False
-        live_bytes = session.message_bytes + session.fixed_bytes + self._source_bytes
+        live_bytes = session.message_bytes + session.fixed_bytes + self._source_bytes + len(self.rules)
         return head.paged_bytes + len(head.tail) > 2 * live_bytes or len(head.pages) > MAX_PAGE_SERIES
 
     def _mark_all_changed(self, session: Session) -> None:
@@ -412,6 +423,8 @@ class Recorder:
                 self._changes[Kind.SUBSCRIPTION, topic_filter] = subscription
         for packet_id, unique_id in self.held_ids.items():
             self._changes[Kind.HELD, f"{packet_id} {unique_id}"] = session.inflight.held[packet_id]
+        if self.rules:
+            self._changes[Kind.SOURCE, RULES_KEY] = None
         if self.will is not None:
             self._changes[Kind.WILL, ""] = self.will.message
         if self.encode_source is not None:
@@ -439,6 +452,8 @@ class Recorder:
                 value = encode_message(item, clock_offset, has_payload=False)
                 changes.append((encode_change(kind, key, value, len(item.payload)), item.payload))
                 continue
+            elif kind is Kind.SOURCE and key == RULES_KEY:
+                value = self.rules
             elif kind is Kind.SOURCE and self.encode_source is not None:
                 value = self.encode_source()
                 self._source_bytes = len(value)

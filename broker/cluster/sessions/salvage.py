@@ -9,7 +9,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
-from broker.cluster.sessions.format import FIRST_QUEUED_KEY, Head, Items, Kind, apply_changes, decode_delivery
+from broker.cluster.sessions.format import (
+    FIRST_QUEUED_KEY,
+    RULES_KEY,
+    Head,
+    Items,
+    Kind,
+    apply_changes,
+    decode_delivery,
+)
 
 
 def salvage_items(head: Head, fragments: Sequence[bytes]) -> Items:
@@ -19,6 +27,8 @@ def salvage_items(head: Head, fragments: Sequence[bytes]) -> Items:
     # An outdated Packet Identifier may belong to another message by now.
     items[Kind.PROGRESS] = certain[Kind.PROGRESS]
     items[Kind.HELD] = certain[Kind.HELD]
+    if RULES_KEY not in certain[Kind.SOURCE]:  # a later login may have had others
+        items[Kind.SOURCE].pop(RULES_KEY, None)
     if not head.will_id:
         items[Kind.WILL].clear()
     first_queued = float(certain[Kind.SOURCE].get(FIRST_QUEUED_KEY, inf))

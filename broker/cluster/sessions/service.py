@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from broker.cluster.errors import Fenced
 from broker.cluster.node import Node
@@ -27,6 +27,9 @@ from broker.session.directory import SessionDirectory
 from broker.session.session import Session
 from broker.store.budget import SMALL_MESSAGE_BYTES
 
+if TYPE_CHECKING:
+    from broker.cluster.device_events import SharedDeviceEvents
+
 log = logging.getLogger("broker.cluster")
 
 STOP_TIMEOUT_SECONDS = 5.0
@@ -39,14 +42,17 @@ class ClusterSessions(Service, SessionDirectory):
 
     is_shared = True
 
-    def __init__(self, core: MqttState, node: Node) -> None:
+    def __init__(self, core: MqttState, node: Node, events: SharedDeviceEvents) -> None:
         SessionDirectory.__init__(self)
         self._node = node
+        self._events = events
         self.restore_source: Callable[[Session, bytes], Awaitable[None]] = _do_nothing
         self.resume_source: Callable[[Session], Awaitable[None]] = _do_nothing
         self.flush_source: Callable[[str], Awaitable[None]] = _do_nothing
         self._writer = RecordWriter(core, node, lambda client_id: self.flush_source(client_id))
-        self._claims = Claims(node, self._writer, lambda session, data: self.restore_source(session, data))
+        self._claims = Claims(
+            node, self._writer, events, lambda session, data: self.restore_source(session, data)
+        )
         self._late_wills = LateWills(node)
         self._tasks: list[asyncio.Task[Any]] = []
         self._node_died = asyncio.Event()
@@ -59,6 +65,7 @@ class ClusterSessions(Service, SessionDirectory):
         node.members.on_dead.append(lambda _: self._node_died.set())
         node.on_fence.append(lambda: self._forget_all(Fenced()))
         node.on_rejoin.append(self.start)
+        events.on_offline = self._store_event_first
 
     # ---- the life cycle
 
@@ -151,6 +158,15 @@ class ClusterSessions(Service, SessionDirectory):
             raise
         recorder.attach(session)
 
+    def save_login_rules(self, client_id: str, rules: bytes) -> None:
+        if recorder := self._writer.owned.get(client_id):
+            recorder.save_rules(rules)
+
+    def _store_event_first(self, client_id: str) -> None:
+        """Hold back the save that shows the connection's end, after which any node may admit the client."""
+        if recorder := self._writer.owned.get(client_id):
+            recorder.prerequisites.append(self._node.spawn(self._node.flush()))
+
     # ---- SUBSCRIBE
 
     async def route_earlier_messages(self) -> None:
@@ -173,14 +189,15 @@ class ClusterSessions(Service, SessionDirectory):
 
     async def announce_subscriptions(self, client_id: str, is_shared: bool) -> asyncio.Future[Any] | None:
         streams_known = self._node.background_syncs.get(client_id)
-        if streams_known is None and not is_shared:
+        events_known = self._events.announce_first_subscriber()
+        if streams_known is None and events_known is None and not is_shared:
             return None
 
         async def announce() -> None:
             if is_shared:
                 await self._node.groups.settle()
-            if streams_known is not None:
-                await asyncio.shield(streams_known)
+            for known in filter(None, (streams_known, events_known)):
+                await asyncio.shield(known)
 
         announced = self._node.spawn(announce())
         if self._late_announcement is None or self._late_announcement.done():

@@ -16,6 +16,7 @@ from broker.cluster.rewind import new_held_id
 from broker.cluster.sessions.format import (
     PROGRESS,
     RECORD_KIND,
+    RULES_KEY,
     Head,
     Kind,
     encode_change,
@@ -32,6 +33,7 @@ from broker.cluster.sessions.payloads import (
 )
 from broker.cluster.tools.import_target import Target
 from broker.cluster.tools.store_reader import CACHED_CONTENTS, StoreReader
+from broker.core.stored_rules import NOTE_PREFIX as RULES_PREFIX
 from broker.core.will_permissions import ALLOWED_WITH_LOGIN_RULES, NOTE_PREFIX, REFUSED
 from broker.packet.message import Message
 from broker.queues.names import QUEUE
@@ -81,6 +83,9 @@ class SessionImport:
                 head.will_allowed = note.blobs[0] != REFUSED
                 head.will_has_login_rules = note.blobs[0] == ALLOWED_WITH_LOGIN_RULES
             self._target.counts["wills"] += 1
+        for _, note in store.rows_of(Table.NOTE, RULES_PREFIX + client_id):
+            changes += encode_change(Kind.SOURCE, RULES_KEY, note.blobs[0])
+            head.has_rules = True
         for _, subscription in store.rows_of(Table.SUBSCRIPTION, row_id):
             changes += await self._add_subscription(head, subscription)
         if state := store.session_state(client_id):

@@ -40,7 +40,7 @@ USABLE_SHARE = 7 / 8  # of the room in NATS; the nodes keep the rest in reserve
 # Their notes are part of other records, or mean nothing on another broker.
 UNNEEDED_NOTES = (
     "$will",
-    "$rules",  # a node judges the backlog at the next login
+    "$rules",
     "$clock",
     "$cursors",
     "$devices",

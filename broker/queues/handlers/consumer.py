@@ -226,15 +226,13 @@ class HandlerConsumer(BaseConsumer):
         if not self._context.attempts.get(self.cursor, assignment.record.offset).dead_reason:
             self._counts.dead_letters += 1
         record = assignment.record
-        dead = self._context.logs.get(dead_log_name(self.log.name.removeprefix(QUEUE)))
-        if assignment.is_malformed and dead is not None:
-            count = dead.staged_newest + 2 - dead.oldest
-            if dead.retention.exceeded_limit(2 * count, 2 * (dead.staged_size + record.size)):
-                self._core.dropped(assignment.member.client_id, record.message, "queue_full")
-                text = f"{dead.name} is half full, so further malformed messages are discarded"
-                self._context.report("malformed", dead.name, text)
-                self.ack(assignment)
-                return
+        dead_name = dead_log_name(self.log.name.removeprefix(QUEUE))
+        if assignment.is_malformed and self._context.logs.would_exceed_half(dead_name, record.size):
+            self._core.dropped(assignment.member.client_id, record.message, "queue_full")
+            text = f"{dead_name} is half full, so further malformed messages are discarded"
+            self._context.report("malformed", dead_name, text)
+            self.ack(assignment)
+            return
         assignment.record = record._replace(message=with_stamp(self.log, record))
         super().dead_letter(assignment, reason)
 

@@ -41,6 +41,7 @@ async def move_backlog(logs: Logs, source: Log, targets: list[str], switch: Call
 
     for target in targets:
         await logs.define(target)
+    await logs.sync_nodes()  # each later message that a target wants goes there directly
     if dead := logs.get(dead_log_name(source.name.removeprefix(QUEUE))):
         await _drain(logs, dead, copy_dead, lambda: None)
     return await _drain(logs, source, copy_waiting, switch)

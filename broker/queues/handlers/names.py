@@ -62,6 +62,11 @@ def forward_name(log_name: str) -> str:
     return name.removeprefix(HANDLER_PREFIX) if name.startswith(HANDLER_PREFIX) else ""
 
 
+def embedded_log_name(log_name: str) -> str:
+    """Return the log that a node's handler has on a single broker."""
+    return EMBEDDED + log_name.removeprefix(SHARED) if log_name.startswith(SHARED) else log_name
+
+
 def sibling_log_name(log_name: str, topic_filter: str) -> str | None:
     """Return the log of the handler with the same name and *topic_filter*, or None if there can be none."""
     prefix = EMBEDDED if log_name.startswith(EMBEDDED) else SHARED

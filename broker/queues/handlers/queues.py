@@ -16,6 +16,7 @@ from broker.queues.handlers.consumer import HandlerConsumer
 from broker.queues.handlers.names import (
     EMBEDDED,
     HANDLER_GROUP,
+    embedded_log_name,
     forward_name,
     handler_filter,
     handler_name,
@@ -188,27 +189,45 @@ class HandlerQueues:
         return await self._move(source, [target])
 
     async def adopt(self, target: str, report: WorkerReport, may_read: Callable[[str], bool]) -> None:
-        """Give a starting handler the backlog that it had with another filter.
+        """Give a starting handler the backlog that it had with another filter, or before `cluster import`.
 
-        Only a new queue inherits. Two queues that have long existed together belong to different handlers.
+        Only a new queue inherits from another filter. Two such queues that have long existed together belong
+        to different handlers.
         """
+        imported = embedded_log_name(target)
+        if self._is_cluster and imported != target and imported in self._existing and may_read(imported):
+            await self._try_move(imported, [target])
         if self._logs.clients.get_cursor(GROUP + HANDLER_GROUP, target) is None:
             for source in filter(may_read, self._predecessors(target, report)):
                 await self._try_move(source, self._successors(source, target, report, may_read))
+
+    def find_heir(self, source: str) -> str | None:
+        """Return the queue here that will take over the backlog of *source* once that has no workers."""
+        for target in self._embedded:
+            for member in self._membership.members_of(target)[:1]:
+                report = member.report
+                if report and self._is_new(target) and source in self._former_queues(target, report):
+                    return target
+        return None
 
     def _is_in_use(self, log_name: str) -> bool:
         return log_name in self._embedded or self._membership.has_workers(log_name)
 
     def _predecessors(self, target: str, report: WorkerReport) -> list[str]:
+        return [name for name in self._former_queues(target, report) if not self._is_in_use(name)]
+
+    def _former_queues(self, target: str, report: WorkerReport) -> list[str]:
+        """Return the queues that the same handler has had with other, overlapping filters."""
         prefix = "/".join(target.split("/")[:3]) + "/"
+        prefixes = (prefix, embedded_log_name(prefix)) if self._is_cluster else (prefix,)
         found = []
         for name, topic_filter in self._existing.items():
-            if name.startswith(prefix) and name != target and topic_filter not in report.filters:
+            if name.startswith(prefixes) and name != target and topic_filter not in report.filters:
                 cursor = self._logs.clients.get_cursor(GROUP + HANDLER_GROUP, name)
                 is_same = isinstance(cursor, HandlerCursor) and cursor.lanes.origin == report.origin
                 if is_same and filters_overlap(topic_filter, handler_filter(target) or ""):
                     found.append(name)
-        return [name for name in found if not self._is_in_use(name)]
+        return found
 
     def _successors(
         self, source: str, target: str, report: WorkerReport, may_read: Callable[[str], bool]
@@ -246,12 +265,13 @@ class HandlerQueues:
     async def _move(self, source: str, targets: list[str]) -> int:
         from broker.queues.handlers.moves import move_backlog
 
-        async with self._moving:
+        async with self._moving, self._logs.claim(source):
             log = self._logs.get(source)
             if log is None:
                 return 0
             missing = [name for name in targets if name not in self._logs and name not in self._embedded]
-            self._set_unfed(missing)  # new messages stay behind the backlog
+            if not self._is_cluster:  # the other nodes feed a queue as soon as it exists
+                self._set_unfed(missing)  # new messages stay behind the backlog
             try:
                 count = await move_backlog(self._logs, log, targets, lambda: self._set_unfed([source]))
             finally:

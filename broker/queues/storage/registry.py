@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 
 from broker.errors import Conflict, StoreUnavailable
 from broker.packet.message import Message
@@ -18,6 +19,7 @@ from broker.queues.storage.policy import LogPolicy, Retention, check_fits
 from broker.queues.storage.session_states import JournalSessionStates, SessionStates
 from broker.queues.storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, LogStorage
 from broker.runtime.extension import replaceable
+from broker.runtime.locks import KeyedLocks
 from broker.runtime.timing import sleep
 from broker.store.base import Table
 from broker.store.chunks import encode_record
@@ -44,6 +46,7 @@ class Logs:
         self._logs: dict[str, Log] = {}
         self._by_policy: defaultdict[LogPolicy, dict[str, Log]] = defaultdict(dict)
         self._policies = {"": LogPolicy(), PRIVATE: LogPolicy()}
+        self._claims = KeyedLocks()
         self.time = storage.time
         self.leases = Leases("local", storage.time)
         self.clients = QueueClients(self._storage, self.leases, cursor_interval, maximum_clients)
@@ -98,6 +101,31 @@ class Logs:
     @replaceable
     async def refresh(self) -> None:
         """In a cluster, catch up with the changes that other nodes have stored. Raise StoreUnavailable."""
+
+    @replaceable
+    async def sync_nodes(self) -> None:
+        """In a cluster, wait until all nodes know the defined logs, and their earlier appends show here."""
+
+    @replaceable
+    def claim(self, name: str) -> AbstractAsyncContextManager[None]:
+        """Wait until no other caller, on any node, is moving this queue's records or dead letters."""
+        return self._claims.lock(name)
+
+    def would_exceed_half(self, name: str, size: int) -> bool:
+        """Return True if another record of this size would fill more than half of a log that is in use."""
+        count, total = self.measure_waiting(name)
+        if (log := self._logs.get(name)) is not None:
+            count += log.staged_newest + 1 - log.oldest
+            total += log.staged_size
+        elif not count:
+            return False
+        retention = self._policy_for(name).retention_for(name) if log is None else log.retention
+        return bool(retention.exceeded_limit(2 * (count + 1), 2 * (total + size)))
+
+    @replaceable
+    def measure_waiting(self, name: str) -> tuple[int, int]:
+        """Return the number and the size of the appends that a log does not show yet."""
+        return 0, 0
 
     def gauges(self) -> dict[str, int | str]:
         return {
