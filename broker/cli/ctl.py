@@ -178,7 +178,9 @@ def _status(broker: RemoteBroker, args: argparse.Namespace) -> Output:
 
 
 def _forwards(broker: RemoteBroker, args: argparse.Namespace) -> Output:
-    forwards = broker.call("GET", "/forwards")["items"]
+    answer = broker.call("GET", "/forwards")
+    broker.unreachable += answer.get("unreachable", ())
+    forwards = answer["items"]
     lines = _table(forwards, FORWARD_COLUMNS) if forwards else ["no forward is configured"]
     for forward in forwards:
         lines += (f"problem: {text}" for text in forward["problems"])

@@ -1,33 +1,82 @@
 """Every node has the forwards, and each message is forwarded by one of them."""
 
+import asyncio
+import json
 from dataclasses import replace
 
+import pytest
+
+from broker import Broker
 from broker.config import Forward
-from tests.forwards.support import MockWebhook
+from tests.app.support import problems as problems_of
+from tests.cluster.admin import Admin
+from tests.cluster.commands import run, single_broker
+from tests.cluster.support import problems
+from tests.forwards.conftest import webhook as webhook
+from tests.forwards.conftest import without_proxies as without_proxies
+from tests.forwards.support import SqliteFile
+from tests.operations.admin.chromium import browser as browser
 from tests.support.influxdb import InfluxDb
-from tests.support.waiting import wait_until
+from tests.support.ports import free_port
+from tests.support.waiting import wait_for_count, wait_until
+
+NEW_QUEUE = "@on/forward.hook/plant/**"
 
 
-def test_each_message_is_forwarded_once(cluster):
+def reload(node, *forwards):
+    return node.run(node.broker.reload(replace(node.broker.config, forwards=forwards)))
+
+
+def unreachable_url():
+    return f"http://127.0.0.1:{free_port()}"
+
+
+def leave_backlog(broker, count, size=1):
+    """Stop a broker or node while numbered messages wait for its forward `hook`."""
+
+    async def publish():
+        payloads = (str(number).ljust(size) for number in range(count))
+        await asyncio.gather(*(broker.broker.publish("plant/press/alarm", each, qos=1) for each in payloads))
+
+    reload(broker, Forward(name="hook", topic="plant/+/alarm", to=unreachable_url()))
+    broker.run(publish())
+    broker.stop()
+
+
+def start_together(cluster, count, forward):
+    """Return the brokers of nodes that have started at the same moment."""
+
+    async def start():
+        brokers = [Broker(replace(cluster.config(), forwards=(forward,))) for _ in range(count)]
+        await asyncio.gather(*(each.start() for each in brokers))
+        return brokers
+
+    brokers = cluster.thread.run(start(), 120)
+    for broker in brokers:
+        cluster.cleanup.callback(lambda broker=broker: cluster.thread.run(broker.stop(), 60))
+    return brokers
+
+
+def queue_lengths(cluster, broker):
+    return {each.name: each.newest + 1 - each.oldest for each in cluster.thread.run(broker.queues.list())}
+
+
+def test_each_message_is_forwarded_once(cluster, webhook):
     nodes = [cluster.node(), cluster.node()]
-
-    def reload(node, *forwards):
-        return node.run(node.broker.reload(replace(node.broker.config, forwards=forwards)))
 
     def publish(numbers):
         for number in numbers:
             publishers[number % 2].publish(f"plant/{number % 5}", str(number), 1)
         wait_until(lambda: len(set(webhook.payloads)) > numbers[-1], "the requests")
 
-    with MockWebhook() as webhook:
-        for node in nodes:
-            reload(node, Forward(name="hook", topic="plant/+", to=webhook.url))
-        publishers = [node.connect(f"publisher{index}") for index, node in enumerate(nodes)]
-        publish(range(40))
-        [warning] = reload(nodes[0]).warnings
-        assert "@on/forward.hook/plant/*" in warning and "goes on filling" in warning
-        publish(range(40, 80))
-        assert sorted(webhook.payloads) == list(range(80))
+    for node in nodes:
+        reload(node, Forward(name="hook", topic="plant/+", to=webhook.url))
+    publishers = [node.connect(f"publisher{index}") for index, node in enumerate(nodes)]
+    publish(range(40))
+    [warning] = reload(nodes[0]).warnings
+    assert "@on/forward.hook/plant/*" in warning and "goes on filling" in warning
+    publish(range(40, 80))
+    assert sorted(webhook.payloads) == list(range(80))
 
 
 def test_points_of_one_topic_from_two_nodes_stay_apart(cluster, tmp_path):
@@ -41,3 +90,161 @@ def test_points_of_one_topic_from_two_nodes_stay_apart(cluster, tmp_path):
             publishers[number % 2].publish("plant/press", str(number), 1)
         wait_until(lambda: influx.count("value", "states") >= 60, "the points", interval=0.1)
         assert [each["value"] for each in influx.query("SELECT value FROM states")] == list(range(60))
+
+
+# ---- backlogs that move
+
+
+def test_nodes_that_start_with_a_new_topic_move_the_backlog_once(cluster):
+    leave_backlog(cluster.node(), 600, 2000)
+    brokers = start_together(cluster, 3, Forward(name="hook", topic="plant/#", to=unreachable_url()))
+    assert queue_lengths(cluster, brokers[0]) == {NEW_QUEUE: 600}
+
+
+def test_another_node_finishes_the_move_of_a_killed_one(cluster, webhook, tmp_path):
+    leave_backlog(cluster.node(), 300, 8000)
+    settings = tmp_path / "broker.toml"
+    settings.write_text(f'[[forwards]]\nname = "hook"\ntopic = "plant/#"\nto = "{webhook.url}"\n')
+    observer = cluster.node()
+    proxy = cluster.proxy()
+    proxy.stall_after = rb"STREAM\.(PURGE|MSG\.DELETE)\.MQ_STREAMS"  # once the first part has moved
+    mover = cluster.daemon(flags=("-c", settings), servers=proxy.url, lease=4, wait=False)
+    wait_until(lambda: not proxy.stall_after, "the move")
+    mover.kill()
+    proxy.cut()
+    lengths = queue_lengths(cluster, observer.broker)
+    assert len(lengths) == 2 and all(0 < each < 300 for each in lengths.values())
+    start_together(cluster, 2, Forward(name="hook", topic="plant/#", to=webhook.url))
+    wait_for_count(lambda: len(webhook.requests), 300, "the backlog")
+    assert webhook.payloads == list(range(300))
+    assert queue_lengths(cluster, observer.broker) == {NEW_QUEUE: 300}
+
+
+def test_messages_under_way_do_not_bring_back_a_queue_that_has_moved(cluster, monkeypatch):
+    leave_backlog(cluster.node(), 1)
+    busy, mover = cluster.node(), cluster.node()
+    stream = busy.broker._core.cluster.streams.logs
+    append = stream.append
+
+    async def append_late(*args):
+        await asyncio.sleep(0.2)
+        return await append(*args)
+
+    async def publish():
+        return await asyncio.gather(*map(publish_later, range(300)))
+
+    async def publish_later(number):
+        await asyncio.sleep(number / 150)
+        return await busy.broker.publish("plant/press/alarm", number, qos=1)
+
+    monkeypatch.setattr(stream, "append", append_late)
+    publishing = asyncio.run_coroutine_threadsafe(publish(), cluster.thread.loop)
+    reload(mover, Forward(name="hook", topic="plant/#", to=unreachable_url()))
+    assert set(publishing.result(60)) == {0}
+    assert queue_lengths(cluster, mover.broker) == {NEW_QUEUE: 301}
+
+
+def test_reload_says_that_the_backlog_of_a_former_topic_moves_by_itself(cluster):
+    nodes = [cluster.node(), cluster.node()]
+    forward = Forward(name="hook", topic="plant/+/alarm", to=unreachable_url(), overflow="reject")
+    for node in nodes:
+        reload(node, forward)
+    warnings = "\n".join(reload(nodes[0], replace(forward, topic="plant/#")).warnings)
+    assert f"its messages move to {NEW_QUEUE} by themselves" in warnings and "ctl move" not in warnings
+
+
+@pytest.mark.parametrize("topic", ["plant/+/alarm", "plant/#"])
+def test_imported_backlog_is_forwarded_before_new_messages(cluster, webhook, tmp_path, topic):
+    leave_backlog(single_broker(cluster, tmp_path / "broker.db"), 30)
+    run(cluster, "import", tmp_path / "broker.db")
+    brokers = start_together(cluster, 2, Forward(name="hook", topic=topic, to=webhook.url))
+    cluster.thread.run(brokers[1].publish("plant/press/alarm", 30, qos=1))
+    wait_until(lambda: 30 in webhook.payloads, "the new message")
+    assert webhook.payloads == list(range(31))
+    assert [name[:4] for name in queue_lengths(cluster, brokers[0])] == ["@on/"]
+
+
+# ---- what operators see and do
+
+
+def test_reject_all_reaches_every_node(cluster, tmp_path, capsys):
+    admin = Admin(cluster)
+    nodes = [admin.node, cluster.node(name="b"), cluster.node(name="c")]
+    database = SqliteFile(tmp_path / "history.db")
+    database.query("CREATE TABLE states (value)")
+    database.query(
+        "CREATE TRIGGER known BEFORE INSERT ON states WHEN new.value = 0 "
+        "BEGIN SELECT RAISE(ABORT, 'unknown machine'); END"
+    )
+    for node in nodes:
+        reload(node, Forward(name="rows", topic="+", to=database.url, table="states", columns={"value": "$"}))
+    publisher = admin.node.connect()
+    for number in range(24):
+        publisher.publish(f"machine{number}", "0", 1)
+        publisher.publish(f"machine{number}", "1", 1)
+
+    def count_failing_nodes():
+        return sum("--reject all" in problems_of(node.broker) for node in nodes)
+
+    wait_until(lambda: count_failing_nodes() == 3, "the refusals")
+    admin.ctl(capsys, "dead", "rows", "--reject", "all")
+    wait_for_count(lambda: len(database.query("SELECT * FROM states")), 24, "the good rows", timeout=20)
+    wait_until(lambda: admin.get("forwards")["items"][0]["dead_letters"] == 24, "the dead letters")
+
+
+@pytest.fixture
+def half_reachable(cluster, webhook):
+    """The node `a` reaches the forward's webhook, and `b` does not. Both have messages for it."""
+    admin = Admin(cluster)
+    other = cluster.node(name="b")
+    for node, url in ((admin.node, webhook.url), (other, unreachable_url())):
+        reload(node, Forward(name="hook", topic="plant/+", to=url))
+    publisher = other.connect()
+    for number in range(30):
+        publisher.publish(f"plant/{number}", str(number), 1)
+    wait_until(lambda: webhook.requests and "is failing" in problems_of(other.broker), "both nodes")
+    return admin
+
+
+def test_healthy_node_reports_the_node_that_cannot_reach_the_destination(half_reachable, capsys):
+    printed = half_reachable.ctl(capsys, "forwards").out
+    assert printed.splitlines()[1].split()[:2] == ["hook", "failing"]
+    assert "problem: on node 'b', the forward hook is failing" in printed
+    [forward] = json.loads(half_reachable.ctl(capsys, "forwards", "--json").out)
+    assert forward["nodes"] == [{"name": "a", "state": "working"}, {"name": "b", "state": "failing"}]
+    wait_until(lambda: "on node 'b', the forward hook is failing" in problems(half_reachable.node))
+
+
+def test_report_of_a_forward_counts_release_0_10_0_and_names_a_silent_node(
+    cluster, webhook, release_0_10_0, tmp_path, capsys
+):
+    settings = tmp_path / "broker.toml"
+    settings.write_text(f'[[forwards]]\nname = "hook"\ntopic = "plant/+"\nto = "{webhook.url}"\n')
+    old = cluster.daemon(
+        {"http.listen": "127.0.0.1:0"}, flags=("-c", settings), name="b", root=release_0_10_0
+    )
+    admin = Admin(cluster)
+    reload(admin.node, Forward(name="hook", topic="plant/+", to=webhook.url))
+    publisher = old.connect()
+    for number in range(30):
+        publisher.publish(f"plant/{number}", str(number), 1)
+    wait_until(lambda: admin.get("forwards")["items"][0]["saved"] == 30, "the sum of both nodes", timeout=20)
+    assert "an older pybroker runs on 'b'" in problems(admin.node)
+    assert 0 < json.loads(old.get("/api/v1/forwards")[1])["items"][0]["saved"] < 30
+    old.kill()
+    assert "node 'b' does not answer" in admin.ctl(capsys, "forwards", status=1).err
+
+
+@pytest.mark.full
+def test_dashboard_shows_the_state_of_a_forward_on_each_node(half_reachable, browser, tmp_path):
+    from playwright.sync_api import expect
+
+    page = browser.new_page()
+    page.goto(f"{half_reachable.node.http_address}/#forwards")
+    for text in ("On node 'b', the forward hook is failing", "a working", "b failing"):
+        expect(page.locator("#forward-list")).to_contain_text(text)
+    for width in (375, 1280):
+        page.set_viewport_size({"width": width, "height": 700})
+        page.screenshot(path=tmp_path / f"forwards-{width}.png")
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+    page.close()

@@ -61,12 +61,12 @@ class BridgeRoutes:
     def __init__(self, core: Core) -> None:
         self._core = core
 
-    @route("GET", f"{API}/bridges", record(items=array(BRIDGE)))
+    @route("GET", f"{API}/bridges", record(items=array(BRIDGE)), scope="node")
     async def list_bridges(self) -> Json:
         """List the bridges. `state_seconds` is the time since the link came up or went down."""
         return {"items": [await self._describe(name, link) for name, link in find_links(self._core).items()]}
 
-    @route("GET", API + "/bridge-messages/{name}", page_of(SET_ASIDE), INDEX, *PAGING)
+    @route("GET", API + "/bridge-messages/{name}", page_of(SET_ASIDE), INDEX, *PAGING, scope="node")
     async def list_set_aside(self, name: str, index: int, limit: int, cursor: str) -> Json:
         """List the messages that a bridge has set aside. Only a single message has its whole payload."""
         if not re.fullmatch("[0-9]{0,15}", cursor):
@@ -79,21 +79,23 @@ class BridgeRoutes:
         _check_found(index, len(items))
         return {"items": items, "next": None}
 
-    @route("POST", API + "/bridge-retries/{name}", record(retried=INTEGER), INDEX)
+    @route("POST", API + "/bridge-retries/{name}", record(retried=INTEGER), INDEX, scope="node")
     async def retry_set_aside(self, name: str, index: int) -> Json:
         """Move messages that were set aside to the end of the bridge's backlog."""
         count = await self._find(name).set_aside.remove(index, retry=True)
         _check_found(index, count)
         return {"retried": count}
 
-    @route("DELETE", API + "/bridge-messages/{name}", record(deleted=INTEGER), INDEX)
+    @route("DELETE", API + "/bridge-messages/{name}", record(deleted=INTEGER), INDEX, scope="node")
     async def delete_set_aside(self, name: str, index: int) -> Json:
         """Delete messages that were set aside."""
         count = await self._find(name).set_aside.remove(index, retry=False)
         _check_found(index, count)
         return {"deleted": count}
 
-    @route("GET", API + "/bridge-differences/{name}", record(items=array(DIFFERENCE)), TOPIC_FILTER)
+    @route(
+        "GET", API + "/bridge-differences/{name}", record(items=array(DIFFERENCE)), TOPIC_FILTER, scope="node"
+    )
     async def list_differences(self, name: str, topic_filter: str) -> Json:
         """List the retained topics that may have another value on the remote broker."""
         causes = self._find(name).differences.causes()
@@ -105,6 +107,7 @@ class BridgeRoutes:
         record(settled=INTEGER, remaining=INTEGER),
         REMEDY,
         TOPIC_FILTER,
+        scope="node",
     )
     async def settle_differences(self, name: str, remedy: str, topic_filter: str) -> Json:
         """Settle those topics. Only a topic with an outgoing rule can be sent; its deletion crosses too."""

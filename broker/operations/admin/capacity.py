@@ -35,7 +35,7 @@ class CapacityRoutes:
         self._core = core
         self._survey = mqtt_server.backlogs
 
-    @route("GET", f"{API}/capacity", CAPACITY)
+    @route("GET", f"{API}/capacity", CAPACITY, scope="node")
     async def get_capacity(self) -> Json:
         """Show memory and disk use, the largest backlogs, slowed publishers and refused clients.
 

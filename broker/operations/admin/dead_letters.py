@@ -7,12 +7,13 @@ from broker.errors import NotFound
 from broker.operations.admin.messages import PREVIEW_BYTES, describe_payload
 from broker.operations.admin.openapi import BOOLEAN, DATE_TIME, INTEGER, STRING, record
 from broker.operations.admin.paging import PAGING, page_of
-from broker.operations.admin.routing import API, Field, Json, route
+from broker.operations.admin.routing import API, Answers, Field, Json, route
 from broker.queues.api import Queues
 from broker.queues.dead_letters import DeadLetter
 from broker.queues.names import INTEGER as DIGITS
 from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
+from broker.runtime.diagnostics import quote
 from broker.transport.http11 import HttpError
 
 DEAD_LETTER = record(
@@ -40,6 +41,15 @@ def _describe(letter: DeadLetter) -> Json:
         "topic": letter.message.topic_name,
         **describe_payload(payload[:PREVIEW_BYTES], len(payload)),
     }
+
+
+def _merge_rejections(answers: Answers) -> Json:
+    """One node holds a handler's message, but each holds some of a forward's topics."""
+    is_rejected = any(answer["rejected"] for _, answer in answers.found)
+    if answers.unreachable and not is_rejected:
+        done = ", ".join(quote(name) for name, _ in answers.found)
+        raise HttpError(503, f"node {quote(answers.unreachable[0])} does not answer (done on {done})")
+    return {"rejected": is_rejected, "node": answers.found[0][0]}
 
 
 class DeadLetterRoutes:
@@ -88,7 +98,8 @@ class DeadLetterRoutes:
         API + "/handler-rejections/{name}",
         record(rejected=BOOLEAN),
         Field("index", "The message's index, from the problem list. 0 is for a forward.", 0),
-        scope="owner",
+        scope="merged",
+        merge=_merge_rejections,
     )
     async def reject_waiting_message(self, name: str, index: int) -> Json:
         """Make a dead letter of a message that a handler with `on_failure="wait"` keeps retrying.
@@ -107,4 +118,4 @@ class DeadLetterRoutes:
                 return {"rejected": False}
             return {"rejected": await self._service.handler_queues.reject(QUEUE + queue, index)}
         except NotFound as error:
-            raise HttpError(404, str(error)) from None  # in a cluster, the next node is then asked
+            raise HttpError(404, str(error)) from None  # in a cluster, another node may hold it

@@ -13,7 +13,7 @@ from broker.core.device_records import MAX_INTERVAL_SECONDS
 from broker.core.state import Core
 from broker.operations.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, nullable, record
 from broker.operations.admin.paging import PAGING, Pager, contains, page_of
-from broker.operations.admin.routing import API, Field, Json, not_found, route
+from broker.operations.admin.routing import API, Answers, Field, Json, not_found, route
 from broker.operations.device_info import DeviceInfo, State, describe_device, device_ids
 from broker.operations.device_search import (
     DEVICES_PER_STEP,
@@ -74,6 +74,17 @@ def describe_refusals(core: Core) -> list[Json]:
     ]
 
 
+def _choose_latest(answers: Answers) -> Json:
+    """Each node that a device has used remembers it. Return the connection, or else the latest news."""
+
+    def rank(answer: tuple[str, Json]) -> tuple[bool, float]:
+        device = answer[1]
+        return device["state"] == "online", max(device["left_at"] or 0, device["refused_at"] or 0)
+
+    name, device = max(answers.found, key=rank)
+    return device | {"node": name, "unreachable": answers.unreachable}
+
+
 class DeviceRoutes:
     def __init__(self, core: Core, disconnector: Disconnector, pager: Pager) -> None:
         self._disconnector = disconnector
@@ -120,7 +131,7 @@ class DeviceRoutes:
         device = describe_device(core, client_id)
         return [device] if device and contains(search, client_id, device.user_name, device.address) else []
 
-    @route("GET", f"{API}/device-counts", record(**dict.fromkeys(GROUPS, INTEGER)))
+    @route("GET", f"{API}/device-counts", record(**dict.fromkeys(GROUPS, INTEGER)), scope="node")
     async def get_device_counts(self) -> Json:
         """Count this node's devices for each value of `state`."""
         clock = self._core.clock
@@ -184,7 +195,7 @@ class DeviceRoutes:
                 f"try again in {describe_duration(max(1, wait))}, or select them by name alone",
             )
 
-    @route("GET", API + "/devices/{client_id}", DEVICE, scope="owner")
+    @route("GET", API + "/devices/{client_id}", DEVICE, scope="merged", merge=_choose_latest)
     async def get_device(self, client_id: str) -> Json:
         """Describe a client's present or last connection, and why it last left or was refused."""
         device = describe_device(self._core, client_id)
@@ -192,7 +203,7 @@ class DeviceRoutes:
             raise not_found("known device", client_id)
         return self._describe(device)
 
-    @route("GET", f"{API}/refusals", record(items=array(REFUSAL)))
+    @route("GET", f"{API}/refusals", record(items=array(REFUSAL)), scope="node")
     async def list_refusals(self) -> Json:
         """List the latest refusals and failed handshakes, with one item for each client and cause."""
         return {"items": describe_refusals(self._core)}

@@ -1,17 +1,26 @@
-"""The route that describes the forwards."""
+"""The route that describes the forwards, and the report of those that fail on other nodes."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
+from broker.core.service import Problem
+from broker.core.slices import Step
 from broker.core.state import Core
-from broker.operations.admin.openapi import INTEGER, NUMBER, STRING, array, nullable, record
-from broker.operations.admin.routing import API, Json, route
+from broker.errors import BrokerError
+from broker.operations.admin.openapi import INTEGER, NUMBER, STRING, array, in_cluster, nullable, record
+from broker.operations.admin.routing import API, Answers, Json, route
+from broker.runtime.diagnostics import quote
 from broker.runtime.timing import monotonic
 
 if TYPE_CHECKING:
     from broker.forwards.status import Status
 
+CHECK_SECONDS = 5
+STATES = ("idle", "working", "warning", "failing")  # a cluster has the last that any node has
 FORWARD = record(
     name=STRING,
     topic=STRING,
@@ -33,16 +42,89 @@ FORWARD = record(
 )
 
 
+def _merge_forwards(answers: Answers) -> Json:
+    by_forward: dict[str, list[tuple[str, Json]]] = {}
+    for node, answer in answers.found:
+        for item in answer["items"]:
+            by_forward.setdefault(item["name"], []).append((node, item))
+    return {"items": [*map(_merge_forward, by_forward.values())], "unreachable": answers.unreachable}
+
+
+def _merge_forward(parts: list[tuple[str, Json]]) -> Json:
+    """Add up the nodes' counts. The backlog and the dead letters are the cluster's already."""
+    items = [item for _, item in parts]
+    merged = dict(items[0])
+    for key in ("saved", "skipped", "nulls"):
+        merged[key] = sum(item.get(key, 0) for item in items)  # an older node reports fewer
+    for key in ("last_null", "last_row", "last_answer"):
+        merged[key] = next((item[key] for item in items if item.get(key)), merged[key])
+    errors = [item["last_error"] for item in items if item["last_error"]]
+    merged["last_error"] = min(errors, key=lambda error: error["seconds_ago"], default=None)
+    empty = [item.get("empty_columns", []) for item in items if item["saved"] or item.get("skipped")] or [[]]
+    merged["empty_columns"] = [name for name in empty[0] if all(name in names for names in empty)]
+    merged["state"] = max((item["state"] for item in items), key=STATES.index)
+    merged["nodes"] = [
+        {"name": node, "state": item["state"]} for node, item in sorted(parts, key=itemgetter(0))
+    ]
+    nodes_by_problem: dict[str, list[str]] = {}
+    for node, item in parts:
+        for text in item["problems"]:
+            nodes_by_problem.setdefault(text, []).append(node)
+    merged["problems"] = [
+        text if len(nodes) == len(parts) else _locate(text, nodes) for text, nodes in nodes_by_problem.items()
+    ]
+    return merged
+
+
+def _locate(problem: str, nodes: list[str]) -> str:
+    return f"on node{'s' * (len(nodes) > 1)} {', '.join(map(quote, sorted(nodes)))}, {problem}"
+
+
+class OtherNodesForwards:
+    """Keeps the problems of the forwards that fail on another node, whose topics then wait."""
+
+    def __init__(self, core: Core, collect: Callable[[], Awaitable[Answers]]) -> None:
+        self._core = core
+        self._collect = collect
+        self._check_at = 0.0
+        self.problems: list[Problem] = []
+
+    def sweep(self, now: float) -> Iterator[Step]:
+        if not self._core.config.forwards:
+            self.problems = []
+        elif now >= self._check_at:
+            self._check_at = now + CHECK_SECONDS
+            yield self._check()
+
+    async def _check(self) -> None:
+        with suppress(BrokerError):  # this node is not part of the cluster now, and reports that
+            (_, own), *others = (await self._collect()).found
+            known = {item["name"] for item in own["items"] if item["state"] == "failing"}
+            self.problems = [
+                Problem(_locate(item["problems"][0], [node]), "forwards")
+                for node, answer in others
+                for item in answer["items"]
+                if item["state"] == "failing" and item["name"] not in known
+            ]
+
+
 class ForwardRoutes:
     def __init__(self, core: Core) -> None:
         self._core = core
 
-    @route("GET", f"{API}/forwards", record(items=array(FORWARD)))
+    @route(
+        "GET",
+        f"{API}/forwards",
+        record(items=array(in_cluster(FORWARD, nodes=array(record(name=STRING, state=STRING))))),
+        scope="merged",
+        merge=_merge_forwards,
+    )
     async def list_forwards(self) -> Json:
         """List the forwards. `state` is idle, working, warning or failing.
 
         `saved` and `skipped` count messages, and `nulls` values that did not fit, since the start of this
         broker or node. `empty_columns` have had no value since then, or since the forward's settings changed.
+        A cluster adds up its nodes' counts, and has the worst of their states.
         """
         return {"items": [_describe(status) for status in read_statuses(self._core)]}
 

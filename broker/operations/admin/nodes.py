@@ -5,11 +5,12 @@ Retained messages and queues need no such request, because every node has a copy
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from broker.operations.admin.routing import Handler, Json, Route, RouteTable
+from broker.operations.admin.routing import Answers, Handler, Json, Route, RouteTable
 from broker.operations.node_requests import NodeRequests, NodeUnreachable, known_nodes
 from broker.transport.http11 import HttpError
 
@@ -37,6 +38,8 @@ class Forwarder:
             return await self._join_pages(route, arguments)
         if route.scope == "all":
             return await self._nodes.call_all((route.method, route.path), arguments)
+        if route.merge is not None:
+            return route.merge(await self.collect(route, arguments))
         if route.scope == "shared":
             self._check_available()
             await self._cluster.catch_up()
@@ -45,6 +48,37 @@ class Forwarder:
     def _check_available(self) -> None:
         if problem := self._cluster.problem():
             raise HttpError(503, problem)
+
+    async def collect(self, route: Route, arguments: Json) -> Answers:
+        """Ask all live nodes at once. Raise HttpError if none has what the request names."""
+        if route.method != "GET":
+            self._check_available()
+
+        async def ask(node: Json) -> Json | HttpError:
+            try:
+                answer: Json = await self._nodes.call(node, (route.method, route.path), arguments)
+            except HttpError as error:
+                if error.status != 404 and not isinstance(error, NodeUnreachable):
+                    raise
+                return error
+            return answer
+
+        replaced = self._cluster.replaced_nodes()
+        nodes = [
+            node
+            for node in sorted(
+                known_nodes(self._cluster), key=lambda node: (not node["is_self"], node["name"])
+            )
+            if node["is_self"] or (node["state"] == "live" and node["id"] not in replaced)
+        ]
+        outcomes = await asyncio.gather(*map(ask, nodes))
+        named = [(node["name"], outcome) for node, outcome in zip(nodes, outcomes, strict=True)]
+        found = [(name, outcome) for name, outcome in named if not isinstance(outcome, HttpError)]
+        if not found:
+            self._check_available()
+            errors = [each for each in outcomes if isinstance(each, HttpError)]
+            raise max(errors, key=lambda error: isinstance(error, NodeUnreachable))
+        return Answers(found, [name for name, outcome in named if isinstance(outcome, NodeUnreachable)])
 
     async def _call_owner(self, route: Route, arguments: Json) -> Any:
         """Return the answer of the node that has the client. Report it missing only if all nodes say so."""

@@ -34,7 +34,7 @@ class RateHistory:
                 counts = (stats.publish_received, stats.publish_sent, stats.bytes_received, stats.bytes_sent)
                 samples.append((uptime, *counts))
 
-    @route("GET", f"{API}/history", record(**dict.fromkeys(SERIES, SAMPLES)))
+    @route("GET", f"{API}/history", record(**dict.fromkeys(SERIES, SAMPLES)), scope="node")
     async def get_history(self) -> Json:
         """Return the totals of messages and bytes at intervals, for the last ten minutes and the last day."""
         names = ("uptime", *COUNTERS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote
 
 from broker.runtime.diagnostics import quote
@@ -25,8 +25,16 @@ Scope = Literal[
     "owner",  # on the node that has the client
     "pages",  # on one node after the other, as one list
     "all",  # on every node
+    "merged",  # on every node that answers; the route's `merge` makes one answer of theirs
     "cluster",  # on this node, whose handler reaches the others by itself
 ]
+
+
+class Answers(NamedTuple):
+    """What the nodes have answered to one request. Those that did not find its subject are left out."""
+
+    found: list[tuple[str, Json]]  # with the names of the nodes; never empty, and this node comes first
+    unreachable: list[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +100,7 @@ class Route:
     fields: Sequence[Field]  # in the body of a POST, otherwise in the query
     is_public: bool
     scope: Scope
+    merge: Callable[[Answers], Json] | None
 
     @property
     def placeholder(self) -> str:
@@ -147,13 +156,17 @@ def route(
     path: str,
     result: Json | None = None,
     *fields: Field,
+    scope: Scope,
+    merge: Callable[[Answers], Json] | None = None,
     public: bool = False,
-    scope: Scope = "node",
 ) -> Callable[[H], H]:
-    """Mark a method as a handler. Its docstring is its summary in the OpenAPI document."""
+    """Mark a method as a handler. Its docstring is its summary in the OpenAPI document.
+
+    The table of limits in docs/operations/cluster.md names each route with the scope "node".
+    """
 
     def mark(handler: H) -> H:
-        vars(handler)["route"] = Route(method, path, result, fields, public, scope)
+        vars(handler)["route"] = Route(method, path, result, fields, public, scope, merge)
         return handler
 
     return mark

@@ -7,12 +7,13 @@ import logging
 import ssl
 from collections.abc import Iterable
 from dataclasses import replace
+from functools import partial
 from importlib import resources
 from math import inf
 
 from broker.config import Config
 from broker.config.http import parse_http_address
-from broker.core.service import Service, SettingsChange
+from broker.core.service import Problem, Service, SettingsChange
 from broker.core.slices import Step
 from broker.core.state import Core
 from broker.errors import BrokerError
@@ -27,7 +28,7 @@ from broker.operations.admin.dead_letters import DeadLetterRoutes
 from broker.operations.admin.devices import DeviceRoutes
 from broker.operations.admin.drops import DropHistory
 from broker.operations.admin.explain import Explainer
-from broker.operations.admin.forwards import ForwardRoutes
+from broker.operations.admin.forwards import ForwardRoutes, OtherNodesForwards
 from broker.operations.admin.guard import authorize
 from broker.operations.admin.messages import MessageRoutes
 from broker.operations.admin.nodes import Forwarder
@@ -88,6 +89,7 @@ class AdminService(Service):
         self._traces = TraceRoutes(core)
         self._rates = RateHistory(core)
         self._forwarder: Forwarder | None = None
+        self._other_forwards: OtherNodesForwards | None = None
         self._access_files: AccessFileCheck | None = None
         self._files = _load_dashboard() if core.config.http.listen else {}
         self._control: ControlListener | None = None
@@ -143,6 +145,8 @@ class AdminService(Service):
         )
         if operations.nodes is not None:
             self._forwarder = Forwarder(operations.nodes, self._routes, self._status.transition)
+            collect = partial(self._forwarder.collect, vars(ForwardRoutes.list_forwards)["route"], {})
+            self._other_forwards = OtherNodesForwards(core, collect)
 
     async def start(self) -> None:
         self._rates.clear()
@@ -195,7 +199,11 @@ class AdminService(Service):
     def sweep(self, now: float) -> Iterable[Step]:
         self._rates.sweep(now)
         self._expire(now)
-        return () if self._access_files is None else self._access_files.sweep(now)
+        checks = filter(None, (self._access_files, self._other_forwards))
+        return [step for check in checks for step in check.sweep(now)]
+
+    def problems(self) -> Iterable[Problem]:
+        return () if self._other_forwards is None else self._other_forwards.problems
 
     def gauges(self) -> dict[str, int]:
         check = self._access_files
@@ -206,7 +214,7 @@ class AdminService(Service):
         self._sampler.sweep(now)
         self._traces.sweep(now)
 
-    @route("GET", f"{API}/openapi.json", {"type": "object"}, public=True)
+    @route("GET", f"{API}/openapi.json", {"type": "object"}, public=True, scope="node")
     async def get_openapi(self) -> Json:
         """Return this document."""
         return build_document(self._routes)

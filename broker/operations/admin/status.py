@@ -86,12 +86,12 @@ class StatusRoutes:
         self._drop_causes = drop_causes(core.config)
         self._problem_finder = ProblemFinder(core)
 
-    @route("GET", "/health", record(status=STRING), public=True)
+    @route("GET", "/health", record(status=STRING), public=True, scope="node")
     async def get_health(self) -> Json:
         """Succeed as long as the broker's event loop responds."""
         return {"status": "ok"}
 
-    @route("GET", "/ready", READINESS, public=True)
+    @route("GET", "/ready", READINESS, public=True, scope="node")
     async def get_readiness(self) -> Json:
         """Succeed if the broker accepts clients and can write to its store. `nodes` counts live nodes.
 
@@ -107,14 +107,14 @@ class StatusRoutes:
             result["warnings"] = warnings
         return result
 
-    @route("GET", "/accepting", record(status=STRING), public=True)
+    @route("GET", "/accepting", record(status=STRING), public=True, scope="node")
     async def get_accepting(self) -> Json:
         """Like `/ready`, but fail with 404. HAProxy then sends no new clients, and keeps the present ones."""
         if problem := self._problem():
             raise HttpError(404, problem)
         return {"status": "ready"}
 
-    @route("GET", f"{API}/nodes", in_cluster(record(items=array(NODE)), warnings=array(STRING)))
+    @route("GET", f"{API}/nodes", in_cluster(record(items=array(NODE)), warnings=array(STRING)), scope="node")
     async def list_nodes(self) -> Json:
         """List the nodes of the cluster. The list is empty for a single broker."""
         result: Json = {"items": self._nodes()}
@@ -124,7 +124,7 @@ class StatusRoutes:
             result["warnings"] = warnings
         return result
 
-    @route("GET", "/metrics", STRING)
+    @route("GET", "/metrics", STRING, scope="node")
     async def get_metrics(self) -> Response:
         """Return the statistics in the Prometheus text format."""
         lags = await lags_by_queue(self._queues.logs)
@@ -138,7 +138,7 @@ class StatusRoutes:
             text += metrics.render_nodes(self._cluster.name, self._cluster.state, self._nodes())
         return Response(200, text.encode(errors="replace"), [("Content-Type", metrics.CONTENT_TYPE)])
 
-    @route("GET", f"{API}/status", STATUS)
+    @route("GET", f"{API}/status", STATUS, scope="node")
     async def get_status(self) -> Json:
         """Return the statistics. `values` are keyed by their topic below `$SYS/broker/`.
 
@@ -163,12 +163,12 @@ class StatusRoutes:
             ],
         }
 
-    @route("GET", f"{API}/installation", DESCRIPTION)
+    @route("GET", f"{API}/installation", DESCRIPTION, scope="node")
     async def get_installation(self) -> Json:
         """Say how the broker was started. `settings` is null, except through the control socket."""
         return describe_installation(self._core)._asdict()
 
-    @route("POST", f"{API}/flush", FLUSHED)
+    @route("POST", f"{API}/flush", FLUSHED, scope="node")
     async def flush(self) -> Json:
         """Write the retained values that are only in memory, as a backup needs.
 

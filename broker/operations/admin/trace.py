@@ -233,6 +233,7 @@ class TraceRoutes:
         record(id=STRING),
         Field("client", "The client ID to follow.", ""),
         Field("topic", "The topic filter to follow.", ""),
+        scope="node",
     )
     async def start_trace(self, client: str, topic: str) -> Json:
         """Begin to collect MQTT packets. The trace ends ten seconds after it was last read."""
@@ -251,7 +252,7 @@ class TraceRoutes:
         tracer.add(trace)
         return {"id": trace_id}
 
-    @route("GET", API + "/traces/{id}", record(events=array(EVENT), incomplete=BOOLEAN))
+    @route("GET", API + "/traces/{id}", record(events=array(EVENT), incomplete=BOOLEAN), scope="node")
     async def read_trace(self, id: str) -> Json:
         """Return the events since the previous request. With `incomplete`, later ones were missed."""
         trace = self._require(id)
@@ -262,7 +263,7 @@ class TraceRoutes:
         self._tracer.add(trace)
         return result
 
-    @route("DELETE", API + "/traces/{id}")
+    @route("DELETE", API + "/traces/{id}", scope="node")
     async def end_trace(self, id: str) -> None:
         """End a trace now."""
         self._require(id)

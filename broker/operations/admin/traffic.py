@@ -88,6 +88,7 @@ class TrafficSampler(TopicSink):
         ),
         Field("filter", "The topic filter to watch.", "#"),
         Field("after", "The `sequence` of the previous response.", 0),
+        scope="node",
     )
     async def watch_topics(self, filter: str, after: int) -> Json:
         """Watch a filter for five more seconds. Return each topic's last value, and the latest messages."""
@@ -110,7 +111,7 @@ class TrafficSampler(TopicSink):
             "sampled": sampled,
         }
 
-    @route("GET", API + "/topics/{topic}", MESSAGE)
+    @route("GET", API + "/topics/{topic}", MESSAGE, scope="node")
     async def get_live_message(self, topic: str) -> Json:
         """Return the whole payload of a watched topic's last message, if it was recent and cut short."""
         if topic not in self._whole:

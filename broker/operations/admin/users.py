@@ -71,7 +71,15 @@ class UserRoutes:
         self._operations = operations
         self._pager = pager
 
-    @route("GET", f"{API}/users", page_of(USER), Field("search", "Part of a name.", ""), LISTENER, *PAGING)
+    @route(
+        "GET",
+        f"{API}/users",
+        page_of(USER),
+        Field("search", "Part of a name.", ""),
+        LISTENER,
+        *PAGING,
+        scope="node",
+    )
     async def list_users(self, search: str, listener: str, limit: int, cursor: str) -> Json:
         """List the users in the password files, and those that only have access rules."""
         accounts = self._operations.accounts(listener)
@@ -82,7 +90,7 @@ class UserRoutes:
 
         return await self._pager.page("users", accounts.user_names, select, asdict, limit, cursor)
 
-    @route("GET", API + "/users/{user_name}", USER, LISTENER)
+    @route("GET", API + "/users/{user_name}", USER, LISTENER, scope="node")
     async def get_user(self, user_name: str, listener: str) -> Json:
         """Describe a user."""
         user = self._operations.accounts(listener).find_user(user_name)
@@ -130,7 +138,7 @@ class UserRoutes:
         """Replace or change a user's access rules."""
         return await self._operations.change_users("set_rules", **arguments)
 
-    @route("GET", f"{API}/common-rules", ACCESS, LISTENER)
+    @route("GET", f"{API}/common-rules", ACCESS, LISTENER, scope="node")
     async def get_common_rules(self, listener: str) -> Json:
         """Name the files, and list the patterns for every client and the rules for anonymous ones."""
         from broker.operations.users.accounts import AUDIENCES

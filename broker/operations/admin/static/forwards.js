@@ -12,6 +12,10 @@ function cell({ column, value }) {
   return html("div", {}, html("span", { class: "muted" }, `${column} `), value ?? html("i", { class: "muted" }, "NULL"));
 }
 
+function nodeState({ name, state }) {
+  return html("div", {}, html("span", { class: "mono" }, `${name} `), badge(state, LEVELS[state]));
+}
+
 // Only the facts that apply to this forward.
 function results(forward) {
   return Object.fromEntries(Object.entries({
@@ -32,6 +36,7 @@ function card(forward) {
     html("dl", {}, facts({
       Topic: forward.topic,
       Destination: forward.destination,
+      ...(forward.nodes && { Nodes: html("div", {}, ...forward.nodes.map(nodeState)) }),
       Saved: `${count(forward.saved)} since the start`,
       ...results(forward),
       Backlog: count(forward.backlog),
@@ -48,6 +53,7 @@ export function show({ forwards }) {
 }
 
 export async function refresh() {
-  const { items } = await get("forwards");
-  render(byId("forward-list"), items.length ? items.map(card) : [empty("No forward is configured.")]);
+  const { items, unreachable = [] } = await get("forwards");
+  const notes = unreachable.map(name => html("p", { class: "warning" }, `The node ${name} does not answer, and is left out.`));
+  render(byId("forward-list"), [...notes, ...(items.length ? items.map(card) : [empty("No forward is configured.")])]);
 }
