@@ -16,7 +16,8 @@ from typing import Final
 from broker.errors import ImplementationSpecificError, MqttError, StreamEnded
 from broker.mqtt.client import HANDLER_RUNNING, NEW, Client
 from broker.mqtt.client_state import Pause, ReadState
-from broker.mqtt.fastlane.runs import ACK_BYTES, FIRST_BYTES, MAX_FAST_LANE_PACKET_BYTES, PUBACK
+from broker.mqtt.fastlane.runs import ACK_BYTES, FIRST_BYTES, MAX_FAST_LANE_PACKET_BYTES
+from broker.mqtt.gate import PUBACK
 from broker.mqtt.output import NO_BACKPRESSURE
 from broker.mqtt.refusal import check_first_bytes
 from broker.runtime.diagnostics import quote

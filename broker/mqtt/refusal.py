@@ -17,6 +17,7 @@ from broker.errors import (
     UnknownProtocol,
     UnsupportedProtocolVersion,
 )
+from broker.packet._codes import CONNACK_FAILURE_CODES, SERVER_DISCONNECT_CODES
 from broker.packet.codec import fit
 from broker.packet.enums import Version
 from broker.packet.packets import Connack, Disconnect
@@ -38,11 +39,6 @@ RETURN_CODES: Final = {
     ReasonCode.BANNED: 5,
 }
 
-# The Reason Codes of each packet [MQTT5 3.2.2.2, 3.14.2.1]; any other code becomes Unspecified error.
-CONNACK_CODES: Final = frozenset({*range(0x80, 0x8B), 0x8C, 0x90, 0x95, 0x97, *range(0x99, 0x9E), 0x9F})
-DISCONNECT_CODES: Final = frozenset(
-    {0x00, 0x80, 0x81, 0x82, 0x83, 0x87, 0x89, 0x8B, 0x8D, 0x8E, 0x8F, 0x90, *range(0x93, 0xA3)}
-)
 CREDENTIAL_ERRORS: Final = frozenset({ReasonCode.BAD_USER_NAME_OR_PASSWORD, ReasonCode.NOT_AUTHORIZED})
 REDIRECT_CODES: Final = frozenset({ReasonCode.USE_ANOTHER_SERVER, ReasonCode.SERVER_MOVED})
 # The settings behind errors that are raised by code that does not know the configuration.
@@ -116,7 +112,7 @@ def encode_connack_refusal(
     if version < Version.MQTT_5:
         code = RETURN_CODES.get(error.reason)
         return fit(Connack(False, code), version, None) if code is not None else None
-    reason, properties = _reason_and_properties(error, CONNACK_CODES, protocol)
+    reason, properties = _reason_and_properties(error, CONNACK_FAILURE_CODES, protocol)
     return fit(Connack(False, reason, properties), version, limit)
 
 
@@ -129,7 +125,7 @@ def _encode_unsupported_version(level: int, protocol: Protocol) -> bytes:
 
 def encode_disconnect(error: MqttError, limit: int | None, protocol: Protocol) -> bytes | None:
     """Return the MQTT 5 DISCONNECT for *error*, or None if it cannot fit in *limit* bytes."""
-    reason, properties = _reason_and_properties(error, DISCONNECT_CODES, protocol)
+    reason, properties = _reason_and_properties(error, SERVER_DISCONNECT_CODES, protocol)
     return fit(Disconnect(reason, properties), Version.MQTT_5, limit)
 
 

@@ -13,6 +13,16 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from broker.errors import MalformedPacket, ProtocolError
+from broker.packet._codes import (
+    ACK_CODES,
+    AUTH_CODES,
+    CLIENT_DISCONNECT_CODES,
+    RELEASE_CODES,
+    SERVER_DISCONNECT_CODES,
+    SUBACK_CODES,
+    SUBACK_CODES_3X,
+    UNSUBACK_CODES,
+)
 from broker.packet.connect import decode_connack, decode_connect, encode_connack, encode_connect
 from broker.packet.dialect import (
     MQTT_5,
@@ -62,17 +72,6 @@ from broker.packet.wire import (
     string_bytes,
     write_string,
 )
-
-# The Reason Codes each packet may carry in 5.0.
-_PUBLISH_CODES: Final = frozenset({0x00, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99})
-_RELEASE_CODES: Final = frozenset({0x00, 0x92})
-_SUBACK_CODES: Final = frozenset({0x00, 0x01, 0x02, 0x80, 0x83, 0x87, 0x8F, 0x91, 0x97, 0x9E, 0xA1, 0xA2})
-_UNSUBACK_CODES: Final = frozenset({0x00, 0x11, 0x80, 0x83, 0x87, 0x8F, 0x91})
-_AUTH_CODES: Final = frozenset({0x00, 0x18, 0x19})
-_LEAVE_CODES: Final = frozenset({0x00, 0x80, 0x81, 0x82, 0x83, 0x90, *range(0x93, 0x9A)})  # from either side
-_CLIENT_LEAVE_CODES: Final = _LEAVE_CODES | {0x04}
-_SERVER_LEAVE_CODES: Final = _LEAVE_CODES | {0x87, 0x89, 0x8B, 0x8D, 0x8E, 0x8F, *range(0x9A, 0xA3)}
-_SUBACK_CODES_3: Final = frozenset({0x00, 0x01, 0x02, 0x80})
 
 # `fit` omits these properties, in order, to meet a client's Maximum Packet Size.
 _DROPPABLE: Final = ("reason_string", "user_property", "response_information", "server_reference")
@@ -260,7 +259,7 @@ def encode_subscribe(packet: Subscribe, version: Version) -> bytes:
 def decode_suback(flags: int, body: bytes, dialect: Dialect) -> Suback:
     packet_id, at = read_packet_id(body, 0)
     properties, at = read_block(body, at, Place.SUBACK, dialect)
-    codes = _SUBACK_CODES if dialect.five else _SUBACK_CODES_3
+    codes = SUBACK_CODES if dialect.five else SUBACK_CODES_3X
     reason_codes = [known(code, codes) for code in body[at:]]
     if not reason_codes:
         raise ProtocolError("SUBACK without a reason code")
@@ -274,7 +273,7 @@ def encode_suback(packet: Suback, version: Version) -> bytes:
     write_block(out, packet.properties, Place.SUBACK, version)
     if not packet.reason_codes:
         raise ValueError("SUBACK without a reason code")
-    codes = [sendable(code, _SUBACK_CODES) for code in packet.reason_codes]
+    codes = [sendable(code, SUBACK_CODES) for code in packet.reason_codes]
     out += bytes(codes if version == MQTT_5 else [min(code, 0x80) for code in codes])
     return whole(0x90, out)
 
@@ -309,7 +308,7 @@ def decode_unsuback(flags: int, body: bytes, dialect: Dialect) -> Unsuback:
         check_end(body, at)
         return Unsuback(packet_id, [])
     properties, at = read_block(body, at, Place.UNSUBACK, dialect)
-    reason_codes = [known(code, _UNSUBACK_CODES) for code in body[at:]]
+    reason_codes = [known(code, UNSUBACK_CODES) for code in body[at:]]
     if not reason_codes:
         raise ProtocolError("UNSUBACK without a reason code")
     return Unsuback(packet_id, reason_codes, properties)
@@ -322,7 +321,7 @@ def encode_unsuback(packet: Unsuback, version: Version) -> bytes:
         write_properties(out, packet.properties, Place.UNSUBACK)
         if not packet.reason_codes:
             raise ValueError("UNSUBACK without a reason code")
-        out += bytes(sendable(code, _UNSUBACK_CODES) for code in packet.reason_codes)
+        out += bytes(sendable(code, UNSUBACK_CODES) for code in packet.reason_codes)
     return whole(0xB0, out)
 
 
@@ -353,7 +352,7 @@ def decode_disconnect(flags: int, body: bytes, dialect: Dialect) -> Disconnect:
     if not dialect.five or not body:
         check_end(body, 0)
         return Disconnect()
-    code = known(body[0], _CLIENT_LEAVE_CODES if dialect.from_client else _SERVER_LEAVE_CODES)
+    code = known(body[0], CLIENT_DISCONNECT_CODES if dialect.from_client else SERVER_DISCONNECT_CODES)
     if len(body) == 1:
         return Disconnect(code)
     properties, at = read_block(body, 1, Place.DISCONNECT, dialect)
@@ -364,7 +363,7 @@ def decode_disconnect(flags: int, body: bytes, dialect: Dialect) -> Disconnect:
 def encode_disconnect(packet: Disconnect, version: Version) -> bytes:
     out = bytearray()
     if version == MQTT_5 and (packet.reason_code or packet.properties):
-        out.append(sendable(packet.reason_code, _CLIENT_LEAVE_CODES | _SERVER_LEAVE_CODES))
+        out.append(sendable(packet.reason_code, CLIENT_DISCONNECT_CODES | SERVER_DISCONNECT_CODES))
         if packet.properties:
             write_properties(out, packet.properties, Place.DISCONNECT)
     return whole(0xE0, out)
@@ -372,7 +371,7 @@ def encode_disconnect(packet: Disconnect, version: Version) -> bytes:
 
 def decode_auth(flags: int, body: bytes, dialect: Dialect) -> Auth:
     """Every AUTH names its method, so the short forms without one are refused [MQTT5 3.15.2.2.2]."""
-    code = known(body[0], _AUTH_CODES) if body else 0
+    code = known(body[0], AUTH_CODES) if body else 0
     if len(body) < 2:
         raise ProtocolError("AUTH without an authentication method")
     properties, at = read_block(body, 1, Place.AUTH, dialect)
@@ -385,7 +384,7 @@ def decode_auth(flags: int, body: bytes, dialect: Dialect) -> Auth:
 def encode_auth(packet: Auth, version: Version) -> bytes:
     if version != MQTT_5 or "authentication_method" not in packet.properties:
         raise ValueError("AUTH needs MQTT 5.0 and an authentication method")
-    out = bytearray((sendable(packet.reason_code, _AUTH_CODES),))
+    out = bytearray((sendable(packet.reason_code, AUTH_CODES),))
     write_properties(out, packet.properties, Place.AUTH)
     return whole(0xF0, out)
 
@@ -411,10 +410,10 @@ CODECS: Final = {
     PacketType.CONNECT: Codec(Connect, None, decode_connect, encode_connect),  # its body names the version
     PacketType.CONNACK: Codec(Connack, 0, decode_connack, encode_connack),
     PacketType.PUBLISH: Codec(Publish, None, decode_publish, encode_publish),
-    PacketType.PUBACK: Codec(Puback, 0, *_ack(Puback, 0x40, Place.PUBACK, _PUBLISH_CODES)),
-    PacketType.PUBREC: Codec(Pubrec, 0, *_ack(Pubrec, 0x50, Place.PUBREC, _PUBLISH_CODES)),
-    PacketType.PUBREL: Codec(Pubrel, 2, *_ack(Pubrel, 0x62, Place.PUBREL, _RELEASE_CODES)),
-    PacketType.PUBCOMP: Codec(Pubcomp, 0, *_ack(Pubcomp, 0x70, Place.PUBCOMP, _RELEASE_CODES)),
+    PacketType.PUBACK: Codec(Puback, 0, *_ack(Puback, 0x40, Place.PUBACK, ACK_CODES)),
+    PacketType.PUBREC: Codec(Pubrec, 0, *_ack(Pubrec, 0x50, Place.PUBREC, ACK_CODES)),
+    PacketType.PUBREL: Codec(Pubrel, 2, *_ack(Pubrel, 0x62, Place.PUBREL, RELEASE_CODES)),
+    PacketType.PUBCOMP: Codec(Pubcomp, 0, *_ack(Pubcomp, 0x70, Place.PUBCOMP, RELEASE_CODES)),
     PacketType.SUBSCRIBE: Codec(Subscribe, 2, decode_subscribe, encode_subscribe),
     PacketType.SUBACK: Codec(Suback, 0, decode_suback, encode_suback),
     PacketType.UNSUBSCRIBE: Codec(Unsubscribe, 2, decode_unsubscribe, encode_unsubscribe),

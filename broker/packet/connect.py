@@ -7,9 +7,11 @@ from typing import Final
 from broker.errors import (
     MalformedPacket,
     ProtocolError,
+    ReasonCode,
     UnknownProtocol,
     UnsupportedProtocolVersion,
 )
+from broker.packet._codes import CONNACK_FAILURE_CODES
 from broker.packet.dialect import (
     MQTT_3_1,
     MQTT_5,
@@ -49,9 +51,7 @@ _LEVELS: Final = {
 _NAMES: Final = {version: (name, level) for (name, level), version in _LEVELS.items()}
 _BRIDGE: Final = 0x80
 
-_CONNACK_CODES: Final = frozenset(
-    {0x00, *range(0x80, 0x8B), 0x8C, 0x90, 0x95, 0x97, *range(0x99, 0x9E), 0x9F}
-)
+_CONNACK_CODES: Final = CONNACK_FAILURE_CODES | {ReasonCode.SUCCESS}
 _RETURN_CODES: Final = range(6)  # MQTT 3
 
 

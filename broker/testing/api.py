@@ -19,7 +19,7 @@ from broker.embedding.program import build_message
 from broker.embedding.thread import BrokerThread
 from broker.errors import BrokerError, ReasonCode
 from broker.hook.base import HookBase
-from broker.mqtt.refusal import CONNACK_CODES, DISCONNECT_CODES
+from broker.packet._codes import CONNACK_FAILURE_CODES, SERVER_DISCONNECT_CODES
 from broker.packet.properties import copy_properties
 from broker.runtime.payloads import Payload
 from broker.runtime.threads import acquire_in_thread
@@ -543,7 +543,7 @@ class MqttBroker:
             ValueError: If DISCONNECT cannot carry `reason`.
         """
         _check_client_id(client_id)
-        if reason is not None and reason not in DISCONNECT_CODES:
+        if reason is not None and reason not in SERVER_DISCONNECT_CODES:
             raise ValueError(f"reason must be a ReasonCode for DISCONNECT, such as 0x8B, got {reason!r}")
         return self._calls.run("drop_connection", partial(self._driver.drop, client_id, reason))
 
@@ -586,7 +586,7 @@ class MqttBroker:
             ValueError: If CONNACK cannot carry `reason` as a refusal.
         """
         _check_client_id(client_id)
-        if reason not in CONNACK_CODES:
+        if reason not in CONNACK_FAILURE_CODES:
             raise ValueError(
                 f"reason must be a ReasonCode that refuses CONNECT, such as 0x87, got {reason!r}"
             )

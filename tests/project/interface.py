@@ -21,7 +21,7 @@ import broker
 from broker.__main__ import main
 from broker.config import Between, Config, every_setting
 
-MODULES = re.compile(r"broker\.(errors|config|hook\.base|packet\.\w+|hook\.log\.\w+)")
+MODULES = re.compile(r"broker\.(errors|config|hook\.base|packet\.[a-z]\w*|hook\.log\.\w+)")
 SPECIAL_METHODS = {"__aenter__", "__aexit__", "__aiter__", "__anext__", "__enter__", "__exit__"}
 
 

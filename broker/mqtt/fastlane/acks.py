@@ -14,9 +14,9 @@ from broker.mqtt.client import Client
 from broker.mqtt.fastlane.current_read import CurrentRead
 from broker.mqtt.fastlane.runs import (
     ACK_BYTES,
-    PUBACK,
     count_acknowledged,
 )
+from broker.mqtt.gate import PUBACK
 from broker.session.delivery import WAIT_PUBACK, Delivery
 from broker.session.session import Session
 

@@ -9,7 +9,8 @@ from broker.core.sink import TopicSink
 from broker.mqtt.client import Client
 from broker.mqtt.fastlane.qos1 import PUBACK_HEADER
 from broker.mqtt.fastlane.route_cache import MAX_CACHED_TOPIC_BYTES, MAX_CACHED_TOPICS, RouteCache
-from broker.mqtt.fastlane.runs import MAX_FAST_LANE_PACKET_BYTES, PUBACK, PUBLISH_1
+from broker.mqtt.fastlane.runs import MAX_FAST_LANE_PACKET_BYTES, PUBLISH_1
+from broker.mqtt.gate import PUBACK
 from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
 from broker.packet.message import Message

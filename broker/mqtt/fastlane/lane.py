@@ -38,13 +38,13 @@ from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import (
     MAX_FAST_LANE_PACKET_BYTES,
     PINGREQ,
-    PUBACK,
     PUBLISH_0,
     PUBLISH_1,
     PUBLISH_RETAINED,
     TYPE_MASK,
 )
 from broker.mqtt.fastlane.uniform import NEEDS_HANDLERS, UniformPath
+from broker.mqtt.gate import PUBACK
 from broker.mqtt.output import NO_BACKPRESSURE
 from broker.mqtt.state import MqttState
 from broker.packet.wire import TopicNames

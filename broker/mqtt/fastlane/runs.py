@@ -18,6 +18,7 @@ from functools import cache, lru_cache
 from struct import Struct
 from typing import Final
 
+from broker.mqtt.gate import PUBACK
 from broker.packet.enums import Version
 from broker.packet.raw import (
     MAX_PACKET_ID,
@@ -34,7 +35,6 @@ MQTT_5: Final = Version.MQTT_5  # looking up an enum member is slow on Python 3.
 PUBLISH_0: Final = 0x30
 PUBLISH_RETAINED: Final = 0x31
 PUBLISH_1: Final = 0x32
-PUBACK: Final = 0x40
 PINGREQ: Final = 0xC0
 FIRST_BYTES: Final = (PUBLISH_0, PUBLISH_RETAINED, PUBLISH_1, PUBACK, PINGREQ)
 TYPE_MASK: Final = 0xF0

@@ -23,8 +23,9 @@ from broker.errors import (
 )
 from broker.hook.cancellation import finishing_step
 from broker.mqtt.client import SUCCESS_ACK, Client
-from broker.mqtt.gate import HeldAck
+from broker.mqtt.gate import PUBACK, HeldAck
 from broker.mqtt.state import MqttState
+from broker.packet._codes import ACK_FAILURE_CODES
 from broker.packet.codec import fit
 from broker.packet.enums import Version
 from broker.packet.message import Message
@@ -35,7 +36,6 @@ from broker.session.alias import InboundAliases
 from broker.session.session import Session
 
 # The first bytes of packets.
-PUBACK: Final = 0x40
 PUBREC: Final = 0x50
 PUBCOMP: Final = 0x70
 ACK_TYPES: Final[dict[int, type[Puback] | type[Pubrec] | type[Pubcomp]]] = {
@@ -43,7 +43,6 @@ ACK_TYPES: Final[dict[int, type[Puback] | type[Pubrec] | type[Pubcomp]]] = {
     PUBREC: Pubrec,
     PUBCOMP: Pubcomp,
 }
-ACK_FAILURE_CODES: Final = frozenset({0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99})  # [MQTT5 3.4.2.1, 3.5.2.1]
 TRANSIENT_CODES: Final = (ReasonCode.QUOTA_EXCEEDED, ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR)
 NO_BATCH: Final = -1  # makes an acknowledgement wait in the gate without waiting for the journal
 
@@ -100,7 +99,7 @@ def handle_publish(core: MqttState, client: Client, packet: Publish) -> Awaitabl
             message = admitted
         if qos == 2:
             return _hold(core, client, session, packet, message)
-        result = core.publishing.commit(client, message, packet.dup, qos == 1)
+        result = core.publishing.commit(client, message, dup=packet.dup, acknowledged=qos == 1)
     except MqttError as refusal:
         _refuse(core, client, packet, message, refusal)
         return None
@@ -125,7 +124,7 @@ async def _finish_admit(
         if packet.qos == 2:
             pending = _hold(core, client, session, packet, message)
         else:
-            result = core.publishing.commit(client, message, packet.dup, packet.qos == 1)
+            result = core.publishing.commit(client, message, dup=packet.dup, acknowledged=packet.qos == 1)
             if isinstance(result, Receipt):
                 pending = _reply(client, packet, result)
             else:

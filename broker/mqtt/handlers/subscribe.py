@@ -27,6 +27,7 @@ from broker.mqtt.handlers.publish import check_user_properties, free_doubtful_id
 from broker.mqtt.input import yield_time_slice
 from broker.mqtt.retained_feed import INITIAL_RETAINED_COST, RetainedFeed, cancel_retained_feed
 from broker.mqtt.state import MqttState
+from broker.packet._codes import SUBACK_FAILURE_CODES, UNSUBACK_FAILURE_CODES
 from broker.packet.enums import Version
 from broker.packet.packets import NO_PROPERTIES, Suback, Subscribe, SubscribeRequest, Unsuback, Unsubscribe
 from broker.runtime.diagnostics import quote
@@ -36,8 +37,6 @@ from broker.topic.subscription import Subscription
 
 log = logging.getLogger("broker.client")
 
-SUBACK_FAILURE_CODES: Final = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91, 0x97, 0x9E, 0xA1, 0xA2})
-UNSUBACK_FAILURE_CODES: Final = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91})
 LONG_PACKET_FILTERS: Final = 200  # more filters than this can fill a time slice
 LONG_PACKET_TURN: Final = object()  # a key for `MqttState.turns` that is no ClientID
 DECODED_FILTER_BYTES: Final = 160  # without its text
