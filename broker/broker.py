@@ -78,6 +78,8 @@ T = TypeVar("T")
 # The most that the program publishes before the event loop gets to run.
 BURST_MESSAGES = 64
 BURST_BYTES = 64 * 1024
+# A program may keep these objects, so they outlast an assembly. Other cached properties are made again.
+REBOUND_FEATURES = ("queues", "streams", "cable", "asgi_app")
 
 
 class Broker(Router):
@@ -207,8 +209,9 @@ class Broker(Router):
 
     def _rebind_features(self, queues: QueueService) -> None:
         cached = vars(self)
-        for name in ("_management", "_requests", "broadcast"):
-            cached.pop(name, None)
+        for name, attribute in vars(Broker).items():
+            if isinstance(attribute, cached_property) and name not in REBOUND_FEATURES:
+                cached.pop(name, None)
         for name in cached.keys() & {"queues", "streams"}:
             cached[name]._bind(queues)
         if "cable" in cached:

@@ -72,16 +72,14 @@ class LocalDistributor:
         router = self._router
         if retain:
             router.retain_builtin(message)
-        matched = router.route(message, may_defer=may_defer)
-        if router.deferred is None:
-            return MATCHED if matched else UNMATCHED
-        served, remaining = router.deferred
-        router.deferred = None
+        result = router.route(message, may_defer=may_defer)
+        if isinstance(result, bool):
+            return MATCHED if result else UNMATCHED
         progress = None
         if is_final and self._journal.has_store:
             progress = Progress.begin(self._notes, self._journal, message)
-            progress.record(served)
-        fan_out = self._start_fan_out(message, remaining, progress)
+            progress.record(result.served)
+        fan_out = self._start_fan_out(message, result.remaining, progress)
         return Receipt(hold=Hold(fan_out.done, fan_out.done), message=message)
 
     async def resume(self) -> None:

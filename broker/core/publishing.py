@@ -177,9 +177,20 @@ class PublishPipeline:
                 if sinks or message.retain:
                     self._check_quotas(source, message, sinks, acknowledged)
             if message.retain and self._hook_retains:
-                take = partial(self._take, source, message, sinks, changes, dup, acknowledged, append_id)
+                take = partial(
+                    self._take,
+                    source,
+                    message,
+                    sinks,
+                    changes,
+                    dup=dup,
+                    acknowledged=acknowledged,
+                    append_id=append_id,
+                )
                 return self._retain_by_hook(source, message, take, is_new=True)
-            return self._take(source, message, sinks, changes, dup, acknowledged, append_id)
+            return self._take(
+                source, message, sinks, changes, dup=dup, acknowledged=acknowledged, append_id=append_id
+            )
         except MqttError:
             # Otherwise a hook such as `dedup` would discard the sender's next attempt as a duplicate.
             self._take_back(source, message)
@@ -229,8 +240,9 @@ class PublishPipeline:
         which the hooks therefore know, *release* is called as soon as nothing can refuse it any more.
         """
         is_refusable = source.origin in REFUSABLE_ORIGINS
+        was_held = release is not None
         hold = None
-        if self._has_commit_hooks and release is None:
+        if self._has_commit_hooks and not was_held:
             hold = self._tell_hooks(source, message, dup)
         routed: Message | None = message
         receipt = UNMATCHED
@@ -240,7 +252,7 @@ class PublishPipeline:
             release()
         if routed is not None:
             # No sender repeats a will or a released message, so its fan-out has to survive a crash.
-            is_final = release is not None or not is_refusable
+            is_final = was_held or not is_refusable
             if routed.retain and not self._hook_retains:
                 distributed = self._distribute_retained(
                     source, routed, acknowledged, may_defer=not sinks, append_id=append_id, is_final=is_final
@@ -252,11 +264,11 @@ class PublishPipeline:
             receipt = combine_receipts(receipt, distributed) if sinks else distributed
         if not is_refusable:
             return receipt
-        batch = receipt.batch if release is not None else 0
+        batch = receipt.batch if was_held else 0
         # In a cluster, the batch with a release waits for the sink, so the sink must not wait for it.
-        if acknowledged and (self._has_store or (sinks and release is None)):
+        if acknowledged and (self._has_store or (sinks and not was_held)):
             batch = self._journal.require_commit(changes, message.topic_name) or receipt.batch
-            if self._journal.failure is not None and release is None and self._may_skip_commit(message):
+            if self._journal.failure is not None and not was_held and self._may_skip_commit(message):
                 # Waiting for a failing disk would stop the live traffic too.
                 batch = 0
         if batch or sinks or hold is not None:
@@ -312,7 +324,9 @@ class PublishPipeline:
         """Distribute a message with RETAIN, and retain it if there is room."""
         is_checked = acknowledged or source.origin == "program"  # by `commit`
         retain = is_checked or self._has_retained_room(source, message)
-        receipt = self.distributor.distribute(source, message, retain, may_defer, append_id, is_final)
+        receipt = self.distributor.distribute(
+            source, message, retain=retain, may_defer=may_defer, append_id=append_id, is_final=is_final
+        )
         # A will is deleted from the store once it is published, and a publisher whose QoS a hook has
         # lowered to 0 still relies on its PUBACK. Neither value may therefore wait in memory.
         if retain and (source.origin not in REFUSABLE_ORIGINS or (acknowledged and not message.qos)):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from typing import Any, Final
 
 from broker.core.cluster import GroupDirectory
@@ -23,6 +24,14 @@ from broker.topic.tree import Route, SubscriptionTree
 DropCallback = Callable[[str, Message | None, str], None]  # client_id, message, reason
 
 MAX_OFFLINE_AT_ONCE: Final = 1024  # a message for more offline sessions is queued by a FanOut
+
+
+@dataclass(frozen=True, slots=True)
+class Deferred:
+    """The subscriptions that `route` has served, and those of offline sessions that its caller must serve."""
+
+    served: tuple[Subscription, ...]
+    remaining: list[Subscription]
 
 
 class MessageRouter:
@@ -53,8 +62,6 @@ class MessageRouter:
         self._shared_choice: Choice = shared_choice
         self._has_delivery_hooks = hooks.inspects_delivery
         self._overflowed = set() if flow is None else flow.overflowed
-        # The subscriptions that `route` has served, and those that it has left to its caller.
-        self.deferred: tuple[tuple[Subscription, ...], list[Subscription]] | None = None
         self.fan_outs: dict[str, FanOut] = {}  # the unfinished ones, by topic
         self.directory: GroupDirectory | None = None  # set in a cluster
         self.is_stopping = False  # clients get no more jobs, and no shared messages of other members
@@ -68,11 +75,11 @@ class MessageRouter:
         self.tree.shares_routes = False
         self.tree.forget_routes()
 
-    def route(self, message: Message, *, may_defer: bool = False, to_groups: bool = True) -> bool:
+    def route(self, message: Message, *, may_defer: bool = False, to_groups: bool = True) -> bool | Deferred:
         """Deliver the message to every matching subscriber. Return False if there is none [MQTT5 3.3.4].
 
-        When this returns, the message is in every session, except that *may_defer* allows it to leave offline
-        sessions in `deferred`, which the caller must take. A cluster serves shared subscriptions itself.
+        When this returns, the message is in every session, unless *may_defer* is set and the result is a
+        `Deferred`. A cluster serves shared subscriptions itself.
         """
         topic_name = message.topic_name
         if self.fan_outs and topic_name in self.fan_outs:
@@ -106,8 +113,7 @@ class MessageRouter:
                 self._deliver_to_group(group, message)
         if message.qos:
             message.forget_frames()
-            self.deferred = None if deferred is None else (direct, deferred)
-        return route.size > 0
+        return route.size > 0 if deferred is None else Deferred(direct, deferred)
 
     def finish_fan_outs(self) -> None:
         """Make all deferred deliveries now, because the broker is stopping."""

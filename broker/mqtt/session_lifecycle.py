@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from broker.core.absent_members import has_connected_member
-from broker.core.access import ClientIdTaken
+from broker.core.access import NO_SESSION_PRESENT, ClientIdTaken
 from broker.core.revocation import mark_restored_session
 from broker.core.slices import Step
 from broker.core.source import Sender
@@ -109,7 +109,7 @@ def _report_end(core: MqttState, client: Client) -> MqttError:
     if core.hooks.has_hooks:
         client.info.ended_by = _ended_by(cause)
         if client.session is None and (client.info.ended_by != "network" or client.client_id):
-            core.hooks.on_connack(client.info, cause.reason, False)
+            core.hooks.on_connack(client.info, cause.reason, NO_SESSION_PRESENT)
     return cause
 
 
