@@ -1,4 +1,4 @@
-"""A WebSocket client written by hand, which can break every rule."""
+"""A minimal WebSocket client, which can break every rule."""
 
 from __future__ import annotations
 

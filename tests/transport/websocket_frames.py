@@ -1,3 +1,3 @@
-"""A WebSocket handshake and frames, built by hand."""
+"""A WebSocket handshake and frames, built without a library."""
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A node may have been away during a change, or may get its files from a template at each start. So each
 changed line has a record with a *revision*, and a comment in each file names the newest revision that it has.
-The comment travels with the contents: a file that is edited by hand keeps it and stays as it is, while an old
+The comment travels with the contents: a file changed in an editor keeps it and stays as it is, while an old
 copy gets the changes that came after it.
 """
 
@@ -28,7 +28,7 @@ from broker.runtime.text_files import in_steps
 log = logging.getLogger("broker.cluster")
 
 KIND = "accessline"
-UNDONE_KIND = "accessundone"  # the revision of a line that was then deleted by hand
+UNDONE_KIND = "accessundone"  # the revision of a line that was then deleted in an editor
 CHECK_SECONDS = 5
 NATS_SECONDS = 10
 WRITES_AT_ONCE = 200
@@ -126,12 +126,12 @@ class AccessRecord:
         return written
 
     async def _save_undone(self, updates: list[FileUpdate]) -> None:
-        """Record the grants that were deleted by hand, so that an old file does not bring them back."""
+        """Record the grants that were deleted in an editor, so that an old file does not bring them back."""
         undone = {each.name: b"%d" % each.revision for update in updates for each in update.undone}
         try:
             await self._share(UNDONE_KIND, undone)
         except BrokerError as error:
-            log.warning("NATS has not recorded the users and rules that were deleted by hand: %s", error)
+            log.warning("NATS has not recorded the users and rules that were deleted from a file: %s", error)
 
     def _group_by_file(self, by_listener: dict[str, list[Entry]]) -> list[FileUpdate]:
         updates: dict[str, FileUpdate] = {}

@@ -223,7 +223,7 @@ class Accounts:
             return [ChangedLine(user_name, "", encoded_hash, hashes)] if hashes else []
 
         await self._edit(path, change)
-        if self._acls and not is_new:  # a user who was added by hand must not come without its rules
+        if self._acls and not is_new:  # a user who was added in an editor must not come without its rules
             with contextlib.suppress(ConfigError):
                 await self._read_rules("")
         await self._read_passwords(SAVED)

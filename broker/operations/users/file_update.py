@@ -46,7 +46,7 @@ class FileUpdate:
         self.entries: list[Entry] = []
         self.restored: list[str] = []  # whose changes the file lacked
         self.overridden: list[str] = []  # the users to whom an old file gives a hash that they never had
-        self.undone: list[Entry] = []  # grants that the file has had, and that were then deleted by hand
+        self.undone: list[Entry] = []  # grants that the file has had, and that were then deleted in an editor
 
     def write(self) -> None:
         """Call this in a thread. Raise OSError or BrokerError."""

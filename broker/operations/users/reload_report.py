@@ -76,7 +76,7 @@ def _describe_banned_additions(core: Core, before: LoadedFiles, after: LoadedFil
 
 
 def describe_other_edits(before: LoadedFiles, after: LoadedFiles, own: Container[Subject]) -> list[str]:
-    """Name the edits by hand that came into force with a live change to the *own* subjects."""
+    """Name the direct edits that came into force with a live change to the *own* subjects."""
     result = ReloadResult()
     _compare_users(result, before, after, own)
     wider, _ = _compare_rules(result, before, after, own)

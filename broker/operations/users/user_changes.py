@@ -216,7 +216,7 @@ class UserChanges:
         if not (self.scope.find_user(user_name) or sessions):
             await self._require_user(user_name, methods)
         files = self._writable_password_files(user_name)
-        if accounts.password_path and accounts not in files:  # the user may have been added by hand
+        if accounts.password_path and accounts not in files:  # the user may have been added in an editor
             files.append(accounts)
         try:
             if methods:  # first, because a callback decides about a name that has no password

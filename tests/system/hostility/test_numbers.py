@@ -1,4 +1,4 @@
-"""Large numbers of what is allowed."""
+"""Memory use with many connections, retained messages and subscriptions."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ RETAINED = 100_000
 SUBSCRIPTIONS = 100_000
 
 
-def counted(s: Scene, at_rest: int) -> int:
-    """Bytes that the broker takes above *at_rest*; what it counts must be about that, and rather more."""
+def check_budget_covers_memory(s: Scene, at_rest: int) -> int:
+    """Return the bytes that the broker takes above *at_rest*. Its budget must count about as many."""
     taken, counts = s.memory() - at_rest, s.sys()["store/messages/bytes"]
     assert taken < counts * 1.1 + 10 * MIB, f"{taken} bytes are taken and {counts} counted"
     return taken
@@ -38,7 +38,7 @@ def test_ten_thousand_idle_connections() -> None:
                     assert each.expect("CONNACK").reason_code == 0
         # And now and then a newcomer of the bystander's.
         s.wait_until(lambda: s.sys()["clients/connected"] == CONNECTIONS + 2, "all are connected")
-        assert counted(s, s.at_rest) < CONNECTIONS * 12_000
+        assert check_budget_covers_memory(s, s.at_rest) < CONNECTIONS * 12_000
         time.sleep(1.0)  # the bystander among idle ones
         for line in (lines[0], lines[-1]):
             line.fence()
@@ -59,7 +59,7 @@ def test_a_hundred_thousand_retained_messages() -> None:
             )
         publisher.fence()
         assert s.sys()["retained messages/count"] == RETAINED
-        counted(s, s.at_rest)
+        check_budget_covers_memory(s, s.at_rest)
         others = [s.line().connect(f"reader-{n}") for n in range(3)]
         with reading(others):
             for line in others:
@@ -85,7 +85,7 @@ def test_a_hundred_thousand_subscriptions() -> None:
             for _ in range(5):
                 assert line.expect("SUBACK").reason_codes == [0] * 1000
         assert s.sys()["subscriptions/count"] == SUBSCRIPTIONS + 2
-        counted(s, before)
+        check_budget_covers_memory(s, before)
         publisher = s.line().connect("publisher")
         for number, line in enumerate(lines):
             publisher.send(wire.publish(f"city/{number}/4999/x"), wire.publish(f"city/{number}/x/4998"))
