@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 import subprocess
+import sys
 from contextlib import ExitStack, closing
 
 import pytest
@@ -214,7 +215,10 @@ def test_tutorial_gives_one_row_for_each_message_after_kills_and_a_late_backlog(
             for each in records[::100]:
                 producer.produce("plant", each.value(), each.key(), headers=each.headers())
         tutorial.start_broker("late", kafka.address)
-        devices = blocks(TUTORIAL, "sh")[2].replace("-q", f"-h 127.0.0.1 -p {broker.port} -q")
+        devices = blocks(TUTORIAL, "sh")[2]
+        devices = devices.replace(
+            "pybroker pub", f"{sys.executable} -m broker pub -h 127.0.0.1 -p {broker.port}"
+        )
         subprocess.run(["sh", "-ec", devices], check=True)
         tutorial.wait_for_job(job, "commits", len(tutorial.wait_for_messages(MESSAGES + 2)))
         job.kill()

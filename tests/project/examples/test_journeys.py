@@ -39,7 +39,7 @@ class Reader:
         self.last_command = ""
 
     def localize(self, text):
-        text = re.sub(r"mosquitto_[ps]ub(?!.* -p )", r"\g<0> -p 1883", text)
+        text = re.sub(r"(pybroker |mosquitto_)[ps]ub(?!.* -p )", r"\g<0> -p 1883", text)
         text = re.sub(r"//(\*|0\.0\.0\.0):", "//127.0.0.1:", text)
         return re.sub(r"\b\d{4}\b", lambda match: self.ports.get(match[0], match[0]), text)
 
@@ -59,7 +59,7 @@ class Reader:
             self.start(command, options)
             return
         done = subprocess.run(command, input="secret\n", stdout=subprocess.PIPE, text=True, **options)
-        assert done.returncode == 0, f"{command}\n{done.stdout}"
+        assert done.returncode == int(command.endswith("# fails")), f"{command}\n{done.stdout}"
         if command.startswith("pybroker init"):
             settings = self.folder / "broker.toml"
             settings.write_text(self.localize(settings.read_text()))
@@ -112,7 +112,6 @@ class Reader:
     "name", [pytest.param(each, marks=[pytest.mark.full] * (each == "sensor-data")) for each in JOURNEYS]
 )
 def test_journey(name, tmp_path):
-    require_tool("mosquitto_pub", install="mosquitto-clients")
     require_tool("curl")
     if name == "history":
         require_tool("sqlite3")
