@@ -74,6 +74,7 @@ def parameters(function: Any) -> Iterator[str]:
 
 
 def signature(start: str, arguments: list[str], end: str = "") -> str:
+    end = end.replace("builtins.", "")  # the source needs it in a class with a method called `list`
     text = f"{start}({', '.join(arguments)}){end}"
     if len(text) > LINE_LENGTH:
         text = f"{start}(\n" + "".join(f"    {each},\n" for each in arguments) + f"){end}"

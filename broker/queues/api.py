@@ -112,7 +112,6 @@ class LogAdministration:
         """Delete the messages and all cursors. Return False if *name* is not defined.
 
         Subscriptions stay. They continue from index 1 of a new epoch once the name is used again.
-        A queue's delayed jobs and waiting retries are deleted with it.
         """
         self._check()
         await self._refresh()
@@ -126,7 +125,10 @@ class LogAdministration:
 
 
 class Queues(LogAdministration):
-    """Durable queues. As with `Broker.publish`, no hook is asked for permission to publish or subscribe."""
+    """Durable queues. As with `Broker.publish`, no hook is asked for permission to publish or subscribe.
+
+    Deleting a queue also deletes its delayed jobs and waiting retries.
+    """
 
     _is_queues = True
 

@@ -242,7 +242,7 @@ class LocalReader(Generic[Item]):
 
     @in_broker_loop
     async def close(self) -> None:
-        """End the subscription. Unacknowledged queue messages are delivered again to the next one."""
+        """End the subscription."""
         self._feed.close()
 
     async def __anext__(self) -> Item:
@@ -279,7 +279,10 @@ class StreamSubscription(LocalReader[StreamRecord]):
 
 
 class QueueSession(LocalReader[QueueDelivery]):
-    """An async iterator of QueueDelivery and an async context manager. `Queues.subscribe` returns it."""
+    """An async iterator of QueueDelivery and an async context manager. `Queues.subscribe` returns it.
+
+    After it has closed, its unacknowledged messages are delivered again to the next subscription.
+    """
 
     def __init__(self, feed: LocalFeed, log_names: Sequence[str], group: str, options: ReadOptions) -> None:
         super().__init__(feed, [Target(name, group=group) for name in log_names], options)
