@@ -1,4 +1,4 @@
-"""A log made by hand, for tests of what writes one and of what reads one."""
+"""A log written without a broker, for tests of what writes one and of what reads one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A small bronze table made by hand: rows in the shape that `spark.ingest` gives them."""
+"""A small, fixed bronze table: rows in the shape that `spark.ingest` gives them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def place(offset: int, at: int, node: str = "n1", epoch: int = 100) -> Row:
 
 
 def said(offset: int, topic: str, payload: bytes | str, at: int = NOON, **more: Any) -> Row:
-    """One message, for tests that write payloads by hand."""
+    """One message, for tests that choose their own payloads."""
     raw = payload.encode() if isinstance(payload, str) else payload
     levels = topic.split("/")
     where = {name: more.pop(name) for name in ("node", "epoch") if name in more}

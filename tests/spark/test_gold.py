@@ -1,4 +1,4 @@
-"""bronze -> gold, on a few rows written by hand: every table, reruns, and rows that come late."""
+"""bronze -> gold, on a few fixed rows: every table, reruns, and rows that come late."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ def test_the_password_is_not_shown_and_comes_along(tmp_path: Path) -> None:
     assert Address().secret() is None
 
 
-# ---- a broker made by hand
+# ---- a scripted broker
 
 
 @contextlib.contextmanager

@@ -196,7 +196,7 @@ def test_a_payload_that_is_no_base64_is_quarantined_alone(tmp_path: Path) -> Non
 
 
 def test_a_name_that_promises_more_than_is_there(tmp_path: Path) -> None:
-    """The checksum fits, the offsets do not: a segment whose name was changed by hand."""
+    """The checksum fits, the offsets do not: a segment that was renamed."""
     place = closed(tmp_path, 0, 10)
     wrong = place.with_name(place.name.replace(f"{9:020}", f"{19:020}"))
     place.rename(wrong)

@@ -64,7 +64,7 @@ def test_payloads_are_broken_late_and_doubled(few: list[MessageRecord | EventRec
         late += wait > 30_000_000
         future += wait < -30_000_000
     assert 0 < broken < 30
-    assert late > 0
+    assert late > 0 and future > 0
     doubled = sum(record.flags & 1 for record in few if isinstance(record, MessageRecord))
     assert doubled > 0
 

@@ -1,4 +1,4 @@
-"""Sparkplug B without a JVM: bytes by hand, every data type, aliases, seq."""
+"""Sparkplug B without a JVM: fixed bytes, every data type, aliases, seq."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from spark.silver.sparkplug import (
     number_and_text,
 )
 
-# Written by hand from the .proto of the standard: timestamp 1, seq 3, one metric "t" of type Int8 = -1
+# Follows the .proto of the standard: timestamp 1, seq 3, one metric "t" of type Int8 = -1
 BY_HAND = bytes.fromhex("08 01  12 0a  0a 01 74  10 07  20 01  50 ff 01  18 03".replace(" ", ""))
 
 
