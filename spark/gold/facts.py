@@ -31,7 +31,7 @@ from spark.session import crash_point, temporary_settings, tuned_for
 from spark.silver.doubts import Doubt, doubts_of, rule_doubts
 from spark.silver.encodings import GZIP_MAGIC, gunzip
 from spark.silver.facts import Key, RuleFacts, Topic
-from spark.silver.findings import Finding, findings_of
+from spark.silver.findings import FINDINGS_VERSION, Finding, findings_of
 from spark.silver.tables import Silver
 from spark.silver.trials import Example
 from spark.tables.base import Table, literal, struct_type
@@ -86,7 +86,7 @@ class Facts:
                 *map(decoded.notes.get, ("redone", "redo")),
                 deletions(self._lake, "messages").mark,
             ],
-            "rules": json.dumps(list(self._rules.values())),
+            "rules": json.dumps([FINDINGS_VERSION, *self._rules.values()]),
             "sensors": self._sensors.progress.mark,
             "newest": max(days, default=""),
             "unfinished": [],

@@ -13,6 +13,7 @@ from pyspark.sql import functions as F
 
 from spark.gold.readings import IS_REPLACED, LAG_SECONDS, MAY_BE_LATEST, with_sql
 from spark.gold.values import HOUR, INTERVAL_NUMBER, IS_MEASUREMENT
+from spark.silver.conditions import with_condition
 from spark.silver.doubts import Doubt
 from spark.silver.rules import DEFAULT
 from spark.silver.suggestions import Settings, toml_lines
@@ -37,18 +38,26 @@ SAMPLE_ORDER = "shiftleft(unix_seconds(received_at) % 3600, 48) + unix_seconds(e
 IS_DOUBTFUL = "implausible + unreadable > 0 OR shift IS NOT NULL OR unjudged IS NOT NULL"
 IS_NOTABLE = f"repeated + bad > 0 OR {IS_DOUBTFUL}"
 BUILT_IN_RULES = tuple(rule["name"] for rule in tomllib.loads(DEFAULT.read_text())["rule"])
+# The StatusCodes of OPC UA that mean Uncertain and Bad. Each has ten digits.
+IS_BAD_CODE = f"(number BETWEEN {0x4000_0000} AND {0x42FF_FFFF} OR number BETWEEN {2**31} AND {2**32 - 1})"
+BAD_CODE = r"=[0-9]{10}$"
 # A quality that no rule explains, as field=value. The field is empty for the tag `quality`. Other numbers
-# than these are left alone, because they may measure a signal or a flow. `lower` would load ICU.
+# than these are left alone, because they may measure a signal or a flow. Only `qc` and the codes of OPC UA
+# are clear enough to be sought at any depth, and under the user's own rules. `lower` would load ICU.
 UNJUDGED = f"""CASE
     WHEN startswith(quality, 'code ') THEN '=' || substring(quality, 6, 40)
-    WHEN rule NOT IN {BUILT_IN_RULES} OR NOT used THEN NULL
-    WHEN field NOT RLIKE r'(?i)^(q|quality|status)\\z' THEN NULL
+    WHEN NOT used THEN NULL
+    WHEN meter IS NULL AND (
+        {IS_BAD_CODE} AND field RLIKE r'(?i)^([^=]*[.])?status(_?code)?\\z'
+        OR number IN (0, 1, 2, 3, 192) AND field RLIKE r'(?i)^([^=]*[.])?qc\\z'
+    ) THEN field || '=' || bigint(number)
+    WHEN rule NOT IN {BUILT_IN_RULES} OR field NOT RLIKE r'(?i)^(q|qc|quality|status)\\z' THEN NULL
     WHEN number IS NULL THEN field || '=' || left(text, 40)
     WHEN number IN (0, 1, 192) AND field NOT RLIKE '(?i)status' THEN field || '=' || int(number) END"""
 BAD_WORD = "(?i)=(bad|uncertain)"
-RAISES_DOUBT = f"unjudged RLIKE '^=|=(0|1|192)$|{BAD_WORD}'"
-# The likely good one is 192, as in OPC DA, or else the usual one.
-CANDIDATE = f"struct(NOT unjudged RLIKE '{BAD_WORD}', endswith(unjudged, '=192'), points, unjudged)"
+RAISES_DOUBT = f"unjudged RLIKE '^=|=(0|1|192)$|{BAD_CODE}|{BAD_WORD}'"
+# The likely good one is 192 as in OPC DA, or a `qc` of 3 as on Siemens' databus, or else the usual one.
+CANDIDATE = f"struct(NOT unjudged RLIKE '{BAD_WORD}', unjudged RLIKE '(?i)(=192|qc=3)$', points, unjudged)"
 LIKELY_GOOD = """array_max(
     filter(candidates, each -> startswith(each.unjudged, substring_index(doubted, '=', 1) || '='))
 ).unjudged"""
@@ -130,21 +139,19 @@ def notable_topics(quality: DataFrame) -> list[dict[str, Any]]:
 def add_doubts(
     others: Sequence[Doubt], topics: Sequence[Mapping[str, Any]], rules: Mapping[str, Settings]
 ) -> list[Doubt]:
-    """Return *others* and the doubts about *topics*. All doubts about a topic suggest the same rule."""
+    """Return *others* and the doubts about *topics*, whose rules only the user can confirm."""
     doubts = list(others)
-    suggested = {doubt.topic: doubt.settings for doubt in others}
+    ready = {doubt.topic: doubt.settings for doubt in others if doubt.settings}
     for row in topics:
         topic = row["topic"]
-        settings = tomllib.loads(suggested.get(topic, "")) or dict(rules.get(row["rule"], {}))
+        settings = tomllib.loads(ready.get(topic, "")) or dict(rules.get(row["rule"], {}))
         for kind, message, sample, changes in _findings(row, settings):
-            doubts.append(Doubt(topic, kind, message, sample, ""))
-            if settings and kind == "quality" and row["unjudged"].endswith(("=0", "=1")):
-                # The key may hold a measurement, such as the quality of a radio link.
-                doubts[-1] = doubts[-1]._replace(possible="\n".join(toml_lines(settings | changes)))
-            elif settings and changes:
-                settings |= changes
-                suggested[topic] = "\n".join(toml_lines(settings))
-    return [doubt._replace(settings=suggested.get(doubt.topic, "")) for doubt in doubts]
+            possible = ""
+            if settings and changes:
+                possible = "\n".join(toml_lines(settings | changes))
+                message = with_condition(message, changes, has_ready=topic in ready)
+            doubts.append(Doubt(topic, kind, message, sample, "", possible))
+    return doubts
 
 
 def _findings(row: Mapping[str, Any], settings: Settings) -> Iterator[Finding]:
@@ -152,7 +159,7 @@ def _findings(row: Mapping[str, Any], settings: Settings) -> Iterator[Finding]:
     sample = row["sample"]
     if row["unreadable"] and sample["unread_time"]:
         path, _, text = sample["unread_time"].partition("=")
-        message = "The time is unreadable or has no zone, so the readings are placed by arrival."
+        message = "The time is unreadable or has no zone, so the readings got the time of arrival."
         yield _time_finding(row, message, text, _for_unread_time(path, text, sample["arrival"], settings))
     elif row["shift"] or row["implausible"]:
         stated, arrival = (EPOCH + timedelta(seconds=sample[name] or 0) for name in ("stated", "arrival"))
@@ -160,7 +167,11 @@ def _findings(row: Mapping[str, Any], settings: Settings) -> Iterator[Finding]:
         changes: Settings = {"clock": "arrival"}
         if shift := row["shift"]:
             direction = "behind" if shift > 0 else "ahead of"
-            message = f"The time is steadily {abs(shift) / 3600:g} h {direction} arrival: check its zone."
+            cause = "messages were sent late" if shift > 0 else "values are forecasts"
+            message = (
+                f"The time is steadily {abs(shift) / 3600:g} h {direction} arrival."
+                f" Either the {cause}, or the device has a wrong clock or time zone."
+            )
             if zone := settings.get("event_time", {}).get("zone"):
                 offset = arrival.astimezone(configured_zone(zone)).utcoffset() or timedelta()
                 if corrected := _zone(offset.total_seconds() - shift):
@@ -171,11 +182,20 @@ def _findings(row: Mapping[str, Any], settings: Settings) -> Iterator[Finding]:
                 changes = {"clock": "device"}
         yield _time_finding(row, message, example, changes)
     if row["unjudged"] and "quality" not in settings:
-        field, _, value = row["unjudged"].partition("=")
-        message = "No rule says which qualities are good, so all readings are used. Check the list in good."
-        if path := field or _path_of_quality_tag(settings):
-            quality = {"path": path, "good": _good_values(value) if field else [value]}
-            yield "quality", message, f"{path} = {value}", {"quality": quality}
+        yield from _quality_findings(row, settings)
+
+
+def _quality_findings(row: Mapping[str, Any], settings: Settings) -> Iterator[Finding]:
+    field, _, value = row["unjudged"].partition("=")
+    if field and re.search(BAD_CODE, row["unjudged"]) and row["bad"]:
+        return  # decoding has judged the `Value` beside this status
+    message = "No rule says which qualities are good, so all readings are used."
+    if "[" in field:  # as a path, one entry would judge the whole list
+        message += " To judge each entry of the list, give the topic a rule with records and quality."
+        yield "quality", message, f"{field} = {value}", {}
+    elif path := field or _path_of_quality_tag(settings):
+        quality = {"path": path, "good": _good_values(value) if field else [value]}
+        yield "quality", message, f"{path} = {value}", {"quality": quality}
 
 
 def _time_finding(row: Mapping[str, Any], message: str, example: str, changes: Settings) -> Finding:
@@ -191,8 +211,10 @@ def _good_values(usual: str) -> list[str | int]:
     """A point does not show whether 0 and 1 were false and true. If they were, true is good."""
     if usual in ("0", "1"):
         return [int(usual), True]
-    if usual == "192":
-        return [192]
+    if re.match(BAD_CODE, f"={usual}"):
+        return [0]
+    if usual in ("2", "3", "192"):
+        return [int(usual)]
     return ["good", "ok"] if re.match(BAD_WORD, f"={usual}") else [usual]
 
 

@@ -9,11 +9,12 @@ from difflib import get_close_matches
 from functools import cache
 from typing import Any, NamedTuple
 
+from spark.silver.conditions import condition_of, with_condition
 from spark.silver.facts import MAX_LISTED_METERS, RuleFacts, paths_of
 from spark.silver.findings import Finding
 from spark.silver.rules import DEFAULT, read_rules
 from spark.silver.suggestions import Settings, printable, quoted, shortened, toml_lines
-from spark.silver.trials import Example, apply
+from spark.silver.trials import DECIMAL_OR_COLUMNS, Example, apply
 
 KINDS = ("rule", "meter", "mixed", "split", "time", "quality", "text", "unclear", "words")
 SPARKPLUG = 'format = "sparkplug"'
@@ -36,14 +37,14 @@ class Doubt(NamedTuple):
 
 
 def doubts_of(topic: str, rule: RuleFacts, findings: Sequence[Finding], example: Example) -> list[Doubt]:
-    """Only one rule can read a topic, so the certain findings share their settings."""
+    """Only one rule can read a topic, so the findings with a ready rule share their settings."""
 
     def with_proposal(finding: Finding, settings: Settings) -> Settings | None:
         return apply(finding.proposal, settings, example) if finding.proposal and settings else None
 
     settings = rule.settings
     for finding in findings:
-        if finding.is_certain:
+        if _is_ready(finding):
             settings = with_proposal(finding, settings) or settings
     if "series" in settings and "series" not in rule.settings:  # this rule replaces the whole old one
         whole = _lines({"name": rule.name, "filter": list(rule.filters)} | settings)
@@ -52,15 +53,20 @@ def doubts_of(topic: str, rule: RuleFacts, findings: Sequence[Finding], example:
         return [Doubt(topic, join.kind, join.message, shortened(join.sample), "", whole), *others]
     doubts = []
     for finding in findings:
-        possible = None if finding.is_certain else with_proposal(finding, settings)
-        certain = _lines(settings) if finding.is_certain and settings != rule.settings else ""
+        possible = None if _is_ready(finding) else with_proposal(finding, settings)
+        ready = _lines(settings) if _is_ready(finding) and settings != rule.settings else ""
         message = finding.message
-        if possible and settings != rule.settings:
-            message += " Only one rule reads a topic: to use this one, take the topic out of its other rule."
-        rules = (certain, _lines(possible or {}))
+        if possible:
+            message = with_condition(message, finding.proposal or {}, has_ready=settings != rule.settings)
+        rules = (ready, _lines(possible or {}))
         doubt = Doubt(topic, finding.kind, message, shortened(finding.sample), *rules, finding.is_warning)
         doubts.append(doubt._replace(figures=tuple(finding.figures)))
     return doubts
+
+
+def _is_ready(finding: Finding) -> bool:
+    is_ambiguous = DECIMAL_OR_COLUMNS in finding.message
+    return finding.is_certain and not (is_ambiguous or condition_of(finding.proposal or {}))
 
 
 def _lines(settings: Settings) -> str:
@@ -131,11 +137,7 @@ def _one_for_each_rule(doubts: Sequence[Doubt]) -> list[Doubt]:
         key = (doubt.topic, doubt.settings or doubt.possible or doubt.kind)
         if earlier := joined.get(key):
             message = f"{earlier.message} {doubt.message}"
-            joined[key] = earlier._replace(
-                message=message,
-                possible=earlier.possible or doubt.possible,
-                figures=(*earlier.figures, *doubt.figures),
-            )
+            joined[key] = earlier._replace(message=message, figures=(*earlier.figures, *doubt.figures))
         else:
             joined[key] = doubt
     return list(joined.values())

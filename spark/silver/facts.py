@@ -171,7 +171,7 @@ class Topic:
             "unused_times": [key.field for key in self.unused_times],
             "changed": [key.field for key in (*self.changed_units, *self.changed_identities)],
             "by_position": [INDEX.sub("[]", key.field) for key in self.numeric if INDEX.search(key.field)],
-            "unread_numbers": [key.field for key in self.unread_numbers],
+            "unread_numbers": [key.field for key in (*self.unread_numbers, *self._partly_unread())],
             "fields": [key.field for key in self.keys],
         }
         return {
@@ -296,6 +296,14 @@ class Topic:
                 distinct=key.distinct_labels,
             )
         ]
+
+    def _partly_unread(self) -> Iterator[Key]:
+        """Yield the numeric fields that also had a text such as `21,5 C`, for which no rule may be safe."""
+        for key in self.numeric:
+            if key.is_text and key.field not in self.settings.get("numbers", ()):
+                texts = (text for text in key.examples if not NUMERIC_TEXT.fullmatch(text))
+                if any(map(QUANTITY.fullmatch, texts)):
+                    yield key
 
     def unmatched_paths(self) -> Iterator[str]:
         """Yield `setting: path` for each path of the rule that no message of this topic had."""

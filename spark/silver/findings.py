@@ -1,7 +1,8 @@
 """Decide which facts about a topic call for the user's attention.
 
-A finding is *certain* if the data shows that its proposal is right. Where only the user can know, as with a
-number that could be a meter or a motor's speed, the rule is offered as a possibility.
+A finding is *certain* if the data clearly shows a misreading. Its rule is then ready to paste, unless
+`conditions.py` has a condition for it. Where only the user can know, as with a number that could be a meter
+or a motor's speed, the rule is offered as a possibility.
 
 A run prints the *warnings*: certain misreadings, names of sensors that share a series, and doubts about the
 increase of a meter. Only the report lists the other findings.
@@ -23,6 +24,7 @@ from spark.silver.times import MAX_AHEAD_SECONDS, MAX_ZONE_SECONDS, parse_time
 from spark.silver.trials import NO_NUMBER, advise_on_text
 from spark.wording import MISMATCH_ADVICE, mismatch
 
+FINDINGS_VERSION = 1  # a new number makes the next update describe all topics again
 MAX_ADDED_TAGS = 3
 MIN_PATTERN_MESSAGES = 10  # fewer messages show a pattern by chance
 MIN_RUN_MESSAGES = 5  # to call a clock stuck, or a series a meter
@@ -32,6 +34,7 @@ SERIAL = re.compile(r"[-+\d.:TZ ]+|[\da-f-]{32,36}")  # a count, a time or a UUI
 # The lists in which LoRaWAN servers say which gateways heard a message, and on which channel.
 RECEPTION = re.compile(r"(?i)\b(rx_?info|rx_?metadata|gateways|hotspots)\[")
 MAX_SERIES_CHARACTERS = 200
+PERCENTAGES = (10, 100)  # whole numbers that stay in this range are rather a load than numbers of sensors
 
 
 class Finding(NamedTuple):
@@ -147,7 +150,7 @@ def _times(topic: Topic) -> Iterator[Finding]:
         message = "looks like a time, but is not used, and each position in its list is a series."
         yield _about(key, "split", message, {"use_time": key.field}, is_certain=is_certain)
     else:
-        message = "looks like a time, but the readings are placed by arrival."
+        message = "looks like a time, but the readings got the time of arrival."
         is_certain = is_certain and not any(each.timed for each in topic.keys)
         yield _about(key, "time", message, {"use_time": key.field}, is_certain=is_certain)
 
@@ -198,8 +201,8 @@ def _split(topic: Topic) -> Iterator[Finding]:
             value = key.series.partition(f" {name}=")[2].partition(" ")[0]
             if (is_vague or is_one_curve) and SERIAL.fullmatch(value):
                 message = (
-                    f"{quoted(name)} was taken for a sensor's name, and has {key.series_count} values in"
-                    f" {key.points} messages. If it numbers the messages, it should not name a series."
+                    f"{quoted(name)} was taken for a sensor's name, but its {key.series_count} values hardly"
+                    " ever return. If it numbers the messages, it should not name a series."
                 )
                 finding = _about(key, "split", "", {"add_names": [], "drop_name": name})
                 yield finding._replace(message=message, sample=key.series)
@@ -221,6 +224,8 @@ def _units(topic: Topic) -> Iterator[Finding]:
         else:
             message = f"changed ({units}), but the numbers beside it are one series, and are not converted."
             is_certain = "unit" in key.words and len(topic.numeric) == 1
+            if not is_certain:
+                message += " If it is their unit, give each unit its own series."
             yield _about(key, "mixed", message, {"add_names": [key.field]}, is_certain=is_certain)
 
 
@@ -233,7 +238,8 @@ def _is_returning(key: Key) -> bool:
 def _may_be_name(topic: Topic, key: Key) -> bool:
     """Judge a key whose words say nothing. A reading must vary beside all of its labels."""
     is_index = (key.min_number or 0) >= 0 and key.max_number != 1 and not VALUE_KEY.fullmatch(key.words)
-    if key.numbers and not is_index:
+    is_percentage = PERCENTAGES[0] <= (key.min_number or 0) <= (key.max_number or 0) <= PERCENTAGES[1]
+    if key.numbers and (is_percentage or not is_index):
         return False
     return any(
         each.varies and each.points >= 0.9 * key.points for each in _readings(topic.numbers_beside(key))
@@ -274,7 +280,7 @@ def _names(topic: Topic) -> Iterator[Finding]:
         return
     key = keys[0]
     count = f"{'about ' * (key.distinct_labels >= EXACT_LABELS)}{key.distinct_labels} values"
-    message = f"has {count} in {key.labels} messages, but the numbers beside it are one series."
+    message = f"has {count}, but the numbers beside it are one series."
     # A name for the whole message would also split the readings of other objects.
     is_certain = bool(certain) and not (
         key.parent and any(topic.numbers_beside(key)) and len({each.parent for each in topic.numeric}) > 1
@@ -305,7 +311,7 @@ def _repeats(topic: Topic) -> Iterator[Finding]:
         MIN_PATTERN_MESSAGES, topic.points / MIN_RUN_MESSAGES
     ):
         message = (
-            f"Many points ({topic.repeats:,} of {topic.points:,}) were left out, because an earlier message"
+            f"Many values ({topic.repeats:,} of {topic.points:,}) were left out, because an earlier message"
             " had the same time and content. If they are separate events, keep them."
         )
         yield _about(key, "time", "", {"repeats": "keep"})._replace(message=message)

@@ -24,7 +24,9 @@ def find_doubts(topic, payloads):
 
 
 def pasted(doubts):
-    text = "\n\n".join(["builtin = true", *(each["rule"] for each in advice(doubts))])
+    text = "\n\n".join(
+        ["builtin = true", *(each["rule"] or each["possible_rule"] for each in advice(doubts))]
+    )
     return rules_of(tomllib.loads(text))
 
 
@@ -34,7 +36,7 @@ def pasted(doubts):
 def test_one_message_is_enough_to_notice_text(payload):
     [doubt] = find_doubts("t", [payload])
     assert (doubt.kind, doubt.sample) == ("text", payload)
-    assert doubt.settings
+    assert doubt.settings or doubt.possible
 
 
 @pytest.mark.parametrize("payloads", [["v1.2.3"], ["2026-11-27T12:00:00Z", "2026-11-27T12:00:01Z"]])
@@ -79,7 +81,7 @@ def numbers_in(payload, doubts):
 )
 def test_a_suggested_rule_never_gives_a_wrong_number(form, readings):
     doubts = find_doubts("t", [form.format(text) for text in readings])
-    if any(doubt.settings for doubt in doubts):
+    if any(doubt.settings or doubt.possible for doubt in doubts):
         assert numbers_in(doubts[0].sample, doubts)
         for text, number in readings.items():
             assert numbers_in(form.format(text), doubts) in ([], [number])

@@ -111,17 +111,17 @@ MISREAD = {
         [("t", "node_id", 0, None), ("t", "t", 0, None)],
     ),
     "unknown time key": (
-        "time",
+        "time?",
         lambda n: {"measured_at": datetime.fromtimestamp(T + n, UTC).isoformat(), "t": 1},
         [("t", "measured_at", "2026-11-27T11:59:00+00:00", T), ("t", "t", 1, T)],
     ),
-    "collectd": ("text", lambda n: f"{T + n}.5:{1714962432 + n}\0", [("t", "v1", 1714962432, T + 0.5)]),
+    "collectd": ("text?", lambda n: f"{T + n}.5:{1714962432 + n}\0", [("t", "v1", 1714962432, T + 0.5)]),
     "csv": (
         "text",
         lambda n: f"21.5,{n},7",
         [("t", "v1", 21.5, None), ("t", "v2", 0, None), ("t", "v3", 7, None)],
     ),
-    "csv header": ("text", lambda n: f"time;t\r\n{T + n};21,5", [("t", "t", 21.5, T)]),
+    "csv header": ("text?", lambda n: f"time;t\r\n{T + n};21,5", [("t", "t", 21.5, T)]),
     "xml": (
         "text",
         lambda n: f'<?xml version="1.0"?>\n<r id="a">\n <t>{21.5 + n}</t>\n <h>40</h>\n</r>',
@@ -130,7 +130,7 @@ MISREAD = {
     "pairs": ("text", lambda n: f"T={21 + n},5 H=40%", [("t", "T", 21.5, None), ("t", "H", 40, None)]),
     "two pairs": ("text", lambda n: f"T={20.1 + n} H=49.8", [("t", "T", 20.1, None), ("t", "H", 49.8, None)]),
     "label and number": ("text", lambda n: f"Temp: {21.5 - n}", [("t", "Temp", 21.5, None)]),
-    "decimal comma": ("text", lambda n: f"{21 + n},5", [("t", "value", 21.5, None)]),
+    "decimal comma": ("text?", lambda n: f"{21 + n},5", [("t", "value", 21.5, None)]),
     "unit": ("text", lambda n: "offline" if n == 5 else "21.5 C", [("t", "value", 21.5, None)]),
     "unit in JSON": (
         "text",
@@ -143,22 +143,22 @@ MISREAD = {
         [("t id=pump-100", "t", 4, None)],
     ),
     "milliseconds": (
-        "time",
+        "time?",
         lambda n: {"timestamp_ms": (T - 28_000 + 700 * n) * 1000, "value": 21},
         [("t", "timestamp_ms", (T - 28_000) * 1000, T - 28_000), ("t", "value", 21, T - 28_000)],
     ),
     "timed pairs": (
-        "split",
+        "split?",
         lambda n: {"samples": [[T + n, 20], [T + n + 1, 21]]},
         [("t", "value", 20, T), ("t", "value", 21, T + 1)],
     ),
     "timed list": (
-        "split",
+        "split?",
         lambda n: {"b": 3, "samples": [{"ts": T + n, "t": 22}, {"ts": T + n - 60, "t": 21}]},
         [("t", "t", 22, T), ("t", "t", 21, T - 60), ("t", "b", 3, None)],
     ),
     "address": (
-        "split",
+        "split?",
         lambda n: {"info": {"devEui": "0a"}, "devAddr": f"7a0{n // 20}", "v": 3.9},
         [("t info.devEui=0a", "devAddr", "7a00", None), ("t info.devEui=0a", "v", 3.9, None)],
     ),
@@ -336,7 +336,7 @@ def test_ordinary_data_raises_no_warning(survey):
 def test_gateways_and_an_address_that_has_not_changed_are_left_to_the_report(survey):
     found = survey[1]["chirpstack"]
     assert not any(doubt["warning"] for doubt in found), printed(found)
-    assert any("deviceInfo.devEui" in doubt["rule"] for doubt in found)
+    assert any("deviceInfo.devEui" in doubt["possible_rule"] for doubt in found)
 
 
 @FULL
@@ -353,7 +353,8 @@ def test_the_time_of_an_uplink_is_preferred_to_that_of_a_gateway(spark, tmp_path
 
 
 def test_certain_doubts_named_fleets_and_meters_are_warnings(survey):
-    certain = [name for name, (kind, *_) in MISREAD.items() if not kind.endswith("?")]
+    certain = [name for name, (kind, *_) in MISREAD.items() if kind not in ("mixed?", "split?")]
+    certain += ["timed pairs", "timed list", "address"]
     for name in (*certain, "nested label", "tele/probes/SENSOR", "inverter", "senml", "stopped", "inputs"):
         assert any(doubt["warning"] for doubt in survey[1][name]), name
 
@@ -367,7 +368,7 @@ def test_healthy_topics_print_at_most_two_warnings(spark, tmp_path, capsys):
     text = capsys.readouterr().err
     assert len(warned) <= 2
     assert {topic for topic in healthy.HEALTHY if topic in text} <= set(warned)
-    assert f"The report lists {len(others)} lesser doubts" in text
+    assert f"The report has {len(others)} minor notes" in text
 
 
 def test_falling_neighbours_hide_no_inverter(survey):
@@ -382,7 +383,7 @@ def test_a_longer_history_gives_a_possible_rule(survey, topic, words):
 
 
 def test_a_second_rule_for_a_topic_says_that_it_replaces_the_first(survey):
-    assert "out of its other rule" in printed(survey[1]["two rules"])
+    assert "A ready rule is also given for this topic" in printed(survey[1]["two rules"])
 
 
 @pytest.mark.parametrize(

@@ -396,18 +396,14 @@ def test_the_rule_for_a_quality_in_flat_json_leaves_out_the_bad_readings(spark, 
 
 
 @pytest.mark.parametrize("shift", [None, 7200])
-@pytest.mark.parametrize(
-    ("guess", "is_certain"),
-    [("quality=0", False), ("q=1", False), ("=0", False), ("quality=192", True), ("status=GOOD", True)],
-)
-def test_the_rule_for_a_quality_that_may_be_a_measurement_is_a_comment(guess, is_certain, shift):
+@pytest.mark.parametrize("guess", ["quality=0", "q=1", "=0", "quality=192", "status=GOOD"])
+def test_the_rules_for_a_quality_and_a_clock_are_comments(guess, shift):
     sample = {"arrival": NOW, "stated": NOW - 7200, "unread_time": None}
     row = {"rule": "auto", "topic": "radio", "sample": sample, "used": 40, "by_arrival": 0}
     row |= {"implausible": 0, "unreadable": 0, "shift": shift, "unjudged": guess}
     printed = warnings(advice(add_doubts([], [row], {"auto": {"format": "auto"}})))
-    [pasted] = tomllib.loads(printed).get("rule", [{}])
-    assert "quality = {" in printed
-    assert ("quality" in pasted, "clock" in pasted) == (is_certain, bool(shift))
+    assert tomllib.loads(printed) == {}
+    assert ("quality = {" in printed, "clock = " in printed) == (True, bool(shift))
 
 
 def test_time_doubts_keep_their_causes_apart_and_spare_good_times():
@@ -426,7 +422,10 @@ def test_time_doubts_keep_their_causes_apart_and_spare_good_times():
     found = advice(add_doubts([], topics, {"auto": {"format": "auto"}}))
     words = ("unreadable", "discards", "true times")
     assert {
-        tuple(each["topics"]): ([word for word in words if word in each["message"]], bool(each["rule"]))
+        tuple(each["topics"]): (
+            [word for word in words if word in each["message"]],
+            bool(each["possible_rule"]),
+        )
         for each in found
     } == {
         ("dotnet",): (["unreadable", "discards"], True),
@@ -467,10 +466,11 @@ def test_the_run_names_doubtful_topics_and_its_rules_settle_them(spark, tmp_path
     lake = Lake(spark, tmp_path)
     lake.publish(*payloads.items(), ("fine", {"ts": NOW - 5000, "t": 1}), at=NOON + SECOND)
     report = lake.decode(adopts_rules=True).report()
-    assert sorted(topic for each in report["doubts"] for topic in each["topics"]) == sorted(payloads)
+    assert {topic for each in report["doubts"] for topic in each["topics"]} == {*payloads}
     printed = "#" + capsys.readouterr().err.partition("# Check these topics")[2]
     assert "steadily 9 h behind" in printed and tomllib.loads(printed)
-    (tmp_path / "rules.toml").write_text(f"builtin = true\n{printed}")
+    confirmed = (each["possible_rule"] for each in report["doubts"])
+    (tmp_path / "rules.toml").write_text("\n".join(["builtin = true", *confirmed]))
     pipeline = lake.pipeline(rules=tmp_path / "rules.toml")
     pipeline.redo()
     assert pipeline.report()["doubts"] == []
