@@ -66,8 +66,14 @@ def _pause(partition: str) -> str:
 
 def by_interval(readings: DataFrame) -> DataFrame:
     """Summarize each interval of `with_interval` by itself. `with_increase` then links the intervals."""
-    rows = with_sql(readings.where(MAY_BE_LATEST), _number=f"if({IS_MEASUREMENT}, number, NULL)")
-    order = f"unix_micros(time) AS micros, {arrival_order(rows)}, number"
+    order = f"unix_micros(time) AS micros, {arrival_order(readings)}, number"
+    # Inside the aggregate, Spark would build these structs as objects and then copy each field.
+    rows = with_sql(
+        readings.where(MAY_BE_LATEST),
+        _number=f"if({IS_MEASUREMENT}, number, NULL)",
+        _whole=f"struct({order}, text, topic, meter, max_per_hour, map_entries(tags) AS tags)",
+        _measurement=f"if({IS_MEASUREMENT}, struct({order}), NULL)",
+    )
     brief = "struct(r.number AS number, r.micros AS micros)"
     measures = (
         *(f"{name}(_number) AS {name}" for name in ("count", "sum", "min", "max", "mean")),
@@ -75,9 +81,9 @@ def by_interval(readings: DataFrame) -> DataFrame:
         "max(time) AS last",
         "count_if(used) AS readings",
         "count_if(used AND number = 0 AND _number IS NULL) AS zeros",
-        f"max(struct({order}, text, topic, meter, max_per_hour, map_entries(tags) AS tags)) AS _newest",
+        "max(_whole) AS _newest",
         # A list cannot spill to disk, so it must not hold texts or tags, which can be of any size.
-        f"sort_array(collect_list(if(_number IS NULL, NULL, struct({order})))) AS _numbers",
+        "sort_array(collect_list(_measurement)) AS _numbers",
     )
     rows = with_sql(
         rows.groupBy(*INTERVAL_KEY).agg(*map(F.expr, measures)),
@@ -148,7 +154,7 @@ def _with_results(rows: DataFrame, **carried: str) -> DataFrame:
 
 def updated(
     new: DataFrame,
-    stored: DataFrame,
+    stored: DataFrame | None,
     is_outdated: str | None,
     other_days: DataFrame | None,
     keeps_increases: bool,
@@ -160,6 +166,9 @@ def updated(
     *keeps_increases* says that old days have just been deleted. The part of an increase that came from
     their readings is then `carried`, for as long as the numbers before the interval stay the same.
     """
+    new = with_sql(new, date="date_from_unix_date(int(floor(unix_seconds(event_time) / 86400)))")
+    if stored is None:
+        return with_increase(new, other_days)
     old = stored.selectExpr(*new.columns, f"{STORED} AS _old")
     in_order = f"OVER ({OF_SERIES} ORDER BY event_time, _is_new)"
     rows = with_sql(
@@ -178,11 +187,7 @@ def updated(
     is_current = "if(max_per_hour IS NULL, _old.steps.excess_rise, _old.steps.unexplained) IS NOT NULL"
     rows = with_sql(rows, _is_known=f"{is_same} AND {is_plain} AND {is_current}")
     rows = rows.withColumn("_steps", steps_column("NOT _is_known"))
-    rows = with_sql(
-        rows,
-        _steps="if(_is_known, _old.steps, _steps)",
-        date="date_from_unix_date(int(floor(unix_seconds(event_time) / 86400)))",
-    )
+    rows = with_sql(rows, _steps="if(_is_known, _old.steps, _steps)")
     is_first = f"size(_before) < {CONTEXT} AND _old.numbers = numbers"
     carried = {}
     for name, part in CARRIED.items():

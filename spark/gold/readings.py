@@ -31,7 +31,10 @@ REPEAT_KEY = ("time", *SERIES, "number", "text")
 INTERVAL = "10 minutes"
 INTERVAL_KEY = ("_key", *SERIES, "_start", "_end")  # see `with_interval`
 ALL_TAGS = "if(record IS NULL, tags, coalesce(tags, map()))"  # the same with and without RECORD_TAG
-USERS_TAGS = f"map_filter({ALL_TAGS}, (name, value) -> name NOT IN {(SERIES_TAG, *MARK_TAGS)})"
+# Spark generates no code for a projection that has `map_filter`.
+USERS_TAGS = (
+    f"map_from_entries(filter(map_entries({ALL_TAGS}), tag -> tag.key NOT IN {(SERIES_TAG, *MARK_TAGS)}))"
+)
 ARRIVAL = ("date", "hour", "received_at", "node", "epoch", "offset")
 TRUSTED_SECONDS = (-2_208_988_800, 4_102_444_800)  # 1900 to 2100, even for a clock that the rule trusts
 LAG_SECONDS = "unix_seconds(received_at) - unix_seconds(event_time)"

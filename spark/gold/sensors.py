@@ -401,9 +401,10 @@ class Sensors:
         table = self.table("intervals")
         is_other_day = f"string(day) NOT IN ({', '.join(map(repr, sorted(days)))})"
         all_days = self.table("sensor_days").find()
+        stored = table.find(days & _days(self._used(self._hours)))  # the other days keep no row
         updated = intervals.updated(
             intervals.by_interval(rows.where(in_intervals("time", numbers))),
-            sharing(table.read(days & _days(self._used(self._hours))), series),  # the others keep no row
+            stored and sharing(stored, series),
             None if series else in_intervals("event_time", numbers),
             all_days and sharing(all_days.where(is_other_day), series),
             self._keeps_increases,
