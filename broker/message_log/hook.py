@@ -177,7 +177,9 @@ class MessageLog(HookBase):
             recorder.start()
         self._is_running = True
         self._note_recovered(recovered)
-        self._log_event("log", NO_PUBLISHER, (("st", "opened"),))
+        # After a kill, the Spark pipeline tells by this whether acknowledged messages can be missing.
+        durability = f"messages: fsync={self.settings.fsync}"
+        self._log_event("log", NO_PUBLISHER, (("st", "opened"), ("why", durability)))
 
     def _note_recovered(self, recovered: list[Recovered]) -> None:
         for each in recovered:

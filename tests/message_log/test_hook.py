@@ -612,3 +612,12 @@ async def test_paused_client_can_be_disconnected(tmp_path: Path) -> None:
 
 def test_trouble_has_no_effect_on_others() -> None:
     assert Trouble.write_error == 0
+
+
+@pytest.mark.parametrize("fsync", ["none", "interval", "ack"])
+@run_async
+async def test_the_opening_event_names_fsync(tmp_path: Path, fsync: str) -> None:
+    async with logging_broker(tmp_path, fsync=fsync):
+        pass
+    [opened] = events(tmp_path, "log")
+    assert (opened["st"], opened["why"]) == ("opened", f"messages: fsync={fsync}")
