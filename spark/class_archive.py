@@ -20,10 +20,13 @@ from typing import Self
 
 import pyspark
 
+from spark.machine import measure_free_memory
+
 JARS = Path(pyspark.__file__).with_name("jars")
 WRITE_TIMEOUT_SECONDS = 600
 UNUSED_SECONDS = 30 * 86_400  # another environment of the same user may still need its own archive
 MIN_FREE_BYTES = 1 << 30
+MIN_FREE_MEMORY_BYTES = 3 << 29  # a second JVM writes the archive, and takes over a gigabyte
 UNSAFE_IN_OPTION = re.compile(r"""[:%"'\\]""")  # Spark's launcher or the JVM would interpret these
 
 
@@ -74,6 +77,8 @@ class ClassArchive:
             if self._is_offered and "sharing" not in java_property("java.vm.info"):
                 self._file.unlink()  # the JVM has rejected it
             if self._scratch is None or shutil.disk_usage(folder).free < MIN_FREE_BYTES:
+                return
+            if measure_free_memory() < MIN_FREE_MEMORY_BYTES:
                 return
             self._file.with_suffix(".tried").touch(exist_ok=False)  # fails if another run was first
             say(

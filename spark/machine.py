@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+
+MEMORY_LIMITS = ("memory.max", "memory.high", "memory.limit_in_bytes")
 
 
 class Machine(NamedTuple):
@@ -23,8 +26,29 @@ def inspect_machine(root: Path = Path("/")) -> Machine:
         match _read_limits(group, "cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"):
             case [quota, period]:
                 cores = min(cores, math.ceil(quota / period))
-        memory = min([memory, *_read_limits(group, "memory.max", "memory.high", "memory.limit_in_bytes")])
+        memory = min([memory, *_read_limits(group, *MEMORY_LIMITS)])
     return Machine(cores, memory)
+
+
+def measure_free_memory(root: Path = Path("/")) -> int:
+    """Return the bytes that a new process could take now, counting the cache of files as free.
+
+    Where the system does not say, as on macOS, return half of the memory.
+    """
+    available_kib = _read_counters(root / "proc/meminfo").get("MemAvailable")
+    free = inspect_machine(root).memory_bytes // 2 if available_kib is None else available_kib << 10
+    for group in _control_groups(root):
+        counters = _read_counters(group / "memory.stat")
+        names = ("total_rss", "total_shmem") if "total_rss" in counters else ("anon", "shmem", "kernel")
+        used = sum(counters.get(name, 0) for name in names)
+        free = min([free, *(limit - used for limit in _read_limits(group, *MEMORY_LIMITS))])
+    return free
+
+
+def _read_counters(file: Path) -> dict[str, int]:
+    with suppress(OSError):
+        return {name: int(value) for name, value in re.findall(r"(?m)^(\w+):? +(\d+)", file.read_text())}
+    return {}
 
 
 def _control_groups(root: Path) -> Iterator[Path]:

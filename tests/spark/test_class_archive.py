@@ -16,6 +16,7 @@ from tests.spark.jvm import require_java
 @pytest.fixture(autouse=True)
 def cache(monkeypatch, tmp_path):
     require_java()
+    monkeypatch.setattr("spark.class_archive.measure_free_memory", lambda: 8 << 30, raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "my cache"))
     return tmp_path / "my cache" / "pybroker"
 
@@ -62,6 +63,14 @@ def test_a_failed_attempt_is_not_repeated_at_each_run(monkeypatch, cache):
     assert "could not" in run()[1][-1]
     assert run() == (False, [])
     assert sum(file.stat().st_size for file in cache.iterdir()) == 0
+
+
+def test_the_archive_waits_until_memory_is_free(monkeypatch):
+    run()
+    with monkeypatch.context() as patch:
+        patch.setattr("spark.class_archive.measure_free_memory", lambda: 1 << 30, raising=False)
+        assert run() == (False, [])
+    assert "saving" in run()[1][0]
 
 
 def test_an_unwritable_cache_is_left_out(cache):
