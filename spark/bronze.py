@@ -226,7 +226,7 @@ class Ingest:
                 line |= counts
             self.progress.notes["epochs"] = deepcopy(self._known_epochs)
             self.progress.finish(end, hours)
-        gaps = [f"{line['gaps']} gaps in the log"] if line["gaps"] else []
+        gaps = ["parts of the log are missing (see the table log_gaps)"] if line["gaps"] else []
         announce(line | {"seconds": round(time.monotonic() - began, 3)}, *gaps, as_json=self._as_json)
 
     def _count(self, records: DataFrame) -> tuple[dict[str, Any], set[str]]:

@@ -14,6 +14,7 @@ from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
 from spark.class_archive import ClassArchive
+from spark.compiler_directives import add_directives
 from spark.machine import Machine, inspect_machine
 from spark.wording import counted
 
@@ -22,7 +23,9 @@ MAX_CORES = 8
 WORK_BYTES_PER_CORE = 8 << 20  # less work does not repay another Python worker
 CORES_PER_HEAP_GIB = 2
 HEAP_SHARE = 0.25  # of the memory; the rest of the JVM and the Python workers take as much again
+NOMINAL_MEMORY_FACTOR = 1.1  # Linux reports 7.7 GiB or less on a machine with 8
 SHORT_RUN_BYTES = 32 << 20
+MEDIUM_RUN_BYTES = 1 << 30  # beyond this, generated code runs long enough to be worth optimizing
 LOCAL_MASTER = re.compile(r"local(?:\[(\d+|\*)(?:\s*,\s*\d+)?\])?")
 # Most of the code that plans queries runs too seldom to repay the JVM's optimizing compiler. That
 # compiler also inlines less here, because Scala's deep calls would otherwise keep it busy for a whole run.
@@ -58,7 +61,8 @@ def choose_cores(work_bytes: float, machine: Machine) -> int:
 
 
 def choose_heap_gib(cores: int, machine: Machine) -> int:
-    return max(1, min(math.ceil(cores / CORES_PER_HEAP_GIB), int(HEAP_SHARE * machine.memory_bytes / 2**30)))
+    memory_gib = NOMINAL_MEMORY_FACTOR * machine.memory_bytes / 2**30
+    return max(1, min(math.ceil(cores / CORES_PER_HEAP_GIB), int(HEAP_SHARE * memory_gib)))
 
 
 def launch_settings(given: Mapping[str, str], launch: Launch) -> dict[str, str]:
@@ -72,13 +76,19 @@ def launch_settings(given: Mapping[str, str], launch: Launch) -> dict[str, str]:
     if local := LOCAL_MASTER.fullmatch(chosen["spark.master"]):
         tasks = machine.cores if local[1] == "*" else int(local[1] or 1)
         chosen["spark.driver.memory"] = f"{choose_heap_gib(tasks, machine)}g"
-    if not any(map(os.environ.get, JAVA_VARIABLES)):
-        if not {"spark.driver.defaultJavaOptions", "spark.driver.extraJavaOptions"} & given.keys():
-            chosen["spark.driver.extraJavaOptions"] = _local_options(launch) if local else JAVA_OPTIONS
-        # Another Python may have another version of PySpark, which the daemon would prefer.
-        if local and os.environ.get("PYSPARK_PYTHON") == sys.executable:
-            chosen["spark.python.daemon.module"] = "spark.worker_daemon"
+    if not _has_options(given):
+        chosen["spark.driver.extraJavaOptions"] = _local_options(launch) if local else JAVA_OPTIONS
+    # Another Python may have another version of PySpark, which the daemon would prefer.
+    if local and os.environ.get("PYSPARK_PYTHON") == sys.executable and not _has_java_variables():
+        chosen["spark.python.daemon.module"] = "spark.worker_daemon"
     return {key: value for key, value in chosen.items() if key not in given}
+
+
+def tune_started_jvm(given: Mapping[str, str], launch: Launch) -> None:
+    """Limit the optimizing compiler in a local run of medium size, unless the user has chosen the options."""
+    is_medium = launch.work_bytes is not None and SHORT_RUN_BYTES < launch.work_bytes <= MEDIUM_RUN_BYTES
+    if is_medium and LOCAL_MASTER.fullmatch(given.get("spark.master", "local")) and not _has_options(given):
+        add_directives()
 
 
 def local_context(session: SparkSession) -> SparkContext | None:
@@ -95,14 +105,26 @@ def describe_resources(session: SparkSession) -> str | None:
     if (context := local_context(session)) is None:
         return None
     heap = context.getConf().get("spark.driver.memory", "1g")
-    flags = f"--master '{context.master}' --conf spark.driver.memory={heap}"
-    return f"using {counted(context.defaultParallelism, 'core')}: {flags}"
+    size = re.sub(r"(?i)([mg])b?$", lambda unit: f" {unit[1].upper()}B", heap)
+    return (
+        f"Spark uses {counted(context.defaultParallelism, 'core')} and a Java heap of {size}"
+        " (to change that, pass --master 'local[8]' or --conf spark.driver.memory=4g, for example)"
+    )
 
 
 def java_property(name: str) -> str:
     """Return a system property of the running JVM."""
     assert SparkContext._jvm is not None
     return str(SparkContext._jvm.java.lang.System.getProperty(name))
+
+
+def _has_java_variables() -> bool:
+    return any(map(os.environ.get, JAVA_VARIABLES))
+
+
+def _has_options(given: Mapping[str, str]) -> bool:
+    names = {"spark.driver.defaultJavaOptions", "spark.driver.extraJavaOptions"}
+    return _has_java_variables() or not names.isdisjoint(given)
 
 
 def _has_heap(given: Mapping[str, str]) -> bool:

@@ -33,11 +33,11 @@ from spark.errors import LOSS as LOSS
 from spark.errors import UNREADABLE as UNREADABLE
 from spark.errors import USAGE as USAGE
 from spark.errors import Refused as Refused
-from spark.local_jvm import DEFAULT_CORES, Launch, launch_settings, local_context
+from spark.local_jvm import DEFAULT_CORES, Launch, launch_settings, local_context, tune_started_jvm
 from spark.local_jvm import JAVA_OPTIONS as JAVA_OPTIONS
 from spark.local_jvm import JAVA_VARIABLES as JAVA_VARIABLES
 from spark.local_jvm import SHORT_RUN_FLAGS as SHORT_RUN_FLAGS
-from spark.wording import counted
+from spark.wording import describe_batch
 
 ROOT = Path(__file__).parent.parent
 
@@ -200,8 +200,12 @@ def submitted(
     # LOCAL has to wait, because PYSPARK_SUBMIT_ARGS may name another master.
     chosen = {key: value for key, value in settings(master, conf).items() if key not in LOCAL}
     given = {**defaults(), **conf, **({"spark.master": master} if master else {})}
-    chosen |= launch_settings(given, launch or Launch(0 if is_short else None))
+    launch = launch or Launch(0 if is_short else None)
+    chosen |= launch_settings(given, launch)
+    is_new = SparkContext._gateway is None
     SparkContext._ensure_initialized(conf=SparkConf(loadDefaults=False).setAll(list(chosen.items())))
+    if is_new:
+        tune_started_jvm(given, launch)
     return dict(SparkConf().getAll())
 
 
@@ -306,13 +310,8 @@ def announce(said: Mapping[str, Any], *more: str, as_json: bool = True) -> None:
             return
     elif as_json:
         print(json.dumps(said), flush=True)
-    rows, seconds = said["rows"], said["seconds"]
-    name = f"{said['kind']} batch" if "kind" in said else "batch"
-    rate = f" ({rows / seconds:,.0f}/s)" if seconds else ""
-    words = [f"{name} {said['batch']}: {counted(rows, 'row')} in {seconds:.1f} s{rate}"]
-    words += [f"newest {said['age']:.1f} s old"] if said.get("age") is not None else []
-    words += [f"{said['bad']:,} bad"] if said.get("bad") else []
-    print(", ".join([*words, *more]), file=sys.stderr, flush=True)
+    if said["rows"] or said.get("bad") or more:
+        print(describe_batch(said, *more), file=sys.stderr, flush=True)
 
 
 def age_of(newest: int | None) -> float | None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
+MIN_RATE_ROWS = 1000  # the time of a smaller batch is mostly fixed cost
 MISMATCH_ADVICE = (
     "The second figure is right, unless the meter was exchanged, was reset or rolled over,"
     " or its first or last reading is false."
@@ -13,6 +15,21 @@ MISMATCH_ADVICE = (
 def counted(value: int, noun: str, write: Callable[[int], str] = "{:,}".format, *, plural: str = "") -> str:
     """Return "1 message" or "1,234 messages"."""
     return f"{write(value)} {noun if value == 1 else plural or noun + 's'}"
+
+
+def describe_batch(batch: Mapping[str, Any], *notes: str) -> str:
+    """Return the line for a person that goes with the JSON line of a batch."""
+    rows, seconds, bad = batch["rows"], batch["seconds"], batch.get("bad")
+    if "kind" in batch:
+        noun = "message" if batch["kind"] == "messages" else "broker event"
+        work = f"read {counted(rows, noun)} from the log"
+        trouble = bad and f"{counted(bad, 'damaged line')} (see the table quarantine/lines)"
+    else:
+        work = f"{'decoded' if 'unmatched' in batch else 'counted'} {counted(rows, 'message')}"
+        trouble = bad and f"{bad:,} could not be read (see the table quarantine/payloads)"
+    rate = f" ({rows / seconds:,.0f} a second)" if seconds and rows >= MIN_RATE_ROWS else ""
+    age = "" if batch.get("age") is None else f"the newest arrived {batch['age']:,.1f} s ago"
+    return "; ".join(filter(None, (f"{work} in {seconds:.1f} s{rate}", age, trouble, *notes)))
 
 
 def mismatch(increase: float, unexplained: float) -> str:

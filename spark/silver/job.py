@@ -337,10 +337,14 @@ class Decoder:
             "end": as_offset(end),
         } | outcome.line
         self._progress.finish(end, hours)
-        counts = {"unmatched": line["unmatched"], "unreadable times": sum(line["unreadable_times"].values())}
-        counts["without an event time"] = sum(line["missing_times"].values())
-        notes = [f"{count:,} {name}" for name, count in counts.items() if count]
-        notes += [f"{name} has a new type" for name, each in line["schemas"].items() if each["version"] > 1]
+        counts = {
+            "skipped, because no decoding rule matches the topic": line["unmatched"],
+            "had an unreadable time, and got the time of arrival": sum(line["unreadable_times"].values()),
+            "stated no time, and got the time of arrival": sum(line["missing_times"].values()),
+        }
+        notes = [f"{count:,} {words}" for words, count in counts.items() if count]
+        widened = (name for name, each in line["schemas"].items() if each["version"] > 1)
+        notes += [f"the table silver/{name} has new or wider columns" for name in widened]
         announce(line | {"seconds": round(time.monotonic() - began, 3)}, *notes, as_json=self._as_json)
 
     @contextmanager

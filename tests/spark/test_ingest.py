@@ -77,7 +77,7 @@ def test_batches_say_what_they_did(job: Ingest) -> None:
         (1, 15, at(20), at(35)),
     ]
     assert all(line["age"] > 0 and line["seconds"] > 0 for line in job.batches)
-    assert "messages batch 1: 15 rows in" in job.said
+    assert "read 15 messages from the log in" in job.said
     assert offsets(job) == [*range(35)]
 
 

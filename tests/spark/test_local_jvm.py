@@ -1,6 +1,7 @@
 """A run that starts its own JVM sizes it by the work ahead and by the machine."""
 
 import os
+import shutil
 import subprocess
 import sys
 from unittest import mock
@@ -10,12 +11,14 @@ import pytest
 from broker.message_log.line import MessageRecord, Publisher
 from spark import __main__ as command
 from spark import local_jvm, session
+from spark import machine as machines
 from spark.errors import Refused
 from spark.machine import Machine, inspect_machine
 from spark.progress import Progress
 from spark.tools.logfiles import write_log
 from spark.workload import estimate_work
 from tests.spark.decoding import NOON, SECOND
+from tests.spark.jvm import require_java
 from tests.spark.logs import closed
 
 MB = 1 << 20
@@ -54,6 +57,9 @@ def launch(monkeypatch, tmp_path):
         ([], GB, Machine(3, 64 * GB), "local[3]", "2g"),
         ([], GB, Machine(1, 64 * GB), "local[1]", "1g"),
         ([], GB, Machine(32, 8 * GB), "local[4]", "2g"),
+        ([], GB, Machine(4, int(7.7 * GB)), "local[4]", "2g"),
+        ([], GB, Machine(8, int(15.5 * GB)), "local[8]", "4g"),
+        ([], GB, Machine(8, 6 * GB), "local[2]", "1g"),
         ([], GB, Machine(32, 2 * GB), "local[2]", "1g"),
         ([], GB, Machine(32, 0), "local[2]", "1g"),
         (["--follow"], GB, LARGE, "local[2]", "1g"),
@@ -157,6 +163,61 @@ def test_limits_of_a_container(monkeypatch, tmp_path, groups, files, expected):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert inspect_machine(tmp_path) == expected
+
+
+@pytest.mark.parametrize(
+    ("files", "free"),
+    [
+        ({}, 20 * GB),
+        ({"memory.max": 2 * GB, "memory.stat": f"anon {GB}\nfile {GB}\nshmem {MB}"}, GB - MB),
+        ({"memory.max": "max", "memory.stat": f"anon {GB}"}, 20 * GB),
+        ({"memory.limit_in_bytes": 4 * GB, "memory.stat": f"rss 1\ntotal_rss {GB}"}, 3 * GB),
+    ],
+)
+def test_free_memory_is_what_the_container_has_left(tmp_path, files, free):
+    files = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    files |= {"proc/self/cgroup": "0::/", "proc/meminfo": f"MemFree: 1 kB\nMemAvailable:   {20 * MB} kB"}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert machines.measure_free_memory(tmp_path) == free
+
+
+@pytest.mark.parametrize(
+    ("given", "work", "is_limited"),
+    [
+        ({}, 100 * MB, True),
+        ({"spark.master": "local[8]"}, 100 * MB, True),
+        *(({}, work, False) for work in (None, MB, 2 * GB)),
+        ({"spark.master": "yarn"}, 100 * MB, False),
+        ({"spark.driver.extraJavaOptions": "-Xss4m"}, 100 * MB, False),
+    ],
+)
+def test_only_a_local_run_of_medium_size_gets_directives(monkeypatch, given, work, is_limited):
+    monkeypatch.setattr(os, "environ", {})
+    with mock.patch.object(local_jvm, "add_directives") as add:
+        local_jvm.tune_started_jvm(given, local_jvm.Launch(work))
+    assert add.called == is_limited
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("folder", "is_intact"), [("o'neil's tools é", True), ('the "new" 100%', True), ("damaged", False)]
+)
+def test_java_starts_with_directives_at_any_path(tmp_path, folder, is_intact):
+    """Set JAVA_HOME to test another Java."""
+    require_java()
+    shutil.copytree(session.ROOT / "spark", tmp_path / folder / "spark")
+    if not is_intact:
+        (tmp_path / folder / "spark/compiler_directives.json").write_text("[{")
+    code = (
+        "from spark import compiler_directives, local_jvm, session\n"
+        "session.submitted(None, {}, launch=local_jvm.Launch(100e6))\n"
+        "print('GeneratedIterator' in compiler_directives.run_diagnostic_command('compilerDirectivesPrint'))"
+    )
+    environment = os.environ | {"PYTHONPATH": str(session.ROOT), "SPARK_LOCAL_IP": "127.0.0.1"}
+    printed = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path / folder, env=environment)
+    assert printed.decode() == f"{is_intact}\n"
 
 
 @pytest.mark.parametrize("gz", [False, True])

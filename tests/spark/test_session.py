@@ -171,11 +171,13 @@ def test_a_batch_is_told_to_machines_and_to_people(capsys: pytest.CaptureFixture
     said = {"kind": "messages", "batch": 7, "rows": 3_000, "bad": 2, "seconds": 1.5, "age": 4.25}
     announce(said, "1 gap in the log")
     announce({"batch": 0, "rows": 0, "seconds": 0.0, "age": None})
+    announce({"batch": 1, "rows": 1, "unmatched": 0, "seconds": 21.8})
     out, errors = capsys.readouterr()
-    assert json.loads(out.splitlines()[0]) == said
+    assert json.loads(out.splitlines()[0]) == said and len(out.splitlines()) == 3
     assert errors.splitlines() == [
-        "messages batch 7: 3,000 rows in 1.5 s (2,000/s), newest 4.2 s old, 2 bad, 1 gap in the log",
-        "batch 0: 0 rows in 0.0 s",
+        "read 3,000 messages from the log in 1.5 s (2,000 a second); the newest arrived 4.2 s ago; "
+        "2 damaged lines (see the table quarantine/lines); 1 gap in the log",
+        "decoded 1 message in 21.8 s",
     ]
 
 
