@@ -61,7 +61,7 @@ def parser() -> argparse.ArgumentParser:
     add("--last", metavar="TIME", help="period of the report, such as 12h; default: all, or 7d with --follow")
     add("--follow", action="store_true", help="keep running: ingest, decode, compact and refresh the report")
     add("--trigger", default="30 seconds", metavar="INTERVAL", help="pause of --follow; default: %(default)r")
-    add("--sensors-only", action="store_true", help="update the sensor tables, without traffic and report")
+    add("--sensors-only", action="store_true", help="leave out traffic tables and report, to save time")
     add("--redo", action="store_true", help="first decode all earlier messages again with these rules")
     add("--no-class-archive", action="store_true", help="do not keep Spark's classes in ~/.cache/pybroker")
     return result
@@ -78,7 +78,7 @@ def run(options: argparse.Namespace, given: SparkSession | None = None) -> int:
         is_own_session = not (given or running_session())
         with (
             runner.step("starting Spark"),
-            terminal.without_startup_messages() if IS_BRIEF.get() else nullcontext(),
+            terminal.without_startup_messages() if is_own_session else nullcontext(),
         ):
             pipeline = stack.enter_context(command.opened("spark", options, given, launch=launch))
         if is_own_session and (resources := describe_resources(pipeline.session)):
@@ -107,7 +107,9 @@ class Runner:
         self._is_sensors_only: bool = getattr(options, "sensors_only", False)
         if not self._is_sensors_only:
             check_replaceable(self._output)
-        self._last_step = "updating the sensor tables" if self._is_sensors_only else "computing the report"
+        self._last_step = (
+            "updating the sensor tables" if self._is_sensors_only else "computing tables and report"
+        )
         self._pause = max(trigger_seconds(options.trigger), IDLE_SECONDS)
         self._period: str | None = options.last or (FOLLOWED_PERIOD if options.follow else None)
         self._period_start()
@@ -129,9 +131,9 @@ class Runner:
     def run_once(self, pipeline: Pipeline) -> int:
         with self._status.showing("checking the rules"):
             pipeline.check_rules()
-        with self.step(f"1/3 ingesting {self._options.log}"):
+        with self.step(f"1/3 reading the message log in {self._options.log}"):
             self._ingest(pipeline)
-        with self.step("2/3 decoding"):
+        with self.step("2/3 decoding the payloads"):
             self._decode(pipeline)
         pipeline.prints_doubts = not IS_BRIEF.get()
         with self.step(f"3/3 {self._last_step}"):
@@ -174,12 +176,12 @@ class Runner:
         return carried_out("spark", lambda: self._report_changes(pipeline))
 
     def _cycle(self, pipeline: Pipeline) -> int:
-        with self._status.showing("ingesting"):
+        with self._status.showing("reading the message log"):
             self._ingest(pipeline)
-        with self._status.showing("decoding"):
+        with self._status.showing("decoding the payloads"):
             self._decode(pipeline)
         if not pipeline.ending and time.monotonic() >= self._compaction_due:
-            with self._status.showing("compacting"):
+            with self._status.showing("merging small files"):
                 self._compact(pipeline)
         if time.monotonic() >= self._report_due:
             return self._report_changes(pipeline)

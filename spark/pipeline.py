@@ -30,7 +30,7 @@ from spark.hours import HOUR_FORMAT, hour_key, period_keys, time_ago
 from spark.page.caveats import notice
 from spark.page.document import document
 from spark.page.file import check_replaceable, write_report
-from spark.page.text import outcomes, text, warnings
+from spark.page.text import outcomes, text, verdict, warnings
 from spark.schema import KINDS
 from spark.session import (
     ENDED_TOO,
@@ -121,8 +121,7 @@ class Pipeline:
         self._compared: set[str] = set()
         self._said: dict[str, object] = {}
         self._unreported_hours: set[str] = set()
-        self._told_recovery: object = None
-        self._has_told_of_repeats = False
+        self._told_caveats: Mapping[str, Any] = {}
         self._is_opened = False
         load_rules(self._rule_file, zone)
 
@@ -266,9 +265,10 @@ class Pipeline:
                 report = summary(gold, *period, series, explorer=format == "html")
         if output is not None:
             write_report(Path(output), render(report, format))
-        spent = f"{counted(len(gold.computed), 'hour', str)} computed in {time.monotonic() - began:.1f} s"
+        hours = counted(len(gold.computed), "hour", str)
+        spent = f"{hours} of the log summarized in {time.monotonic() - began:.1f} s"
         if not (IS_BRIEF.get() and gold.ok):
-            print(f"{spent}, audit {'OK' if gold.ok else 'FAILED'}", file=sys.stderr, flush=True)
+            print(f"{spent}; {verdict(gold.ok)}", file=sys.stderr, flush=True)
         self._unreported_hours.clear()
         self._tell_of_readings(report)
         return report
@@ -404,13 +404,14 @@ class Pipeline:
             self._say("doubts", warnings(found), serious)
 
     def _tell_of_caveats(self, report: Mapping[str, Any]) -> None:
-        """Print the notice for a new stop and for the first repeats, not whenever a number changes."""
-        recovery = report["caveats"]["last_recovery"]
-        has_repeats = report["caveats"]["possible_repeats"] > 0
-        if recovery not in (None, self._told_recovery) or (has_repeats and not self._has_told_of_repeats):
+        """Print the notice for a new stop, new drops and the first repeats, not whenever a number changes."""
+        found = report["caveats"]
+        told = self._told_caveats
+        has_new_stop = found["last_recovery"] not in (None, told.get("last_recovery"))
+        has_new_drops = found["not_logged"] > told.get("not_logged", 0)
+        if has_new_stop or has_new_drops or (found["possible_repeats"] and not told.get("possible_repeats")):
             print(notice(report), file=sys.stderr, flush=True)
-        self._told_recovery = recovery
-        self._has_told_of_repeats = has_repeats
+        self._told_caveats = found
 
     def _say(self, subject: str, message: str, content: object = None) -> None:
         """Print *message*, unless it or its *content* is the last thing said about *subject*."""

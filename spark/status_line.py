@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -42,7 +43,7 @@ def show_table(name: str) -> None:
 
 
 class StatusLine:
-    """Shows nothing if stdout or stderr is redirected."""
+    """Shows nothing if stdout or stderr is redirected, or while the job runs in the background."""
 
     def __init__(self, say: Callable[[str], None]) -> None:
         self._is_shown = sys.stdout.isatty() and sys.stderr.isatty()
@@ -53,12 +54,17 @@ class StatusLine:
     @contextmanager
     def showing(self, name: str) -> Iterator[None]:
         """Keep the line below all that the block prints, and erase it afterwards."""
-        if not self._is_shown:
+        if not (self._is_shown and _is_in_foreground()):
             yield
             return
         from rich.console import Console
         from rich.live import Live
         from rich.text import Text
+
+        class ForegroundLive(Live):
+            def refresh(self) -> None:
+                if _is_in_foreground():  # Ctrl-Z and `bg` can move the job during a step
+                    super().refresh()
 
         step = Step(name, time.monotonic())
         console = Console(soft_wrap=True, markup=False, highlight=False)
@@ -70,11 +76,19 @@ class StatusLine:
 
         token = _step.set(step)
         try:
-            with Live(get_renderable=render, console=console, refresh_per_second=1, transient=True):
+            with ForegroundLive(get_renderable=render, console=console, refresh_per_second=1, transient=True):
                 console.show_cursor()  # a killed run would leave it hidden
                 yield
         finally:
             _step.reset(token)
+
+
+def _is_in_foreground() -> bool:
+    """A job in the background would erase the prompt, and what the user is typing."""
+    try:
+        return os.tcgetpgrp(sys.stdout.fileno()) == os.getpgrp()
+    except OSError:  # the terminal does not control this process
+        return True
 
 
 def _finished_tasks() -> str:

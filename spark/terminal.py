@@ -11,13 +11,20 @@ from typing import Any
 
 from pyspark.sql import DataFrame
 
+from spark.gold.plots import TIME_FIELD
 from spark.gold.summary import moment
 from spark.page import numbers
 from spark.page.caveats import notice
-from spark.page.text import balance, outcomes, warnings
-from spark.silver.suggestions import shortened
+from spark.page.text import balance, outcomes, verdict, warnings
+from spark.silver.suggestions import printable, shortened
+from spark.silver.times import CURRENT_SECONDS
 
 LISTED_SERIES = 12
+# A field that only gives its message a time: by its name, or because its number is that time in some unit.
+IS_CLOCK = f"""
+    field RLIKE r'{TIME_FIELD}' AND (number >= {CURRENT_SECONDS[0]} OR text RLIKE '^[0-9]{{4}}-')
+    OR field != 'value' AND exists(array(1, 1e3, 1e6, 1e9), scale -> abs(number / scale - double(time)) < 1)
+"""
 
 
 @contextmanager
@@ -57,13 +64,14 @@ def without_startup_messages() -> Iterator[None]:
 
 def latest_values(latest: DataFrame) -> str:
     """Return a table of the busiest series in gold/latest, with numbers before texts."""
+    latest = latest.where(f"({IS_CLOCK}) IS NOT TRUE")
     rows = latest.selectExpr("*", "number IS NULL AS is_text", "unix_micros(time) AS at")
     ranked = rows.orderBy("is_text", rows["readings"].desc(), "series", "field").limit(LISTED_SERIES)
     cells = [
         [
-            shortened(row.series, 50),
-            shortened(row.field, 30),
-            f"{row.number:.12g}" if row.text is None else shortened(row.text, 20),
+            numbers.name(printable(row.series), 60),
+            numbers.name(printable(row.field), 30),
+            f"{row.number:.15g}" if row.text is None else shortened(row.text, 20),
             numbers.moment(moment(row.at)),
         ]
         for row in ranked.select("series", "field", "number", "text", "at").collect()
@@ -71,8 +79,10 @@ def latest_values(latest: DataFrame) -> str:
     if not cells:
         return "No values yet."
     total = len(cells) if len(cells) < LISTED_SERIES else latest.count()
-    title = "Latest values" + f" ({len(cells)} of the {total:,} in gold/latest)" * (total > len(cells))
-    table = [["series", "field", "value", "time (UTC)"], *sorted(cells)]
+    title = "Latest values"
+    if total > len(cells):
+        title += f" ({len(cells)} of {total:,}; the table gold/latest has all)"
+    table = [["sensor", "field", "value", "time (UTC)"], *sorted(cells)]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     return "\n".join([title, *("  " + "  ".join(map(str.ljust, row, widths)).rstrip() for row in table)])
 
@@ -83,6 +93,6 @@ def conclusion(latest: DataFrame, result: Mapping[str, Any]) -> str:
     if result["readings"]["points"]:
         counts.append(outcomes(result["readings"]))
     if not result.get("ok", True):
-        counts.append("The audit FAILED: the report says what is missing.")
+        counts.append(verdict(is_ok=False))
     parts = ("\n".join(counts), latest_values(latest), warnings(result["doubts"]), notice(result))
     return "\n\n".join(filter(None, parts))

@@ -65,11 +65,15 @@ def summary(
     counted = (*TOTALS, "topics", "publishers", "dropped", "quarantined")
     hours = gold.sensors.hours(since, until)
     caveats = Caveats(gold.lake, gold.sensors)
-    caveats.refresh(hours_without_dup=() if overview.get("dup") else hours)
+    caveats.refresh(
+        hours_without_dup=() if overview.get("dup") else hours,
+        hours_without_drops=() if overview.get("dropped") else hours,
+    )
+    silent = len(found["dead"]) if len(found["dead"]) < LISTED else queries.count_silent_topics()
     late = _sketches(found["lateness"], "rule")
     return {
         "period": {**period, "step_minutes": step},
-        "totals": {name: overview.get(name) or 0 for name in counted},
+        "totals": {name: overview.get(name) or 0 for name in counted} | {"silent_topics": silent},
         "rates": {"roots": roots, "points": queries.rates(step, roots)},
         "detailed_rates": queries.detailed_rates(overview["first"], overview["last"], roots)
         if is_short
@@ -171,7 +175,11 @@ class Queries:
         worst = latency and latency.selectExpr(*WORST[:-1], "unix_micros(minute) AS minute")
         yield "worst", worst and worst.orderBy(*map(F.desc, WORST)).limit(1)
         yield "clients", (days := self.find("clients")) and _restless_clients(days)
-        yield "dead", (days := self.find("topics")) and _silent_topics(days)
+        yield "dead", (days := self.find("topics")) and _silent_topics(days).limit(LISTED)
+
+    def count_silent_topics(self) -> int:
+        days = self.find("topics")
+        return _silent_topics(days).count() if days else 0
 
     def rates(self, step: int, roots: list[str]) -> list[Row]:
         if (rates := self.find("rates")) is None:
@@ -270,9 +278,7 @@ def _silent_topics(days: DataFrame) -> DataFrame:
     """Return the topics that fell silent and did not return on a later day, newest first."""
     day = "struct(string(date) date, topic, messages, unix_micros(last) last, mean_gap, largest_gap, dead)"
     latest = days.groupBy("topic").agg(F.expr(f"max_by({day}, date) AS day")).select("day.*")
-    return (
-        latest.where("dead").drop("dead").orderBy(F.desc("date"), F.desc("messages"), "topic").limit(LISTED)
-    )
+    return latest.where("dead").drop("dead").orderBy(F.desc("date"), F.desc("messages"), "topic")
 
 
 def moment(microseconds: int | None) -> str | None:

@@ -15,24 +15,50 @@ def reasons(result: Mapping[str, Any]) -> list[str]:
     """Return a paragraph for each caveat. *result* is a report, or the result of `update_sensors`."""
     found = result.get("caveats", {})
     paragraphs = []
-    if stops := found.get("unclean_stops"):
-        last = found["last_recovery"]
+    if dropped := found.get("not_logged"):
         paragraphs.append(
-            f"The broker had {counted(stops, 'unclean stop')}, such as a kill or a power failure"
-            f" (last recovery: {numbers.moment(last['time'])} UTC, node {last['node']})."
-            " Messages from just before a stop may be missing,"
-            ' unless they were acknowledged with message_log.fsync = "ack".'
+            f"The tables lack {counted(dropped, 'message')} that the broker could not write to its log,"
+            " because the disk was full or too slow. Check the disk, raise message_log.maximum_records,"
+            ' or set message_log.overflow = "block" to slow down the publishers instead.'
+        )
+    if unsafe := _stops_without_ack(found):
+        which = "a stop" if unsafe == found["unclean_stops"] else f"{unsafe:,} of them"
+        paragraphs.append(
+            f"{_describe_stops(found)} Messages from just before {which} may be missing, because the log does"
+            ' not show that message_log.fsync was "ack". That setting protects acknowledged messages.'
+            " The notice ends when the report no longer covers that time (see --last)."
         )
     if repeats := found.get("possible_repeats"):
         paragraphs.append(
             f"{counted(repeats, 'message')} may count twice after being sent again (DUP)."
             " To count each once, put a time in the payload, and let its rule use that time"
-            ' without repeats = "keep". The column dup of bronze/messages shows the topics.'
+            ' without repeats = "keep". The column dup of the table bronze/messages shows the topics.'
         )
     return paragraphs
 
 
+def remark(result: Mapping[str, Any]) -> str:
+    """Return a line about the unclean stops if none can have lost an acknowledged message, or else ""."""
+    found = result.get("caveats", {})
+    if not found.get("unclean_stops") or _stops_without_ack(found):
+        return ""
+    return f"{_describe_stops(found)} No acknowledged message was lost, but QoS 0 messages may be missing."
+
+
 def notice(result: Mapping[str, Any]) -> str:
-    """Return the caveats as lines of text, or "" if there are none."""
+    """Return the caveats and the remark as lines of text, or "" if there are none."""
     paragraphs = reasons(result)
-    return "\n  ".join([f"{TITLE}:", *paragraphs]) if paragraphs else ""
+    warning = "\n  ".join([f"{TITLE}:", *paragraphs]) if paragraphs else ""
+    return "\n".join(filter(None, (warning, remark(result))))
+
+
+def _stops_without_ack(found: Mapping[str, Any]) -> int:
+    return int(found.get("unclean_stops", 0) - found.get("stops_with_ack", 0))
+
+
+def _describe_stops(found: Mapping[str, Any]) -> str:
+    last = found["last_recovery"]
+    return (
+        f"The broker had {counted(found['unclean_stops'], 'unclean stop')}, such as a kill or a power failure"
+        f" (last restart: {numbers.moment(last['time'])} UTC, node {last['node']})."
+    )

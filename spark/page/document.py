@@ -10,7 +10,22 @@ from typing import Any
 
 from spark.page import caveats, explorer, plots
 from spark.page import numbers as n
-from spark.page.text import DOUBT_ADVICE, VALUES, balance, outcomes, reason, rules_of, topics_of
+from spark.page.text import (
+    DELIVERIES,
+    DOUBT_ADVICE,
+    PERCENTILES,
+    REASONS,
+    VALUES,
+    balance,
+    outcomes,
+    reason,
+    rules_of,
+    silent_remainder,
+    silent_total,
+    size_summary,
+    started,
+    topics_of,
+)
 from spark.wording import counted
 
 COLORS = ("c1", "c2", "c3", "c4", "c5", "c6")
@@ -23,15 +38,7 @@ POLICY = (
     "content=\"default-src 'none'; style-src 'unsafe-inline'; img-src data:\">"
 )
 STYLE = Path(__file__).with_name("style.css")
-KINDS = {"delivered": "written", "acked": "acknowledged"}
-REASONS = {  # of dropped deliveries
-    "queue_full": "queue full",
-    "expired": "message expired",
-    "too_large": "too large for the client",
-    "no_session": "no session",
-    "receive_max": "Receive Maximum",
-    "log_overflow": "the log was full",
-}
+LISTED_CLIENTS = 8
 
 
 def document(report: dict[str, Any]) -> str:
@@ -79,7 +86,9 @@ def pill(report: dict[str, Any]) -> str:
 
 def notice(report: dict[str, Any]) -> str:
     body = "".join(f"<p>{escape(each)}</p>" for each in caveats.reasons(report))
-    return f'<section class="notice"><h2>{caveats.TITLE}</h2>{body}</section>' if body else ""
+    warning = f'<section class="notice"><h2>{caveats.TITLE}</h2>{body}</section>' if body else ""
+    remark = caveats.remark(report)
+    return warning + (f'<p class="remark">{escape(remark)}</p>' if remark else "")
 
 
 def foot(report: dict[str, Any]) -> str:
@@ -99,18 +108,17 @@ def facts(report: dict[str, Any]) -> str:
     quarantined = totals["quarantined"]
     share, qos0 = (n.percent(each / totals["messages"]) for each in (quarantined, totals["qos0"]))
     found = [
-        ("Messages", n.count(totals["messages"]), f"{n.rate(totals['messages'] / seconds)} mean", ""),
-        ("Payload", n.size(totals["bytes"]), f"half have up to {n.payload_size(report['sizes']['p50'])}", ""),
-        ("Topics", n.count(totals["topics"]), f"{len(report['dead'])} stopped arriving", ""),
-        ("Publishers", n.count(totals["publishers"]), f"{qos0} at QoS 0", ""),
+        ("Messages", n.count(totals["messages"]), f"{n.rate(totals['messages'] / seconds)} on average", ""),
+        ("Payload", n.size(totals["bytes"]), f"median {n.payload_size(report['sizes']['p50'])}", ""),
+        ("Topics", n.count(totals["topics"]), f"{n.count(silent_total(report))} stopped arriving", ""),
+        ("Publishers", n.count(totals["publishers"]), f"{qos0} sent at QoS\xa00", ""),
     ]
     if "delivered" in late:
         row = late["delivered"]
-        found.append(
-            ("Delivery, p99", n.microseconds(row["p99"]), f"half in {n.microseconds(row['p50'])}", "")
-        )
+        nearly_all = n.microseconds(row["p99"]).replace(" ", "\xa0")
+        found.append(("Median delivery", n.microseconds(row["p50"]), f"99 % within {nearly_all}", ""))
     found += [
-        ("Dropped", n.count(totals["dropped"]), "deliveries and log", "bad" if totals["dropped"] else ""),
+        ("Dropped", n.count(totals["dropped"]), kinds_of_drops(report), "bad" if totals["dropped"] else ""),
         ("Not readable", n.count(quarantined), f"{share} of payloads", ""),
     ]
     cells = [
@@ -119,6 +127,13 @@ def facts(report: dict[str, Any]) -> str:
         for name, value, more, mark in found
     ]
     return f'<div class="facts">{"".join(cells)}</div>'
+
+
+def kinds_of_drops(report: dict[str, Any]) -> str:
+    unlogged = sum(row["count"] for row in report["drops"] if row["reason"] == "log_overflow")
+    counts = {"not logged": unlogged, "not delivered": report["totals"]["dropped"] - unlogged}
+    parts = [f"{n.count(count)} {words}" for words, count in counts.items() if count]
+    return ", ".join(parts) or "by the broker"
 
 
 def spent(report: dict[str, Any]) -> float:
@@ -149,7 +164,7 @@ def rates(report: dict[str, Any]) -> str:
     """Messages a second, stacked by the first level of the topic."""
     found, every = report["rates"], rate_points(report)
     title = "Messages a second"
-    note = "By the first level of the topic; the height of the whole is the load of the broker."
+    note = "Stacked by the first level of the topic, so the top line is the broker's whole load."
     if not every:
         return card(title, note, empty("No messages in this period."), wide=True)
     lines = []
@@ -185,7 +200,8 @@ def rate_points(report: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def values(report: dict[str, Any]) -> str:
-    title, note = "Decoded values", "Mean and range by event time, or by time of arrival where there is none."
+    title = "Decoded values"
+    note = "Mean and range of each field, at the time that the payload states, or else at its arrival."
     if has_explorer(report):
         shown, total = len(report["explorer"]["series"]), report["explorer"]["total"]
         if shown < total:
@@ -198,9 +214,8 @@ def values(report: dict[str, Any]) -> str:
     found = report.get("values")
     if not found or not found["series"]:
         return card(title, note, empty("No numbers were decoded in this period."), wide=True)
-    note += (
-        f" Showing {len(found['series'])} of the {n.count(found['total'])} numeric series in gold/readings."
-    )
+    if len(found["series"]) < found["total"]:
+        note += f" These are {len(found['series'])} of {n.count(found['total'])} series."
     name = ("series", lambda row: n.name(f"{row['field']} · {row.get('series', row['topic'])}", LONG))
     return card(title, note, table(found["series"], [name, *VALUES[2:]]), wide=True)
 
@@ -223,10 +238,10 @@ def evidence(doubt: dict[str, Any]) -> str:
 
 
 def unmatched(report: dict[str, Any]) -> str:
-    title = "Unmatched topics"
-    note = "The busiest topics without a rule. Add one, then run python -m spark again."
+    title = "Topics without a decoding rule"
+    note = "Their messages are stored, but give no values. Add a rule, then run python -m spark again."
     if not report.get("unmatched"):
-        return card(title, note, empty("No unmatched topics."), wide=True)
+        return card(title, note, empty("A rule matched every topic."), wide=True)
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
         ("topic", lambda row: n.name(row["topic"], LONG)),
         ("messages", lambda row: n.count(row["messages"])),
@@ -250,11 +265,13 @@ def latency(report: dict[str, Any]) -> str:
     every = filled(found["points"], step, {})
     title = "Delivery latency"
     note = (
-        "From the record of a message to its write, or to the last acknowledgement. The scale is logarithmic."
+        "From the arrival of a message until it was sent to a subscriber, or acknowledged by the subscriber."
+        " The scale is logarithmic."
     )
     if not every:
-        return card(title, note, empty('No deliveries were logged: set <code>deliveries = "acked"</code>.'))
-    shares = ("p50", "p95", "p99")
+        setting = '<code>message_log.deliveries = "acked"</code>'
+        return card(title, note, empty(f"To measure this, start the broker with {setting}."))
+    shares = PERCENTILES
     kind = "delivered" if any("delivered" in point for point in every) else "acked"
     series = {share: [point.get(kind, {}).get(share) for point in every] for share in shares}
     values = [value for line in series.values() for value in line if value]
@@ -264,24 +281,23 @@ def latency(report: dict[str, Any]) -> str:
     lines = []
     for share, color in zip(shares, ("c1", "c4", "c2"), strict=True):
         seconds = [None if value is None else max(value, lowest) / 1e6 for value in series[share]]
-        lines.append(plots.Line(share, color, seconds, [n.microseconds(value) for value in series[share]]))
+        texts = [n.microseconds(value) for value in series[share]]
+        lines.append(plots.Line(shares[share], color, seconds, texts))
     counts = [
         counted(point.get(kind, {}).get("count", 0), "delivery", n.count, plural="deliveries")
         for point in every
     ]
     picture = plots.over_time("latency", [point["at"] for point in every], step * 60, lines, counts)
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
-        ("", lambda row: KINDS[row["kind"]]),
+        ("until", lambda row: DELIVERIES[row["kind"]]),
         ("QoS", lambda row: str(row["qos"])),
         ("count", lambda row: n.count(row["count"])),
-        *((share, lambda row, share=share: n.microseconds(row[share])) for share in shares),
+        *((shares[share], lambda row, share=share: n.microseconds(row[share])) for share in shares),
     ]
     rows = sorted(found["all"], key=lambda row: (row["kind"] != "delivered", row["qos"]))
     worst = found["worst"]
-    told = (
-        f"The slowest took {n.microseconds(worst['worst_latency'])}: message {worst['worst_offset']} of "
-        f"{worst['worst_node']}, epoch {worst['worst_epoch']}."
-    )
+    when = f", at {n.moment(worst['minute'])}" if worst.get("minute") else ""
+    told = f"The slowest took {n.microseconds(worst['worst_latency'])}{when}."
     return card(title, note, f'{picture}{table(rows, columns)}<p class="note">{told}</p>')
 
 
@@ -320,8 +336,7 @@ def sizes(report: dict[str, Any]) -> str:
         (size_label(bar), count, n.count(count), size_title(bar, count, whole))
         for bar, count in counts.items()
     ]
-    half, most, nearly = (n.payload_size(found[share]) for share in ("p50", "p95", "p99"))
-    told = f"Half have up to {half}, 95 % up to {most}, 99 % up to {nearly}."
+    told = f"Sizes: {size_summary(found)}."
     return card(title, note, f'<div style="margin:16px 0">{plots.bars(rows)}</div><p class="note">{told}</p>')
 
 
@@ -335,7 +350,7 @@ def size_title(bar: int, count: int, whole: int) -> str:
 
 
 def top(report: dict[str, Any]) -> str:
-    title, note = "Loudest", "Most messages of the period; the share is that of all messages."
+    title, note = "Busiest topics and clients", "Their messages in this period, and their share of all."
     if not report["top"]["topic"]:
         return card(title, note, empty("No messages in this period."), wide=True)
     whole = report["totals"]["messages"]
@@ -355,7 +370,8 @@ def top(report: dict[str, Any]) -> str:
 
 
 def drops(report: dict[str, Any]) -> str:
-    title, note = "Dropped", "Deliveries that did not happen, and records that the log had no room for."
+    title = "Dropped"
+    note = "Messages that a subscriber did not get, and records that the broker could not write to its log."
     by_reason: dict[str, dict[str, int]] = {}
     for row in report["drops"]:
         by_reason.setdefault(row["reason"], {})[row["root"]] = row["count"]
@@ -372,16 +388,17 @@ def drops(report: dict[str, Any]) -> str:
 
 
 def late(report: dict[str, Any]) -> str:
-    title, note = "Event times", "How much older than its arrival a payload says it is."
+    title = "Age of messages at arrival"
+    note = "From the time that a payload states to its arrival at the broker, by decoding rule."
     if not report["late"]:
-        return card(title, note, empty("No rule names an event time, or nothing was decoded yet."))
+        return card(title, note, empty("No decoded payload stated a time."))
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
         ("rule", lambda row: n.name(row["rule"], LONG)),
         ("payloads", lambda row: n.count(row["messages"])),
-        ("p50", lambda row: n.milliseconds(row["p50"])),
-        ("p99", lambda row: n.milliseconds(row["p99"])),
+        ("median", lambda row: n.milliseconds(row["p50"])),
+        ("99 % within", lambda row: n.milliseconds(row["p99"])),
         ("over 10 min", lambda row: n.percent(row["over_watermark"] / row["messages"])),
-        ("future", lambda row: n.count(row["future"])),
+        ("in the future", lambda row: n.count(row["future"])),
     ]
     return card(title, note, table(report["late"], columns))
 
@@ -389,7 +406,7 @@ def late(report: dict[str, Any]) -> str:
 def quarantine(report: dict[str, Any]) -> str:
     title, note = (
         "Not readable",
-        "Payloads in quarantine, by rule and reason; their bytes are still in bronze.",
+        "The most common reasons, by decoding rule. The table bronze/messages still has these payloads.",
     )
     if not report["quarantine"]:
         return card(title, note, empty("Every payload was read."))
@@ -401,7 +418,11 @@ def quarantine(report: dict[str, Any]) -> str:
 
 
 def clients(report: dict[str, Any]) -> str:
-    title, note = "Restless clients", "Refused, taken over, lost to Keep Alive, or often connected."
+    title = "Clients with connection problems"
+    note = (
+        f"Up to {LISTED_CLIENTS} clients that reconnected, were refused, were taken over by another"
+        " connection with their client ID, or timed out (Keep Alive)."
+    )
     if not report["clients"]:
         return card(title, note, empty("No client reconnected or was refused."), wide=True)
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
@@ -409,19 +430,19 @@ def clients(report: dict[str, Any]) -> str:
         ("connects", lambda row: n.count(row["connections"])),
         ("refused", lambda row: n.count(row["refused"])),
         ("taken over", lambda row: n.count(row["takeovers"])),
-        ("Keep Alive", lambda row: n.count(row["keep_alive_losses"])),
+        ("timed out", lambda row: n.count(row["keep_alive_losses"])),
         ("connected", lambda row: n.seconds(row["connection_seconds"])),
-        ("in session", lambda row: n.seconds(row["session_seconds"])),
+        ("had a session", lambda row: n.seconds(row["session_seconds"])),
         ("messages", lambda row: n.count(row["messages"])),
     ]
-    return card(title, note, table(report["clients"][:8], columns), wide=True)
+    return card(title, note, table(report["clients"][:LISTED_CLIENTS], columns), wide=True)
 
 
 def dead(report: dict[str, Any]) -> str:
     title = "Silent topics"
     note = (
-        "Topics whose messages stopped arriving while others went on. This ignores device times and the time "
-        "since the last message. For sensors that are silent now, query silent_after in gold/latest."
+        "Topics whose messages stopped arriving while others went on. To find the sensors that are silent "
+        "now, compare silent_after in the table gold/latest with the present time."
     )
     if not report["dead"]:
         return card(title, note, empty("No topic stopped arriving before the others."))
@@ -430,59 +451,55 @@ def dead(report: dict[str, Any]) -> str:
         ("last heard", lambda row: n.moment(row["last"])),
         ("usual gap", lambda row: n.seconds(row["mean_gap"])),
     ]
-    return card(title, note, table(report["dead"], columns))
+    more = f'<p class="note">{silent_remainder(report)}</p>' if silent_remainder(report) else ""
+    return card(title, note, table(report["dead"], columns) + more)
 
 
 def audit(report: dict[str, Any]) -> str:
     title = "Audit"
-    note = "Every offset that the log gave out, from first to last; what is missing is red."
+    note = (
+        "Checks that the tables have each record of the message log once. Each run of the broker has a bar"
+        " for its messages, and one for events such as connections. Missing records are red."
+    )
     if not report["audit"]:
-        return card(title, note, empty("Nothing was ingested yet."), wide=True)
+        return card(title, note, empty("Nothing was read from the log yet."), wide=True)
     body = "".join(book(each) for each in report["audit"])
     if counts := report.get("decoding"):
-        state, verdict = ("no", "not balanced") if counts["failed_hours"] else ("ok", "balanced")
+        state, verdict = ("no", "incomplete") if counts["failed_hours"] else ("ok", "all accounted for")
         body += (
             f'<div class="book"><header><strong>decoding</strong><span>{escape(balance(counts))}</span>'
             f'<b class="{state}">{verdict}</b></header></div>'
         )
     if report.get("readings", {}).get("points"):
         line = escape(outcomes(report["readings"]))
-        body += f'<div class="book"><header><strong>readings</strong><span>{line}</span></header></div>'
+        body += f'<div class="book"><header><strong>values</strong><span>{line}</span></header></div>'
     return card(title, note, body, wide=True)
 
 
 def book(each: dict[str, Any]) -> str:
     ranges = [(hole["first"], hole["last"]) for hole in each["missing_ranges"]]
-    said = [counted(each["rows"], "row", n.count)]
+    said = [counted(each["rows"] - each["gap_markers"], "record", n.count)]
     texts = {
-        "quarantined": "lines in quarantine",
-        "gap_markers": "gaps marked by the log",
-        "deleted": "deleted",
+        "lost": "more that the broker could not write to the log",
+        "quarantined": "unreadable",
+        "deleted": "deleted on request",
     }
-    for name, text in texts.items():
-        if each.get(name):
-            lost = f", which stand for {n.count(each['lost'])} records" if name == "gap_markers" else ""
-            said.append(f"{n.count(each[name])} {text}{lost}")
+    said += [f"{n.count(each[name])} {text}" for name, text in texts.items() if each.get(name)]
     state = "ok" if each["ok"] else "no"
     holes = ""
     if ranges:
         shown = ", ".join(
             f"{first:,}–{last:,}" if last > first else f"{first:,}" for first, last in ranges[:6]
         )
-        holes = f"<p>Missing: {shown}{' …' if len(ranges) > 6 else ''}</p>"
-    offsets = f"offsets {each['first']:,} to {each['last']:,}"
+        holes = f"<p>Missing: {shown}{' …' if len(ranges) > 6 else ''} (numbers of records in the log)</p>"
+    numbers = f"records {each['first']:,} to {each['last']:,} in the files {each['node']}.{each['epoch']}.*"
     return (
         f'<div class="book"><header><strong>{escape(each["kind"])}</strong>'
-        f"<span>node {escape(each['node'])}, {epoch(each['epoch'])}, {'; '.join(said)}</span>"
+        f"<span>node {escape(each['node'])}, started {started(each)}: {'; '.join(said)}</span>"
         f'<b class="{state}">{escape(reason(each))}</b></header>'
-        f"{plots.strip(each['first'], each['last'], ranges, offsets)}"
+        f"{plots.strip(each['first'], each['last'], ranges, numbers)}"
         f"{holes}</div>"
     )
-
-
-def epoch(number: int) -> str:
-    """An epoch is the second in which a log was opened, or a little more."""
-    return f"log of {n.clock(number * 1000, '%Y-%m-%d %H:%M')}, epoch {number}"
 
 
 CARDS: tuple[Callable[[dict[str, Any]], str], ...] = (

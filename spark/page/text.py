@@ -14,8 +14,18 @@ Column = tuple[str, Callable[[dict[str, Any]], str]]
 DOUBT_ADVICE = (
     "They may have been misread. If a rule follows, paste it into a file that begins with builtin = "
     "true, above other rules, and pass that file with --schemas (in Python, rules=). "
-    "If a topic already had a rule, add --redo once."
+    "Use only one rule for each topic. If the topic already had a rule, add --redo once."
 )
+DELIVERIES = {"delivered": "sent", "acked": "acknowledged"}
+REASONS = {  # of drops
+    "queue_full": "queue full",
+    "expired": "message expired",
+    "too_large": "too large for the client",
+    "no_session": "no session",
+    "receive_max": "Receive Maximum",
+    "log_overflow": "the log was full",
+}
+PERCENTILES = {"p50": "median", "p95": "95 % within", "p99": "99 % within"}
 
 
 def text(report: dict[str, Any]) -> str:
@@ -27,7 +37,7 @@ def text(report: dict[str, Any]) -> str:
     period, totals = report["period"], report["totals"]
     if period["first"] is None:
         return "\n\n".join([*parts, "No messages in this period."]) + "\n"
-    for title, by in (("Loudest topics", "topic"), ("Loudest clients", "client")):
+    for title, by in (("Busiest topics", "topic"), ("Busiest clients", "client")):
         rows = report["top"][by]
         whole = totals["messages"] or 1
         columns: list[Column] = [
@@ -38,6 +48,7 @@ def text(report: dict[str, Any]) -> str:
         ]
         parts.append(section(title, rows, columns))
     parts += [section(title, report_rows(report, key), columns) for title, key, columns in SECTIONS]
+    parts.append(silent_remainder(report))
     parts.append(doubts(report.get("doubts", ())))
     return "\n\n".join(part for part in parts if part) + "\n"
 
@@ -56,16 +67,15 @@ def warnings(found: Sequence[dict[str, Any]]) -> str:
     """Return what a run prints: the doubts that are warnings, and the number of the others."""
     parts = [doubts([each for each in found if each["warning"]])]
     if others := sum(each["topic_count"] for each in found if not each["warning"]):
-        parts.append(f"# The report lists {counted(others, 'lesser doubt')}.")
+        notes = counted(others, "minor note")
+        parts.append(f"# The report has {notes} on how topics were read. Usually no action is needed.")
     return "\n\n".join(filter(None, parts))
 
 
 def rules_of(doubt: dict[str, Any]) -> str:
     """Return the rule of a doubt. A rule that only the user can confirm is a comment, so pasting is safe."""
     lines = doubt.get("possible_rule", "").splitlines()
-    heading = (
-        f"If that fits your devices, use this rule{' instead' * bool(doubt['rule'])}, without the # signs:"
-    )
+    heading = "If that fits your devices, use this rule, without the # signs:"
     return "\n".join([doubt["rule"], *(f"# {line}" for line in lines and [heading, *lines])]).strip()
 
 
@@ -92,9 +102,14 @@ def headline(report: dict[str, Any]) -> str:
         f"{counted(totals['publishers'], 'publisher', n.count)}",
         f"  QoS 0/1/2: {n.count(totals['qos0'])} / {n.count(totals['qos1'])} / {n.count(totals['qos2'])}, "
         f"{n.count(totals['retained'])} retained, {n.count(totals['dup'])} sent again",
-        "  payload " + ", ".join(f"{key} {n.payload_size(sizes[key])}" for key in ("p50", "p95", "p99")),
+        f"  payload size: {size_summary(sizes)}",
     ]
     return "\n".join(lines)
+
+
+def size_summary(sizes: dict[str, Any]) -> str:
+    median, most, nearly_all = (n.payload_size(sizes[share]) for share in PERCENTILES)
+    return f"median {median}, 95 % up to {most}, 99 % up to {nearly_all}"
 
 
 def audit(books: Sequence[dict[str, Any]]) -> str:
@@ -103,18 +118,29 @@ def audit(books: Sequence[dict[str, Any]]) -> str:
     bad = [book for book in books if not book["ok"]]
     lines = [section(f"Audit: {'OK' if not bad else 'FAILED'}", books, AUDIT)]
     for book in bad:
-        where = f"{book['kind']} of {book['node']}, epoch {book['epoch']}"
+        where = f"{book['kind']} of {book['node']}, started {started(book)}"
         ranges = ", ".join(f"{each['first']}-{each['last']}" for each in book["missing_ranges"][:10])
-        lines.append(f"  {where}: {reason(book)}" + (f"; missing: {ranges}" if ranges else ""))
+        lines.append(f"  {where}: {reason(book)}" + (f"; numbers in the log: {ranges}" if ranges else ""))
     return "\n".join(lines)
 
 
+def verdict(is_ok: bool) -> str:
+    if is_ok:
+        return "audit OK: the tables have each record of the log once"
+    return "audit FAILED: records of the log are missing or repeated, and the report says which"
+
+
 def balance(counts: dict[str, Any]) -> str:
-    """The equation of the decoding audit, and how to repair hours that fail it."""
-    names = ["decoded", "quarantined", "unmatched", *(["pending"] if counts["pending"] else [])]
-    sign = "=" if counts["bronze"] == sum(counts[name] for name in names) else "!="
-    line = f"{counted(counts['bronze'], 'message')} {sign} "
-    line += " + ".join(f"{counts[name]:,} {name}" for name in names)
+    """Say what decoding made of the messages, and how to repair hours that fail its audit."""
+    words = {
+        "decoded": "decoded",
+        "quarantined": "not readable (the report says why)",
+        "unmatched": "skipped, because no decoding rule matches the topic",
+        "pending": "not decoded yet",
+    }
+    parts = [f"{counts[name]:,} {text}" for name, text in words.items() if counts[name] or name == "decoded"]
+    line = counted(counts["bronze"], "message")
+    line += " decoded" if parts == [f"{counts['bronze']:,} decoded"] else f": {'; '.join(parts)}"
     if failed := counts["failed_hours"]:
         hours = ", ".join(failed[:6]) + (" and later" if len(failed) > 6 else "")
         line += f". FAILED: rows are missing or repeated in {hours}; run spark.decode --redo"
@@ -122,26 +148,45 @@ def balance(counts: dict[str, Any]) -> str:
 
 
 def outcomes(counts: dict[str, Any]) -> str:
-    """Return the equation of the points, and name the topics of those that were left out."""
-    commands = "command" if counts["commands"] == 1 else "commands"
-    words = {"repeated": "repeated", "bad": "of bad quality", "commands": commands}
-    line = f"{counted(counts['points'], 'point')} = {counts['used']:,} used"
-    line += f" ({counts['by_arrival']:,} placed by arrival)"
-    line += "".join(f" + {counts[name]:,} {word}" for name, word in words.items() if counts[name])
+    """Say what became of the values, and name the topics of those that were left out."""
+    line = counted(counts["points"], "value")
+    if untimed := counts["by_arrival"]:
+        usable = "usable " if counts.get("implausible") or counts.get("unreadable") else ""
+        owner = "its" if untimed == 1 else "their"
+        line += f"; {untimed:,} had no {usable}time of {owner} own, and got the time of arrival"
+    nouns = {"repeated": "repeat", "bad": "bad reading", "commands": "Sparkplug command"}
+    if left_out := [counted(counts[name], noun) for name, noun in nouns.items() if counts[name]]:
+        line += f". Left out of sums and plots: {', '.join(left_out)}"
     topics = [f"{n.name(row['topic'])} ({row['repeated'] + row['bad']:,})" for row in counts["topics"][:3]]
-    return f"{line}. Most left out: {', '.join(topics)}" if topics else line
+    return f"{line}; most are from {', '.join(topics)}" if topics else line
 
 
 def reason(book: dict[str, Any]) -> str:
-    """Why the books of one epoch do not balance."""
+    """The audit's result for one kind of record in one run of a broker."""
     words = {
-        "missing": "offsets missing",
-        "duplicates": "rows twice",
-        "damaged": "offsets in damaged segments",
-        "lost_in_log": "records gone from the log before they were read",
+        "missing": "missing",
+        "duplicates": "stored twice",
+        "damaged": "in damaged files",
+        "lost_in_log": "gone from the log before being read",
     }
-    found = [f"{n.count(book[name])} {text}" for name, text in words.items() if book[name]]
-    return ", ".join(found) or "balanced" if book["ok"] else ", ".join(found) or "rows and offsets differ"
+    found = [f"{counted(book[name], 'record', n.count)} {text}" for name, text in words.items() if book[name]]
+    if found or not book["ok"]:
+        return ", ".join(found) or "the tables differ from the log"
+    return "all logged records are present" if book["lost"] else "complete"
+
+
+def started(book: dict[str, Any]) -> str:
+    """An epoch is the second in which a log was opened, or a little more."""
+    return n.clock(book["epoch"] * 1000, "%Y-%m-%d %H:%M:%S")
+
+
+def silent_total(report: dict[str, Any]) -> int:
+    return report["totals"].get("silent_topics", len(report["dead"]))
+
+
+def silent_remainder(report: dict[str, Any]) -> str:
+    listed, total = len(report["dead"]), silent_total(report)
+    return f"These are {listed} of {total:,}; the table gold/topics has all." if total > listed else ""
 
 
 def section(title: str, rows: Sequence[dict[str, Any]], columns: Sequence[Column]) -> str:
@@ -167,10 +212,12 @@ def shown(key: str, write: Callable[[Any], str] = n.count) -> Callable[[dict[str
 AUDIT: list[Column] = [
     ("kind", shown("kind", str)),
     ("node", shown("node", str)),
-    ("epoch", shown("epoch", str)),
-    ("first", shown("first", str)),
-    ("last", shown("last", str)),
-    *((name, shown(name)) for name in ("rows", "missing", "duplicates", "quarantined", "lost")),
+    ("broker started", started),
+    ("records", lambda row: n.count(row["rows"] - row["gap_markers"])),
+    ("missing", shown("missing")),
+    ("twice", shown("duplicates")),
+    ("unreadable", shown("quarantined")),
+    ("not logged", shown("lost")),
     ("ok", lambda row: "yes" if row["ok"] else "NO"),
 ]
 VALUES: list[Column] = [
@@ -179,47 +226,56 @@ VALUES: list[Column] = [
     ("values", shown("count")),
     *((name, shown(name, "{:.10g}".format)) for name in ("min", "max")),
 ]
-PERCENTILES = ("p50", "p95", "p99")
 SECTIONS: list[tuple[str, str, list[Column]]] = [
     (
-        "Latency",
+        "Delivery latency",
         "latency",
         [
-            ("kind", shown("kind", str)),
+            ("until", shown("kind", DELIVERIES.__getitem__)),
             ("QoS", shown("qos", str)),
             ("count", shown("count")),
-            *((name, shown(name, n.microseconds)) for name in PERCENTILES),
+            *((head, shown(name, n.microseconds)) for name, head in PERCENTILES.items()),
         ],
     ),
     (
         "Dropped",
         "drops",
-        [("reason", shown("reason", n.name)), ("root", shown("root", n.name)), ("count", shown("count"))],
+        [
+            ("reason", lambda row: REASONS.get(row["reason"], n.name(row["reason"]))),
+            ("first topic level", shown("root", n.name)),
+            ("count", shown("count")),
+        ],
     ),
     (
-        "Event times",
+        "Age of messages at arrival",
         "late",
         [
             ("rule", shown("rule", n.name)),
             ("messages", shown("messages")),
-            *((name, shown(name, n.milliseconds)) for name in PERCENTILES),
+            *((head, shown(name, n.milliseconds)) for name, head in PERCENTILES.items()),
             ("over 10 min", shown("over_watermark")),
-            ("future", shown("future")),
+            ("in the future", shown("future")),
         ],
     ),
     (
-        "Payloads in quarantine",
+        "Payloads that were not readable",
         "quarantine",
         [("rule", shown("rule", n.name)), ("reason", shown("reason", n.name)), ("count", shown("count"))],
     ),
-    ("Unmatched topics", "unmatched", [("topic", shown("topic", n.name)), ("messages", shown("messages"))]),
+    (
+        "Topics without a decoding rule",
+        "unmatched",
+        [("topic", shown("topic", n.name)), ("messages", shown("messages"))],
+    ),
     ("Decoded values", "values", VALUES),
     (
-        "Clients with trouble",
+        "Clients with connection problems",
         "clients",
         [
             ("client", shown("client_id", n.name)),
-            *((name, shown(name)) for name in ("connections", "refused", "takeovers", "keep_alive_losses")),
+            *((name, shown(name)) for name in ("connections", "refused")),
+            ("taken over", shown("takeovers")),
+            ("timed out", shown("keep_alive_losses")),
             ("connected", shown("connection_seconds", n.seconds)),
         ],
     ),

@@ -7,15 +7,18 @@ import time
 from contextlib import ExitStack
 from itertools import count, product
 from unittest import mock
+from zlib import crc32
 
 import paho.mqtt.client as paho
 import pytest
 
-from broker.message_log.line import EventRecord, MessageRecord, Publisher
+from broker.message_log.line import EventRecord, MessageRecord, Publisher, format_gap, format_message
+from broker.message_log.names import ClosedSegment, hour_folder
 from spark import __main__ as command
 from spark.gold.caveats import Caveats
 from spark.gold.sensors import Sensors
 from spark.pipeline import render
+from spark.progress import Progress
 from spark.silver.tables import Silver
 from spark.tools.logfiles import write_log
 from tests.spark import report_sample
@@ -27,7 +30,13 @@ from tests.system.faults.daemon import restartable
 
 FULL = pytest.mark.full
 HOUR = 3600 * SECOND
-NONE = {"unclean_stops": 0, "last_recovery": None, "possible_repeats": 0}
+NONE = {
+    "unclean_stops": 0,
+    "last_recovery": None,
+    "possible_repeats": 0,
+    "stops_with_ack": 0,
+    "not_logged": 0,
+}
 STOPPED = {"unclean_stops": 2, "last_recovery": {"node": "n1", "time": "2026-11-27T21:05:00"}}
 TIMED = {"ts": NOON // SECOND, "v": 1}
 
@@ -61,7 +70,13 @@ def hour(number):
 
 @pytest.mark.parametrize("format", ["html", "table"])
 @pytest.mark.parametrize(
-    ("found", "words"), [(STOPPED, "2 unclean stops"), ({"possible_repeats": 1}, "1 message may count twice")]
+    ("found", "words"),
+    [
+        (STOPPED, "2 unclean stops"),
+        (STOPPED | {"stops_with_ack": 1}, "before 1 of them may be missing"),
+        ({"possible_repeats": 1}, "1 message may count twice"),
+        ({"not_logged": 57}, "lack 57 messages"),
+    ],
 )
 def test_the_report_names_a_caveat(format, found, words):
     report = report_sample.full(audit=[report_sample.book("messages")])
@@ -69,6 +84,53 @@ def test_the_report_names_a_caveat(format, found, words):
     assert words in shown and "may be inexact" in shown
     assert "Audit passed" not in shown
     assert render(report | {"caveats": NONE}, format) == render(report, format)
+
+
+@pytest.mark.parametrize("format", ["html", "table"])
+def test_stops_with_ack_get_one_line_and_no_badge(format):
+    report = report_sample.full() | {"caveats": NONE | STOPPED | {"stops_with_ack": 2}}
+    shown = render(report, format)
+    assert "QoS 0 messages may be missing" in shown and "may be inexact" not in shown
+    report["caveats"]["possible_repeats"] = 1
+    shown = render(report, format)
+    assert "QoS 0 messages may be missing" in shown and "may be inexact" in shown
+
+
+def test_the_killed_runs_own_fsync_decides(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    for fsync in ("interval", "ack", "ack", "none"):
+        settings = (f"message_log.path={lake.log}", f"message_log.fsync={fsync}")
+        with restartable(tmp_path / "broker.db", *settings) as broker:
+            earlier = set(lake.log.glob("v1/open/kind=events/*"))
+            broker.start()
+
+            def has_opened(earlier=earlier):
+                files = set(lake.log.glob("v1/open/kind=events/*")) - earlier
+                return any(b'"opened"' in file.read_bytes() for file in files)
+
+            wait_until(has_opened)
+            broker.kill()
+    found = updated(lake)
+    assert (found["unclean_stops"], found["stops_with_ack"]) == (3, 2)
+
+
+def test_messages_that_the_log_dropped_draw_the_notice(spark, tmp_path, capsys):
+    lake = Lake(spark, tmp_path)
+    lines = [format_message(0, message(1)), format_gap(1, NOON, 50)]
+    for first, at, data in ((0, NOON, b"".join(lines)), (2, NOON + HOUR, format_gap(2, NOON + HOUR, 7))):
+        folder = hour_folder(lake.log, "messages", at)
+        folder.mkdir(parents=True)
+        last = first + data.count(b"\n") - 1
+        (folder / ClosedSegment("n1", 1, first, last, crc32(data)).name).write_bytes(data)
+        found = updated(lake)
+    assert "The tables lack 57 messages" in capsys.readouterr().err
+    assert found == NONE | {"not_logged": 57}
+    assert caveats_of(lake).summary(hour(1), None)["not_logged"] == 7
+    progress = Progress(lake.out / "gold/_sensors/caveats")
+    progress.notes = {name: progress.notes[name] for name in ("marks", "stops", "repeats")}  # as in 0.10.0
+    progress.save()
+    assert lake.pipeline().report(tmp_path / "report.html")["caveats"] == found
+    assert "Sums may be inexact" in (tmp_path / "report.html").read_text()
 
 
 def test_a_caveat_does_not_hide_a_failed_audit_or_deny_a_loss():
@@ -190,6 +252,8 @@ def test_after_five_kills_sums_are_exact_or_the_run_warns(spark, tmp_path, capsy
     for shown in (capsys.readouterr().err, page.read_text()):
         assert "5 unclean stops" in shown
         assert ("may count twice" in shown) == (not has_times)
+        assert ("QoS 0 messages may be missing" in shown) == (fsync == "ack")
+        assert ("may be inexact" in shown) == (fsync != "ack" or not has_times)
     if fsync == "ack" and has_times:
         intervals = lake.pipeline().table("gold/intervals").where("field = 'v'")
         totals = intervals.groupBy("series").sum("count", "sum").collect()

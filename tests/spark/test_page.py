@@ -57,9 +57,9 @@ def test_a_hole_is_wide_enough_to_be_seen() -> None:
 def test_text() -> None:
     lines = text(full(audit=[book("messages", (120, 129)), book("events")]))
     assert "10,000 messages, 812 kB of payload, 240 topics, 17 publishers" in lines
-    assert "Audit: FAILED" in lines and "10 offsets missing; missing: 120-129" in lines
+    assert "Audit: FAILED" in lines and "10 records missing; numbers in the log: 120-129" in lines
     assert re.search(r"plant/line/1 +5,300 +53 % +400 kB", lines)
-    assert re.search(r"delivered +0 +40 +800 µs +4 ms +52 ms", lines)
+    assert re.search(r"sent +0 +40 +800 µs +4 ms +52 ms", lines)
     assert max(map(len, lines.splitlines())) <= 110
 
 
@@ -119,9 +119,9 @@ def test_the_figures_are_in_the_page() -> None:
         "10,000",
         "812 kB",
         "Audit failed",
-        "91 offsets missing",
+        "91 records missing",
         "Missing: 1,200–1,290",
-        "balanced",
+        "complete",
     ):
         assert figure in words
     for figure in ("plant/line/1", "5,300 · 53 %", "queue full", "line: not JSON", "11 min 40 s", "52 ms"):
@@ -132,9 +132,21 @@ def test_estimated_payload_sizes_are_whole_bytes() -> None:
     report = full()
     report["sizes"] |= {"p50": 20.9, "p95": 20.9, "p99": 1499.6}  # 20.9 is the estimate for 21 bytes
     words = " ".join(Words(document(report)).words)
-    assert "half have up to 21 B" in words
-    assert "Half have up to 21 B, 95 % up to 21 B, 99 % up to 1.5 kB." in words
-    assert "payload p50 21 B, p95 21 B, p99 1.5 kB" in text(report)
+    assert "median 21 B" in words
+    assert "Sizes: median 21 B, 95 % up to 21 B, 99 % up to 1.5 kB." in words
+    assert "payload size: median 21 B, 95 % up to 21 B, 99 % up to 1.5 kB" in text(report)
+
+
+@pytest.mark.usefixtures("without_plotly")
+def test_the_report_does_without_the_brokers_own_terms() -> None:
+    report = full(audit=[book("messages", gap_markers=1, lost=57), book("events", (5, 5))])
+    report["drops"].append({"reason": "log_overflow", "root": "(unknown)", "count": 57, "bytes": 0})
+    report["totals"]["dropped"] += 57
+    page = " ".join(Words(document(report).partition("</style>")[2]).words)
+    terms = r"(?i)epoch|offset|balanced|restless|loudest|quarantine|unmatched|gaps|half have|\bp\d\d\b"
+    assert re.findall(terms, page + text(report)) == []
+    assert "57 not logged, 12 not delivered" in page and "1 record missing" in page
+    assert "message_log.deliveries" in document(EMPTY)
 
 
 def test_latency_is_plotted_when_only_acknowledgements_are_logged() -> None:
@@ -249,6 +261,15 @@ def test_the_page_in_chromium(show, width: int, dark: bool) -> None:
     assert found["contrast"] > 4.5 and (found["page"] < 0.1) == dark
 
 
+@pytest.mark.parametrize("width", [400, 900, 1100, 1600])
+@pytest.mark.usefixtures("without_plotly")
+def test_the_tiles_fill_their_rows(show, width: int) -> None:
+    page, _ = show(document(full()), width)
+    whole, last = (page.locator(name).last.bounding_box() for name in (".facts", ".fact"))
+    assert last["x"] + last["width"] == pytest.approx(whole["x"] + whole["width"], abs=1)
+    assert (last["y"] == whole["y"]) == (width >= 1100)
+
+
 @pytest.mark.full
 def test_a_silent_step_is_zero_messages_and_a_gap_in_latency(show) -> None:
     page, _ = show(document(full()))
@@ -257,9 +278,9 @@ def test_a_silent_step_is_zero_messages_and_a_gap_in_latency(show) -> None:
     assert page.locator("#latency .trace").first.locator(".js-line").count() == 2
     assert page.locator("#latency .ytick").all_text_contents() == ["100µs", "1ms", "10ms", "100ms"]
     assert set(hover_texts(page, "#latency")) == {
-        "p50 : 800 µs",
-        "p95 : 4 ms",
-        "p99 : 52 ms",
+        "median : 800 µs",
+        "95 % within : 4 ms",
+        "99 % within : 52 ms",
         "40 deliveries",
     }
 

@@ -55,6 +55,19 @@ def test_a_new_report_is_no_more_open_than_the_log_and_an_old_one_keeps_its_mode
     assert page.stat().st_mode & 0o777 == 0o644
 
 
+def test_all_silent_topics_are_counted(spark: SparkSession, tmp_path: Path) -> None:
+    lake = Lake(spark, tmp_path)
+    for second in (0, 10, 20):
+        lake.publish(*((f"t{number}", "1") for number in range(20)), at=NOON + second * SECOND)
+    lake.publish(("t0", "1"), ("t1", "1"), at=NOON + 1800 * SECOND)
+    pipeline = lake.pipeline()
+    pipeline.ingest(lake.log)
+    made = pipeline.report(tmp_path / "report.html")
+    page = (tmp_path / "report.html").read_text()
+    assert "18 stopped arriving" in page and "These are 12 of 18" in page
+    assert "These are 12 of 18" in report.written(made, "table")
+
+
 @pytest.mark.full
 def test_exit_codes_and_formats(
     spark: SparkSession, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -71,7 +84,7 @@ def test_exit_codes_and_formats(
     page = tmp_path / "page.html"
     assert report.main(["--out", str(lake.out), "--format", "html", "--output", str(page)]) == 1
     assert "Missing: 6–7" in page.read_text("utf-8")
-    assert re.search(r"1 hour computed in .*, audit FAILED", capsys.readouterr().err)
+    assert re.search(r"1 hour of the log summarized in .*; audit FAILED", capsys.readouterr().err)
     assert report.main(["--out", str(lake.out), "--since", "2030-01-01"]) == 1, "the audit covers all days"
     assert "No messages in this period" in capsys.readouterr().out
 
@@ -95,7 +108,11 @@ def test_topics_that_gave_no_number_are_listed_with_a_sample(
     for doubt in made["doubts"]:
         sample = f"For example: {(readings | {'door': 'ajar'})[doubt['topics'][0]]}"
         assert sample in listed
-        assert (sample in printed) == bool(doubt["rule"]) == (doubt["topics"] != ["door"])
+        assert (
+            (sample in printed)
+            == bool(doubt["rule"] or doubt["possible_rule"])
+            == (doubt["topics"] != ["door"])
+        )
 
 
 @pytest.mark.full

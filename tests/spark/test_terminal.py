@@ -1,6 +1,7 @@
 """On a terminal, `python -m spark` speaks to a person."""
 
 import io
+import os
 import subprocess
 import sys
 import threading
@@ -8,15 +9,19 @@ import time
 import warnings
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from unittest import mock
 
 import pytest
 from pyspark.sql.pandas.utils import require_minimum_pandas_version
 
 from spark import __main__ as command
+from spark.errors import Refused
+from spark.local_jvm import describe_resources
 from spark.page.text import balance, outcomes
 from spark.session import carried_out
 from spark.status_line import StatusLine, show_table
-from spark.terminal import without_startup_messages
+from spark.terminal import latest_values, without_startup_messages
 from tests.spark.lake import Lake
 from tests.support.waiting import wait_until
 
@@ -111,8 +116,89 @@ def test_a_command_hides_only_the_warning_about_pandas_3(monkeypatch, recwarn):
     assert [str(each.message) for each in recwarn if each.category is FutureWarning] == ["another"]
 
 
-@pytest.mark.parametrize(("count", "text"), [(0, "0 {}s ="), (1, "1 {} ="), (1001, "1,001 {}s =")])
-def test_one_message_is_singular(count, text):
-    counts = defaultdict(int, bronze=count, decoded=count, points=count, topics=[])
-    assert balance(counts).startswith(text.format("message"))
-    assert outcomes(counts).startswith(text.format("point"))
+BACKGROUND_JOB = """
+import fcntl, os, sys, termios, time
+from spark.status_line import StatusLine
+fcntl.ioctl(1, termios.TIOCSCTTY, 0)
+for name in ("in front", "behind", "moved"):
+    if os.fork() == 0:
+        if name == "behind":
+            os.setpgid(0, 0)
+        with StatusLine(print).showing(name):
+            if name == "moved":
+                os.setpgid(0, 0)
+                time.sleep(0.5)
+                os.write(1, b"<typed>")
+            time.sleep(1.5)
+        os._exit(0)
+    os.wait()
+"""
+
+
+def test_a_job_in_the_background_leaves_the_prompt_alone():
+    reader, writer = os.openpty()
+    command = [sys.executable, "-c", BACKGROUND_JOB]
+    environment = os.environ | {"TERM": "xterm", "COLUMNS": "80"}
+    subprocess.run(command, stdout=writer, stderr=writer, env=environment, start_new_session=True, check=True)
+    os.close(writer)
+    shown = b""
+    with open(reader, "rb", buffering=0) as screen, suppress(OSError):  # as Linux reports the end
+        while data := screen.read(4096):
+            shown += data
+    assert b"in front" in shown and b"behind" not in shown
+    assert b"moved" not in shown.split(b"<typed>")[1]
+
+
+def test_a_piped_run_hides_the_notices_of_java(tmp_path, monkeypatch, capfd):
+    def start(*_, **__):
+        subprocess.run("echo 'Using incubator modules' >&2", shell=True, check=True)
+        return mock.MagicMock(**{"__exit__.return_value": False})
+
+    monkeypatch.setattr(command, "running_session", lambda: None)
+    monkeypatch.setattr(command.command, "opened", start)
+    monkeypatch.setattr(command, "describe_resources", mock.Mock(side_effect=Refused("enough")))
+    command.main(["--log", str(tmp_path), "--out", str(tmp_path), "--sensors-only"])
+    wait_until(lambda: all(each.name != "java-stderr" for each in threading.enumerate()))
+    errors = capfd.readouterr().err
+    assert "enough" in errors and "incubator" not in errors
+
+
+def test_the_cores_are_stated_apart_from_the_advice(spark):
+    assert describe_resources(spark).startswith("Spark uses 2 cores and a Java heap of 1 GB (to change that")
+
+
+def test_latest_values_leave_out_clocks_and_keep_the_end_of_a_name(spark):
+    name = "application/aa11/device/0011223344556677/event/up/of/the/building/cellar"
+    rows = f"""SELECT '{name}' series, timestamp_seconds(1798879159) time, 1 readings, * FROM VALUES
+        ('ts', 1798879159730D, NULL), ('taken', 1798879159D, NULL), ('time', NULL, '2027-01-02T08:39:19Z'),
+        ('wh', 1234567890123D, NULL), ('uptime', 7D, NULL) AS rows(field, number, text)"""
+    _, _, *lines = latest_values(spark.sql(rows)).splitlines()
+    assert [line.split()[1:3] for line in lines] == [["uptime", "7"], ["wh", "1234567890123"]]
+    assert all(line.split()[0].endswith("/cellar") for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("describe", "counts", "line"),
+    [
+        (balance, {"bronze": 1, "decoded": 1}, "1 message decoded"),
+        (
+            balance,
+            {"bronze": 1001, "decoded": 998, "quarantined": 1, "unmatched": 2},
+            "1,001 messages: 998 decoded; 1 not readable (the report says why); "
+            "2 skipped, because no decoding rule matches the topic",
+        ),
+        (outcomes, {"points": 1}, "1 value"),
+        (
+            outcomes,
+            {"points": 4115, "by_arrival": 1226},
+            "4,115 values; 1,226 had no time of their own, and got the time of arrival",
+        ),
+        (
+            outcomes,
+            {"points": 9, "repeated": 2, "bad": 1, "topics": [{"topic": "a", "repeated": 2, "bad": 1}]},
+            "9 values. Left out of sums and plots: 2 repeats, 1 bad reading; most are from a (3)",
+        ),
+    ],
+)
+def test_counts_are_plain_words(describe, counts, line):
+    assert describe(defaultdict(int, {"topics": [], **counts})) == line
