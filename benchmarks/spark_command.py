@@ -1,11 +1,13 @@
 """Measure `python -m spark` as a scheduled job runs it: each time in a new JVM. Linux only.
 
-    python -m benchmarks.spark_command [--release CHECKOUT] [--only PART ...]
+    python -m benchmarks.spark_command [--release CHECKOUT] [--only PART ...] [--choices] [--cache FOLDER]
 
-The figure is the CPU time of the command and all its processes. With another checkout, the versions take
-turns on the same logs, and must write equal gold tables. DuckDB compares the tables.
+The figures are the CPU time and the peak memory of the command and all its processes. With another checkout,
+the versions take turns on the same logs, and must write equal gold tables. DuckDB compares the tables.
+--choices adds a table of the cheaper ways to process the part `bulk`, and of a plain Spark job.
 
-The parts share a new cache, so the second run writes the class archive, and the later ones use it.
+Each version has a new cache, so its second run writes the class archive, and the later ones use it.
+To leave out the parts `first` and `second`, pass a --cache that has an archive, such as ~/.cache.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import ctypes
 import json
 import os
 import random
+import re
 import subprocess
 import sys
 import tempfile
@@ -24,10 +27,12 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import count, islice
 from pathlib import Path
+from typing import NamedTuple
 
 import duckdb
 
-from benchmarks.spark import ROOT, cpu
+from benchmarks.spark import ROOT, cpu, tree
+from benchmarks.tables import markdown
 from broker.message_log.line import EventRecord, MessageRecord, Publisher
 from spark.gold.tables import GOLD_TABLES
 from spark.tools.logfiles import Segments
@@ -46,15 +51,29 @@ LATE_SHARE = 0.03
 REPEATED_SHARE = 0.02
 PR_SET_CHILD_SUBREAPER = 36
 SAMPLE_SECONDS = 0.5
+LOG = "--log=../log"
+OUT = "--out=out"
+SCHEMAS = "--schemas=../rules.toml"
+COMMAND = ("spark", LOG, OUT, SCHEMAS)
 # For each part: the devices, the fields of a message, and the messages that arrive before each run.
 PARTS = {
     "first": (DEVICES, 7, [24]),
     "second": (DEVICES, 7, [24]),
     "few": (DEVICES, 7, [24]),
-    "bulk": (DEVICES, 7, [50_000, 100]),
+    "bulk": (DEVICES, 7, [200_000, 100]),
     "large": (DEVICES, 7, [500_000]),
     "wide": (10, 300, [24_000]),
 }
+
+
+class Version(NamedTuple):
+    checkout: Path
+    cache: Path  # has the class archive
+
+
+class Cost(NamedTuple):
+    seconds: float
+    peak_bytes: int
 
 
 def untidy_messages(devices: int, fields: int) -> Iterator[MessageRecord]:
@@ -100,24 +119,52 @@ class Log:
         self._events.close()
 
 
-def run_command(checkout: Path, folder: Path, flags: Sequence[str]) -> float:
-    """Run the command in *folder*, which is beside the log. Return its CPU seconds."""
+def memory_bytes() -> int:
+    """Return the memory of the processes below this one. A page that several share counts once."""
+    total = 0
+    for pid in tree(os.getpid())[1:]:
+        with suppress(OSError):
+            found = re.search(r"Pss: +(\d+) kB", Path(f"/proc/{pid}/smaps_rollup").read_text())
+            total += int(found[1]) << 10 if found else 0
+    return total
+
+
+def run_module(version: Version, folder: Path, arguments: Sequence[str]) -> Cost:
+    """Run `python -m` in *folder*, which is beside the log."""
     folder.mkdir(exist_ok=True)
-    command = [sys.executable, "-m", "spark", "--log=../log", "--out=out", "--schemas=../rules.toml", *flags]
-    environment = os.environ | {"PYTHONPATH": str(checkout), "SPARK_LOCAL_IP": "127.0.0.1"}
+    command = [sys.executable, "-m", *arguments]
+    environment = os.environ | {"PYTHONPATH": str(version.checkout), "XDG_CACHE_HOME": str(version.cache)}
+    environment["SPARK_LOCAL_IP"] = "127.0.0.1"
     began = cpu() - time.process_time()
+    peak = 0
     with tempfile.TemporaryFile("w+") as output:
         process = subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=output)
         while process.poll() is None:
             cpu()  # remembers the time of the workers
+            peak = max(peak, memory_bytes())
             time.sleep(SAMPLE_SECONDS)
         with suppress(ChildProcessError):
             while True:
                 os.wait()
         if process.returncode:
             output.seek(0)
-            sys.exit(f"{checkout} ended with status {process.returncode}:\n{output.read()[-5000:]}")
-    return cpu() - time.process_time() - began
+            sys.exit(f"{version.checkout} ended with status {process.returncode}:\n{output.read()[-5000:]}")
+    return Cost(cpu() - time.process_time() - began, peak)
+
+
+def measure_choices(version: Version, folder: Path, flags: Sequence[str], whole: Cost) -> dict[str, float]:
+    """Return the CPU seconds of each way to process the new messages. Each keeps tables of its own."""
+    ingest = run_module(version, folder / "silver", ["spark.ingest", LOG, OUT, "--once"])
+    decode = run_module(version, folder / "silver", ["spark.decode", OUT, SCHEMAS, "--once"])
+    sensors = run_module(version, folder / "sensors", [*COMMAND, "--sensors-only", *flags])
+    baseline = run_module(version, folder / "baseline", ["benchmarks.spark_baseline", "../log", "out"])
+    return {
+        "Ingest alone": ingest.seconds,
+        "Up to silver": ingest.seconds + decode.seconds,
+        "`--sensors-only`": sensors.seconds,
+        "Everything": whole.seconds,
+        "Baseline": baseline.seconds,
+    }
 
 
 def different_tables(one: Path, other: Path) -> list[str]:
@@ -132,44 +179,61 @@ def different_tables(one: Path, other: Path) -> list[str]:
     return [name for name in names if checksum(one / name) != checksum(other / name)]
 
 
-def measure(part: str, folder: Path, checkouts: Sequence[Path], flags: Sequence[str]) -> bool:
-    """Print the cost of each run of *part*. Return True if the checkouts wrote equal tables."""
-    devices, fields, batches = PARTS[part]
+def measure(part: str, folder: Path, versions: Sequence[Version], options: argparse.Namespace) -> bool:
+    """Print the cost of each run of *part*. Return True if the versions wrote equal tables."""
+    devices, fields, (first, *later) = PARTS[part]
     (folder / "rules.toml").write_text(RULES)
     log = Log(folder / "log")
     messages = untidy_messages(devices, fields)
     are_equal = True
-    for size in batches:
+    choices = {}
+    for size in (min(first, options.messages or first), *later):
         log.add(islice(messages, size))
-        seconds = [run_command(each, folder / str(index), flags) for index, each in enumerate(checkouts)]
-        line = f"{part:6} {size:7,} messages: {seconds[0]:6.1f} s, {size / seconds[0]:5.0f} a second"
-        if len(checkouts) > 1:
+        arguments = [*COMMAND, *options.flag]
+        ours, *others = (run_module(each, folder / str(at), arguments) for at, each in enumerate(versions))
+        line = f"{part:6} {size:7,} messages: {ours.seconds:6.1f} s, {size / ours.seconds:5.0f} a second"
+        line += f", {ours.peak_bytes / 1e9:.1f} GB"
+        for release in others:
             different = different_tables(folder / "0/out", folder / "1/out")
             are_equal = are_equal and not different
-            line += f"; {seconds[0] / seconds[1]:.2f} of the release's {seconds[1]:.1f} s"
+            line += f"; {ours.seconds / release.seconds:.2f} of the release's {release.seconds:.1f} s"
             line += f"; different tables: {', '.join(different) or 'none'}"
         print(line, flush=True)
+        if options.choices and part == "bulk":
+            heading = f"{size:,} {'more' if choices else 'messages'}"
+            choices[heading] = measure_choices(versions[0], folder, options.flag, ours)
+    if choices:
+        columns = list(choices.values())
+        rows = ([name, *(f"{column[name]:.0f}" for column in columns)] for name in columns[0])
+        print(markdown(["CPU seconds", *choices], rows), flush=True)
     return are_equal
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--release", type=Path, help="another checkout, to compare with")
-    parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
-    parser.add_argument("--flag", action="append", default=[], help="for the command, as in --flag=--redo")
-    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="leave the logs and tables there")
+    add = parser.add_argument
+    add("--release", type=Path, help="another checkout, to compare with")
+    add("--only", nargs="+", choices=PARTS, default=list(PARTS))
+    add("--choices", action="store_true", help="also measure the cheaper ways, and the baseline")
+    add("--cache", type=Path, metavar="FOLDER", help="the XDG_CACHE_HOME of all versions")
+    add("--messages", type=int, metavar="N", help="at most so many in the first run of a part")
+    add("--flag", action="append", default=[], help="for the command, as in --flag=--redo")
+    add("--keep", type=Path, metavar="FOLDER", help="leave the logs and tables there")
     options = parser.parse_args()
     # The JVM outlives the command. As a child of this process, it is counted to its end.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
     checkouts = [ROOT, options.release.absolute()] if options.release else [ROOT]
     results = []
     with tempfile.TemporaryDirectory() as temporary:
-        os.environ["XDG_CACHE_HOME"] = temporary
+        versions = [
+            Version(checkout, Path(options.cache or f"{temporary}/cache{index}").absolute())
+            for index, checkout in enumerate(checkouts)
+        ]
         os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # an installed package has bytecode
         for part in options.only:
             folder = Path(options.keep or temporary, part)
             folder.mkdir(parents=True)
-            results.append(measure(part, folder, checkouts, options.flag))
+            results.append(measure(part, folder, versions, options))
     return 0 if all(results) else 1
 
 
