@@ -186,6 +186,7 @@ class Members:
             raise ClusterError("NATS lost its contents while this node was joining")
         self._lease.spawn(self._renew_forever(), is_vital=True)
         self._lease.spawn(self._call_out_while_overdue(), is_vital=True)
+        self._lease.spawn(self._watch_forever(), is_vital=True)  # the start may have to outwait a dead node
         await self._shared.reach(self._sequence)
 
     async def _mark_stopped(self, node_id: str) -> None:
@@ -253,8 +254,9 @@ class Members:
     # ---- other nodes
 
     def start_watching(self) -> None:
+        """Begin to tell `on_dead`, also of the nodes that have died so far."""
         self._is_watching = True
-        self._lease.spawn(self._watch_forever(), is_vital=True)
+        self._lease.spawn(self._look_for_dead(), is_vital=True)
 
     def _on_record(self, record: Record) -> None:
         node_id = record.name
@@ -286,10 +288,10 @@ class Members:
 
     async def _watch_forever(self) -> None:
         while True:
-            await self.look_for_dead()
             await sleep(self.renewal_seconds)
+            await self._look_for_dead()
 
-    async def look_for_dead(self) -> None:
+    async def _look_for_dead(self) -> None:
         """Declare the nodes dead whose leases have run out."""
         asked_at = elapsed()
         await self._shared.catch_up()  # proves that no renewal before `asked_at` was missed

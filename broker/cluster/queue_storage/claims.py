@@ -23,7 +23,6 @@ async def take_claim(node: Node, log_name: str) -> None:
         holder = record.value.decode()
         if holder != node.id and node.members.is_live(holder):
             await sleep(POLL_SECONDS)
-            await node.members.look_for_dead()  # a node that is starting does not yet do so by itself
             continue
         with suppress(WriteConflict):
             await node.shared.reach(await node.shared.put(KIND, log_name, node.id.encode(), record.sequence))

@@ -199,8 +199,9 @@ class AdminService(Service):
     def sweep(self, now: float) -> Iterable[Step]:
         self._rates.sweep(now)
         self._expire(now)
-        checks = filter(None, (self._access_files, self._other_forwards))
-        return [step for check in checks for step in check.sweep(now)]
+        if self._access_files is None or self._other_forwards is None:
+            return ()
+        return [*self._access_files.sweep(now), *self._other_forwards.sweep(now)]
 
     def problems(self) -> Iterable[Problem]:
         return () if self._other_forwards is None else self._other_forwards.problems
