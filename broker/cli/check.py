@@ -38,6 +38,7 @@ from broker.cli.preflight import check_environment, check_import
 from broker.cli.serve import create_broker, loop_factory
 from broker.config import PATH, Config, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
+from broker.config.urls import sqlite_path
 from broker.errors import ConfigError, Unavailable
 from broker.mqtt.listener_tls import warn_about_unused_tls
 from broker.mqtt.listeners import Listeners
@@ -154,4 +155,9 @@ def _check_forwards(broker: Broker) -> list[str]:
         except Unavailable as error:
             problems.append(f"the forward {name} would keep its messages: {error}")
         problems += describe_doubts(destination)
+        if broker.config.cluster.enabled and sqlite_path(destination.forward.to):
+            problems.append(
+                f"the forward {name} writes to a SQLite file, so each node gets only a part of the rows; "
+                "use a database server in a cluster"
+            )
     return problems

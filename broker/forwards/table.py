@@ -247,6 +247,10 @@ class Table(Destination):
         with self._database.transaction() as connection:
             return self._database.read_shape(connection)
 
+    def _read_shape_after(self, error: Exception) -> Shape | None:
+        """Read the table after a change has failed, because another node may just have made that change."""
+        return None if isinstance(error, TimedOut) else self._read_shape()
+
     def _convert(self, shape: Shape | None) -> Shape | None:
         """Give the columns their stated types, once for each start or reload. Return the new shape."""
         if self._is_newly_loaded:
@@ -275,7 +279,11 @@ class Table(Destination):
             try:
                 with database.transaction() as connection:
                     database.add_column(connection, shape, name, kind)
-            except DestinationRefused as error:
+            except (DestinationRefused, Unavailable) as error:
+                if (present := self._read_shape_after(error)) and name in present.columns:
+                    continue
+                if isinstance(error, Unavailable):
+                    raise
                 raise Unavailable(f"cannot add the column {name} to {self}: {error}") from None
             log.info("forward %s has run %s", self.forward.name, database.format_addition(shape, name, kind))
         if kinds:
@@ -290,9 +298,12 @@ class Table(Destination):
                 kinds, key = self._design(batch)
                 types = database.create(connection, kinds, key)
                 shape = database.read_shape(connection)
-        except DestinationRefused as error:
-            # Another node may be creating it too, which is no fault of a message.
-            raise Unavailable(f"cannot create {self}: {error}") from None
+        except (DestinationRefused, Unavailable) as error:
+            if present := self._read_shape_after(error):
+                return present
+            if isinstance(error, Unavailable):
+                raise
+            raise Unavailable(f"cannot create {self}: {error}") from None  # it is no fault of a message
         if shape is None:
             raise Unavailable(f"{self} is neither a table nor a view")
         log.info("forward %s has created %s, with the columns %s", self.forward.name, self, types)

@@ -75,9 +75,7 @@ def test_offline_from_release_0_10_0_precedes_the_online_of_the_next_node(cluste
 def test_handler_gets_offline_before_the_online_of_the_next_node(cluster, monkeypatch):
     first, second = cluster.node(), cluster.node()
     seen = queue.Queue()
-    second.broker.on("$SYS/clients/plug/{state}", name="track", order_by="sender")(
-        lambda state: seen.put(state)
-    )
+    second.broker.on("$SYS/clients/plug/{state}", name="track")(lambda state: seen.put(state))
     first.connect("plug")
     assert seen.get(timeout=WAIT_SECONDS) == "online"
     stream = first.broker._core.cluster.streams.logs
@@ -129,13 +127,14 @@ def test_online_is_repeated_after_the_late_offline_of_a_silent_node(cluster, mov
     assert states(watcher, 2 * moves + 2) == [False, True] * (moves + 1)
 
 
-def test_device_of_a_lost_node_goes_offline_although_its_return_is_refused(cluster):
+@pytest.mark.parametrize("options", [{}, KEPT], ids=["clean", "persistent"])
+def test_device_of_a_lost_node_goes_offline_although_its_return_is_refused(cluster, options):
     proxy = cluster.proxy()
     doomed, other = cluster.node(servers=proxy.url, lease=60), cluster.node()
     cluster.cleanup.callback(proxy.heal)
     watcher = watch(other, EVENTS)
     wait_until(lambda: doomed.broker._core.access.devices.events.are_wanted)
-    doomed.connect("plug", **KEPT)
+    doomed.connect("plug", **options).subscribe("t")  # the SUBACK follows the session's first save
     assert states(watcher, 1) == [True]
     proxy.stall()
     returning = other.client()

@@ -7,28 +7,24 @@ from dataclasses import replace
 import pytest
 
 from broker import Broker
+from broker.cli.main import main
 from broker.config import Forward
 from tests.app.support import problems as problems_of
 from tests.cluster.admin import Admin
 from tests.cluster.commands import run, single_broker
+from tests.cluster.forwards import half_reachable as half_reachable
+from tests.cluster.forwards import reload, unreachable_url
+from tests.cluster.sessions import doomed_node
 from tests.cluster.support import problems
 from tests.forwards.conftest import webhook as webhook
 from tests.forwards.conftest import without_proxies as without_proxies
 from tests.forwards.support import SqliteFile
-from tests.operations.admin.chromium import browser as browser
 from tests.support.influxdb import InfluxDb
-from tests.support.ports import free_port
+from tests.support.postgresql import postgresql as postgresql
+from tests.support.postgresql import postgresql_server as postgresql_server
 from tests.support.waiting import wait_for_count, wait_until
 
 NEW_QUEUE = "@on/forward.hook/plant/**"
-
-
-def reload(node, *forwards):
-    return node.run(node.broker.reload(replace(node.broker.config, forwards=forwards)))
-
-
-def unreachable_url():
-    return f"http://127.0.0.1:{free_port()}"
 
 
 def leave_backlog(broker, count, size=1):
@@ -120,6 +116,14 @@ def test_another_node_finishes_the_move_of_a_killed_one(cluster, webhook, tmp_pa
     assert queue_lengths(cluster, observer.broker) == {NEW_QUEUE: 300}
 
 
+def test_first_node_after_a_crash_outwaits_the_dead_one_and_moves_the_backlog(cluster):
+    leave_backlog(cluster.node(), 3)
+    _, cut = doomed_node(cluster, lease=3)
+    cut()
+    [broker] = start_together(cluster, 1, Forward(name="hook", topic="plant/#", to=unreachable_url()))
+    assert queue_lengths(cluster, broker) == {NEW_QUEUE: 3}
+
+
 def test_messages_under_way_do_not_bring_back_a_queue_that_has_moved(cluster, monkeypatch):
     leave_backlog(cluster.node(), 1)
     busy, mover = cluster.node(), cluster.node()
@@ -131,17 +135,20 @@ def test_messages_under_way_do_not_bring_back_a_queue_that_has_moved(cluster, mo
         return await append(*args)
 
     async def publish():
-        return await asyncio.gather(*map(publish_later, range(300)))
-
-    async def publish_later(number):
-        await asyncio.sleep(number / 150)
-        return await busy.broker.publish("plant/press/alarm", number, qos=1)
+        calls = []
+        while not has_moved and len(calls) < 5000:
+            calls.append(asyncio.create_task(busy.broker.publish("plant/press/alarm", len(calls), qos=1)))
+            await asyncio.sleep(0.01)
+        return await asyncio.gather(*calls)
 
     monkeypatch.setattr(stream, "append", append_late)
+    has_moved = False
     publishing = asyncio.run_coroutine_threadsafe(publish(), cluster.thread.loop)
     reload(mover, Forward(name="hook", topic="plant/#", to=unreachable_url()))
-    assert set(publishing.result(60)) == {0}
-    assert queue_lengths(cluster, mover.broker) == {NEW_QUEUE: 301}
+    has_moved = True
+    codes = publishing.result(60)
+    assert set(codes) == {0}
+    assert queue_lengths(cluster, mover.broker) == {NEW_QUEUE: 1 + len(codes)}
 
 
 def test_reload_says_that_the_backlog_of_a_former_topic_moves_by_itself(cluster):
@@ -192,20 +199,6 @@ def test_reject_all_reaches_every_node(cluster, tmp_path, capsys):
     wait_until(lambda: admin.get("forwards")["items"][0]["dead_letters"] == 24, "the dead letters")
 
 
-@pytest.fixture
-def half_reachable(cluster, webhook):
-    """The node `a` reaches the forward's webhook, and `b` does not. Both have messages for it."""
-    admin = Admin(cluster)
-    other = cluster.node(name="b")
-    for node, url in ((admin.node, webhook.url), (other, unreachable_url())):
-        reload(node, Forward(name="hook", topic="plant/+", to=url))
-    publisher = other.connect()
-    for number in range(30):
-        publisher.publish(f"plant/{number}", str(number), 1)
-    wait_until(lambda: webhook.requests and "is failing" in problems_of(other.broker), "both nodes")
-    return admin
-
-
 def test_healthy_node_reports_the_node_that_cannot_reach_the_destination(half_reachable, capsys):
     printed = half_reachable.ctl(capsys, "forwards").out
     assert printed.splitlines()[1].split()[:2] == ["hook", "failing"]
@@ -235,16 +228,29 @@ def test_report_of_a_forward_counts_release_0_10_0_and_names_a_silent_node(
     assert "node 'b' does not answer" in admin.ctl(capsys, "forwards", status=1).err
 
 
-@pytest.mark.full
-def test_dashboard_shows_the_state_of_a_forward_on_each_node(half_reachable, browser, tmp_path):
-    from playwright.sync_api import expect
+def test_check_warns_of_a_sqlite_forward(tmp_path, capsys):
+    settings = tmp_path / "broker.toml"
+    settings.write_text('[[forwards]]\nname = "rows"\ntopic = "t"\nto = "sqlite:///rows.db"\ntable = "t"\n')
+    for flags in ([], ["--set=cluster.engine=nats", "--set=cluster.servers=nats://127.0.0.1:4222"]):
+        assert main(["check", str(settings), "--listen=127.0.0.1:0", *flags]) == 0
+        assert ("each node gets only a part of the rows" in capsys.readouterr().out) == bool(flags)
 
-    page = browser.new_page()
-    page.goto(f"{half_reachable.node.http_address}/#forwards")
-    for text in ("On node 'b', the forward hook is failing", "a working", "b failing"):
-        expect(page.locator("#forward-list")).to_contain_text(text)
-    for width in (375, 1280):
-        page.set_viewport_size({"width": width, "height": 700})
-        page.screenshot(path=tmp_path / f"forwards-{width}.png")
-        assert page.evaluate("document.documentElement.scrollWidth") <= width
-    page.close()
+
+def test_nodes_that_create_a_table_or_a_column_at_once_log_no_error(cluster, postgresql, caplog):
+    postgresql.query(
+        "CREATE FUNCTION linger() RETURNS event_trigger LANGUAGE plpgsql "
+        "AS 'BEGIN PERFORM pg_sleep(0.3); END';"
+        "CREATE EVENT TRIGGER linger ON ddl_command_end WHEN TAG IN ('CREATE TABLE', 'ALTER TABLE') "
+        "EXECUTE FUNCTION linger()"
+    )
+    nodes = [cluster.node() for _ in range(3)]
+    columns = {"a": "$.a", "b": "$.b"}
+    for node in nodes:
+        reload(node, Forward(name="rows", topic="+", to=postgresql.url, table="states", columns=columns))
+    publisher = nodes[0].connect()
+    for total, payload in ((30, '{"a": 1}'), (60, '{"a": 1, "b": 2}')):
+        for number in range(30):
+            publisher.publish(f"machine{number}", payload, 1)
+        wait_until(lambda: postgresql.query("SELECT to_regclass('states')")[0][0], "the table")
+        wait_for_count(lambda: len(postgresql.query("SELECT 1 FROM states")), total, "the rows", interval=0.2)
+    assert [each.getMessage() for each in caplog.records if each.levelname == "ERROR"] == []
