@@ -7,8 +7,11 @@ import subprocess
 import pytest
 
 from broker.operations.admin.metrics import CLUSTER_METRICS
+from broker.operations.admin.routing import route
 from tests.cluster.admin import Admin
-from tests.cluster.harness import KEPT
+from tests.cluster.forwards import half_reachable  # noqa: F401
+from tests.cluster.harness import KEPT, ROOT
+from tests.forwards.conftest import webhook, without_proxies  # noqa: F401
 from tests.operations.admin.chromium import browser  # noqa: F401
 from tests.operations.admin.prometheus import unpacked_prometheus  # noqa: F401
 from tests.support.tools import require_tool
@@ -45,6 +48,20 @@ def test_nodes_in_readiness_ctl_and_metrics(admin, other, capsys):
     assert (done.returncode, done.stdout + done.stderr) == (0, b"")
     other.stop()
     wait_until(lambda: admin.get("/ready")["nodes"] == 1, "the node to leave")
+
+
+def test_route_must_state_its_scope_and_the_guide_names_those_of_one_node(cluster):
+    with pytest.raises(TypeError, match="scope"):
+        route("GET", "/new")
+    guide = (ROOT / "docs/operations/cluster.md").read_text()
+    paths = Admin(cluster).get("openapi.json")["paths"]
+    per_node = {
+        path.removeprefix("/api/v1").split("/")[1]
+        for path, operations in paths.items()
+        if any("the node that answers" in each.get("description", "") for each in operations.values())
+    }
+    assert "capacity" in per_node
+    assert [name for name in per_node if f"`/{name}`" not in guide and not name.startswith("bridge")] == []
 
 
 def test_lists_cover_all_nodes(admin, other, capsys):
@@ -199,3 +216,18 @@ def test_dashboard(cluster, browser, tmp_path):  # noqa: F811
     client.expect("DISCONNECT", reason_code=0x98)
     page.close()
     assert not complaints
+
+
+@pytest.mark.full
+def test_dashboard_shows_the_state_of_a_forward_on_each_node(half_reachable, browser, tmp_path):  # noqa: F811
+    from playwright.sync_api import expect
+
+    page = browser.new_page()
+    page.goto(f"{half_reachable.node.http_address}/#forwards")
+    for text in ("On node 'b', the forward hook is failing", "a working", "b failing"):
+        expect(page.locator("#forward-list")).to_contain_text(text)
+    for width in (375, 1280):
+        page.set_viewport_size({"width": width, "height": 700})
+        page.screenshot(path=tmp_path / f"forwards-{width}.png")
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+    page.close()

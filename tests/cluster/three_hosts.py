@@ -76,7 +76,7 @@ class Host(Endpoint):
         super().__init__(self.address, cleanup)
         self.folder = folder / self.name
         (self.folder / "lib").mkdir(parents=True)
-        for language, name in [("text", "nats.conf"), ("toml", "broker.toml")]:
+        for language, name in [("text", "nats.conf"), ("toml", "broker.toml"), ("text", "acl")]:
             text = re.sub(
                 r"((?:listen|address).*)10\.0\.0\.1", rf"\g<1>{self.address}", guide_file(language, name)
             )
