@@ -10,6 +10,11 @@ from broker import Broker, RemoteBroker
 ANY_PORT = "tcp://127.0.0.1:0"
 
 
+def embedded_prefix(broker):
+    """Return the start of the queues' names for the handlers in the broker's own program."""
+    return "@on" if broker.config.cluster.enabled else "@app"
+
+
 def device(broker, protocol=aiomqtt.ProtocolVersion.V5, **options):
     port = int(broker.addresses[0].rpartition(":")[2])
     return aiomqtt.Client("127.0.0.1", port, protocol=protocol, **{"timeout": 30, **options})

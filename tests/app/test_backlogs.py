@@ -26,7 +26,7 @@ from broker import (
     Router,
 )
 from broker.queues.handlers import lane_window
-from tests.app.support import ANY_PORT, application, start_application
+from tests.app.support import ANY_PORT, application, embedded_prefix, start_application
 from tests.support.peer import run_async
 from tests.support.waiting import until
 
@@ -190,7 +190,7 @@ async def test_backlog_and_dead_letters_follow_a_filter_that_is_split(form, tmp_
         app.include(router)
         await stack.enter_async_context(app)
         await until(lambda: (seen["a"], seen["b"]) == ([2, 3], [1, 4]))
-        prefix = "@app" if form == "embedded" else "@on"
+        prefix = embedded_prefix(broker) if form == "embedded" else "@on"
         await broker.queues.retry_dead_letters(f"{prefix}/save/d/b")
         await until(lambda: seen["b"] == [1, 4, 0])
 

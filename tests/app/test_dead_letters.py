@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from broker import Broker, Config, Conflict, Http, NotFound, Reject
-from tests.app.support import problems
+from tests.app.support import embedded_prefix, problems
 from tests.support.peer import run_async
 from tests.support.waiting import until
 
@@ -40,7 +40,7 @@ async def test_dead_letters_are_a_problem_across_restarts_until_they_are_retried
     caplog.clear()
     async with broker:
         text = (
-            "handler save has 2 dead letters from the queue @app/save/a/**; "
+            f"handler save has 2 dead letters from the queue {embedded_prefix(broker)}/save/a/**; "
             "the latest error is Reject: no device 1; the oldest is deleted in 7.0 days"
         )
         assert text in caplog.text and text in problems(broker)
@@ -69,8 +69,8 @@ async def test_operator_deletes_dead_letters_by_the_name_of_the_handler(tmp_path
     async with await make_dead_letters(tmp_path / "db", []) as broker:
         assert "no queue or handler 'safe'" in (await ctl("safe")).stderr
         assert "takes no --retry" in (await ctl("save", "--delete", "--limit", "1")).stderr
-        retried = await ctl("@app/save/b/**", "--retry", "all")
-        assert retried.stdout == "moved 1 dead letter back to @app/save/b/**\n"
+        queue = f"{embedded_prefix(broker)}/save/b/**"
+        assert (await ctl(queue, "--retry", "all")).stdout == f"moved 1 dead letter back to {queue}\n"
         assert (await ctl("save", "--delete")).stdout == "deleted 2 dead letters of save\n"
         assert problems(broker) == ""
 
