@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import logging
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from math import isfinite
 from typing import Any, Final, TypeVar
 
@@ -20,7 +20,7 @@ from broker.errors import (
 )
 from broker.hook.base import AuthStep, Hold, HookBase
 from broker.hook.verdicts import describe_verdict, is_refusing_value, split_verdict
-from broker.packet.message import Message
+from broker.packet.message import Message, _as_subclass
 from broker.packet.packets import NO_PROPERTIES, SubscribeRequest
 from broker.packet.properties import Place, convert_properties, property_block
 from broker.runtime.diagnostics import LogLimiter
@@ -30,6 +30,7 @@ log = logging.getLogger("broker.hook")
 
 SLOW_CALL_SECONDS: Final = 0.05
 BLOCKED_WARNING_SECONDS: Final = 0.5
+ENCODING_ERRORS: Final = (AttributeError, TypeError, ValueError, KeyError, OverflowError)
 EVENTS_RETURNING_MESSAGES: Final = ("on_publish_received", "on_publish_deliver", "get_retained")
 
 T = TypeVar("T")
@@ -200,7 +201,7 @@ def validate_message(method: HookMethod, value: Any) -> Message:
     except TopicNameInvalid as error:
         log.error("%s.%s set an invalid topic_name: %s", method.hook, method.event, error)
         raise
-    except (AttributeError, TypeError, ValueError, KeyError, OverflowError) as error:
+    except ENCODING_ERRORS as error:
         if method.event in EVENTS_RETURNING_MESSAGES:
             raise invalid_result_error(method, value, "Message", f" ({error})") from error
         log.error("%s.%s made the message invalid: %s", method.hook, method.event, error)
@@ -231,13 +232,29 @@ def _checked_copy(message: Any) -> Message:
     if expires_at is not None and not (isinstance(expires_at, int | float) and isfinite(expires_at)):
         raise ValueError("expires_at must be a finite number or None")
     properties = message.properties
+    if properties is None:
+        properties = NO_PROPERTIES
     if properties is not NO_PROPERTIES:
-        property_block(properties, Place.PUBLISH)
+        _check_properties(properties)
         properties = convert_properties(properties)
     check_topic_name(topic_name)
     copy = Message(topic_name, payload, qos, message.retain, properties, client_id, message.expires_at)
     copy.mark = message.mark
-    return copy
+    return copy if type(message) is Message else _as_subclass(copy, message)
+
+
+def _check_properties(properties: Any) -> None:
+    try:
+        property_block(properties, Place.PUBLISH)
+    except ENCODING_ERRORS:
+        if not isinstance(properties, Mapping):
+            raise TypeError("properties must be a dictionary") from None
+        for name, value in properties.items():
+            try:
+                property_block({name: value}, Place.PUBLISH)
+            except ENCODING_ERRORS as error:
+                raise ValueError(f"the property {name!r:.60} is invalid: {error}") from None
+        raise
 
 
 def is_unchanged(copy: Message, original: Message) -> bool:

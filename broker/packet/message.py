@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from json import loads
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final
@@ -274,7 +274,7 @@ class Message:
             self.topic_name, self.payload, self.qos, self.retain, properties, self.client_id, self.expires_at
         )
         copy.mark = self.mark
-        return copy
+        return copy if type(self) is Message else _as_subclass(copy, self)
 
     def with_(self, **changes: Any) -> Message:
         """Return a copy with the given fields replaced. Raise AttributeError for an unknown field.
@@ -360,6 +360,17 @@ class Message:
 
 
 advise_user_name(Message)
+
+
+def _as_subclass(plain: Message, model: Message) -> Message:
+    """Return a message with the fields of *plain*, and the class and further attributes of *model*."""
+    result = object.__new__(type(model))
+    state: Any = object.__getstate__(model)
+    attributes, slots = state
+    own = {each.name: getattr(plain, each.name) for each in fields(plain)}
+    for name, value in {**(attributes or {}), **slots, **own}.items():
+        setattr(result, name, value)
+    return result
 
 
 def _split_at_packet_id(packet: bytes) -> tuple[bytes, bytes]:

@@ -465,3 +465,41 @@ async def test_mark_passes_from_each_event_to_the_next():
         subscriber.send(Puback((await subscriber.expect(Publish)).packet_id))
         await subscriber.expect_nothing()
     assert marks == [None, *events[:-1]]
+
+
+@pytest.mark.skipif(IS_COMPILED, reason="a compiled class has no subclasses")
+@run_async
+async def test_subclass_that_a_hook_returns_reaches_later_hooks():
+    class Tenant(Message):
+        def __init__(self, message, tenant):
+            super().__init__(message.topic_name, message.payload, message.qos)
+            self.tenant = tenant
+
+    def deliver(client_id, message):
+        message.payload = f"{message.tenant} {client_id}".encode()
+        message.tenant = "changed"
+        return message
+
+    hooks = [hook(on_publish_received=lambda _, message: Tenant(message, "acme"))]
+    async with memory_broker(hooks=[*hooks, hook(on_publish_deliver=deliver)]) as broker:
+        subscribers = {name: await connect(broker, name, "#") for name in "ab"}
+        assert await (await connect(broker, "p")).publish("t", b"x", 1) == 0
+        for name, subscriber in subscribers.items():
+            assert (await subscriber.expect(Publish)).payload == f"acme {name}".encode()
+
+
+@pytest.mark.skipif(IS_COMPILED, reason="the assignment itself fails")
+@run_async
+async def test_none_removes_the_properties():
+    async with memory_broker(hooks=[assigning("on_publish_deliver", "properties", None, False)]) as broker:
+        subscriber = await connect(broker, "s", "#")
+        await broker.publish("t", b"x", properties=properties())
+        assert not (await subscriber.expect(Publish)).properties
+
+
+@run_async
+async def test_log_names_the_invalid_property(caplog):
+    invalid = {"content_type": "a", "message_expiry_interval": 60.0}
+    async with memory_broker(hooks=[assigning("on_publish", "properties", invalid, False)]) as broker:
+        assert await (await connect(broker, "p")).publish("t", b"x", 1) == 0x83
+    assert "the property 'message_expiry_interval' is invalid" in caplog.text
