@@ -19,6 +19,14 @@ from broker.runtime.timing import monotonic
 SETTING = "auth.sql.url"
 # A missing feature, a wrong login, no such database or schema, and bad syntax, names or privileges.
 MISTAKE_STATES = ("0A", "28", "3D", "3F", "42")
+# libpq gives no state for a failure to connect.
+POSTGRESQL_REFUSALS = (
+    "authentication failed",
+    "no password supplied",
+    '" does not exist',
+    "no pg_hba.conf entry",
+    "not permitted to log in",
+)
 MYSQL_USER_LIMITS = (1203, 1226)  # these have the state 42000, but pass by themselves
 SQLITE_STEPS = 100_000  # between two looks at the clock
 
@@ -84,8 +92,7 @@ class PostgreSql(Driver):
         return isinstance(error, self._server.driver.DataError)
 
     def is_mistake(self, error: Exception) -> bool:
-        # libpq gives no state for a failure to connect.
-        return super().is_mistake(error) or "password authentication failed" in str(error)
+        return super().is_mistake(error) or any(text in str(error) for text in POSTGRESQL_REFUSALS)
 
 
 class MySql(Driver):
