@@ -34,7 +34,7 @@ def drop_explanations(config: Config) -> dict[str, str]:
     stored_bytes = maximum_stored_bytes(config.limits)
     is_stored = config.store.path not in ("", ":memory:") or config.cluster.enabled
     if is_stored and stored_bytes != config.limits.maximum_queued_bytes:
-        queue = f"a persistent session holds {stored_bytes} bytes by default; otherwise {queue}"
+        queue = f"{queue}; a persistent session holds {stored_bytes} bytes by default"
     outbound = settings("limits", "maximum_outbound_packets", "maximum_outbound_bytes")
     retained = settings("capacity", "maximum_retained_messages", "maximum_retained_bytes")
     disk = "max_file_store or max_file of NATS" if config.cluster.engine == "nats" else "store.path"

@@ -111,7 +111,7 @@ def test_explain_names_the_setting_after_a_flood(start, sets, properties, count,
     site = start(*sets)
     peer = site.connect("c", "a", **properties)
     site.publish_all("a" * count, qos=1)
-    assert SETTING not in explain(site)
+    assert "last left with" not in explain(site)
 
     async def drop():
         peer.drop()
@@ -141,7 +141,8 @@ def test_reports_of_a_slow_subscriber_name_its_full_window(start, caplog, window
     site = start(f"{window}=2", f"limits.{limit}")
     site.connect("c", "a", **properties)
     site.publish_all("aaa", qos=1)
-    reports = [explain(site, topic="a")]
+    reports = [explain(site, topic="a"), explain(site)]
+    assert all(("raise that setting" in each) == bool(named) for each in reports)
     publisher = site.connect("p")
 
     async def flood():

@@ -249,6 +249,8 @@ class Explainer:
                 f"and was sent {visit.sent}."
             )
             findings += [Finding("ok", "connected", text), *self._last_departure(client_id)]
+            if session is not None and session.queued_count and describe_full_window(core, client_id):
+                findings.append(_slow_client(core, session))
         elif session is None:
             findings.append(self._no_session(client_id))
         else:
@@ -348,11 +350,15 @@ def _packet_size(session: Session, topic_name: str, qos: int, payload_size: int)
 
 
 def _slow_client(core: Core, session: Session) -> Finding:
+    full_window = describe_full_window(core, session.client_id)
     text = (
         f"The client is behind, with {_count_messages(session.inflight.used_slots)} unacknowledged "
-        f"and {session.queued_count} queued{describe_full_window(core, session.client_id)}."
+        f"and {session.queued_count} queued{full_window}."
     )
-    return Finding("delay", "slow_client", text, "Make the client read and acknowledge its messages.")
+    advice = "Make the client read and acknowledge its messages."
+    if full_window:
+        advice += " If it acknowledges in batches, raise that setting and restart."
+    return Finding("delay", "slow_client", text, advice)
 
 
 def _check_log_reader(core: Core, session: Session) -> Iterator[Finding]:
