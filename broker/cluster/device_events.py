@@ -11,14 +11,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from math import inf
 
 from broker.cluster.errors import NoAnswer
 from broker.cluster.migration import ORDERED_EVENTS_FROM_STATE
 from broker.cluster.node import SYNC_COMMAND, Node
 from broker.cluster.records import Record
-from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.core.device_events import DeviceEvents
 from broker.core.devices import Visit
 from broker.core.service import Service
@@ -27,7 +25,7 @@ KIND = "events"
 NAME = "wanted"
 RENEWAL_SECONDS = 600
 LIFETIME_SECONDS = 3 * RENEWAL_SECONDS
-REPEAT_COMMAND = "repeat_online"
+REPEAT_EVENT = "repeat_online"
 OLDER_NODE_SECONDS = 0.5  # for which a CONNACK waits
 
 
@@ -41,7 +39,7 @@ class SharedDeviceEvents(DeviceEvents, Service):
         self._doubted: dict[str, set[str]] = {}  # ClientIDs, by the node that may have a late `offline`
         self.on_offline: Callable[[str], None] = lambda client_id: None  # follows each such event
         node.shared.watch(KIND, self._on_record)
-        node.on_command(REPEAT_COMMAND, self._answer_repeat)
+        node.on_event(REPEAT_EVENT, lambda sender, data: self._repeat_online(data.decode()))
         node.on_fence.append(self._doubted.clear)
 
     # ---- whether any node has a subscriber
@@ -115,14 +113,14 @@ class SharedDeviceEvents(DeviceEvents, Service):
                 self._doubted[node_id] = set()
                 await node.sync_with(node_id)
                 for client_id in client_ids:
-                    with suppress(NoAnswer, ValueError):  # its record is empty if it has left for good
-                        head = Head.decode((await node.records.get(RECORD_KIND, client_id)).value)
-                        await node.ask(head.owner, REPEAT_COMMAND, client_id.encode())  # it may have moved on
+                    if not self._repeat_online(client_id):  # it may have moved on
+                        node.emit(REPEAT_EVENT, client_id.encode())
         finally:
             self._doubted.pop(node_id, None)
 
-    async def _answer_repeat(self, data: bytes) -> bytes:
-        client = self._node.core.access.find(data.decode())
+    def _repeat_online(self, client_id: str) -> bool:
+        """Return False instead if the client is not connected to this node."""
+        client = self._node.core.access.find(client_id)
         if client is not None and self.are_wanted:
-            self.publish("online", client.client_id, client.describe_visit())
-        return b""
+            self.publish("online", client_id, client.describe_visit())
+        return client is not None

@@ -45,7 +45,9 @@ class DeviceEvents:
         """Return True if the event with this topic has to be published."""
         return bool(self._tree.match_uncached(topic_name).size or self._sinks.find(topic_name))
 
+    @replaceable
     def publish(self, state: str, client_id: str, visit: Visit, **details: object) -> None:
+        """Publish the event *state*, which is "online" or "offline", if it has a reader."""
         level = client_id[:MAX_TEXT_CHARACTERS].translate(LEVEL_ESCAPES)
         topic_name = f"{EVENT_PREFIX}{level}/{state}"
         if not self.has_reader(topic_name):

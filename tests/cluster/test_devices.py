@@ -123,8 +123,9 @@ def test_online_is_repeated_after_the_late_offline_of_a_silent_node(cluster, mov
     device.drop()
     for node in others:
         resume(node, "plug")
+        assert states(watcher, 2) == [False, True]
     proxy.heal()
-    assert states(watcher, 2 * moves + 2) == [False, True] * (moves + 1)
+    assert states(watcher, 2) == [False, True]
 
 
 @pytest.mark.parametrize("options", [{}, KEPT], ids=["clean", "persistent"])

@@ -21,9 +21,10 @@ import logging
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakValueDictionary
 
+from broker.cluster.device_events import SharedDeviceEvents
 from broker.cluster.errors import Fenced, NoAnswer, WriteConflict
 from broker.cluster.groups import MOVE_SECONDS
 from broker.cluster.node import Node
@@ -47,9 +48,6 @@ from broker.runtime.timing import sleep
 from broker.session.attempts import ABANDONED, SUPERSEDED, Attempt
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.store.order import Action
-
-if TYPE_CHECKING:
-    from broker.cluster.device_events import SharedDeviceEvents
 
 log = logging.getLogger("broker.cluster")
 

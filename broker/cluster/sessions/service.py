@@ -6,8 +6,9 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.cluster.device_events import SharedDeviceEvents
 from broker.cluster.errors import Fenced
 from broker.cluster.node import Node
 from broker.cluster.sessions.adoption import Adoption
@@ -26,9 +27,6 @@ from broker.session.attempts import Attempt
 from broker.session.directory import SessionDirectory
 from broker.session.session import Session
 from broker.store.budget import SMALL_MESSAGE_BYTES
-
-if TYPE_CHECKING:
-    from broker.cluster.device_events import SharedDeviceEvents
 
 log = logging.getLogger("broker.cluster")
 
