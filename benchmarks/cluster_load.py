@@ -9,7 +9,11 @@ store file and the clusters all keep running, while the load moves from one to t
 second, which includes one checkpoint, and each figure is the median of the rounds. Steady turns that fall
 behind do not count.
 
-It takes about four minutes, or seven with a comparison. It needs Linux, a C compiler and nats-server 2.10.
+With --before, it also prints what a message costs a node against that source tree. `connections` compares
+the cost of a connection that ends at once, with and without a subscriber to device events.
+
+It takes about four minutes, or seven with a comparison. It needs Linux, a C compiler, mosquitto_sub and
+nats-server 2.10.
 """
 
 from __future__ import annotations
@@ -24,11 +28,13 @@ from itertools import product
 from math import isnan, nan
 from pathlib import Path
 from statistics import median
+from time import sleep
 from typing import NamedTuple
 
-from cluster import ROOT, Cluster, DaemonNode, build, heading, new_cluster, row, run_load
+from cluster import ROOT, Cluster, DaemonNode, build, cpu_us, heading, new_cluster, row, run_load
 
 BURST_MESSAGES = 1000
+SETTLE_SECONDS = 0.2  # for the saves that follow the last connections of a turn
 MODES = {"steady": 0, "bursts": BURST_MESSAGES}
 MAX_STEADY_DELAY_US = 250_000  # a turn with a higher median has fallen behind
 LOADS = {
@@ -133,6 +139,50 @@ def lone_publisher_ratio() -> float:
     return median(first / second for first, second in rates)
 
 
+def measure_connections(options: argparse.Namespace) -> None:
+    """Let clients connect to two nodes and leave. The clusters of the source trees take turns."""
+    roots = [ROOT, *([options.before.resolve()] if options.before else [])]
+    heading(
+        "Connections, CPU µs of both nodes for each", "This tree", *["--before", "Ratio"] * (len(roots) - 1)
+    )
+    with contextlib.ExitStack() as stack:
+        clusters = [start_nodes(stack.enter_context(new_cluster()), 2, [], root) for root in roots]
+        for has_subscriber in (False, True):
+            if has_subscriber:
+                for nodes in clusters:
+                    command = ["mosquitto_sub", "-h", "127.0.0.1", "-p", str(nodes[0].port()), "-q", "1"]
+                    command += ["-t", "$SYS/clients/+/+"]
+                    stack.callback(
+                        stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)).kill
+                    )
+                sleep(3)  # an earlier release takes a moment to tell the other node
+            costs: list[list[float]] = [[] for _ in roots]
+            for number in range(options.rounds + 1):
+                for index in range(len(roots))[:: 1 if number % 2 else -1]:
+                    nodes = clusters[index]
+                    before = sum(map(cpu_us, nodes))
+                    load = f"connect --count {options.devices} --prefix turn{number}-{has_subscriber}"
+                    run_load(load, nodes, nodes)
+                    sleep(SETTLE_SECONDS)
+                    if number:  # the first turn warms up
+                        costs[index].append((sum(map(cpu_us, nodes)) - before) / options.devices)
+            cells = [f"{median(each):.0f}" for each in costs]
+            if options.before:
+                cells.append(f"{median(ours / theirs for ours, theirs in zip(*costs, strict=True)):.3f}")
+            row("With a subscriber to device events" if has_subscriber else "Without a subscriber", *cells)
+
+
+def print_comparison(results: Results) -> None:
+    heading("CPU time of all nodes per message", "Nodes", "This tree / other")
+    for (load, mode, setup), other in results.items():
+        if setup.is_other:
+            row(
+                f"{load}, {mode}",
+                setup.nodes,
+                f"{results[load, mode, Setup(setup.nodes)].all_us / other.all_us:.3f}",
+            )
+
+
 def print_ratios(results: Results, lone_ratio: float) -> None:
     def turn(load: str, mode: str, nodes: int) -> Turn:
         return results.get((load, mode, Setup(nodes)), UNKNOWN)
@@ -149,7 +199,12 @@ def print_ratios(results: Results, lone_ratio: float) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     add = parser.add_argument
-    add("loads", nargs="*", metavar="LOAD", help=f"any of {', '.join(LOADS)}, lone (default: all)")
+    add(
+        "loads",
+        nargs="*",
+        metavar="LOAD",
+        help=f"any of {', '.join(LOADS)}, lone, connections (default: all)",
+    )
     add("--before", type=Path, metavar="FOLDER", help="compare with clusters from this source tree")
     add(
         "--set",
@@ -171,8 +226,8 @@ def main() -> None:
     add("--devices", type=int, default=2000)
     add("--rate", type=int, default=4000, help="messages a second")
     options = parser.parse_args()
-    loads = options.loads or [*LOADS, "lone"]
-    if unknown := set(loads) - {*LOADS, "lone"}:
+    loads = options.loads or [*LOADS, "lone", "connections"]
+    if unknown := set(loads) - {*LOADS, "lone", "connections"}:
         parser.error(f"unknown load: {', '.join(sorted(unknown))}")
     if options.before and not (options.before / "broker").is_dir():
         parser.error(f"{options.before} is not a pybroker source tree")
@@ -188,6 +243,10 @@ def main() -> None:
             results[load, mode, setup] = turn
             row(f"{load}, {mode}", setup, *("behind" if isnan(each) else f"{each:.1f}" for each in turn))
     print_ratios(results, lone_publisher_ratio() if "lone" in loads else nan)
+    if options.before or options.set:
+        print_comparison(results)
+    if "connections" in loads:
+        measure_connections(options)
 
 
 if __name__ == "__main__":
