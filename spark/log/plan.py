@@ -122,8 +122,8 @@ def _of_epoch(node: str, epoch: int, segments: list[Segment], low: int, high: in
         yield Hole(node, epoch, wanted, high, text)
     if high is None and low and not segments:
         text = f"data loss: {where} was read to offset {low}, and the log has nothing of it any more"
-        text += "; retention may have removed only what was read, but only `consumer` makes that certain"
         text += "; if this is another broker's log, give it its own tables"
+        text += "; otherwise retention may have removed only what was read, which `consumer` would ensure"
         yield Hole(node, epoch, low, None, text)
     if high is None and segments and (last := max(segment.last for segment in segments) + 1) < low:
         text = f"data loss: {where} was read to offset {low}, the log ends at {last}"

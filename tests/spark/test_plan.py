@@ -75,9 +75,9 @@ def test_a_log_that_is_shorter_than_what_was_planned() -> None:
 def test_a_log_that_was_wiped_is_told_from_one_that_retention_emptied() -> None:
     segments = [segment(0, 4, epoch=9)]
     wiped = "data loss: node n epoch 1 was read to offset 15, and the log has nothing of it any more"
-    wiped += "; retention may have removed only what was read, but only `consumer` makes that certain"
-    assert "only --consumer makes" in Refused(wiped).with_flags()
     wiped += "; if this is another broker's log, give it its own tables"
+    wiped += "; otherwise retention may have removed only what was read, which `consumer` would ensure"
+    assert "which --consumer would" in Refused(wiped).with_flags()
     assert planned(segments, {"n": (1, 15)}, {"n": (9, 5)}) == [wiped, (9, 0, 0, 5)]
     assert planned(segments, {"n": (1, 15)}, {"n": (9, 5)}, {"n": (1, 15)}) == [(9, 0, 0, 5)]
     assert planned(segments, {"n": (1, 15)}, {"n": (9, 5)}, {"n": (1, 14)}) == [wiped, (9, 0, 0, 5)]
