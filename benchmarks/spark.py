@@ -1,6 +1,6 @@
 """What a message costs in the log source and the sink: microseconds of CPU, and ratios of the same run.
 
-    python benchmarks/spark.py [--messages N] [--rounds N] [line ...]
+    python -m benchmarks.spark [--messages N] [--rounds N] [line ...]
 
 Lines: read, tail, sink. Ratios of the first are to `spark.read.json` of the same files,
 written nowhere; of the sink to paho-mqtt with the same messages, of the broker to itself without dedup. CPU
