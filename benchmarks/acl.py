@@ -1,6 +1,6 @@
 """Compare throughput with passwords and 1,000 access rules to throughput without them.
 
-    python benchmarks/acl.py [rounds]
+    python -m benchmarks.acl [rounds]
 
 docs/reference/performance-features.md describes the method.
 """

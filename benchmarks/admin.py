@@ -1,6 +1,6 @@
 """Measure what monitoring costs, and how the cost of a page grows with its table.
 
-    python benchmarks/admin.py [ROUNDS [ENTRIES]]
+    python -m benchmarks.admin [ROUNDS [ENTRIES]]
 
 Needs a C compiler for the load generator. The method is described in docs/reference/performance-features.md.
 """
@@ -20,8 +20,7 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from statistics import mean
 
-from generator import build
-
+from benchmarks.generator import build
 from broker import Broker, Capacity, Config, Http, Version
 from broker.packet.codec import encode
 from broker.packet.packets import Connect

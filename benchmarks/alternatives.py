@@ -1,6 +1,6 @@
 """Compare pybroker with the other brokers that a user might choose, on an MQTT 3.1.1 fleet.
 
-    python benchmarks/alternatives.py [SETUP...] [--amqtt PROGRAM] [--nats PROGRAM] [--compiled PYTHON]
+    python -m benchmarks.alternatives [SETUP...] [--amqtt PROGRAM] [--nats PROGRAM] [--compiled PYTHON]
 
 amqtt is the other broker in Python. nats-server, like pybroker, can sync before each acknowledgement.
 docs/reference/performance.md describes the method.
@@ -11,9 +11,9 @@ from __future__ import annotations
 import shlex
 import statistics
 
-import peers
-from deployed import Setup, choose_setups, make_parser, measure, prepare
-from tables import markdown, short
+from benchmarks import peers
+from benchmarks.deployed import Setup, choose_setups, make_parser, measure, prepare
+from benchmarks.tables import markdown, short
 
 SETUPS = {
     "plain": Setup("clean sessions", "3.1.1"),

@@ -1,6 +1,6 @@
 """Compare MQTT through the ASGI application with a bare WebSocket echo in the same uvicorn process.
 
-    python benchmarks/asgi.py [--turns 20]
+    python -m benchmarks.asgi [--turns 20]
 
 A client publishes to a topic that it has subscribed to, so each message crosses the server twice, as an echo
 does. Every message has a WebSocket frame of its own. The load alternates between the two paths every quarter

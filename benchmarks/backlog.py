@@ -1,6 +1,6 @@
 """Measure what long backlogs and stalled subscribers cost.
 
-    python benchmarks/backlog.py [growth] [drain] [bystander] [--scale 0.1] [--rounds 5] [--folder DIR]
+    python -m benchmarks.backlog [growth] [drain] [bystander] [--scale 0.1] [--rounds 5] [--folder DIR]
 
 growth     The daemon's memory and clean start-up time with 500,000 and with 5 million queued messages.
 drain      How fast a backlog of singly published messages is delivered, against mosquitto with persistence.
@@ -27,10 +27,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import peers
-from generator import BACKLOG, build
-from mqttload import compare
-
+from benchmarks import peers
+from benchmarks.generator import BACKLOG, build
+from benchmarks.mqttload import compare
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Connect, Packet, Puback, Publish, Subscribe, SubscribeRequest

@@ -1,6 +1,6 @@
 """Compare a pybroker bridge with a mosquitto bridge, both forwarding QoS 1 messages to a mosquitto.
 
-    python benchmarks/bridge.py [--turns 20] [--store] [--version 3.1.1]
+    python -m benchmarks.bridge [--turns 20] [--store] [--version 3.1.1]
 
 Both bridges keep running while the load alternates between them. Each ratio is the median over the turns.
 """
@@ -20,15 +20,12 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from peers import find_program, free_port
-from tables import markdown
+from benchmarks.peers import find_program, free_port
+from benchmarks.tables import markdown
+from broker.outgoing.mqtt import OutgoingConnection, connect
+from broker.packet.packets import Connect, Publish, SubscribeRequest
 
 ROOT = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(ROOT))
-
-from broker.outgoing.mqtt import OutgoingConnection, connect  # noqa: E402
-from broker.packet.packets import Connect, Publish, SubscribeRequest  # noqa: E402
-
 TURN_SECONDS = 0.25
 TIMEOUT_SECONDS = 60
 PAYLOAD = bytes(100)

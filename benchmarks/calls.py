@@ -1,6 +1,6 @@
 """Count the Python calls that the event loop makes for each message of deployed.py.
 
-    python benchmarks/calls.py [SETUP...] [--release FOLDER] [--functions N]
+    python -m benchmarks.calls [SETUP...] [--release FOLDER] [--functions N]
 
 The count hardly depends on the speed of the machine. It falls at higher rates, because more messages then
 share a wake-up and a commit.
@@ -20,9 +20,9 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
-import peers
-from deployed import SETUPS, Build, Contender, Setup, choose_setups, make_parser, prepare
-from tables import markdown, short
+from benchmarks import peers
+from benchmarks.deployed import SETUPS, Build, Contender, Setup, choose_setups, make_parser, prepare
+from benchmarks.tables import markdown, short
 
 RESULT_TIMEOUT_SECONDS = 30
 

@@ -1,6 +1,6 @@
 """Find the highest rate of single messages that one core sustains from a fleet.
 
-    python benchmarks/capacity.py [SETUP...] [--compiled PYTHON] [--release FOLDER] [--older FOLDER]
+    python -m benchmarks.capacity [SETUP...] [--compiled PYTHON] [--release FOLDER] [--older FOLDER]
 
 The rate rises in steps of a quarter, and the brokers take turns at each step. A broker drops out when the
 median p99 latency of its turns reaches 50 ms.
@@ -12,8 +12,8 @@ import argparse
 import contextlib
 import statistics
 
-from deployed import Build, Contender, Setup, choose_setups, make_parser, prepare
-from tables import markdown, short
+from benchmarks.deployed import Build, Contender, Setup, choose_setups, make_parser, prepare
+from benchmarks.tables import markdown, short
 
 MAX_P99_US = 50_000
 SETUPS = {

@@ -1,6 +1,6 @@
 """Compare channel round trips with the npm package's server, and measure idle memory. Linux only.
 
-    python benchmarks/channels.py
+    python -m benchmarks.channels
 
 Run tests/install.sh first. docs/reference/performance-features.md describes the method.
 """

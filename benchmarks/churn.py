@@ -1,6 +1,6 @@
 """Show the daemon's memory while clients come and go, each with a new ClientID and new topics.
 
-    python benchmarks/churn.py [--connections 450000] [--samples 15]
+    python -m benchmarks.churn [--connections 450000] [--samples 15]
 
 docs/reference/performance.md describes the method.
 """
@@ -14,8 +14,8 @@ import tempfile
 import time
 import uuid
 
-import peers
-from small_machine import daemon_command, read_number, running
+from benchmarks import peers
+from benchmarks.small_machine import daemon_command, read_number, running
 
 AT_ONCE = 60  # connections
 TIMEOUT_SECONDS = 60

@@ -1,6 +1,6 @@
 """Measure a cluster on loopback in about three minutes. See docs/reference/performance-features.md.
 
-python benchmarks/cluster.py [--before FOLDER] [--only PART]
+python -m benchmarks.cluster [--before FOLDER] [--only PART]
 
 It needs Linux, a C compiler, nats-server 2.10 and the `test` extra.
 """
@@ -12,17 +12,13 @@ import contextlib
 import json
 import os
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import median
 
-sys.path.insert(1, str(Path(__file__).resolve().parents[1]))
-
-from generator import build
-
+from benchmarks.generator import build
 from tests.cluster.fleet import connect_fleet
 from tests.cluster.flood import flood, memory_bytes
 from tests.cluster.harness import KEPT, ROOT, Cluster, DaemonNode

@@ -1,7 +1,7 @@
 """Measure how the CPU time of a cluster's busiest node falls as nodes are added.
 
-    python benchmarks/cluster_load.py [LOAD...] [--before FOLDER] [--set KEY=VALUE]
-    python benchmarks/cluster_load.py telemetry --nodes 4 --rounds 1    # a quick look
+    python -m benchmarks.cluster_load [LOAD...] [--before FOLDER] [--set KEY=VALUE]
+    python -m benchmarks.cluster_load telemetry --nodes 4 --rounds 1    # a quick look
 
 2,000 devices with persistent sessions, each with a will and a subscription, are spread over the nodes. 4,000
 single QoS 1 messages a second come at random times (steady), or 1,000 at once (bursts). A plain broker with a
@@ -31,7 +31,7 @@ from statistics import median
 from time import sleep
 from typing import NamedTuple
 
-from cluster import ROOT, Cluster, DaemonNode, build, cpu_us, heading, new_cluster, row, run_load
+from benchmarks.cluster import ROOT, Cluster, DaemonNode, build, cpu_us, heading, new_cluster, row, run_load
 
 BURST_MESSAGES = 1000
 SETTLE_SECONDS = 0.2  # for the saves that follow the last connections of a turn

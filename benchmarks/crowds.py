@@ -1,6 +1,6 @@
 """Measure a bystander's longest wait while something happens to a whole fleet at once.
 
-    python benchmarks/crowds.py [wills] [expiry] [fan-out] [users] [floods] [--release FOLDER] [--scale 0.1]
+    python -m benchmarks.crowds [wills] [expiry] [fan-out] [users] [floods] [--release FOLDER] [--scale 0.1]
 
 wills    15,000 persistent clients with wills lose their connections.
 expiry   100,000 offline sessions, each with a queued message, expire in the same sweep.
@@ -30,10 +30,9 @@ from itertools import islice
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-import peers
-from backlog import LOAD_CORE, TIMEOUT_SECONDS, VERSION, Client, Server, statistic
-from mqttload import compare
-
+from benchmarks import peers
+from benchmarks.backlog import LOAD_CORE, TIMEOUT_SECONDS, VERSION, Client, Server, statistic
+from benchmarks.mqttload import compare
 from broker.auth.hashes import hash_pbkdf2
 from broker.operations.admin.remote import RemoteBroker
 from broker.packet.codec import encode

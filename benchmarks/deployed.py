@@ -1,6 +1,6 @@
 """Measure the CPU time of a message in the set-ups that people deploy.
 
-    python benchmarks/deployed.py [SETUP...] [--compiled PYTHON] [--release FOLDER] [--write]
+    python -m benchmarks.deployed [SETUP...] [--compiled PYTHON] [--release FOLDER] [--write]
 
 All brokers of a set-up keep running with their fleets connected, while the load moves from one to the next
 every quarter second. docs/reference/performance.md describes the method.
@@ -25,12 +25,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import peers
-from generator import BACKLOG, SHARED, VARIED, build
-from mqttload import compare
-from peers import free_ports
-from small_machine import read_number
-from tables import COMPILED, RELEASE, SOURCE, between, markdown, short
+from benchmarks import peers
+from benchmarks.generator import BACKLOG, SHARED, VARIED, build
+from benchmarks.mqttload import compare
+from benchmarks.peers import free_ports
+from benchmarks.small_machine import read_number
+from benchmarks.tables import COMPILED, RELEASE, SOURCE, between, markdown, short
 
 DOCUMENT = peers.HERE.parent / "docs" / "reference/performance.md"
 TURN_SECONDS = 0.25

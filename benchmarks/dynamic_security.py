@@ -1,6 +1,6 @@
 """Measure a fleet under dynamic security, and commands on a large file beside mosquitto's plugin.
 
-    python benchmarks/dynamic_security.py [fleet] [commands] [--clients N] [--mosquitto BINARY --plugin FILE]
+    python -m benchmarks.dynamic_security [fleet] [commands] [--clients N] [--mosquitto BINARY --plugin FILE]
 
 The brokers keep running while the load moves from one to the next.
 """
@@ -21,11 +21,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-import deployed
-import peers
-from mqttload import compare
-from tables import markdown, short
-
+from benchmarks import deployed, peers
+from benchmarks.mqttload import compare
+from benchmarks.tables import markdown, short
 from broker.auth.hashes import hash_pbkdf2
 from broker.packet.codec import encode
 from broker.packet.enums import Version

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from peers import CACHE, HERE
+from benchmarks.peers import CACHE, HERE
 
 SOURCE = HERE / "mqttload" / "mqttload.c"
 

@@ -1,6 +1,6 @@
 """Measure a quiet broker: a home's CPU time and writes for each message, and the CPU time while it is idle.
 
-    python benchmarks/home.py [--release FOLDER] [--compiled PYTHON] [--seconds 40]
+    python -m benchmarks.home [--release FOLDER] [--compiled PYTHON] [--seconds 40]
 
 Every broker has a home of its own, and all homes run at once, a quarter second apart. Taking turns would
 divide the rate, and so multiply each message's share of the timers and of the delayed writes.
@@ -14,9 +14,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import NamedTuple
 
-from deployed import SOURCE_BUILD, TURN_SECONDS, TWIN, Contender, Setup, make_parser, prepare
-from mqttload.compare import cpu_seconds
-from tables import RELEASE, SOURCE, markdown, short
+from benchmarks.deployed import SOURCE_BUILD, TURN_SECONDS, TWIN, Contender, Setup, make_parser, prepare
+from benchmarks.mqttload.compare import cpu_seconds
+from benchmarks.tables import RELEASE, SOURCE, markdown, short
 
 HOME = Setup("home", "retain session 120-bytes")
 DEVICES = 25  # each has eight topics

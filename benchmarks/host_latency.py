@@ -1,6 +1,6 @@
 """Measure how long a program's own sockets, timers and threads wait while its broker serves a fleet.
 
-    python benchmarks/host_latency.py [--release FOLDER] [--turns 40]
+    python -m benchmarks.host_latency [--release FOLDER] [--turns 40]
 
 The brokers take turns as in deployed.py. Only the events during a broker's own turns count.
 """
@@ -14,9 +14,9 @@ import tempfile
 import time
 from pathlib import Path
 
-import peers
-from deployed import SETUPS, Contender, make_parser, prepare
-from tables import markdown, short
+from benchmarks import peers
+from benchmarks.deployed import SETUPS, Contender, make_parser, prepare
+from benchmarks.tables import markdown, short
 
 KINDS = ("socket", "timer", "thread")
 WARM_TURNS = 4

@@ -1,6 +1,6 @@
 """Check that a broker's memory and start-up time do not grow with its stored log records.
 
-    python benchmarks/log_growth.py [--records 1000000] [--folder DIR]
+    python -m benchmarks.log_growth [--records 1000000] [--folder DIR]
 
 Fills one store with RECORDS and another with ten times as many, then starts a broker on each in a fresh
 process, after a clean stop and after `kill -9`.

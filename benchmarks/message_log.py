@@ -1,7 +1,7 @@
 """What the message log costs: lines, files, syncs, and the broker with a log and without, as ratios.
 
-    python benchmarks/message_log.py [rounds] [records]     # the log alone, in one process
-    python benchmarks/message_log.py --broker [--secs 3]    # the daemon under load, with a log and without
+    python -m benchmarks.message_log [rounds] [records]     # the log alone, in one process
+    python -m benchmarks.message_log --broker [--secs 3]    # the daemon under load, with a log and without
 
 Each row has its baseline from the same run, the best of the rounds: CPU time of the process in microseconds a
 record, or what the row says. The baseline of the lines is `json.dumps` of a dictionary with the payload in
@@ -23,10 +23,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import peers
-from generator import build
-from mqttload import compare
-
+from benchmarks import peers
+from benchmarks.generator import build
+from benchmarks.mqttload import compare
 from broker.message_log.line import Publisher, format_message
 from broker.message_log.names import closed_segments
 from broker.message_log.recorder import Recorder, RecorderOptions

@@ -1,6 +1,6 @@
 """Compare queues with NATS JetStream, and measure workers, replay, delayed jobs and the cost to other topics.
 
-    python benchmarks/queues.py [--turns N]
+    python -m benchmarks.queues [--turns N]
 
 Needs nats-server and the `benchmark` extra. docs/reference/performance-features.md describes the method.
 """
@@ -21,8 +21,7 @@ from contextlib import AbstractContextManager, AsyncExitStack, closing, contextm
 from statistics import median
 from typing import Any
 
-from peers import find_program
-
+from benchmarks.peers import find_program
 from broker import Broker, Capacity, Config, Limits, Queues, RemoteQueues, Version
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Packet, Puback, Publish, Subscribe, SubscribeRequest

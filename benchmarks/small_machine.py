@@ -1,7 +1,7 @@
 """Measure what matters on a small computer: the bytes that a quiet home writes, and a restart.
 
-    python benchmarks/small_machine.py writes [--release FOLDER] [--seconds 120]
-    python benchmarks/small_machine.py restart [--release FOLDER] [--retained 1000000]
+    python -m benchmarks.small_machine writes [--release FOLDER] [--seconds 120]
+    python -m benchmarks.small_machine restart [--release FOLDER] [--retained 1000000]
 
 docs/reference/performance.md describes the method.
 """
@@ -21,9 +21,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import peers
-from generator import build
-from tables import RELEASE, SOURCE, markdown
+from benchmarks import peers
+from benchmarks.generator import build
+from benchmarks.tables import RELEASE, SOURCE, markdown
 
 HOME_DEVICES = 100
 HOME_RATE = 10  # messages a second

@@ -25,24 +25,21 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import pyarrow as pa
+from paho.mqtt import client as mqtt
+
+from broker.message_log.line import format_message
+from broker.message_log.names import OpenSegment
+from broker.message_log.segment import Segment
+from spark import live, session
+from spark.log.listing import Log
+from spark.mqtt.options import Address
+from spark.schema import KINDS, PLACE
+from spark.source import register
+from spark.tools.logfiles import write_log
+from spark.tools.samples import Options, messages
+
 ROOT = Path(__file__).parents[1]
-if Path(sys.path[0]).resolve() == ROOT / "benchmarks":  # run as a file: `spark` must be the package
-    sys.path[0] = str(ROOT)
-
-import pyarrow as pa  # noqa: E402
-from paho.mqtt import client as mqtt  # noqa: E402
-
-from broker.message_log.line import format_message  # noqa: E402
-from broker.message_log.names import OpenSegment  # noqa: E402
-from broker.message_log.segment import Segment  # noqa: E402
-from spark import live, session  # noqa: E402
-from spark.log.listing import Log  # noqa: E402
-from spark.mqtt.options import Address  # noqa: E402
-from spark.schema import KINDS, PLACE  # noqa: E402
-from spark.source import register  # noqa: E402
-from spark.tools.logfiles import write_log  # noqa: E402
-from spark.tools.samples import Options, messages  # noqa: E402
-
 TICK = os.sysconf("SC_CLK_TCK")
 SEGMENT = 25_000  # records
 DAEMON = re.compile(rb"\0-m\0(pyspark\.daemon|spark\.worker_daemon)\0")

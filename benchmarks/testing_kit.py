@@ -1,6 +1,6 @@
 """Time to start and stop `broker.testing.MqttBroker`.
 
-python benchmarks/testing_kit.py [ROUNDS]
+python -m benchmarks.testing_kit [ROUNDS]
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Measure a bystander's p99 latency while a fleet connects with TLS.
 
-    python benchmarks/tls_burst.py [--release FOLDER] [--devices 600] [--turns 7]
+    python -m benchmarks.tls_burst [--release FOLDER] [--devices 600] [--turns 7]
 
 The brokers keep running, may use every core, and take turns. The bystander sends 500 messages a second
 without TLS during the first part of each burst.
@@ -18,11 +18,11 @@ import tempfile
 import time
 from pathlib import Path
 
-import peers
-from deployed import tls_files
-from generator import build
-from small_machine import daemon_command, running
-from tables import RELEASE, SOURCE, markdown, short
+from benchmarks import peers
+from benchmarks.deployed import tls_files
+from benchmarks.generator import build
+from benchmarks.small_machine import daemon_command, running
+from benchmarks.tables import RELEASE, SOURCE, markdown, short
 
 BYSTANDER = "latency --rate 500 --secs 0.25 --warmup 0 --prefix bystander"
 

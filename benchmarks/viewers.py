@@ -1,6 +1,6 @@
 """Measure a broker's memory while persistent sessions leave after the first of many retained messages.
 
-    python benchmarks/viewers.py [--viewers 200] [--hook]
+    python -m benchmarks.viewers [--viewers 200] [--hook]
 
 Before each viewer, 100 topics get a new picture of 200 kB. With --hook, `get_retained` provides 10,000 values
 of 100 bytes instead. The budget is 128 MiB, and each viewer is a mosquitto_sub.

@@ -17,7 +17,7 @@ from tests.support.tools import require_tool
 def test_benchmark_loses_no_message_between_nodes():
     require_tool("cc", install="gcc libc6-dev")
     find_server((2, 10))
-    command = [sys.executable, "benchmarks/cluster.py", "--only=throughput", "--secs=0.2"]
+    command = [sys.executable, "-m", "benchmarks.cluster", "--only=throughput", "--secs=0.2"]
     table = subprocess.check_output(command, cwd=ROOT, text=True)  # the load generator fails on a loss
     assert "| QoS 1 |" in table
 

@@ -20,7 +20,7 @@ OPTIONAL_SETUPS = (
 SPEAKS_PLAIN = """
 import socket, subprocess, sys, threading
 sys.path.insert(0, sys.argv[1])
-from generator import build
+from benchmarks.generator import build
 listener = socket.create_server(("127.0.0.1", 0))
 def answer():
     peer, _ = listener.accept()
@@ -44,7 +44,7 @@ def load_generator_tools() -> None:
 
 def run(name: str, *arguments: str) -> str:
     """What a program prints; fails unless its exit status is 0."""
-    command = [sys.executable, str(BENCHMARKS / f"{name}.py"), *arguments]
+    command = [sys.executable, "-m", f"benchmarks.{name}", *arguments]
     done = subprocess.run(command, capture_output=True, text=True, cwd=BENCHMARKS.parent)
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -66,7 +66,7 @@ def test_message_log_prints_a_whole_table() -> None:
 
 @pytest.mark.full
 def test_log_growth_measures_both_stores() -> None:
-    command = [sys.executable, str(BENCHMARKS / "log_growth.py"), "--records", "100000"]
+    command = [sys.executable, "-m", "benchmarks.log_growth", "--records", "100000"]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0 and "peak memory" in done.stdout, done.stderr
 
@@ -151,7 +151,10 @@ def test_crowds_measures_each_event_for_both_trees() -> None:
 def test_generator_reports_a_server_with_another_protocol() -> None:
     """Plain MQTT where WebSocket is wanted: an answer of the generator's own, and exit status 2."""
     done = subprocess.run(
-        [sys.executable, "-c", SPEAKS_PLAIN, str(BENCHMARKS)], capture_output=True, text=True, timeout=30
+        [sys.executable, "-c", SPEAKS_PLAIN, str(BENCHMARKS.parent)],
+        capture_output=True,
+        text=True,
+        timeout=30,
     )
     assert "the upgrade was refused" in done.stdout, done
 
@@ -217,8 +220,8 @@ def test_dynamic_security_measures_fleets_and_commands() -> None:
     assert {"steady", "with reconnects", "`createClient`", "`listRoles`"} <= set(names)
 
 
-def test_streams_prints_a_row_for_each_load() -> None:
-    assert "| 8 in flight, 16 KiB |" in run("streams", "--turns", "1")
+def test_handle_connection_prints_a_row_for_each_load() -> None:
+    assert "| 8 in flight, 16 KiB |" in run("handle_connection", "--turns", "1")
 
 
 def test_viewers_prints_the_memory() -> None:

@@ -1,21 +1,14 @@
 """The benchmark's tables, from made-up results."""
 
-import importlib
 import shutil
 from pathlib import Path
 
 import pytest
 
-
-@pytest.fixture
-def load(monkeypatch):
-    """Return a function that imports a module from benchmarks/."""
-    monkeypatch.syspath_prepend(str(Path(__file__).parents[3] / "benchmarks"))
-    return importlib.import_module
+from benchmarks import deployed, tables
 
 
-def test_manual_gets_the_medians_and_their_spread(load, monkeypatch, tmp_path):
-    deployed = load("deployed")
+def test_manual_gets_the_medians_and_their_spread(monkeypatch, tmp_path):
     monkeypatch.setattr(deployed, "DOCUMENT", Path(shutil.copy(deployed.DOCUMENT, tmp_path)))
     p99_us = {"mosquitto": 200, "pybroker": 500, "compiled": 400}
     rounds = [
@@ -29,13 +22,12 @@ def test_manual_gets_the_medians_and_their_spread(load, monkeypatch, tmp_path):
     assert "A machine." in document and "goal" not in document.lower()
 
 
-def test_missing_markers_are_an_error(load):
+def test_missing_markers_are_an_error():
     with pytest.raises(ValueError, match="markers of chart"):
-        load("tables").between("text", "chart", "new")
+        tables.between("text", "chart", "new")
 
 
-def test_optional_set_up_runs_only_when_named(load):
-    deployed = load("deployed")
+def test_optional_set_up_runs_only_when_named():
     parser = deployed.make_parser("", deployed.SETUPS, devices=1)
     usual = deployed.choose_setups(parser, [], deployed.SETUPS)
     assert "pipelined-1" in usual and "pipelined-2" not in usual

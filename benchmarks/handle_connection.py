@@ -1,6 +1,6 @@
 """Compare a message's CPU time through `handle_connection` with that through a listener of the same broker.
 
-    python benchmarks/streams.py [--turns 10]
+    python -m benchmarks.handle_connection [--turns 10]
 
 A client publishes at QoS 0 to a topic that it has subscribed to. The load alternates between the two paths
 every quarter second, and the results are the medians of the turns.
