@@ -25,7 +25,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from itertools import count, islice
+from itertools import count, islice, takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -51,6 +51,7 @@ LATE_SHARE = 0.03
 REPEATED_SHARE = 0.02
 PR_SET_CHILD_SUBREAPER = 36
 SAMPLE_SECONDS = 0.5
+SAMPLES_PER_MEMORY = 6  # reading it takes the kernel a while
 LOG = "--log=../log"
 OUT = "--out=out"
 SCHEMAS = "--schemas=../rules.toml"
@@ -139,9 +140,10 @@ def run_module(version: Version, folder: Path, arguments: Sequence[str]) -> Cost
     peak = 0
     with tempfile.TemporaryFile("w+") as output:
         process = subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=output)
-        while process.poll() is None:
+        for sample in takewhile(lambda _: process.poll() is None, count()):
             cpu()  # remembers the time of the workers
-            peak = max(peak, memory_bytes())
+            if sample % SAMPLES_PER_MEMORY == 0:
+                peak = max(peak, memory_bytes())
             time.sleep(SAMPLE_SECONDS)
         with suppress(ChildProcessError):
             while True:
