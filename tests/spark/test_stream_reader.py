@@ -155,6 +155,7 @@ def test_a_log_that_was_wiped_reports_the_old_end(tmp_path: Path) -> None:
     closed(tmp_path, 0, 5, epoch=EPOCH + 100)
     text = f"data loss: node {NODE} epoch {EPOCH} was read to offset 10, "
     text += "and the log has nothing of it any more; if this is another broker's log, give it its own tables"
+    text += "; otherwise retention may have removed only what was read, which `consumer` would ensure"
     with pytest.raises(Lost, match=text):
         source(tmp_path).latestOffset(at(10), ALL)
     lenient = source(tmp_path, failOnDataLoss=False)
