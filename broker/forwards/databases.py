@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -41,6 +42,7 @@ MAX_POSTGRESQL_NAME_BYTES = 63
 # The table's comment, or in SQLite the name of the primary key. Stored tables depend on this text.
 MARK = "pybroker forwards may add columns"
 ONLY_INSERTS = f"; a forward only inserts, so to keep each device's latest value, {OWN_CODE}"
+COMPUTED_DEFAULT = re.compile(r"[^']*(\w\(|current_)", re.IGNORECASE)
 
 
 class TimedOut(Unavailable, TimeoutError):
@@ -57,6 +59,7 @@ class Column(NamedTuple):
     is_generated: bool = False  # an insert must not
     is_nullable: bool = True
     is_untyped: bool = False  # only in SQLite
+    has_computed_default: bool = False  # which, unlike a constant, can come to fail for every row
 
 
 class Shape(NamedTuple):
@@ -82,6 +85,11 @@ def make_refusal(text: str, *, is_bad_value: bool, is_duplicate: bool) -> Destin
     """A bad value fails every retry. Other refusals can depend on other rows, which may yet change."""
     kind = DestinationRejected if is_bad_value else DestinationRefused
     return kind(f"the database refused the row: {text}{ONLY_INSERTS if is_duplicate else ''}")
+
+
+def is_computed(default: str | None) -> bool:
+    """Return True if a column's default calls a function, as `nextval('ids')` does."""
+    return default is not None and COMPUTED_DEFAULT.match(default) is not None
 
 
 def quote_name(name: str) -> str:
@@ -126,8 +134,7 @@ class Database(ABC):
         self._schema = schema or None
         self._engine = engine
         self._secrets = secrets
-        self._row_columns: set[str] = set()  # those that the latest insert has filled or generated
-        self._default_columns: set[str] = set()  # the table's other columns
+        self._default_columns: set[str] = set()  # those that the latest insert left to a computed default
 
     @contextmanager
     def transaction(self) -> Iterator[sa.Connection]:
@@ -161,7 +168,11 @@ class Database(ABC):
             is_generated = "computed" in each or bool(each.get("identity", {}).get("always"))
             has_default = each["default"] is not None or "identity" in each or is_generated
             columns[each["name"]] = Column(
-                kind, not (each["nullable"] or has_default), is_generated, each["nullable"]
+                kind,
+                not (each["nullable"] or has_default),
+                is_generated,
+                each["nullable"],
+                has_computed_default=is_computed(each["default"]),
             )
         unique_keys = [
             [column or "" for column in index["column_names"]]
@@ -222,15 +233,17 @@ class Database(ABC):
 
     def record_filled(self, shape: Shape, names: Collection[str]) -> None:
         """Call this before an insert, so that its error can be traced to the row or to a default."""
-        generated = (name for name, column in shape.columns.items() if column.is_generated)
-        self._row_columns = {*names, *generated}
-        self._default_columns = shape.columns.keys() - self._row_columns
+        self._default_columns = {
+            name
+            for name, column in shape.columns.items()
+            if column.has_computed_default and name not in names
+        }
 
     def _blame_column(self, name: str, text: str) -> DestinationRefused:
         """Return the error for a value that does not fit this column, which may be in a trigger's table."""
         if name in self._default_columns:
             return DestinationSuspected(f"{self}: {text}")
-        return make_refusal(text, is_bad_value=name in self._row_columns, is_duplicate=False)
+        return make_refusal(text, is_bad_value=True, is_duplicate=False)
 
     @abstractmethod
     def insert(

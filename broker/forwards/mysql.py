@@ -20,6 +20,7 @@ from broker.forwards.databases import (
     Shape,
     TimedOut,
     exceeds_precision,
+    is_computed,
     make_refusal,
     match_name,
 )
@@ -40,7 +41,6 @@ VALUE_STATES = ("01", "22", "44")  # truncation, data exception, and a view's ch
 VALUE_ERRORS = (1048, 1118, 1366, 1369, 3819, 4025)
 # The end of a bad value's error. MariaDB may put the database and the table before the column.
 NAMED_COLUMN = re.compile(r".*[Cc]olumn (?:`.*`\.)?['`](.*)['`] (?:at row \d+|cannot be null)", re.DOTALL)
-EXPRESSION_OVERFLOW = 1690  # its text has the expression
 REFUSAL_STATES = ("23", "45")  # any constraint, and a trigger's own error
 SIGNAL = 1644  # from a trigger, with any state
 TABLE_ERRORS = (167, 1467, 1526)  # AUTO_INCREMENT is exhausted, or a partition is missing
@@ -192,7 +192,13 @@ class MySql(Database):
             is_generated = " GENERATED" in row.Extra  # but not DEFAULT_GENERATED
             has_default = row.Default is not None or "auto_increment" in row.Extra or is_generated
             is_nullable = row.Null == "YES"
-            columns[column] = Column(kind, not (is_nullable or has_default), is_generated, is_nullable)
+            columns[column] = Column(
+                kind,
+                not (is_nullable or has_default),
+                is_generated,
+                is_nullable,
+                has_computed_default=is_computed(row.Default),
+            )
             types[column] = spelled
         keys: dict[str, list[str]] = {"PRIMARY": []}
         for index in self.execute(connection, f"SHOW INDEX IN {table} WHERE NOT Non_unique"):
@@ -353,9 +359,6 @@ class MySql(Database):
         is_bad_value = number in VALUE_ERRORS or (state.startswith(VALUE_STATES) and number != SIGNAL)
         if is_bad_value and (found := NAMED_COLUMN.fullmatch(str(error.args[-1]))):
             return self._blame_column(found[1], text)
-        if number == EXPRESSION_OVERFLOW:
-            is_from_row = any(self._quote(name) in text for name in self._row_columns)
-            return make_refusal(text, is_bad_value=is_from_row, is_duplicate=False)
         if is_bad_value or number == SIGNAL or state.startswith(REFUSAL_STATES):
             return make_refusal(text, is_bad_value=is_bad_value, is_duplicate=number == DUPLICATE_ENTRY)
         return Unavailable(f"{self}: {text}")

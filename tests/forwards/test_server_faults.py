@@ -63,24 +63,50 @@ def test_language_of_mariadb_makes_no_difference(mariadb):
         mariadb.query("SET GLOBAL lc_messages = DEFAULT")
 
 
+LOOK_UP = "(SELECT 1 WHERE NEW.celsius = 20)"
+COPY = "CREATE TRIGGER copy AFTER INSERT ON states FOR EACH ROW BEGIN INSERT INTO other VALUES ({}); END"
+
+
 @pytest.mark.parametrize(
-    ("name", "change"),
+    ("name", "column", "statements"),
     [
-        ("mariadb", "small = small + 1"),  # 1264
-        ("mariadb", "large = large + 1"),  # 1690
-        ("mariadb", "small = NULL"),  # 1048
-        ("sqlite", "small = NULL"),
+        (
+            "postgresql",
+            "device int NOT NULL DEFAULT 0",
+            [
+                "CREATE FUNCTION find() RETURNS trigger LANGUAGE plpgsql AS "
+                f"$$BEGIN NEW.device = {LOOK_UP}; RETURN NEW; END$$",
+                "CREATE TRIGGER find BEFORE INSERT ON states FOR EACH ROW EXECUTE FUNCTION find()",
+            ],
+        ),
+        (
+            "postgresql",
+            "note varchar(20), short varchar(3) GENERATED ALWAYS AS (celsius::int) STORED",
+            [],
+        ),
+        (
+            "mariadb",
+            "device int NOT NULL DEFAULT 0",
+            [
+                "CREATE TRIGGER find BEFORE INSERT ON states FOR EACH ROW "
+                "SET NEW.device = IF(NEW.celsius = 20, 1, NULL)"
+            ],
+        ),
+        (
+            "mariadb",
+            "note text",
+            ["CREATE TABLE other (short varchar(3))", COPY.format("concat(NEW.celsius)")],
+        ),
+        ("sqlite", "note text", ["CREATE TABLE other (device int NOT NULL)", COPY.format(LOOK_UP)]),
     ],
 )
-def test_trigger_that_fails_in_another_table_is_an_outage(request, name, change):
+def test_row_that_fails_through_another_column_is_a_dead_letter_at_once(request, name, column, statements):
     database = request.getfixturevalue(name)
-    database.query(TABLE.format("note text"))
-    database.query("CREATE TABLE totals (small tinyint NOT NULL, large bigint)")
-    database.query(f"INSERT INTO totals VALUES (127, {2**63 - 1})")
-    database.query(
-        f"CREATE TRIGGER tally AFTER INSERT ON states FOR EACH ROW BEGIN UPDATE totals SET {change}; END"
-    )
-    expect_outage(database, lambda: database.query("DROP TRIGGER tally"), machines="abc")
+    for statement in (TABLE.format(column), *statements):
+        database.query(statement)
+    with Plant(forward(database.url, columns=COLUMNS)) as plant:
+        plant.send(12345, 20)
+        assert (len(plant.errors()), count_rows(database)) == (1, 1)
 
 
 def test_partition_whose_time_has_passed_is_an_outage(postgresql):
