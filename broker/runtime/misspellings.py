@@ -28,9 +28,15 @@ def _advice(owner: type) -> AttributeError:
     return AttributeError(f"{owner.__name__} has no attribute 'username'; use user_name")
 
 
+def _list_attributes(instance: object) -> list[str]:
+    """Leave the advice out of `dir`, so that a program can read every attribute that it lists."""
+    return [name for name in object.__dir__(instance) if name != "username" or hasattr(instance, name)]
+
+
 def advise_user_name(owner: Any) -> None:
     """Make `username` fail on the class *owner* with advice. Type checkers still find no such attribute.
 
     Call this after the class statement: mypyc does not compile a class that has a decorator like this.
     """
     owner.username = _Username()
+    owner.__dir__ = _list_attributes

@@ -45,6 +45,7 @@ async def test_username_advises_user_name():
         for subject in (Connect(), ClientInfo("c"), Login("ada"), Message("t"), broker.clients["c"]):
             with pytest.raises(AttributeError, match="no attribute 'username'; use user_name"):
                 subject.username  # noqa: B018
+            assert "username" not in dir(subject) and "user_name" in dir(subject)
     with pytest.raises(AttributeError, match="use user_name"):
         ClientInfo("c").username = "ada"
 
@@ -55,3 +56,4 @@ def test_subclass_can_have_a_username():
         username: str
 
     assert Account("a", username="b").username == "b"
+    assert "username" in dir(Account("a", username="b"))
