@@ -39,7 +39,7 @@ class SharedDeviceEvents(DeviceEvents, Service):
         self._doubted: dict[str, set[str]] = {}  # ClientIDs, by the node that may have a late `offline`
         self.on_offline: Callable[[str], None] = lambda client_id: None  # follows each such event
         node.shared.watch(KIND, self._on_record)
-        node.on_event(REPEAT_EVENT, lambda sender, data: self._repeat_online(data.decode()))
+        node.on_event(REPEAT_EVENT, self._on_repeat_event)
         node.on_fence.append(self._doubted.clear)
 
     # ---- whether any node has a subscriber
@@ -124,3 +124,6 @@ class SharedDeviceEvents(DeviceEvents, Service):
         if client is not None and self.are_wanted:
             self.publish("online", client_id, client.describe_visit())
         return client is not None
+
+    def _on_repeat_event(self, sender: str, client_id: bytes) -> None:
+        self._repeat_online(client_id.decode())
