@@ -119,6 +119,8 @@ def _forget(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     result = broker.call("POST", "/device-removals", body)
     if not result["devices"]:
         hint = "; use * to match part of a name" if args.search and "*" not in args.search else ""
+        if args.silent_for:
+            hint = f" and is known to have been silent that long{hint}"
         return result, ["no offline device matches" + hint]
     names = ", ".join(result["examples"]) + (", ..." if result["devices"] > len(result["examples"]) else "")
     counts = "devices: {devices}, sessions: {sessions}, queued messages: {queued}".format_map(result)

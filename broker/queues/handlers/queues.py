@@ -356,6 +356,8 @@ class HandlerQueues:
                 "No worker is attached, so start one. If the handler was renamed, use `pybroker ctl move`; "
                 "if it was removed, delete the queue"
             )
+            if heir := self.find_heir(log.name):
+                advice = f"They will move to {heir.removeprefix(QUEUE)} by themselves, so keep the queue"
             if self._is_in_use(log.name):
                 advice = "A worker is attached, so look for an outage or a hanging call in its log"
             return (
