@@ -70,7 +70,7 @@ def test_either_version_takes_over_from_the_other(cluster, release, killed):
     traffic = Traffic(survivor, doomed)
     traffic.move(traffic.subscribers, None)
     doomed.kill()
-    survivor.wait_for_log("is dead")
+    survivor.wait_for_log("is dead|the lease of an earlier run")  # both nodes have the host's name
     traffic.flow()
     traffic.move(traffic.subscribers, survivor)
     traffic.verify()
