@@ -159,7 +159,7 @@ def _findings(row: Mapping[str, Any], settings: Settings) -> Iterator[Finding]:
     sample = row["sample"]
     if row["unreadable"] and sample["unread_time"]:
         path, _, text = sample["unread_time"].partition("=")
-        message = "The time is unreadable or has no zone, so the readings got the time of arrival."
+        message = "A time is unreadable or has no zone, so its readings are placed by their arrival."
         yield _time_finding(row, message, text, _for_unread_time(path, text, sample["arrival"], settings))
     elif row["shift"] or row["implausible"]:
         stated, arrival = (EPOCH + timedelta(seconds=sample[name] or 0) for name in ("stated", "arrival"))

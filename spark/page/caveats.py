@@ -25,8 +25,9 @@ def reasons(result: Mapping[str, Any]) -> list[str]:
         which = "a stop" if unsafe == found["unclean_stops"] else f"{unsafe:,} of them"
         paragraphs.append(
             f"{_describe_stops(found)} Messages from just before {which} may be missing, because the log does"
-            ' not show that message_log.fsync was "ack". That setting protects acknowledged messages.'
-            " The notice ends when the report no longer covers that time (see --last)."
+            ' not show that message_log.fsync was "ack". That setting protects acknowledged messages,'
+            " but brokers up to 0.10.0 did not record it. A report of only later hours (see --last) has no"
+            " such notice."
         )
     if repeats := found.get("possible_repeats"):
         paragraphs.append(

@@ -12,8 +12,9 @@ from spark.wording import counted
 Column = tuple[str, Callable[[dict[str, Any]], str]]
 
 DOUBT_ADVICE = (
-    "They may have been misread. If a rule follows, paste it into a file that begins with builtin = "
-    "true, above other rules, and pass that file with --schemas (in Python, rules=). "
+    "They may have been misread. If a decoding rule follows, paste it into a TOML file that begins with "
+    "builtin = true, which keeps the automatic rules for other topics. Put it above other rules, "
+    "and pass that file with --schemas (in Python, rules=). "
     "Use only one rule for each topic. If the topic already had a rule, add --redo once."
 )
 DELIVERIES = {"delivered": "sent", "acked": "acknowledged"}
