@@ -7,7 +7,7 @@ from broker.config import Bridge, BridgeTopic, Config, load
 from broker.packet.packets import Puback, Publish, Will
 from tests.app.support import ANY_PORT
 from tests.auth.acl.support import KEEP, leave, login, serving
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.peer import Clock, run_async
 from tests.support.waiting import until
 

@@ -13,8 +13,8 @@ from paho.mqtt import MQTTException, publish
 from broker.outgoing.websocket import ClientSocket, ConnectionClosed, UpgradeRefused
 from tests.auth.support import PASSWORDS, make_broker, port, run_program, write_users
 from tests.support.peer import run_async
+from tests.support.process import FREE, ROOT, daemon
 from tests.support.tools import require, require_tool
-from tests.system.end_to_end.process import FREE, ROOT, daemon
 
 
 @pytest.mark.parametrize("algorithm", ["sha512", "sha512-pbkdf2"])

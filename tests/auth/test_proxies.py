@@ -15,8 +15,8 @@ from broker.transport.proxy import V2_SIGNATURE, parse_header
 from tests.auth.proxies import running
 from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker, port
 from tests.support.peer import run_async
+from tests.support.process import ROOT
 from tests.support.tools import require_tool
-from tests.system.end_to_end.process import ROOT
 
 PROTOCOL = 'proxy = {networks = ["127.0.0.1"], protocol = true}\n'
 V1 = b"PROXY TCP4 192.0.2.1 192.0.2.9 7 1883\r\n"

@@ -11,13 +11,13 @@ from broker import Config
 from broker.config import Bridge, BridgeTopic, Store
 from broker.operations.sys_topics import current_values
 from tests.bridge.remote import Remote
+from tests.support.paho import Paho
 from tests.support.ports import free_port as free_port
+from tests.support.running import Relay, Running
 from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
 from tests.system.end_to_end.conftest import certificates as certificates
 from tests.system.end_to_end.conftest import loop_thread as loop_thread
-from tests.system.end_to_end.paho import Paho
-from tests.system.end_to_end.running import Relay, Running
 
 
 def gauge(running, name):

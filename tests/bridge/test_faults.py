@@ -11,9 +11,9 @@ from broker.errors import StoreError
 from broker.store.budget import DiskSpace
 from broker.store.sqlite import SqliteStore
 from tests.bridge.conftest import topic
+from tests.support.paho import session
+from tests.support.process import FREE, daemon
 from tests.support.waiting import wait_until
-from tests.system.end_to_end.paho import session
-from tests.system.end_to_end.process import FREE, daemon
 
 CONFIG = """
 [[bridges]]

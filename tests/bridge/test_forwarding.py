@@ -25,12 +25,12 @@ from broker.runtime import system
 from tests.bridge.conftest import free_port, gauge, topic
 from tests.bridge.remote import INVALID_PUBLISH, Remote
 from tests.bridge.support import Drops
+from tests.support.paho import Paho
 from tests.support.peer import memory_broker, run_async
+from tests.support.process import ROOT
 from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
 from tests.system.end_to_end.mosquitto import READY, Subscriber
-from tests.system.end_to_end.paho import Paho
-from tests.system.end_to_end.process import ROOT
 
 versions = pytest.mark.parametrize("version", ["3.1.1", "5"])
 

@@ -13,9 +13,9 @@ from broker.errors import StoreError
 from broker.packet.packets import Connect, Puback, Pubcomp, Publish, Pubrec, Pubrel, Subscribe
 from broker.store.sqlite import SqliteStore
 from tests.bridge.conftest import full, gauge, topic
+from tests.support.paho import session
+from tests.support.process import FREE, daemon
 from tests.support.waiting import wait_until
-from tests.system.end_to_end.paho import session
-from tests.system.end_to_end.process import FREE, daemon
 
 versions = pytest.mark.parametrize("version", ["3.1.1", "5"])
 PERSISTENT = {"client_id": "reader", "clean_start": False, "properties": session(3600)}

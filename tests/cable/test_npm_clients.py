@@ -10,7 +10,7 @@ from broker import HookBase
 from tests.cable.npm_clients import node, subscriber
 from tests.cable.support import SECRET, WAIT, Proxy, pubsub, serve
 from tests.support.peer import run_async
-from tests.system.end_to_end.process import daemon
+from tests.support.process import daemon
 
 
 @run_async

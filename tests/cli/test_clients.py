@@ -17,8 +17,8 @@ from broker.cli.main import main
 from tests.operations.migration.support import WAIT, Wire
 from tests.support.mosquitto import stop_mosquitto
 from tests.support.ports import free_port
+from tests.support.process import ROOT, daemon
 from tests.support.tools import require_tool
-from tests.system.end_to_end.process import ROOT, daemon
 
 PYBROKER = (sys.executable, "-m", "broker")
 

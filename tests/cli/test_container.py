@@ -9,7 +9,7 @@ import pytest
 
 from broker.cli.main import main
 from tests.operations.migration.support import Wire
-from tests.system.end_to_end.process import FREE, ROOT, daemon
+from tests.support.process import FREE, ROOT, daemon
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ import pytest
 
 from broker.cli.main import main
 from broker.operations.installation import locations
+from tests.support.process import ROOT, daemon
 from tests.support.tools import require, require_tool
-from tests.system.end_to_end.process import ROOT, daemon
 
 pytestmark = pytest.mark.full
 LOOPBACK = ("--listen=tls://127.0.0.1:0", "--http=https://127.0.0.1:0")

@@ -8,7 +8,7 @@ import stat
 import pytest
 from paho.mqtt import MQTTException, publish
 
-from tests.system.end_to_end.process import ROOT, daemon
+from tests.support.process import ROOT, daemon
 
 
 @pytest.mark.parametrize("flags", [("--hook", "auth:Login"), ("--set", "hooks=FOLDER/auth.py:Login")])

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
+from tests.support.process import FREE, ROOT, WAIT, daemon
 from tests.support.tools import require_tool
-from tests.system.end_to_end.process import FREE, ROOT, WAIT, daemon
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd runs only on Linux")
 

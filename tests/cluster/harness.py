@@ -26,8 +26,8 @@ from tests.conformance.server import LoopThread
 from tests.conformance.transports import Tcp
 from tests.support.nats import WAIT_SECONDS, NatsProxy, NatsServer, Process, find_server, wait_for_replication
 from tests.support.ports import free_port
+from tests.support.process import ROOT
 from tests.support.waiting import wait_until
-from tests.system.end_to_end.process import ROOT
 
 TCP = ("tcp://127.0.0.1:0",)
 KEPT = {"clean_start": False, "session_expiry_interval": 3600}

@@ -15,10 +15,10 @@ from broker import Broker, Config
 from tests.conformance.client import Raw
 from tests.conformance.server import Server, configure
 from tests.conformance.transports import Tcp, seeded
+from tests.support.paho import Paho
+from tests.support.running import LISTEN, Running
 from tests.support.wire import turns
 from tests.system.end_to_end.conftest import certificates  # noqa: F401
-from tests.system.end_to_end.paho import Paho
-from tests.system.end_to_end.running import LISTEN, Running
 
 QUICK = ["system.end_to_end.test_paho"]
 FULL = [

@@ -5,7 +5,7 @@ import pytest
 from broker import Permissions
 from tests.cluster.commands import run, single_broker
 from tests.cluster.sessions import doomed_node, resume, subscriber
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.waiting import wait_until
 
 TOPICS = ("t/acme/1", "t/zenith/1")

@@ -6,7 +6,7 @@ from broker import Permissions
 from tests.cluster.commands import run, single_broker
 from tests.cluster.harness import KEPT
 from tests.conformance import wire
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.releases import unpack_release
 from tests.support.waiting import wait_until
 

@@ -12,7 +12,7 @@ from broker.core.sink import TopicSink
 from broker.errors import QuotaExceeded, TopicNameInvalid
 from broker.hook.base import Hold
 from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel, Will
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 
 OFFSET = {"user_property": [("offset", "7"), ("epoch", "e" * 200)]}  # needs a two-byte Remaining Length

@@ -15,7 +15,7 @@ from broker.packet.message import as_message
 from broker.session.delivery import Delivery
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
-from tests.hook.made import hook as make_hook
+from tests.support.made import hook as make_hook
 from tests.support.peer import Clock, run_async
 
 

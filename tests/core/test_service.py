@@ -12,7 +12,7 @@ from broker.packet.packets import Connect, SubscribeRequest
 from broker.topic.subscription import Subscription
 from broker.transport.base import Peer as Address
 from broker.transport.http11 import response
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.peer import Peer, memory_broker, run_async
 
 

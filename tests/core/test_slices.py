@@ -10,9 +10,9 @@ from broker.core import fan_out, slices
 from broker.core.router import MAX_OFFLINE_AT_ONCE
 from broker.core.service import Service
 from broker.packet.packets import Connect, Disconnect, Pubcomp, Publish, Pubrec, Pubrel, Will
-from tests.hook.made import boom, hook
 from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered, slow_disk
 from tests.support.held_store import HeldStore
+from tests.support.made import boom, hook
 from tests.support.peer import Clock, Peer, memory_broker, run_async
 from tests.support.waiting import until
 from tests.support.wire import Most, counted_slices, turns

@@ -8,7 +8,7 @@ from broker import Message
 from broker.core.filter_provider import FilterProvider
 from broker.errors import MqttError
 from broker.packet.packets import Publish, Suback, Subscribe, SubscribeRequest
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.peer import Peer, memory_broker, run_async
 
 

@@ -21,8 +21,8 @@ from tests.dynamic_security.support import (
 )
 from tests.operations.migration.support import mosquitto, write_config
 from tests.support.effort import case
+from tests.support.process import daemon
 from tests.support.waiting import wait_until
-from tests.system.end_to_end.process import daemon
 
 PLUGIN = f"plugin /usr/lib/mosquitto_dynamic_security.so\nplugin_opt_config_file {FILE}\n"
 

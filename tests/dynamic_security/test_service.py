@@ -39,9 +39,9 @@ from tests.dynamic_security.support import (
     user,
     write_file,
 )
+from tests.support.paho import Paho
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
-from tests.system.end_to_end.paho import Paho
 
 SECRET = "never-to-be-seen"
 CREATE = json.dumps(

@@ -21,9 +21,9 @@ from broker.config.forward import Forward
 from broker.forwards.kafka_producer import Producer, ProducerSettings, Record
 from tests.forwards.support import Plant, forward
 from tests.support.kafka import MockKafka, write_settings
+from tests.support.paho import Paho
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
-from tests.system.end_to_end.paho import Paho
 from tests.system.faults.daemon import Restartable
 
 NOWHERE = "kafka://127.0.0.1:1/plant"

@@ -17,8 +17,8 @@ from broker.config.settings_text import format_settings
 from tests.forwards.support import COLUMNS, QUEUE, Plant, SqliteFile, forward
 from tests.project.manual import ROOT
 from tests.support.ports import free_port
+from tests.support.process import daemon
 from tests.support.waiting import wait_until
-from tests.system.end_to_end.process import daemon
 
 FILE = "sqlite:///history.db"
 HOOK = "http://127.0.0.1:1/hush"

@@ -14,8 +14,8 @@ from broker.config import Transport
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Connect, Publish
-from tests.hook.made import QUICK, hangs, hook
 from tests.hook.triggers import STYLES, in_style, trigger
+from tests.support.made import QUICK, hangs, hook
 from tests.support.peer import Peer, memory_broker, run_async
 
 EVENTS = ["on_connect", "on_publish", "on_unsubscribe"]

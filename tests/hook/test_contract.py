@@ -23,7 +23,7 @@ from broker.packet.packets import (
     Unsuback,
     Unsubscribe,
 )
-from tests.hook.made import (
+from tests.support.made import (
     ASKED_AT_ONCE,
     NEVER_WAITS,
     OF_THE_STORE,

@@ -30,7 +30,7 @@ from broker.packet.packets import (
     Unsubscribe,
     Will,
 )
-from tests.hook.made import QUICK, boom, hangs, hook, recorder, refusing
+from tests.support.made import QUICK, boom, hangs, hook, recorder, refusing
 from tests.support.peer import Peer, memory_broker, run_async, settle
 
 

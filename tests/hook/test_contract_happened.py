@@ -20,7 +20,7 @@ from broker.packet.packets import (
     Unsuback,
     Unsubscribe,
 )
-from tests.hook.made import boom, hook
+from tests.support.made import boom, hook
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 
 

@@ -20,8 +20,8 @@ from broker import (
     Version,
 )
 from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel, Will
-from tests.hook.made import boom, hangs, hook, refusing
 from tests.support.durable import broken_disk, recovered
+from tests.support.made import boom, hangs, hook, refusing
 from tests.support.peer import Peer, memory_broker, run_async
 
 

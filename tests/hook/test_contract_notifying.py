@@ -8,7 +8,7 @@ from typing import Any
 
 from broker import Message, ReasonCode
 from broker.packet.packets import Connack, Connect, Disconnect, Will
-from tests.hook.made import CONTRACT, boom, hook, recorder
+from tests.support.made import CONTRACT, boom, hook, recorder
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 
 

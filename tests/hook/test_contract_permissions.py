@@ -21,7 +21,7 @@ from broker import (
 from broker.core.permissions import MAX_CACHED_PERMISSIONS, MAX_CACHED_TOPIC_BYTES, PermissionCache
 from broker.hook.hooks import Hooks
 from broker.packet.packets import Disconnect, Puback, Publish, Pubrec, Pubrel, Will
-from tests.hook.made import boom, hook, recorder, refusing
+from tests.support.made import boom, hook, recorder, refusing
 from tests.support.peer import Peer, memory_broker, run_async, settle
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from broker import Message, QuotaExceeded, ReasonCode
 from broker.packet.packets import Disconnect, Publish, Pubrec, Pubrel
-from tests.hook.made import boom, hook, recorder
+from tests.support.made import boom, hook, recorder
 from tests.support.peer import Clock, Peer, memory_broker, run_async
 
 

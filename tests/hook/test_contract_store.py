@@ -9,8 +9,8 @@ import pytest
 
 from broker import ReasonCode
 from broker.errors import StoreError
-from tests.hook.made import OF_THE_STORE, boom, hangs, hook
 from tests.support.durable import broken_disk, recovered
+from tests.support.made import OF_THE_STORE, boom, hangs, hook
 from tests.support.peer import Peer, memory_broker, run_async
 from tests.support.waiting import until
 

@@ -23,7 +23,7 @@ from broker.hook.base import Hold
 from broker.operations.sys_topics import SysTopics
 from broker.packet.packets import Pingreq, Pingresp, Puback, Publish, Pubrec, Pubrel, Will
 from broker.packet.reader import PacketReader
-from tests.hook.made import boom, hook, recorder, refusing
+from tests.support.made import boom, hook, recorder, refusing
 from tests.support.peer import Peer, memory_broker, run_async, settle
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from broker import Message, ReasonCode, Version
 from broker.packet.packets import Publish
-from tests.hook.made import QUICK, boom, hangs, hook
+from tests.support.made import QUICK, boom, hangs, hook
 from tests.support.peer import Peer, memory_broker, run_async
 
 

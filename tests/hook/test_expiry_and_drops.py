@@ -4,8 +4,8 @@ import pytest
 
 from broker import Config, Limits
 from broker.packet.packets import Publish
-from tests.hook.made import hook
 from tests.hook.triggers import STYLES, in_style
+from tests.support.made import hook
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 
 

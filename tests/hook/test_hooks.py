@@ -20,7 +20,7 @@ from broker.hook.eager import StartedCoroutine
 from broker.hook.hooks import Hooks
 from broker.packet.enums import Version
 from broker.packet.properties import PropertyBlocks, copied
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.peer import run_async
 
 WHO = ClientInfo("c")

@@ -19,7 +19,7 @@ from broker import (
 )
 from broker.packet.packets import Puback, Publish
 from broker.testing import MqttBroker
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.peer import Peer, memory_broker, run_async
 from tests.support.waiting import until, wait_until
 

@@ -8,7 +8,7 @@ from contextlib import closing
 from broker import HookBase
 from broker.hook.base import EVENTS
 from broker.packet.packets import Publish
-from tests.hook.made import CONTRACT
+from tests.support.made import CONTRACT
 from tests.support.peer import Clock, Peer, memory_broker, run_async
 
 

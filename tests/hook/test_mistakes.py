@@ -7,8 +7,8 @@ import pytest
 from broker import Broker, Capacity, Config, Dedup, HookBase, LoginHook, NotAuthorized, Protocol, ReasonCode
 from broker.errors import QuotaExceeded
 from broker.packet.packets import Puback, Publish, Will
-from tests.hook.made import NEVER_WAITS, hangs, hook
 from tests.hook.triggers import STYLES, in_style, trigger
+from tests.support.made import NEVER_WAITS, hangs, hook
 from tests.support.peer import Peer, memory_broker, run_async
 
 AUTHORIZING = [

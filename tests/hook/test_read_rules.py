@@ -9,8 +9,8 @@ from broker import Acl, AuthStep, Capacity, Config, Protocol
 from broker.packet.packets import Auth, Connect, Puback, Publish
 from broker.store import repair
 from broker.transport.base import Peer as Address
-from tests.hook.made import hook
 from tests.hook.prefixes import ByHook, ByLogin, Prefixed
+from tests.support.made import hook
 from tests.support.peer import Peer, memory_broker, run_async, settle
 
 BEFORE = ("acme/a;1", "acme/b", "acme/kept", "acme/end")

@@ -8,8 +8,8 @@ import pytest
 
 from broker import HookBase, Message, MqttError
 from broker.packet.packets import Pingreq, Pingresp, Puback, Publish
-from tests.hook.made import hook
-from tests.hook.made import hook as make_hook
+from tests.support.made import hook
+from tests.support.made import hook as make_hook
 from tests.support.peer import WAIT, Clock, Peer, memory_broker, run_async
 from tests.support.waiting import until
 

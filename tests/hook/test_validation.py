@@ -23,8 +23,8 @@ from broker.packet.packets import (
     Unsubscribe,
     Will,
 )
-from tests.hook.made import hook, refusing
 from tests.support.broker_scenes import KEPT
+from tests.support.made import hook, refusing
 from tests.support.peer import Peer, memory_broker, run_async, settle
 from tests.support.wire import turns
 

@@ -9,8 +9,8 @@ import pytest
 from broker import LoginHook, Message, NotAuthorized, Permissions, QuotaExceeded, ReasonCode, Unavailable
 from broker.packet.enums import Version
 from broker.packet.packets import Publish
-from tests.hook.made import QUICK, hangs, hook
 from tests.project.build_kind import COMPILED
+from tests.support.made import QUICK, hangs, hook
 from tests.support.peer import Peer, memory_broker, run_async
 from tests.support.waiting import until, wait_until
 

@@ -6,7 +6,7 @@ import pytest
 
 from broker import Broker, NotAuthorized
 from broker.packet.packets import Publish
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.peer import Peer, memory_broker, run_async
 
 

@@ -25,7 +25,7 @@ from broker.packet.packets import (
 )
 from broker.session.context import NEVER
 from broker.session.session import Session
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.peer import WAIT, Clock, Peer, memory_broker, run_async, settle
 from tests.support.waiting import until
 from tests.support.wire import turns

@@ -20,8 +20,8 @@ from broker.packet.packets import (
     SubscribeRequest,
     Unsubscribe,
 )
-from tests.hook.made import hook
 from tests.support.broker_scenes import config
+from tests.support.made import hook
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 from tests.support.waiting import until
 

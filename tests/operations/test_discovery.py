@@ -21,7 +21,7 @@ from broker.cli.main import main
 from broker.config import Config, Http, load
 from tests.auth.support import entry
 from tests.support.ports import free_port
-from tests.system.end_to_end.process import ROOT
+from tests.support.process import ROOT
 
 ANN = {"hostname": "127.0.0.1", "auth": {"username": "ann", "password": "ann-secret"}}
 SECRET = "only-the-daemon-has-this"

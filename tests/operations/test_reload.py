@@ -17,7 +17,7 @@ from broker.packet.packets import Disconnect, Publish, Will
 from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker
 from tests.support.peer import run_async
 from tests.support.ports import free_port
-from tests.system.end_to_end.process import daemon
+from tests.support.process import daemon
 
 ACL = 'acl.file = "rules"\n'
 KEEP = {"clean_start": False, "properties": {"session_expiry_interval": 60}}

@@ -12,7 +12,7 @@ import pytest
 from broker import BackgroundRemoteBroker, Broker
 from docs.build import find_pages
 from tests.project.manual import JOURNEYS, ROOT, blocks
-from tests.system.end_to_end.process import daemon
+from tests.support.process import daemon
 
 DOCS = ROOT / "docs"
 # These pages need a server, a client or data, which the named tests provide.

@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from tests.operations.migration.support import WAIT
+from tests.support.process import ROOT
 from tests.support.tools import require, require_tool
 from tests.support.waiting import wait_until
-from tests.system.end_to_end.process import ROOT
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1800), pytest.mark.xdist_group("image")]
 

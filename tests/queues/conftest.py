@@ -2,7 +2,7 @@ import pytest
 
 from broker import Config
 from tests.conformance.server import LoopThread
-from tests.system.end_to_end.running import Running
+from tests.support.running import Running
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ from paho.mqtt.client import MQTTv311
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from tests.queues import helpers
+from tests.support.paho import connected, properties, session
+from tests.support.running import take
 from tests.support.tools import require_tool
-from tests.system.end_to_end.paho import connected, properties, session
-from tests.system.end_to_end.running import take
 
 
 def offsets(messages):

@@ -16,8 +16,8 @@ from broker import RemoteQueues
 from tests.cluster.conftest import cluster, make_cluster  # noqa: F401
 from tests.cluster.harness import DaemonNode
 from tests.support.ports import free_port
+from tests.support.process import ROOT
 from tests.support.waiting import wait_until
-from tests.system.end_to_end.process import ROOT
 
 LENGTHS = [0, 0, 0, 0.01, 0.05, 0.3]
 TIMEOUT_SECONDS = 240

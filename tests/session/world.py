@@ -30,9 +30,9 @@ from broker.store import journal as journals
 from broker.store import pacing
 from broker.store.base import Table
 from broker.topic.subscription import Subscription
-from tests.hook.made import hook
 from tests.session.make import FakeLink
 from tests.store.make import FakeStore, HandWriter, loop_of
+from tests.support.made import hook
 from tests.support.peer import Clock
 
 

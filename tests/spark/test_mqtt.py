@@ -22,8 +22,8 @@ from broker.packet.reader import PacketReader
 from spark.mqtt.line import Gone, Line, Refused, Window
 from spark.mqtt.options import Address, between, read_options
 from tests.spark.brokers import broker_with_dedup, read_all, subscribe
+from tests.support.certificates import Certificates
 from tests.support.ports import free_port
-from tests.system.end_to_end.certificates import Certificates
 
 # ---- options
 

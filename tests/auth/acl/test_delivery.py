@@ -8,7 +8,7 @@ from broker import AuthStep, ConfigError
 from broker.core.router import MAX_OFFLINE_AT_ONCE
 from broker.packet.packets import Auth, Puback, Pubcomp, Publish, Pubrel
 from tests.auth.acl.support import KEEP, change_rules, leave, login, publish_together, received, serving
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.peer import message_bytes, run_async
 
 ALL = "user pub\ntopic write #\nuser bob\ntopic #\nuser ann\ntopic #\n"

@@ -8,7 +8,7 @@ import pytest
 from broker import Permissions
 from broker.packet.packets import Disconnect, Publish, Will
 from tests.auth.acl.support import KEEP, leave, login, received, serving
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.peer import Clock, run_async
 
 DELAYED = Will("will", b"x", properties={"will_delay_interval": 600})

@@ -14,8 +14,8 @@ from broker.embedding.local import LocalSubscription
 from broker.mqtt.fastlane import hook_precheck
 from broker.packet.codec import encode
 from broker.packet.packets import Puback, Publish
-from tests.hook.made import boom, hook
 from tests.mqtt.fastlane.by_hand import V5, by_hand, joined, packets, publishes, take, topics
+from tests.support.made import boom, hook
 from tests.support.peer import Peer, memory_broker, run_async
 from tests.support.wire import turns
 

@@ -17,8 +17,8 @@ from broker.packet.codec import encode
 from broker.packet.packets import Publish
 from broker.packet.reader import PacketReader
 from broker.session.alias import InboundAliases
-from tests.hook.made import boom, hook
 from tests.mqtt.fastlane.by_hand import V5, by_hand, joined, publishes, take, topics
+from tests.support.made import boom, hook
 from tests.support.peer import Peer, memory_broker, run_async
 from tests.support.wire import turns
 

@@ -8,7 +8,7 @@ from broker import AuthStep, Capacity, Config, Limits, Protocol
 from broker.mqtt.server import MAX_OVERFLOW_CONNECTIONS
 from broker.packet.enums import Version
 from broker.packet.packets import Connect, Will
-from tests.hook.made import hook
+from tests.support.made import hook
 from tests.support.peer import Peer, memory_broker, run_async, settle
 from tests.support.wire import turns
 

@@ -29,9 +29,9 @@ from broker.packet.packets import (
     Unsuback,
     Unsubscribe,
 )
-from tests.hook.made import hook
 from tests.mqtt.fastlane.by_hand import joined
 from tests.support.effort import quick_first
+from tests.support.made import hook
 from tests.support.peer import Clock, Peer, memory_broker, run_async
 from tests.support.waiting import until
 from tests.support.wire import Most, turns

@@ -6,7 +6,7 @@ from http.client import HTTPConnection
 from urllib.parse import urlencode, urlsplit
 
 from tests.support.peer import Peer
-from tests.system.end_to_end.running import WAIT, Running
+from tests.support.running import WAIT, Running
 
 TOKEN = "a-token-for-the-tests"
 

@@ -12,7 +12,7 @@ from broker.packet.packets import Disconnect, Puback, Publish
 from broker.transport.listen import SocketListener
 from tests.operations.admin.support import TOKEN
 from tests.support.durable import broken_disk, recovered
-from tests.system.end_to_end.paho import connected
+from tests.support.paho import connected
 
 
 def test_clients_and_sessions(site):

@@ -12,8 +12,8 @@ from broker.cli.main import main
 from broker.errors import NotAuthorized
 from broker.packet.packets import Puback, Publish
 from broker.session import survey
-from tests.hook.made import hook
 from tests.operations.admin.prometheus import unpacked_prometheus  # noqa: F401
+from tests.support.made import hook
 from tests.support.peer import Peer
 from tests.support.tools import require_tool
 

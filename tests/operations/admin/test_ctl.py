@@ -13,7 +13,7 @@ from broker import Config, ConfigError, Http
 from broker.cli.main import main
 from broker.operations.admin.remote import RemoteBroker
 from tests.operations.admin.support import TOKEN
-from tests.system.end_to_end.process import daemon
+from tests.support.process import daemon
 
 
 @pytest.fixture

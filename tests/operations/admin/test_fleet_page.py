@@ -18,7 +18,7 @@ from broker.packet.packets import Connect, Publish
 from broker.runtime import system
 from tests.operations.admin.chromium import browser as browser
 from tests.operations.admin.support import TOKEN
-from tests.system.end_to_end.process import ROOT, WAIT, daemon
+from tests.support.process import ROOT, WAIT, daemon
 
 pytestmark = pytest.mark.full
 VERSION = Version.MQTT_3_1_1

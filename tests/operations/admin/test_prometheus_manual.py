@@ -11,9 +11,9 @@ from broker.cli.main import main
 from tests.operations.admin.prometheus import unpacked_prometheus as unpacked_prometheus
 from tests.project.manual import ROOT, blocks
 from tests.support.ports import free_port
+from tests.support.process import daemon
 from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
-from tests.system.end_to_end.process import daemon
 
 FAST = "global: {scrape_interval: 1s, evaluation_interval: 200ms}\n"
 

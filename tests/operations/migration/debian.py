@@ -17,8 +17,8 @@ import pytest
 
 import broker
 from tests.support.mosquitto import stop_mosquitto
+from tests.support.process import ROOT
 from tests.support.tools import require, require_tool
-from tests.system.end_to_end.process import ROOT
 
 ACCOUNT_ID = 61883
 WAIT_SECONDS = 60

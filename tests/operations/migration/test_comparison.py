@@ -9,9 +9,9 @@ import pytest
 from broker.packet.enums import Version
 from broker.packet.packets import Publish
 from tests.operations.migration.support import Wire, mosquitto, write_config
+from tests.support.paho import Paho
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
-from tests.system.end_to_end.paho import Paho
 
 TOPICS = ("dev/ann/t", "dev/bob/t", "public/t")
 MISSING_SYS_TOPICS = {"$SYS/broker/packet/out/count", "$SYS/broker/packet/out/bytes"}  # of mosquitto 2.1

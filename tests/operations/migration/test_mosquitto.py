@@ -10,9 +10,9 @@ import pytest
 
 from broker.config import Config, load
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
+from tests.support.paho import Paho
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
-from tests.system.end_to_end.paho import Paho
 
 
 def test_container(convert):

@@ -19,8 +19,8 @@ from tests.conformance.transports import Tcp
 from tests.operations.migration.support import write_config
 from tests.support.kafka import download_jars
 from tests.support.ports import free_port
+from tests.support.process import daemon
 from tests.support.tools import require, require_tool
-from tests.system.end_to_end.process import daemon
 
 pytestmark = pytest.mark.full
 

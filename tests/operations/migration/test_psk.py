@@ -14,8 +14,8 @@ from broker.config.psk_file import read_keys
 from broker.mqtt.listener_tls import load_tls
 from tests.operations.migration.support import WAIT, mosquitto, write_config
 from tests.support.ports import free_port
+from tests.support.process import ROOT, daemon
 from tests.support.tools import require_tool
-from tests.system.end_to_end.process import ROOT, daemon
 
 KEY = "00a1b2c3d4e5f60718293a4b5c6d7e8f"
 KEYS = f"# meters\nmeter:{KEY}\nodd:abc\n"

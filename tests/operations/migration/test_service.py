@@ -13,10 +13,10 @@ import pytest
 
 from tests.operations.migration.debian import ACCOUNT_ID, SETTINGS, WAIT_SECONDS, Debian
 from tests.project.manual import ROOT, blocks
+from tests.support.certificates import Certificates
 from tests.support.ports import free_port
 from tests.support.tools import require, require_tool
 from tests.support.waiting import wait_until
-from tests.system.end_to_end.certificates import Certificates
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -13,9 +13,9 @@ import pytest
 from broker import BackgroundBroker
 from broker.cli.main import main
 from tests.operations.migration.support import Wire, mosquitto, write_config
+from tests.support.paho import Paho, session
 from tests.support.ports import free_port
-from tests.system.end_to_end.paho import Paho, session
-from tests.system.end_to_end.process import daemon
+from tests.support.process import daemon
 
 OPEN = "listener 1883 127.0.0.1\nallow_anonymous true\n"
 

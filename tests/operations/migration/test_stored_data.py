@@ -21,7 +21,7 @@ from broker.store.repair import verify
 from broker.store.validation import find_row_problem
 from tests.operations.migration.support import Wire, mosquitto, write_config
 from tests.support.ports import free_port
-from tests.system.end_to_end.process import daemon
+from tests.support.process import daemon
 
 DAY = 86400
 PROPERTIES = {

@@ -18,7 +18,7 @@ from tests.bridge.conftest import certificates as certificates
 from tests.bridge.conftest import loop_thread as loop_thread
 from tests.bridge.conftest import site as site
 from tests.bridge.remote import INVALID_PUBLISH
-from tests.system.end_to_end.running import LISTEN
+from tests.support.running import LISTEN
 
 pytestmark = pytest.mark.asyncio
 V5 = Version.MQTT_5

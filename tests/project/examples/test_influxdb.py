@@ -9,9 +9,9 @@ from broker import Message
 from tests.project.manual import ROOT
 from tests.support.influxdb import InfluxDb
 from tests.support.ports import free_port
+from tests.support.process import daemon
 from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
-from tests.system.end_to_end.process import daemon
 
 
 def test_burst_survives_an_outage_and_a_kill(tmp_path):

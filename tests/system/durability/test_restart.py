@@ -24,9 +24,9 @@ from broker.packet.packets import (
     Unsubscribe,
     Will,
 )
-from tests.hook.made import hook
 from tests.support.broker_scenes import V3, V5, config
 from tests.support.durable import Machine, committed, journal_of
+from tests.support.made import hook
 from tests.support.peer import run_async, settle
 from tests.system.durability.sessions import LASTING, away, got, lasting, resume
 

@@ -10,8 +10,8 @@ import pytest
 
 from broker import Config, HookBase, Tls
 from tests.conformance.server import LoopThread, configure
-from tests.system.end_to_end.certificates import Certificates
-from tests.system.end_to_end.running import LISTEN, Running
+from tests.support.certificates import Certificates
+from tests.support.running import LISTEN, Running
 
 Serve = Callable[..., Running]
 

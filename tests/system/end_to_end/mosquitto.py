@@ -9,7 +9,7 @@ from queue import Queue
 from types import TracebackType
 from typing import Any
 
-from tests.system.end_to_end.running import WAIT, take
+from tests.support.running import WAIT, take
 
 READY = "mosquitto/ready"  # a topic with a retained message at QoS 0: who got it has its SUBACK
 Place = list[str]  # the flags that say where the broker is

@@ -7,10 +7,10 @@ from contextlib import ExitStack, asynccontextmanager, closing
 
 from broker.outgoing.websocket import ClientSocket
 from tests.cable.support import EXTENDED, Client, pubsub, summary
+from tests.support.paho import Paho, session
+from tests.support.process import daemon
 from tests.support.tools import require_tool
 from tests.system.end_to_end.mosquitto import pub
-from tests.system.end_to_end.paho import Paho, session
-from tests.system.end_to_end.process import daemon
 
 CONFIG = """
 listen = ["tcp://127.0.0.1:0", "ws://127.0.0.1:0"]

@@ -14,9 +14,9 @@ import pytest
 from aiomqtt import Client, Message, MqttError, ProtocolVersion, Will
 
 from broker import BadUserNameOrPassword, Broker, Config, HookBase, ReasonCode
-from tests.system.end_to_end.certificates import Certificates
-from tests.system.end_to_end.paho import TRANSPORTS, properties, session
-from tests.system.end_to_end.running import LISTEN, WAIT
+from tests.support.certificates import Certificates
+from tests.support.paho import TRANSPORTS, properties, session
+from tests.support.running import LISTEN, WAIT
 
 VERSIONS = pytest.mark.parametrize("version", [ProtocolVersion.V311, ProtocolVersion.V5])
 

@@ -13,12 +13,12 @@ from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, 
 from tests.embedding.asgi_host import mounted, serving
 from tests.support.broker_scenes import config
 from tests.support.durable import Machine, journal_of, slow_disk
+from tests.support.paho import TRANSPORTS, Paho
 from tests.support.peer import Peer, memory_broker, run_async
+from tests.support.process import daemon
+from tests.support.running import LISTEN, take
 from tests.support.waiting import until
 from tests.support.wire import turns
-from tests.system.end_to_end.paho import TRANSPORTS, Paho
-from tests.system.end_to_end.process import daemon
-from tests.system.end_to_end.running import LISTEN, take
 
 KEPT = {"clean_start": False, "properties": {"session_expiry_interval": 3600}}
 DEVICES = 4

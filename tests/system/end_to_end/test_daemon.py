@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.end_to_end.process import FREE, WAIT, daemon
+from tests.support.process import FREE, WAIT, daemon
 
 CONNECT = bytes.fromhex("10 0d 0004 4d515454 04 02 003c 0001")  # 3.1.1; one byte of client_id follows
 CONNACK = bytes.fromhex("20 02 00 00")

@@ -17,11 +17,11 @@ import pytest
 from aiomqtt import Client
 
 from broker import Broker
-from tests.system.end_to_end.certificates import Certificates
+from tests.support.certificates import Certificates
+from tests.support.paho import Paho
+from tests.support.process import ROOT
+from tests.support.running import LISTEN, WAIT
 from tests.system.end_to_end.conftest import Serve
-from tests.system.end_to_end.paho import Paho
-from tests.system.end_to_end.process import ROOT
-from tests.system.end_to_end.running import LISTEN, WAIT
 
 THREE_LINES = """
 import asyncio

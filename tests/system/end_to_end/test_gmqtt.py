@@ -11,10 +11,10 @@ import pytest
 from gmqtt.mqtt.constants import MQTTv50, MQTTv311
 from gmqtt.mqtt.handler import MQTTConnectError
 
-from tests.system.end_to_end.certificates import Certificates
+from tests.support.certificates import Certificates
+from tests.support.running import WAIT, Recorder, Running
 from tests.system.end_to_end.conftest import Serve
 from tests.system.end_to_end.gmqtt import Client
-from tests.system.end_to_end.running import WAIT, Recorder, Running
 
 VERSIONS = pytest.mark.parametrize("version", [MQTTv311, MQTTv50], ids=["mqtt 3.1.1", "mqtt 5"])
 

@@ -12,11 +12,11 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from tests.support.certificates import Certificates
+from tests.support.process import FREE, Daemon, daemon
+from tests.support.running import WAIT
 from tests.support.tools import require_tool
-from tests.system.end_to_end.certificates import Certificates
 from tests.system.end_to_end.mosquitto import READY, Place, Subscriber, pub, sub
-from tests.system.end_to_end.process import FREE, Daemon, daemon
-from tests.system.end_to_end.running import WAIT
 
 VERSIONS = pytest.mark.parametrize("version", ["mqttv31", "mqttv311", "mqttv5"])
 LARGE = 3 << 20  # bytes of the largest message here

@@ -12,12 +12,12 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from tests.support.certificates import Certificates
 from tests.support.effort import quick_first
+from tests.support.paho import connected
+from tests.support.running import WAIT, Recorder, Running
 from tests.support.tools import require, require_tool
-from tests.system.end_to_end.certificates import Certificates
 from tests.system.end_to_end.conftest import Serve
-from tests.system.end_to_end.paho import connected
-from tests.system.end_to_end.running import WAIT, Recorder, Running
 
 SCRIPT = Path(__file__).parent / "js" / "client.mjs"
 NAMES = {"tcp": "mqtt", "tls": "mqtts", "ws": "ws", "wss": "wss"}  # how MQTT.js calls the schemes

@@ -10,10 +10,10 @@ from paho.mqtt.properties import Properties
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from broker import BadUserNameOrPassword, HookBase, MqttError, ReasonCode
-from tests.system.end_to_end.certificates import Certificates
+from tests.support.certificates import Certificates
+from tests.support.paho import TRANSPORTS, Paho, connected, properties, session
+from tests.support.running import WAIT, Recorder, Running, take
 from tests.system.end_to_end.conftest import Serve
-from tests.system.end_to_end.paho import TRANSPORTS, Paho, connected, properties, session
-from tests.system.end_to_end.running import WAIT, Recorder, Running, take
 
 VERSIONS = pytest.mark.parametrize(
     "version", [MQTTv31, MQTTv311, MQTTv5], ids=["mqtt 3.1", "mqtt 3.1.1", "mqtt 5"]

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 from paho.mqtt.client import MQTTv311
 
+from tests.support.paho import Paho
+from tests.support.process import FREE, daemon
 from tests.system.end_to_end.gmqtt import Client
-from tests.system.end_to_end.paho import Paho
-from tests.system.end_to_end.process import FREE, daemon
 
 COUNT = 20_000
 PATIENCE = 90.0  # seconds

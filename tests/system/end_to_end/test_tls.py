@@ -9,11 +9,11 @@ import subprocess
 import pytest
 
 from broker import HookBase
+from tests.support.certificates import Certificates
+from tests.support.paho import TRANSPORTS, Paho, connected
+from tests.support.running import WAIT, Recorder, Running, take
 from tests.support.tools import require_tool
-from tests.system.end_to_end.certificates import Certificates
 from tests.system.end_to_end.conftest import Serve
-from tests.system.end_to_end.paho import TRANSPORTS, Paho, connected
-from tests.system.end_to_end.running import WAIT, Recorder, Running, take
 
 SCHEMES = pytest.mark.parametrize("scheme", ["tls", "wss"])
 

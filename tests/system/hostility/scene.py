@@ -15,8 +15,8 @@ from typing import Any
 
 from tests.conformance import wire
 from tests.support.line import WAIT, Line
+from tests.support.process import ROOT, Daemon, daemon
 from tests.support.waiting import wait_until
-from tests.system.end_to_end.process import ROOT, Daemon, daemon
 
 MIB = 1 << 20
 STORE = ("--set=store.path=:memory:",)  # what is measured here is memory alone

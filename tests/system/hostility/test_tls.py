@@ -10,8 +10,8 @@ import ssl
 import pytest
 
 from tests.conformance import wire
+from tests.support.certificates import Certificates
 from tests.support.line import Line
-from tests.system.end_to_end.certificates import Certificates
 from tests.system.hostility.scene import MIB, Scene, scene
 
 pytestmark = pytest.mark.full

@@ -18,7 +18,7 @@ from broker.topic.match import match
 from tests.auth.support import finish_rechecks, write_users
 from tests.auth.tokens import SECRET, token
 from tests.dynamic_security.support import Admin, role, write_file
-from tests.hook.made import hook
+from tests.support.made import hook
 
 USER = "ann"
 AREA_FILTERS = ("{}/#", "$queue/{}", "$channels/register/{}")

@@ -14,8 +14,8 @@ from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
-from tests.system.end_to_end.certificates import Certificates
-from tests.system.end_to_end.running import Running, take
+from tests.support.certificates import Certificates
+from tests.support.running import Running, take
 
 TRANSPORTS = {"tcp": "tcp", "tls": "tcp", "ws": "websockets", "wss": "websockets", "unix": "unix"}
 

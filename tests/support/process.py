@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from queue import Queue
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 WAIT = 30.0  # seconds, for what takes a moment: the start of an interpreter on a busy machine
 FREE = ("--listen", "tcp://127.0.0.1:0")
 
