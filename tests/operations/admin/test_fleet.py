@@ -217,6 +217,7 @@ def test_forget_deletes_only_matching_offline_devices(site, ctl):
     with device(site, "old-online", keep_alive=0):
         site.advance(600)
         device(site, "old-2", expiry=9999).close()
+        assert "known to have been silent that long" in ctl("forget", "old*", "--silent-for=1h")
         assert "would delete old-1\ndevices: 1, sessions: 1" in ctl("forget", "old*", "--silent-for=5m")
         assert "deleted old-1\n" in ctl("forget", "old*", "--silent-for=5m", "--yes")
         assert site.column("devices", "client_id", order="id") == ["old-2", "old-online", "other"]
