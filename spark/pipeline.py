@@ -266,7 +266,8 @@ class Pipeline:
         if output is not None:
             write_report(Path(output), render(report, format))
         hours = counted(len(gold.computed), "hour", str)
-        spent = f"{hours} of the log summarized in {time.monotonic() - began:.1f} s"
+        work = f"updated the tables for {hours} of messages" if gold.computed else "checked the tables"
+        spent = f"{work} in {time.monotonic() - began:.1f} s"
         if not (IS_BRIEF.get() and gold.ok):
             print(f"{spent}; {verdict(gold.ok)}", file=sys.stderr, flush=True)
         self._unreported_hours.clear()
@@ -401,7 +402,7 @@ class Pipeline:
                 for each in found
                 if each["warning"]
             ]
-            self._say("doubts", warnings(found), serious)
+            self._say("doubts", warnings(found, has_report="ok" in report), serious)
 
     def _tell_of_caveats(self, report: Mapping[str, Any]) -> None:
         """Print the notice for a new stop, new drops and the first repeats, not whenever a number changes."""

@@ -89,10 +89,16 @@ def latest_values(latest: DataFrame) -> str:
 
 def conclusion(latest: DataFrame, result: Mapping[str, Any]) -> str:
     """*result* is a report, or the result of `update_sensors`."""
-    counts = [balance(result["decoding"])] if "decoding" in result else []
+    has_report = "ok" in result
+    counts = []
+    if decoding := result.get("decoding"):
+        counts.append(balance(decoding))
+        if decoding["quarantined"]:
+            counts.append("The report says why a payload was not readable.")
     if result["readings"]["points"]:
         counts.append(outcomes(result["readings"]))
     if not result.get("ok", True):
         counts.append(verdict(is_ok=False))
-    parts = ("\n".join(counts), latest_values(latest), warnings(result["doubts"]), notice(result))
+    doubts = warnings(result["doubts"], has_report=has_report)
+    parts = ("\n".join(counts), latest_values(latest), doubts, notice(result))
     return "\n\n".join(filter(None, parts))

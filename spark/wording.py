@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+DEFAULT_NODE = "broker"  # of message_log.node
 MIN_RATE_ROWS = 1000  # the time of a smaller batch is mostly fixed cost
 MISMATCH_ADVICE = (
     "The second figure is right, unless the meter was exchanged, was reset or rolled over,"
@@ -15,6 +16,11 @@ MISMATCH_ADVICE = (
 def counted(value: int, noun: str, write: Callable[[int], str] = "{:,}".format, *, plural: str = "") -> str:
     """Return "1 message" or "1,234 messages"."""
     return f"{write(value)} {noun if value == 1 else plural or noun + 's'}"
+
+
+def describe_node(name: str) -> str:
+    """Name a node only if the user has named it."""
+    return "the broker" if name == DEFAULT_NODE else f'the node "{name}"'
 
 
 def describe_batch(batch: Mapping[str, Any], *notes: str) -> str:

@@ -160,11 +160,12 @@ def _findings(row: Mapping[str, Any], settings: Settings) -> Iterator[Finding]:
     if row["unreadable"] and sample["unread_time"]:
         path, _, text = sample["unread_time"].partition("=")
         message = "A time is unreadable or has no zone, so its readings are placed by their arrival."
-        yield _time_finding(row, message, text, _for_unread_time(path, text, sample["arrival"], settings))
+        changes = _for_unread_time(path, text, sample["arrival"], settings)
+        yield _time_finding(row, message, f"{path} = {text}", changes)
     elif row["shift"] or row["implausible"]:
         stated, arrival = (EPOCH + timedelta(seconds=sample[name] or 0) for name in ("stated", "arrival"))
         example = f"{stated:%Y-%m-%d %H:%M:%S} UTC, which arrived at {arrival:%Y-%m-%d %H:%M:%S} UTC"
-        changes: Settings = {"clock": "arrival"}
+        changes = {"clock": "arrival"}
         if shift := row["shift"]:
             direction = "behind" if shift > 0 else "ahead of"
             cause = "messages were sent late" if shift > 0 else "values are forecasts"

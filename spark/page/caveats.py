@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from spark.page import numbers
-from spark.wording import counted
+from spark.wording import counted, describe_node
 
 TITLE = "Counts and sums may be inexact"
 
@@ -60,6 +60,6 @@ def _stops_without_ack(found: Mapping[str, Any]) -> int:
 def _describe_stops(found: Mapping[str, Any]) -> str:
     last = found["last_recovery"]
     return (
-        f"The broker had {counted(found['unclean_stops'], 'unclean stop')}, such as a kill or a power failure"
-        f" (last restart: {numbers.moment(last['time'])} UTC, node {last['node']})."
+        f"The log shows {counted(found['unclean_stops'], 'unclean stop')}, such as a kill or a power failure"
+        f" ({describe_node(last['node'])} last restarted at {numbers.moment(last['time'])} UTC)."
     )

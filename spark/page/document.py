@@ -26,7 +26,7 @@ from spark.page.text import (
     started,
     topics_of,
 )
-from spark.wording import counted
+from spark.wording import counted, describe_node
 
 COLORS = ("c1", "c2", "c3", "c4", "c5", "c6")
 REST = "c7"  # of what is added up as others
@@ -93,7 +93,10 @@ def notice(report: dict[str, Any]) -> str:
 
 def foot(report: dict[str, Any]) -> str:
     step = n.seconds(rate_step_seconds(report))
-    return f"Times are UTC. Percentiles are within 1 % of the value. Rates are means over {step}."
+    return (
+        "Times are UTC. Medians and other percentiles are estimates, within 1 %."
+        f" Each point of “Messages a second” is the mean of {step}."
+    )
 
 
 def rate_step_seconds(report: dict[str, Any]) -> float:
@@ -239,9 +242,9 @@ def evidence(doubt: dict[str, Any]) -> str:
 
 def unmatched(report: dict[str, Any]) -> str:
     title = "Topics without a decoding rule"
-    note = "Their messages are stored, but give no values. Add a rule, then run python -m spark again."
+    note = "Such messages are stored, but give no values until you add a rule and run python -m spark again."
     if not report.get("unmatched"):
-        return card(title, note, empty("A rule matched every topic."), wide=True)
+        return card(title, note, empty("None. A built-in rule or your own matched each topic."), wide=True)
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
         ("topic", lambda row: n.name(row["topic"], LONG)),
         ("messages", lambda row: n.count(row["messages"])),
@@ -418,7 +421,7 @@ def quarantine(report: dict[str, Any]) -> str:
 
 
 def clients(report: dict[str, Any]) -> str:
-    title = "Clients with connection problems"
+    title = "Clients that reconnected or failed"
     note = (
         f"Up to {LISTED_CLIENTS} clients that reconnected, were refused, were taken over by another"
         " connection with their client ID, or timed out (Keep Alive)."
@@ -495,7 +498,8 @@ def book(each: dict[str, Any]) -> str:
     numbers = f"records {each['first']:,} to {each['last']:,} in the files {each['node']}.{each['epoch']}.*"
     return (
         f'<div class="book"><header><strong>{escape(each["kind"])}</strong>'
-        f"<span>node {escape(each['node'])}, started {started(each)}: {'; '.join(said)}</span>"
+        f"<span>since {escape(describe_node(each['node']))} started at {started(each)}:"
+        f" {'; '.join(said)}</span>"
         f'<b class="{state}">{escape(reason(each))}</b></header>'
         f"{plots.strip(each['first'], each['last'], ranges, numbers)}"
         f"{holes}</div>"

@@ -64,12 +64,13 @@ def doubts(found: Sequence[dict[str, Any]]) -> str:
     return "\n\n".join([f"# Check these topics. {DOUBT_ADVICE}", *parts]) if parts else ""
 
 
-def warnings(found: Sequence[dict[str, Any]]) -> str:
+def warnings(found: Sequence[dict[str, Any]], *, has_report: bool = True) -> str:
     """Return what a run prints: the doubts that are warnings, and the number of the others."""
     parts = [doubts([each for each in found if each["warning"]])]
     if others := sum(each["topic_count"] for each in found if not each["warning"]):
         notes = counted(others, "minor note")
-        parts.append(f"# The report has {notes} on how topics were read. Usually no action is needed.")
+        place = "The report has" if has_report else "The next report will have"
+        parts.append(f"# {place} {notes} on how topics were read. Usually no action is needed.")
     return "\n\n".join(filter(None, parts))
 
 
@@ -127,7 +128,7 @@ def audit(books: Sequence[dict[str, Any]]) -> str:
 
 def verdict(is_ok: bool) -> str:
     if is_ok:
-        return "audit OK: the tables have each record of the log once"
+        return "audit OK: nothing was lost or repeated between the log and the tables"
     return "audit FAILED: records of the log are missing or repeated, and the report says which"
 
 
@@ -135,7 +136,7 @@ def balance(counts: dict[str, Any]) -> str:
     """Say what decoding made of the messages, and how to repair hours that fail its audit."""
     words = {
         "decoded": "decoded",
-        "quarantined": "not readable (the report says why)",
+        "quarantined": "not readable",
         "unmatched": "skipped, because no decoding rule matches the topic",
         "pending": "not decoded yet",
     }
@@ -153,8 +154,7 @@ def outcomes(counts: dict[str, Any]) -> str:
     line = counted(counts["points"], "value")
     if untimed := counts["by_arrival"]:
         usable = "usable " if counts.get("implausible") or counts.get("unreadable") else ""
-        owner = "its" if untimed == 1 else "their"
-        line += f"; {untimed:,} had no {usable}time of {owner} own, and got the time of arrival"
+        line += f"; {untimed:,} came without a {usable}timestamp, and got the time of arrival"
     nouns = {"repeated": "repeat", "bad": "bad reading", "commands": "Sparkplug command"}
     if left_out := [counted(counts[name], noun) for name, noun in nouns.items() if counts[name]]:
         line += f". Left out of sums and plots: {', '.join(left_out)}"
@@ -270,7 +270,7 @@ SECTIONS: list[tuple[str, str, list[Column]]] = [
     ),
     ("Decoded values", "values", VALUES),
     (
-        "Clients with connection problems",
+        "Clients that reconnected or failed",
         "clients",
         [
             ("client", shown("client_id", n.name)),

@@ -368,7 +368,7 @@ def test_healthy_topics_print_at_most_two_warnings(spark, tmp_path, capsys):
     text = capsys.readouterr().err
     assert len(warned) <= 2
     assert {topic for topic in healthy.HEALTHY if topic in text} <= set(warned)
-    assert f"The report has {len(others)} minor notes" in text
+    assert f"The next report will have {len(others)} minor notes" in text
 
 
 def test_falling_neighbours_hide_no_inverter(survey):

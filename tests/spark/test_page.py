@@ -149,6 +149,15 @@ def test_the_report_does_without_the_brokers_own_terms() -> None:
     assert "message_log.deliveries" in document(EMPTY)
 
 
+@pytest.mark.parametrize(("node", "mentions"), [("broker", 0), ("north", 3)])
+@pytest.mark.usefixtures("without_plotly")
+def test_only_a_node_with_a_name_of_its_own_is_named(node: str, mentions: int) -> None:
+    report = full(audit=[book("messages", node=node), book("events", node=node)])
+    report["caveats"] = {"unclean_stops": 1, "last_recovery": {"node": node, "time": "2026-11-27T21:05:00"}}
+    page = " ".join(Words(document(report)).words)
+    assert len(re.findall(f'node "?{node}', page)) == mentions
+
+
 def test_latency_is_plotted_when_only_acknowledgements_are_logged() -> None:
     report = full()
     for point in report["latency"]["points"]:

@@ -420,6 +420,7 @@ def test_time_doubts_keep_their_causes_apart_and_spare_good_times():
         topic("garbled", "ts=?", unreadable=1),
     ]
     found = advice(add_doubts([], topics, {"auto": {"format": "auto"}}))
+    assert [each["sample"] for each in found if each["topics"] == ["garbled"]] == ["ts = ?"]
     words = ("unreadable", "discards", "true times")
     assert {
         tuple(each["topics"]): (

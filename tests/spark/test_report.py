@@ -84,7 +84,7 @@ def test_exit_codes_and_formats(
     page = tmp_path / "page.html"
     assert report.main(["--out", str(lake.out), "--format", "html", "--output", str(page)]) == 1
     assert "Missing: 6–7" in page.read_text("utf-8")
-    assert re.search(r"1 hour of the log summarized in .*; audit FAILED", capsys.readouterr().err)
+    assert re.search(r"updated the tables for 1 hour of messages .*; audit FAILED", capsys.readouterr().err)
     assert report.main(["--out", str(lake.out), "--since", "2030-01-01"]) == 1, "the audit covers all days"
     assert "No messages in this period" in capsys.readouterr().out
 

@@ -21,7 +21,7 @@ from spark.local_jvm import describe_resources
 from spark.page.text import balance, outcomes
 from spark.session import carried_out
 from spark.status_line import StatusLine, show_table
-from spark.terminal import latest_values, without_startup_messages
+from spark.terminal import conclusion, latest_values, without_startup_messages
 from tests.spark.lake import Lake
 from tests.support.waiting import wait_until
 
@@ -184,14 +184,14 @@ def test_latest_values_leave_out_clocks_and_keep_the_end_of_a_name(spark):
         (
             balance,
             {"bronze": 1001, "decoded": 998, "quarantined": 1, "unmatched": 2},
-            "1,001 messages: 998 decoded; 1 not readable (the report says why); "
+            "1,001 messages: 998 decoded; 1 not readable; "
             "2 skipped, because no decoding rule matches the topic",
         ),
         (outcomes, {"points": 1}, "1 value"),
         (
             outcomes,
             {"points": 4115, "by_arrival": 1226},
-            "4,115 values; 1,226 had no time of their own, and got the time of arrival",
+            "4,115 values; 1,226 came without a timestamp, and got the time of arrival",
         ),
         (
             outcomes,
@@ -202,3 +202,13 @@ def test_latest_values_leave_out_clocks_and_keep_the_end_of_a_name(spark):
 )
 def test_counts_are_plain_words(describe, counts, line):
     assert describe(defaultdict(int, {"topics": [], **counts})) == line
+
+
+@pytest.mark.parametrize(("has_report", "place"), [(True, "The report"), (False, "The next report")])
+def test_a_run_points_only_to_a_report_that_exists(spark, has_report, place):
+    latest = spark.sql("SELECT 'a' series, 't' field, 1D number, '' text, now() time, 1 readings")
+    result = {"readings": {"points": 0}, "doubts": [{"warning": False, "topic_count": 1}]}
+    decoding = defaultdict(int, bronze=2, decoded=1, quarantined=1)
+    shown = conclusion(latest, result | ({"ok": True, "decoding": decoding} if has_report else {}))
+    assert f"# {place} " in shown
+    assert ("The report says why" in shown) == has_report
