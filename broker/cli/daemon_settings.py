@@ -32,6 +32,7 @@ class DaemonSettings(Service):
         self.has_default_socket = not config.http.socket
         self._default_store = locations.default_store_path()
         self._socket = locations.socket_path(config)
+        self._claim = contextlib.ExitStack()  # keeps other daemons away until the socket is open
 
     def change_user(self, config: Config) -> Config:
         """Give up root, and return *config* with a control socket for the new user. Raise ConfigError."""
@@ -46,7 +47,7 @@ class DaemonSettings(Service):
                 self._socket = fallback
         else:
             privileges.change_user(config.user)
-        if has_shared_socket and not _claim_socket(self._socket) and self.settings_file:
+        if has_shared_socket and not _claim_socket(self._socket, self._claim) and self.settings_file:
             self._socket = locations.spare_socket_path(self._socket, self.settings_file)
         return self._with_socket(config)
 
@@ -58,6 +59,7 @@ class DaemonSettings(Service):
 
     def announce(self) -> None:
         """Warn about the settings in force, and record them for health checks and backups."""
+        self._claim.close()
         log_warnings(self._broker, self._args.config)
         health.record_addresses(self._broker.addresses)
         save_last_run(self._broker._core.config, self.settings_file, self.working_folder)
@@ -81,8 +83,8 @@ class DaemonSettings(Service):
         return SettingsChange(lambda: logging.getLogger().setLevel(config.log.level.upper()), finish)
 
 
-def _claim_socket(path: str) -> bool:
-    """Return False if another daemon has this socket, or is about to open it."""
+def _claim_socket(path: str, claim: contextlib.ExitStack) -> bool:
+    """Return False if another daemon has this socket, or is about to open it. *claim* holds the lock."""
     from broker.operations.admin.control_socket import connect
 
     if not system.has_unix_sockets():
@@ -90,10 +92,9 @@ def _claim_socket(path: str) -> bool:
     with contextlib.suppress(OSError):
         folder = os.path.dirname(path)
         os.makedirs(folder, 0o700, exist_ok=True)
-        descriptor = os.open(folder, os.O_RDONLY)  # its lock lasts until the process ends
-        if not system.try_lock(descriptor):
-            os.close(descriptor)
-            return False
-        connect(path, PROBE_SECONDS).close()  # releases up to 0.10.0 take no lock
+        descriptor = os.open(folder, os.O_RDONLY)
+        claim.callback(os.close, descriptor)
+        if system.try_lock(descriptor):
+            connect(path, PROBE_SECONDS).close()  # raises unless a daemon is listening
         return False
     return True

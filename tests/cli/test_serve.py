@@ -4,6 +4,9 @@ import json
 import re
 import signal
 import stat
+import tempfile
+from functools import partial
+from pathlib import Path
 
 import pytest
 from paho.mqtt import MQTTException, publish
@@ -37,3 +40,21 @@ def test_ascii_output_and_json_warnings():
     assert status == 0
     assert r'["Zo\xeb"]' in output
     assert json.loads(errors)["message"] == "ignoring unknown variable PYBROKER_VERSION"
+
+
+def test_restart_keeps_the_control_socket_while_the_old_process_lingers(tmp_path):
+    (tmp_path / "slow.py").write_text(
+        "import atexit, time, broker\n"
+        "class Slow(broker.HookBase): pass\n"
+        "atexit.register(lambda: print('lingering', flush=True) or time.sleep(300))\n"
+    )
+    (tmp_path / "b.toml").write_text('listen = 0\nstore.path = ":memory:"\nhooks = ["slow.py:Slow"]')
+    with tempfile.TemporaryDirectory() as state:  # the path of a socket must be short
+        start = partial(daemon, "-c", "b.toml", cwd=tmp_path, STATE_DIRECTORY=state)
+        with start() as old:
+            old.port()
+            old.process.terminate()
+            old.until(old.out, "lingering")
+            with start() as new:
+                new.port()
+                assert [each.name for each in Path(state).glob("ctl*")] == ["ctl"]
