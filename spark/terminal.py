@@ -16,6 +16,7 @@ from spark.gold.summary import moment
 from spark.page import numbers
 from spark.page.caveats import notice
 from spark.page.text import balance, outcomes, verdict, warnings
+from spark.silver.points import NUMERIC_TEXT, QUANTITY
 from spark.silver.suggestions import printable, shortened
 from spark.silver.times import CURRENT_SECONDS
 
@@ -71,7 +72,7 @@ def latest_values(latest: DataFrame) -> str:
         [
             numbers.name(printable(row.series), 60),
             numbers.name(printable(row.field), 30),
-            f"{row.number:.15g}" if row.text is None else shortened(row.text, 20),
+            _describe_value(row.number, row.text),
             numbers.moment(moment(row.at)),
         ]
         for row in ranked.select("series", "field", "number", "text", "at").collect()
@@ -85,6 +86,15 @@ def latest_values(latest: DataFrame) -> str:
     table = [["sensor", "field", "value", "time (UTC)"], *sorted(cells)]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     return "\n".join([title, *("  " + "  ".join(map(str.ljust, row, widths)).rstrip() for row in table)])
+
+
+def _describe_value(number: float | None, text: str | None) -> str:
+    """Show the number too if a rule has read it from a text, such as `12,5 W`."""
+    if text is None:
+        return f"{number:.15g}"
+    if number is not None and QUANTITY.fullmatch(text) and not NUMERIC_TEXT.fullmatch(text):
+        return f"{number:.15g} (from {shortened(text, 20)})"
+    return shortened(text, 20)
 
 
 def conclusion(latest: DataFrame, result: Mapping[str, Any]) -> str:

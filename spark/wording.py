@@ -31,7 +31,12 @@ def describe_batch(batch: Mapping[str, Any], *notes: str) -> str:
         work = f"read {counted(rows, noun)} from the log"
         trouble = bad and f"{counted(bad, 'damaged line')} (see the table quarantine/lines)"
     else:
-        work = f"{'decoded' if 'unmatched' in batch else 'counted'} {counted(rows, 'message')}"
+        failed = (bad or 0) + batch.get("unmatched", 0)
+        share = f"{rows - failed:,} of " if failed else ""
+        messages = (
+            f"{counted(rows, 'earlier message')} again" if "redo" in batch else counted(rows, "message")
+        )
+        work = f"{'decoded' if 'unmatched' in batch else 'counted'} {share}{messages}"
         trouble = bad and f"{bad:,} could not be read (see the table quarantine/payloads)"
     rate = f" ({rows / seconds:,.0f} a second)" if seconds and rows >= MIN_RATE_ROWS else ""
     age = "" if batch.get("age") is None else f"the newest arrived {batch['age']:,.1f} s ago"

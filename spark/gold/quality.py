@@ -62,7 +62,8 @@ LIKELY_GOOD = """array_max(
     filter(candidates, each -> startswith(each.unjudged, substring_index(doubted, '=', 1) || '='))
 ).unjudged"""
 DISCARDS_TIMES = (
-    "The rule discards all stated times, good ones too, and uses arrival. A repeat then counts twice."
+    "If you use the rule below, it discards all stated times, good ones too, and uses arrival."
+    " A repeat then counts twice."
 )
 KEEPS_TIMES = (
     "Most times are good and are kept. The other readings are placed among them in the order of arrival."

@@ -242,9 +242,12 @@ def evidence(doubt: dict[str, Any]) -> str:
 
 def unmatched(report: dict[str, Any]) -> str:
     title = "Topics without a decoding rule"
-    note = "Such messages are stored, but give no values until you add a rule and run python -m spark again."
+    note = (
+        "A rule turns a payload into values. Messages without a rule are only stored, until you pass a file"
+        " of rules with --schemas."
+    )
     if not report.get("unmatched"):
-        return card(title, note, empty("None. A built-in rule or your own matched each topic."), wide=True)
+        return card(title, note, empty("None. The built-in rules or your own cover all topics."), wide=True)
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
         ("topic", lambda row: n.name(row["topic"], LONG)),
         ("messages", lambda row: n.count(row["messages"])),
@@ -272,7 +275,7 @@ def latency(report: dict[str, Any]) -> str:
         " The scale is logarithmic."
     )
     if not every:
-        setting = '<code>message_log.deliveries = "acked"</code>'
+        setting = "<code>--set message_log.deliveries=acked</code>"
         return card(title, note, empty(f"To measure this, start the broker with {setting}."))
     shares = PERCENTILES
     kind = "delivered" if any("delivered" in point for point in every) else "acked"
@@ -444,8 +447,8 @@ def clients(report: dict[str, Any]) -> str:
 def dead(report: dict[str, Any]) -> str:
     title = "Silent topics"
     note = (
-        "Topics whose messages stopped arriving while others went on. To find the sensors that are silent "
-        "now, compare silent_after in the table gold/latest with the present time."
+        "Topics whose messages stopped arriving while others went on. A sensor is overdue once the time "
+        "in the column silent_after of the table gold/latest has passed."
     )
     if not report["dead"]:
         return card(title, note, empty("No topic stopped arriving before the others."))

@@ -12,10 +12,11 @@ from spark.wording import counted
 Column = tuple[str, Callable[[dict[str, Any]], str]]
 
 DOUBT_ADVICE = (
-    "They may have been misread. If a decoding rule follows, paste it into a TOML file that begins with "
-    "builtin = true, which keeps the automatic rules for other topics. Put it above other rules, "
-    "and pass that file with --schemas (in Python, rules=). "
-    "Use only one rule for each topic. If the topic already had a rule, add --redo once."
+    "They may have been misread. To use a rule below, paste it into a file rules.toml whose first line is "
+    "builtin = true, which keeps the automatic rules for other topics. "
+    "Then run again with --schemas rules.toml (in Python, rules=). "
+    "Use one rule for each topic, above your other rules. "
+    "If you change a rule that is already in use, add --redo once."
 )
 DELIVERIES = {"delivered": "sent", "acked": "acknowledged"}
 REASONS = {  # of drops
@@ -155,11 +156,15 @@ def outcomes(counts: dict[str, Any]) -> str:
     if untimed := counts["by_arrival"]:
         usable = "usable " if counts.get("implausible") or counts.get("unreadable") else ""
         line += f"; {untimed:,} came without a {usable}timestamp, and got the time of arrival"
-    nouns = {"repeated": "repeat", "bad": "bad reading", "commands": "Sparkplug command"}
+    nouns = {"repeated": "repeated value", "bad": "bad reading", "commands": "Sparkplug command"}
     if left_out := [counted(counts[name], noun) for name, noun in nouns.items() if counts[name]]:
         line += f". Left out of sums and plots: {', '.join(left_out)}"
-    topics = [f"{n.name(row['topic'])} ({row['repeated'] + row['bad']:,})" for row in counts["topics"][:3]]
-    return f"{line}; most are from {', '.join(topics)}" if topics else line
+    sources = [(n.name(row["topic"]), row["repeated"] + row["bad"]) for row in counts["topics"][:3]]
+    if sources:
+        is_all = sum(count for _, count in sources) == sum(counts[name] for name in nouns)
+        topics = ", ".join(f"{topic} ({count:,})" for topic, count in sources)
+        line += f"; {'all' if is_all else 'most'} are from {topics}"
+    return line
 
 
 def reason(book: dict[str, Any]) -> str:

@@ -280,7 +280,7 @@ def _names(topic: Topic) -> Iterator[Finding]:
         return
     key = keys[0]
     count = f"{'about ' * (key.distinct_labels >= EXACT_LABELS)}{key.distinct_labels} values"
-    message = f"has {count}, but the numbers beside it are one series."
+    message = f"has {count}, but the numbers beside it are mixed in one series."
     # A name for the whole message would also split the readings of other objects.
     is_certain = bool(certain) and not (
         key.parent and any(topic.numbers_beside(key)) and len({each.parent for each in topic.numeric}) > 1
@@ -301,7 +301,7 @@ def _repeats(topic: Topic) -> Iterator[Finding]:
     if key.stuck >= MIN_RUN_MESSAGES and (topic.repeats or is_lasting) and "clock" not in topic.settings:
         message = (
             "changes while the time stands still, so readings are misplaced or left out as repeats."
-            " The rule discards all stated times, and uses arrival."
+            " If you use the rule below, it discards all stated times, and uses arrival."
         )
         # The rule would also discard the good times of other sensors, or from before the clock stopped.
         is_certain = is_lasting and key.series_count == 1 and key.min_time == key.max_time

@@ -172,12 +172,15 @@ def test_a_batch_is_told_to_machines_and_to_people(capsys: pytest.CaptureFixture
     announce(said, "1 gap in the log")
     announce({"batch": 0, "rows": 0, "seconds": 0.0, "age": None})
     announce({"batch": 1, "rows": 1, "unmatched": 0, "seconds": 21.8})
+    announce({"batch": 2, "rows": 36, "bad": 1, "unmatched": 2, "redo": "2026-11-27T12", "seconds": 2})
     out, errors = capsys.readouterr()
-    assert json.loads(out.splitlines()[0]) == said and len(out.splitlines()) == 3
+    assert json.loads(out.splitlines()[0]) == said and len(out.splitlines()) == 4
     assert errors.splitlines() == [
         "read 3,000 messages from the log in 1.5 s (2,000 a second); the newest arrived 4.2 s ago; "
         "2 damaged lines (see the table quarantine/lines); 1 gap in the log",
         "decoded 1 message in 21.8 s",
+        "decoded 33 of 36 earlier messages again in 2.0 s; "
+        "1 could not be read (see the table quarantine/payloads)",
     ]
 
 

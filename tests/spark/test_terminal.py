@@ -171,9 +171,14 @@ def test_latest_values_leave_out_clocks_and_keep_the_end_of_a_name(spark):
     name = "application/aa11/device/0011223344556677/event/up/of/the/building/cellar"
     rows = f"""SELECT '{name}' series, timestamp_seconds(1798879159) time, 1 readings, * FROM VALUES
         ('ts', 1798879159730D, NULL), ('taken', 1798879159D, NULL), ('time', NULL, '2027-01-02T08:39:19Z'),
-        ('wh', 1234567890123D, NULL), ('uptime', 7D, NULL) AS rows(field, number, text)"""
+        ('wh', 1234567890123D, NULL), ('uptime', 7D, NULL), ('watts', 12.5D, '12,5 W')
+        AS rows(field, number, text)"""
     _, _, *lines = latest_values(spark.sql(rows)).splitlines()
-    assert [line.split()[1:3] for line in lines] == [["uptime", "7"], ["wh", "1234567890123"]]
+    assert [line.split()[1:3] for line in lines] == [
+        ["uptime", "7"],
+        ["watts", "12.5"],
+        ["wh", "1234567890123"],
+    ]
     assert all(line.split()[0].endswith("/cellar") for line in lines)
 
 
@@ -196,7 +201,7 @@ def test_latest_values_leave_out_clocks_and_keep_the_end_of_a_name(spark):
         (
             outcomes,
             {"points": 9, "repeated": 2, "bad": 1, "topics": [{"topic": "a", "repeated": 2, "bad": 1}]},
-            "9 values. Left out of sums and plots: 2 repeats, 1 bad reading; most are from a (3)",
+            "9 values. Left out of sums and plots: 2 repeated values, 1 bad reading; all are from a (3)",
         ),
     ],
 )
