@@ -168,6 +168,8 @@ def pybroker_command(setup: Setup, installed: Build, devices: int) -> str:
         settings["tls.certificate"], settings["tls.key"] = tls_files()
     if setup.has("acl"):
         settings["auth.password_file"], settings["acl.file"] = login_files(devices)
+    if setup.has("churn"):  # a device can be halfway through connecting while another broker's fleet logs in
+        settings["limits.connect_timeout"] = settings["tls.handshake_timeout"] = 600
     if setup.has("log"):
         settings["message_log.path"] = "{dir}/messages"
     return shlex.join([*words, *(f"--set={name}={value}" for name, value in settings.items())])
