@@ -57,6 +57,7 @@ BOUNDED: dict[str, int] = {
     "DeviceHistory._regulars[]": DEVICE_FIELDS * MAX_REGULAR,
     "DeviceHistory._visitors": MAX_VISITORS,
     "DeviceHistory._visitors[]": DEVICE_FIELDS * MAX_VISITORS,
+    "Devices.floods": MAX_VISITORS,
     "Refusals._by_client": MAX_CLIENTS,
     "Refusal": MAX_RECENT * len(Refusal._fields),
     **dict.fromkeys(
