@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from dataclasses import replace
 
 import pytest
@@ -158,6 +159,30 @@ def test_reload_says_that_the_backlog_of_a_former_topic_moves_by_itself(cluster)
         reload(node, forward)
     warnings = "\n".join(reload(nodes[0], replace(forward, topic="plant/#")).warnings)
     assert f"its messages move to {NEW_QUEUE} by themselves" in warnings and "ctl move" not in warnings
+
+
+def test_problem_list_advises_keeping_a_queue_until_its_backlog_has_moved(cluster):
+    def pass_time(seconds):
+        nonlocal skipped
+        skipped += seconds
+        cluster.thread.run(broker.sweep())
+
+    skipped = 0
+    forward = Forward(name="hook", topic="plant/+/alarm", to=unreachable_url())
+    old_node = cluster.node()
+    reload(old_node, forward)
+    old_node.run(old_node.broker.publish("plant/press/alarm", 0, qos=1))
+    config = replace(cluster.config(), forwards=(replace(forward, topic="plant/#"),))
+    broker = Broker(config, clock=lambda: time.monotonic() + skipped)
+    cluster.thread.run(broker.start(), 120)
+    cluster.cleanup.callback(lambda: cluster.thread.run(broker.stop(), 60))
+    pass_time(10)
+    pass_time(61)  # of the destination's outage
+    old_node.stop()
+    advice = f"They will move to {NEW_QUEUE} by themselves, so keep the queue"
+    wait_until(lambda: advice in problems_of(broker), "the advice")
+    pass_time(61)
+    wait_until(lambda: queue_lengths(cluster, broker) == {NEW_QUEUE: 1}, "the move")
 
 
 @pytest.mark.parametrize("topic", ["plant/+/alarm", "plant/#"])
