@@ -5,6 +5,7 @@ import pytest
 from broker import Broker, Config, RemoteQueues
 from broker.cli.main import main
 from broker.config import Limits
+from broker.core import devices
 from broker.operations.installation.locations import load_settings
 from broker.packet.enums import Version
 from broker.packet.packets import Publish
@@ -34,8 +35,8 @@ def expect_unacknowledged(site, count, version=Version.MQTT_5, **options):
     site.run(subscribe())
 
 
-def explain(site, **query):
-    findings = site.get("explain", client="c", **query)["findings"]
+def explain(site, client_id="c", **query):
+    findings = site.get("explain", client=client_id, **query)["findings"]
     return " ".join(f"{each['text']} {each['advice']}" for each in findings)
 
 
@@ -120,6 +121,20 @@ def test_explain_names_the_setting_after_a_flood(start, sets, properties, count,
     wait_until(lambda: "It last left" in explain(site))
     assert (f"{SETTING} = 20" in explain(site)) == is_named
     assert (f"{SETTING} = 20" in explain(site, topic="a")) == is_named
+
+
+def test_advice_is_kept_for_a_limited_number_of_clients(start, monkeypatch):  # noqa: F811
+    async def drop(peer):
+        peer.drop()
+
+    monkeypatch.setattr(devices, "MAX_VISITORS", 2)
+    site = start()
+    for client_id in ("c", "d", "e"):
+        peer = site.connect(client_id, "a")
+        site.publish_all("a" * 30, qos=1)
+        site.run(drop(peer))
+        wait_until(lambda client_id=client_id: "last left with" in explain(site, client_id))
+    assert "last left with" not in explain(site, "c")
 
 
 def test_orderly_connection_ends_the_advice(start):  # noqa: F811
