@@ -1,8 +1,6 @@
 """The codes of a bad value, which a database can also raise for a good row."""
 
 import os
-import shutil
-from pathlib import Path
 
 import pytest
 
@@ -122,21 +120,13 @@ def test_stop_before_a_wraparound_is_an_outage():
     with run_postgresql() as server:
         server.query(TABLE.format("note text"))
         server.query("ALTER SYSTEM SET autovacuum = off", autocommit=True)
-        server.query("ALTER SYSTEM SET max_prepared_transactions = 1", autocommit=True)
+        server.query("ALTER SYSTEM SET wal_level = logical", autocommit=True)
         server.stop()
         server.start()
-        server.query("BEGIN; SELECT txid_current(); PREPARE TRANSACTION 'forgotten'", autocommit=True)
-
-        def set_next_transaction(number):
-            server.stop()
-            segment = Path(server._folder, f"data/pg_xact/{number >> 20:04X}")
-            segment.write_bytes(bytes(1 << 18))
-            if server._user:
-                shutil.chown(segment, server._user)
-            server._run("pg_resetwal", "-x", str(number))
-            server.start()
-
-        set_next_transaction(2**31 - 2**19)
+        # The slot keeps the emergency vacuum from ending the outage. So would a prepared transaction, but the
+        # server would then start by writing four bytes for each later transaction ID, 8 GiB in all.
+        server.query("SELECT pg_create_logical_replication_slot('forgotten', 'pgoutput')", autocommit=True)
+        server.set_next_transaction(2**31 - 2**19)
         with Plant(forward(server.url, columns=COLUMNS)) as plant:
             plant.send(1, 2)
             plant.use_up_retries(2)

@@ -87,6 +87,16 @@ class PostgreSql:
         self._run("pg_basebackup", "-d", primary.url, "-R", "--no-sync", "--checkpoint=fast")
         self.start()
 
+    def set_next_transaction(self, number):
+        """Restart as if all transaction IDs below *number* had been used."""
+        self.stop()
+        segment = Path(self._folder, f"data/pg_xact/{number >> 20:04X}")
+        segment.write_bytes(bytes(1 << 18))
+        if self._user:
+            shutil.chown(segment, self._user)
+        self._run("pg_resetwal", "-x", str(number))
+        self.start()
+
     def promote(self):
         self._run("pg_ctl", "promote")
 
