@@ -11,6 +11,7 @@ import pytest
 from broker import BackgroundBroker, Broker, Capacity, Config, loop_factory
 from broker.runtime import system
 from broker.transport import loop as loops
+from tests.support.tools import require_module
 
 pytestmark = pytest.mark.skipif(not system.has_epoll(), reason="needs epoll")
 
@@ -100,7 +101,7 @@ def test_subprocesses_work_under_the_policy_of_uvloop(host):
         sleeping.kill()
         return await failing.wait(), await sleeping.wait()
 
-    asyncio.set_event_loop_policy(pytest.importorskip("uvloop").EventLoopPolicy())
+    asyncio.set_event_loop_policy(require_module("uvloop").EventLoopPolicy())
     try:
         assert host(work) == (3, -signal.SIGKILL)
     finally:

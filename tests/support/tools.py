@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import shutil
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
@@ -32,3 +35,9 @@ def require_tool(*names: str, install: str | None = None) -> str:
     program = next(filter(None, (shutil.which(name, path=path) for name in names)), "")
     require(program, install or names[0])
     return program
+
+
+def require_module(name: str) -> ModuleType:
+    """Import and return the module *name*, or skip the test."""
+    require(find_spec(name), name)
+    return import_module(name)
