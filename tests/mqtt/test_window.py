@@ -127,14 +127,22 @@ def test_advice_is_kept_for_a_limited_number_of_clients(start, monkeypatch):  # 
     async def drop(peer):
         peer.drop()
 
-    monkeypatch.setattr(devices, "MAX_VISITORS", 2)
-    site = start()
-    for client_id in ("c", "d", "e"):
+    def has_advice(client_id):
+        return "last left with" in explain(site, client_id)
+
+    def flood(client_id):
         peer = site.connect(client_id, "a")
         site.publish_all("a" * 30, qos=1)
         site.run(drop(peer))
-        wait_until(lambda client_id=client_id: "last left with" in explain(site, client_id))
-    assert "last left with" not in explain(site, "c")
+        wait_until(lambda: has_advice(client_id))
+
+    monkeypatch.setattr(devices, "MAX_VISITORS", 2)
+    site = start()
+    flood("c")
+    flood("d")
+    assert has_advice("c")
+    flood("e")
+    assert not has_advice("c")
 
 
 def test_orderly_connection_ends_the_advice(start):  # noqa: F811
