@@ -26,12 +26,15 @@ IS_CLOCK = f"""
     field RLIKE r'{TIME_FIELD}' AND (number >= {CURRENT_SECONDS[0]} OR text RLIKE '^[0-9]{{4}}-')
     OR field != 'value' AND exists(array(1, 1e3, 1e6, 1e9), scale -> abs(number / scale - double(time)) < 1)
 """
+# Follows the messages of the start through their pipe. When it arrives, all of them have been read.
+END_OF_START = b"\0end of the start\n"
 
 
 @contextmanager
 def without_startup_messages() -> Iterator[None]:
     """Hide the first messages and the later warnings of a JVM that starts in the block, unless it fails."""
     held: list[bytes] = []
+    has_caught_up = threading.Event()
     has_ended = threading.Event()
     source, sink = os.pipe()
     terminal = os.dup(2)
@@ -39,6 +42,10 @@ def without_startup_messages() -> Iterator[None]:
     def relay() -> None:
         with open(source, "rb") as lines:
             for line in lines:
+                if line.endswith(END_OF_START):
+                    has_caught_up.set()
+                    # The JVM may have been in the middle of a line.
+                    line = line.removesuffix(END_OF_START) + lines.readline()
                 if not has_ended.is_set():
                     held.append(line)
                 elif not line.lower().startswith(b"warning: "):
@@ -48,13 +55,15 @@ def without_startup_messages() -> Iterator[None]:
     thread.start()
     sys.stderr.flush()
     os.dup2(sink, 2)
-    os.close(sink)
     try:
         try:
             yield
         finally:
             os.dup2(terminal, 2)
             os.close(terminal)
+            os.write(sink, END_OF_START)
+            os.close(sink)
+            has_caught_up.wait()
     except Exception:
         thread.join(1)  # the last lines have the cause
         os.write(2, b"".join(held))

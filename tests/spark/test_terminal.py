@@ -93,17 +93,35 @@ def test_without_rich_the_run_goes_on_and_names_the_extra(screen, monkeypatch):
         assert "pip install '.[spark]'" in terminal.getvalue()
 
 
-def test_a_failed_start_and_later_errors_are_not_hidden(capfd):
+@pytest.mark.parametrize("cause", ["no heap\n", "no heap", ""])
+def test_a_failed_start_shows_its_messages(capfd, cause):
     with pytest.raises(subprocess.CalledProcessError), without_startup_messages():
-        subprocess.run("echo no heap >&2; false", shell=True, check=True)
-    assert capfd.readouterr().err == "no heap\n"
+        subprocess.run(["sh", "-c", 'printf %s "$0" >&2; false', cause], check=True)
+    wait_until(has_relayed_all)
+    assert capfd.readouterr().err == cause
+
+
+@pytest.mark.parametrize(
+    ("during", "after", "shown"),
+    [
+        pytest.param(b"", b"Warning: old\nlater\n", "later\n", id="later lines"),
+        pytest.param(b"notice\n" * 50_000, b"later\n", "later\n", id="lines that are read late"),
+        pytest.param(b"notice\nWARNING: ", b"old\n", "", id="a warning across the end"),
+        pytest.param(b"notice\nno ", b"heap\n", "no heap\n", id="an error across the end"),
+    ],
+)
+def test_a_start_hides_its_messages_and_later_warnings(capfd, during, after, shown):
     with without_startup_messages():
-        child = subprocess.Popen(
-            "read line; echo Warning: old >&2; echo later >&2", shell=True, stdin=subprocess.PIPE
-        )
-    child.communicate(b"\n")
-    wait_until(lambda: all(each.name != "java-stderr" for each in threading.enumerate()))
-    assert capfd.readouterr().err == "later\n"
+        java = os.dup(2)
+        os.write(java, during)
+    os.write(java, after)
+    os.close(java)
+    wait_until(has_relayed_all)
+    assert capfd.readouterr().err == shown
+
+
+def has_relayed_all():
+    return all(each.name != "java-stderr" for each in threading.enumerate())
 
 
 def test_a_command_hides_only_the_warning_about_pandas_3(monkeypatch, recwarn):
@@ -158,7 +176,7 @@ def test_a_piped_run_hides_the_notices_of_java(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr(command.command, "opened", start)
     monkeypatch.setattr(command, "describe_resources", mock.Mock(side_effect=Refused("enough")))
     command.main(["--log", str(tmp_path), "--out", str(tmp_path), "--sensors-only"])
-    wait_until(lambda: all(each.name != "java-stderr" for each in threading.enumerate()))
+    wait_until(has_relayed_all)
     errors = capfd.readouterr().err
     assert "enough" in errors and "incubator" not in errors
 
