@@ -34,6 +34,7 @@ RELEASES = {
     "0.8.0": "ed638964",
     "0.9.0": "6794e668",
     "0.10.0": "98c0dbd9",
+    "0.11.0": "f445dc55",
 }
 *OLDER_RELEASES, LAST_RELEASE = RELEASES
 READINGS_PER_STEP = 20
