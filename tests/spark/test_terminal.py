@@ -105,12 +105,18 @@ def test_a_failed_start_shows_its_messages(capfd, cause):
     ("during", "after", "shown"),
     [
         pytest.param(b"", b"Warning: old\nlater\n", "later\n", id="later lines"),
-        pytest.param(b"notice\n" * 50_000, b"later\n", "later\n", id="lines that are read late"),
+        pytest.param(b"notice\n", b"later\n", "later\n", id="a notice"),
+        pytest.param(b"notice\n" * 50_000, b"later\n", "later\n", id="more than the pipe holds"),
         pytest.param(b"notice\nWARNING: ", b"old\n", "", id="a warning across the end"),
         pytest.param(b"notice\nno ", b"heap\n", "no heap\n", id="an error across the end"),
     ],
 )
-def test_a_start_hides_its_messages_and_later_warnings(capfd, during, after, shown):
+def test_a_start_hides_its_messages_and_later_warnings(capfd, monkeypatch, during, after, shown):
+    def run_late(thread, run=threading.Thread.run):
+        time.sleep(0.2)  # as on a busy machine
+        run(thread)
+
+    monkeypatch.setattr(threading.Thread, "run", run_late)
     with without_startup_messages():
         java = os.dup(2)
         os.write(java, during)
