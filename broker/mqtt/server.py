@@ -31,7 +31,7 @@ from broker.mqtt.pacing import paced
 from broker.mqtt.session_lifecycle import detach_restored_sessions, due_session_steps, finish_departure
 from broker.mqtt.state import MqttState
 from broker.mqtt.sweep_schedule import SweepSchedule
-from broker.mqtt.window import describe_full_window
+from broker.mqtt.window import describe_full_window, largest_window
 from broker.packet.enums import Version
 from broker.packet.packets import Disconnect, Packet, Pingreq, Puback, Pubcomp, Pubrec
 from broker.packet.reader import Readers, TopicNames
@@ -72,6 +72,7 @@ class MqttServer(Service):
         self._context.watch_client = self._schedule.watch
         core.sessions.context.watch_client = self._schedule.watch
         core.sessions.context.expect_reply = core.loop_iteration.expect_reply
+        core.sessions.context.largest_window = partial(largest_window, core)
         core.flow.describe_full_window = partial(describe_full_window, core)
         core.publishing.drop_reporter.describe_full_window = core.flow.describe_full_window
         self._addresses = core.access.addresses

@@ -25,6 +25,11 @@ def choose_window(limits: Limits, packet: Connect) -> int:
     return min(asked, limits.outbound_receive_maximum)
 
 
+def largest_window(core: Core, client: Client) -> int:
+    """Return the size to which a default window may grow, or 0 for any other window."""
+    return int(core.config.limits.outbound_receive_maximum) if client.options.has_default_window else 0
+
+
 def count_flooding(client: Client) -> int:
     """Return the number of unacknowledged messages if a small default window would have had fewer, or 0."""
     session = client.session
@@ -41,9 +46,10 @@ def describe_full_window(core: Core, client_id: str) -> str:
     inflight = client.session.inflight
     if inflight.used_slots < inflight.window:
         return ""
-    is_capped = inflight.window < core.config.limits.default_receive_maximum
+    limits = core.config.limits
+    is_capped = inflight.window >= limits.outbound_receive_maximum
     setting = "outbound_receive_maximum" if is_capped else "default_receive_maximum"
     return (
         "; its window of unacknowledged messages is full "
-        f"(limits.{setting} = {inflight.window}, or max_inflight_messages in a mosquitto.conf)"
+        f"(limits.{setting} = {getattr(limits, setting)}, or max_inflight_messages in a mosquitto.conf)"
     )

@@ -21,6 +21,7 @@ from broker.session.disk_queue import DiskQueue
 from broker.session.inflight import NO_DELIVERIES
 from broker.session.owner import BacklogOwner
 from broker.session.runs import PUBLISHER_SEPARATOR, QueuedRun, RunRecorder, SentRun
+from broker.session.window_growth import NOT_MEASURED, widen_window
 from broker.store.budget import CLIENT_RESERVE_BYTES, MAX_WINDOW_BYTES, MIN_SHARED_BYTES
 
 # Looking for expired messages scans the whole queue, so a long queue is scanned less often.
@@ -31,8 +32,8 @@ class Backlog:
     """A session has one only while it needs one. See `Session.ensure_backlog`."""
 
     __slots__ = (
-        "_extra_run_messages", "_qos_0_span", "added_count", "disk", "entries", "expires_at", "qos_0_count",
-        "session", "shared_filters",
+        "_extra_run_messages", "_qos_0_span", "added_count", "disk", "entries", "expires_at",
+        "fewest_unsent", "qos_0_count", "session", "shared_filters",
     )  # fmt: skip
 
     def __init__(self, session: BacklogOwner) -> None:
@@ -43,6 +44,7 @@ class Backlog:
         self.qos_0_count = 0  # including those on disk; later QoS 0 messages must not overtake them
         self.shared_filters: set[str] | None = None  # the shared subscriptions that may have entries
         self.expires_at = NEVER  # the time of the next scan for expired messages
+        self.fewest_unsent = NOT_MEASURED  # on this connection; see `track_lag`
         self._extra_run_messages = 0  # messages in `entries` minus the number of entries
         self._qos_0_span = 0  # all QoS 0 entries are within this many entries of the end
 
@@ -122,6 +124,15 @@ class Backlog:
             stored = run.stored_part.stored_run
         self.enqueue_run(run, is_shared)
         return stored
+
+    def track_lag(self, added_count: int, is_live: bool) -> bool:
+        """Call this after appending for a connected client. Return True if its window has grown."""
+        unsent_count = self.count + len(self.session.inflight.resend)
+        self.fewest_unsent = min(self.fewest_unsent, unsent_count - added_count)
+        if is_live:
+            return widen_window(self.session, added_count, unsent_count - self.fewest_unsent)
+        self.fewest_unsent += added_count
+        return False
 
     def _must_page(self, cost: int) -> bool:
         if self.disk is not None:

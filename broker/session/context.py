@@ -164,6 +164,11 @@ def do_nothing() -> None:
     """Like `ignore`, for a callback without arguments."""
 
 
+def no_growth(client: object) -> int:
+    """The default of `SessionContext.largest_window`."""
+    return 0
+
+
 @dataclass(slots=True, kw_only=True, eq=False, repr=False)
 class SessionContext:
     """The objects and limits shared by all sessions of one broker."""
@@ -179,6 +184,8 @@ class SessionContext:
     watch_client: Callable[[Any], None] = ignore
     # Called when a session has filled its window, and further messages wait for the acknowledgements.
     expect_reply: Callable[[], None] = do_nothing
+    # Returns the size to which a client's window may grow, or 0; see window_growth.py.
+    largest_window: Callable[[Any], int] = no_growth
     overhead: int = 0  # bytes budgeted for the Python objects around each message or subscription
     maximum_queued_messages: int = 1000
     maximum_queued_bytes: int = 1 << 26  # for one session's queued, in-flight and held messages

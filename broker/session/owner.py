@@ -16,6 +16,7 @@ class BacklogOwner(PacedSubscriber, Protocol):
 
     context: SessionContext
     client: SessionClient | None
+    inflight: Inflight
     state_recorder: SessionRecorder | None
     message_bytes: int
     disconnect_slow: bool
@@ -28,6 +29,9 @@ class BacklogOwner(PacedSubscriber, Protocol):
 
     @property
     def postponed_bytes(self) -> int: ...
+
+    @property
+    def free_qos2_slots(self) -> int: ...
 
     def ensure_inflight(self) -> Inflight: ...
 

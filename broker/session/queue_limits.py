@@ -9,6 +9,12 @@ from __future__ import annotations
 
 from broker.packet.message import Message
 from broker.session.owner import BacklogOwner
+from broker.session.window_growth import count_spare_slots
+
+
+def maximum_count(session: BacklogOwner) -> int:
+    """Return how many messages may be queued. See window_growth.py for the places beyond the setting."""
+    return session.context.maximum_queued_messages + count_spare_slots(session)
 
 
 def maximum_bytes(session: BacklogOwner) -> int:
@@ -114,14 +120,15 @@ def _fits_memory(session: BacklogOwner, message: Message, used_bytes: int) -> bo
 
 def exceeds(session: BacklogOwner, limit_bytes: int, count: int = 0, cost: int = 0) -> bool:
     """Return True if the backlog is over a limit, or would be with *count* more messages of *cost*."""
-    if session.queued_count + count > session.context.maximum_queued_messages:
+    count += session.queued_count
+    if count > session.context.maximum_queued_messages and count > maximum_count(session):
         return True
     return session.backlog_bytes + cost > limit_bytes
 
 
 def excess_bytes(session: BacklogOwner, limit_bytes: int) -> int:
     """Return about how much must be dropped to bring the backlog within its limits."""
-    excess_count = session.queued_count - session.context.maximum_queued_messages
+    excess_count = session.queued_count - maximum_count(session)
     average_cost = session.backlog_bytes // max(1, session.queued_count)
     return max(session.backlog_bytes - limit_bytes, excess_count * average_cost)
 
@@ -137,7 +144,7 @@ def free_queue_slots(session: BacklogOwner, size: int) -> int:
     # Each message also takes room from all backlogs, which lowers their limit four times as much.
     free_bytes = min(maximum_bytes(session) - backlog_bytes, (allowed - backlog_bytes) // 5)
     free_slots = (free_bytes - worst_case_bytes) // (context.overhead or 1)
-    return min(context.maximum_queued_messages - session.queued_count, free_slots)
+    return min(maximum_count(session) - session.queued_count, free_slots)
 
 
 def may_overflow(session: BacklogOwner, message: Message) -> bool:
@@ -145,14 +152,14 @@ def may_overflow(session: BacklogOwner, message: Message) -> bool:
     context = session.context
     if context.queue_full == "refuse":
         return message.qos == 2  # it was accepted at PUBLISH, and PUBCOMP cannot refuse it
-    if context.queue_full != "slow_publishers" or session.queued_count >= context.maximum_queued_messages:
+    if context.queue_full != "slow_publishers" or session.queued_count >= maximum_count(session):
         return False
     return context.flow.is_consuming(session)
 
 
 def drop_reason(session: BacklogOwner, limit_bytes: int) -> str:
     """Return the reason of a drop at a result of `current_limit`."""
-    has_too_many = session.queued_count >= session.context.maximum_queued_messages
+    has_too_many = session.queued_count >= maximum_count(session)
     if has_too_many or limit_bytes >= maximum_bytes(session):
         return "queue_full"
     return "disk_full" if is_limited_by_disk(session) else "memory"
@@ -161,7 +168,7 @@ def drop_reason(session: BacklogOwner, limit_bytes: int) -> str:
 def describe_full_limit(session: BacklogOwner, cost: int) -> str:
     """Return the setting that keeps the queue from taking *cost* more bytes, for an error message."""
     context = session.context
-    if session.queued_count >= context.maximum_queued_messages:
+    if session.queued_count >= maximum_count(session):
         return f"limits.maximum_queued_messages = {context.maximum_queued_messages}"
     if session.backlog_bytes + cost > maximum_bytes(session):
         return f"limits.maximum_queued_bytes = {maximum_bytes(session)}"

@@ -29,6 +29,7 @@ from broker.session.optional import EMPTY_SESSION_STATE, OptionalSessionState
 from broker.session.owed_feeds import OwedFeeds
 from broker.session.runs import QueuedRun, SentRun
 from broker.session.will import PendingWill
+from broker.session.window_growth import NOT_MEASURED
 from broker.store.budget import CLIENT_RESERVE_BYTES, MIN_SHARED_BYTES, SMALL_MESSAGE_BYTES, intern_int
 from broker.store.order import Action
 from broker.topic.shared import READY, MemberReadiness
@@ -219,6 +220,8 @@ class Session:
             self.context.connection_generation += 1
         self.expand_runs()
         self.inflight = self.inflight.open(window)
+        if self.backlog is not None:
+            self.backlog.fewest_unsent = NOT_MEASURED
         flow = self.context.flow
         if flow.congested or flow.offline:
             flow.reconnected(self)
@@ -329,8 +332,10 @@ class Session:
             context.dropped(self.client_id, message, "memory")
         elif not self._is_next(message, cost):
             backlog = self.ensure_backlog()
-            if backlog.append(delivery, cost):
-                if self.optional.owed_feeds is not None and self.client is not None:
+            if backlog.append(delivery, cost) and self.client is not None:
+                if backlog.track_lag(1, is_live=not delivery.from_subscribe):
+                    self.send_pending()
+                elif self.optional.owed_feeds is not None:
                     self._send_backlog(backlog)  # a feed that waits for a hook brings no acknowledgements
                 self._slow_publisher(delivery)
         elif budget.used + cost > budget.maximum and not self.fits_budget(delivery, cost, is_next=True):

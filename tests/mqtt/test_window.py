@@ -155,11 +155,29 @@ def test_orderly_connection_ends_the_advice(start):  # noqa: F811
     assert SETTING not in explain(site)
 
 
+def test_reports_name_the_limit_at_which_a_default_window_stops_growing(start, caplog):  # noqa: F811
+    site = start(f"{SETTING}=2", f"{OUTBOUND}=30", "limits.maximum_queued_messages=3")
+    site.connect("c", "a")
+    site.publish_all("a" * 32, qos=1)
+    assert f"{SETTING} = 2" in explain(site)
+    assert not site.get("status")["problems"]
+    site.publish_all("aa", qos=1)
+    for report in (explain(site, topic="a"), caplog.text, str(site.get("status")["problems"])):
+        assert f"{OUTBOUND} = 30, or max_inflight_messages" in report
+    site.connect("c", receive_maximum=5)
+    assert f"{OUTBOUND} = 20" in explain(site)
+
+
 @pytest.mark.parametrize(
-    ("window", "properties", "named"),
-    [(SETTING, {}, SETTING), (OUTBOUND, {}, OUTBOUND), (SETTING, {"receive_maximum": 2}, None)],
+    ("window", "properties", "named", "limit"),
+    [
+        (SETTING, {}, SETTING, "maximum_queued_bytes=4096"),
+        (OUTBOUND, {}, OUTBOUND, "maximum_queued_bytes=4096"),
+        (OUTBOUND, {}, OUTBOUND, "maximum_queued_messages=3"),
+        (SETTING, {"receive_maximum": 2}, None, "maximum_queued_bytes=4096"),
+        (SETTING, {"receive_maximum": 2}, None, "maximum_queued_messages=3"),
+    ],
 )
-@pytest.mark.parametrize("limit", ["maximum_queued_messages=3", "maximum_queued_bytes=4096"])
 def test_reports_of_a_slow_subscriber_name_its_full_window(start, caplog, window, properties, named, limit):  # noqa: F811
     site = start(f"{window}=2", f"limits.{limit}")
     site.connect("c", "a", **properties)

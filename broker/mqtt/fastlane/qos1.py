@@ -7,6 +7,7 @@ the run, the publisher's PUBACKs wait for the journal.
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 from broker.core.state import Core
@@ -213,7 +214,11 @@ class Qos1Path:
             if member.must_queue:
                 queued_run = run.to_queued_run(overhead) if queued_run is None else queued_run.copy()
                 is_shared = recipients.queuing_count > 1
-                stored_run = session.ensure_backlog().append_run(queued_run, stored_run, is_shared)
+                backlog = session.ensure_backlog()
+                stored_run = backlog.append_run(queued_run, stored_run, is_shared)
+                if session.client is not None and backlog.track_lag(count, is_live=True):
+                    # Sending now would split the run, which the next member copies.
+                    asyncio.get_running_loop().call_soon(session.send_pending)
                 continue
 
             # The session keeps the publisher's format, properties included: an MQTT 3 subscriber may

@@ -25,6 +25,7 @@ from broker.queues.service import QueueService
 from broker.queues.session_feed import SessionFeed
 from broker.runtime.diagnostics import describe_duration, quote
 from broker.session import queue_limits
+from broker.session.queue_limits import maximum_count
 from broker.session.session import Session
 from broker.store.order import Action
 from broker.topic.match import match
@@ -202,7 +203,7 @@ class Explainer:
         context = session.context
         if session.can_send and not session.backlog_bytes:
             return
-        too_many = session.queued_count >= context.maximum_queued_messages
+        too_many = session.queued_count >= maximum_count(session)
         if too_many or session.backlog_bytes + cost > session.limit_bytes:
             policy = context.queue_full
             slows = policy == "slow_publishers" and not too_many and context.flow.is_consuming(session)
@@ -301,10 +302,15 @@ class Explainer:
     def _last_flood(self, client_id: str) -> Iterator[Finding]:
         if count := self._core.access.devices.floods.get(client_id):
             text = f"It named no Receive Maximum, and last left with {count} messages unacknowledged."
-            advice = (
-                "If the client is small or slow, send it fewer at once: set "
-                f"limits.default_receive_maximum = {SMALL_CLIENT_WINDOW} and restart."
-            )
+            advice = "If the client is small or slow, send it fewer at once: "
+            if self._core.config.limits.default_receive_maximum > SMALL_CLIENT_WINDOW:
+                advice += f"set limits.default_receive_maximum = {SMALL_CLIENT_WINDOW} and restart."
+            else:
+                text += " Its window had grown, because it fell behind live messages."
+                advice += (
+                    "narrow its subscriptions, or set limits.outbound_receive_maximum = "
+                    f"{SMALL_CLIENT_WINDOW} (max_inflight_messages in a mosquitto.conf), which limits every client."
+                )
             yield Finding("warning", "flooded", text, advice)
 
     def _last_refusal(self, client_id: str) -> Iterator[Finding]:
