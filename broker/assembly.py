@@ -240,8 +240,10 @@ def build_core(
     )
     pager = None
     if journal.has_store:
+        from broker.session.numbering import Numbering
         from broker.session.pager import Pager
 
+        context.numbering = Numbering(journal)
         pager = context.pager = Pager(journal, context)
     sessions = SessionManager(context, SessionDirectory(journal))
     hook_store = (

@@ -77,6 +77,7 @@ class SessionFeed(Feed):
         # A worker may acknowledge a job of an earlier connection on this one. That must not settle another
         # job, so the Packet Identifiers of queues neither restart nor begin where a previous session's did.
         self.last_packet_id = int.from_bytes(os.urandom(2)) % MAX_PACKET_ID
+        session.cancel_numbering()
         session.ensure_optional().source = self
 
     def registration(self) -> Registration:

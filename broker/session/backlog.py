@@ -223,6 +223,8 @@ class Backlog:
             return inflight.start_queued_run(self.entries, version, overhead, session.unshare), 0
         if entry.stored_part is not None and not entry.stored_part.can_send_as_run:
             return None, 0
+        if entry.packet_id:
+            inflight.skip_to(entry.packet_id)
         limit = min(inflight.window - inflight.used_slots, inflight.count_free_ids())
         if limit < 1:
             return None, 0
@@ -239,6 +241,18 @@ class Backlog:
         inflight.add_qos1_run(sent)
         batch = 0 if run.stored_part is None else run.stored_part.mark_sent(packet_id)
         return sent, batch
+
+    def split_run(self, index: int, count: int) -> QueuedRun:
+        """Make the first *count* messages of the run at *index* an entry of their own, and return it."""
+        run = self.entries[index]
+        assert isinstance(run, QueuedRun)
+        self._unshare_run(run)
+        front = run.split(count)
+        self.entries.insert(index, front)
+        self._extra_run_messages -= 1
+        if self.qos_0_count:
+            self._qos_0_span += 1
+        return front
 
     def refill(self) -> None:
         """Have more messages read from the disk, if the window has room for them."""

@@ -156,6 +156,14 @@ class SessionPager(Protocol):
     def discard(self, session: Any) -> None: ...
 
 
+class SessionNumbering(Protocol):
+    """Stores packet IDs ahead. `Numbering` documents the methods."""
+
+    def record_sent(self, session: Any, count: int) -> None: ...
+
+    def cancel(self, session: Any) -> None: ...
+
+
 def ignore(subject: object) -> None:
     """Do nothing. This is the default of callbacks that are set later."""
 
@@ -191,6 +199,7 @@ class SessionContext:
     maximum_queued_bytes: int = 1 << 26  # for one session's queued, in-flight and held messages
     maximum_stored_bytes: int = 1 << 26  # the same, for a session whose queue continues on disk
     pager: SessionPager | None = None  # None without a store or a cluster
+    numbering: SessionNumbering | None = None  # None without a store
     may_postpone: bool = False  # as in the journal
     # In a cluster: called with a session's recorder, whether it is connected, and a new message or None.
     # Returns the largest backlog that the cluster's store allows.

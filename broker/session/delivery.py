@@ -25,6 +25,7 @@ class DeliveryState(IntEnum):
 
 
 # Module constants are faster to look up than enum members.
+QUEUED: Final = DeliveryState.QUEUED
 WAIT_PUBACK: Final = DeliveryState.WAIT_PUBACK
 WAIT_PUBREC: Final = DeliveryState.WAIT_PUBREC
 WAIT_PUBCOMP: Final = DeliveryState.WAIT_PUBCOMP
@@ -66,7 +67,7 @@ class Delivery:
     retain: bool
     subscription_ids: tuple[int, ...]
     shared_filter: str  # the full "$share/..." filter that chose this session, or ""
-    packet_id: int
+    packet_id: int  # 0 while queued, unless the delivery is numbered; see numbering.py
     state: DeliveryState
     holds_slot: bool  # counts toward the current connection's Receive Maximum
     from_subscribe: bool  # a retained message sent for a SUBSCRIBE, so `retain` applies to MQTT 3 too
@@ -76,6 +77,7 @@ class Delivery:
     sequence: int  # position in the session's sending order
     is_shared: bool  # the memory budget counts its content once for all holders
     is_topic_unknown: bool  # see UNKNOWN_TOPIC
+    may_be_unsent: bool  # restored after a crash, before which it may only have been numbered
 
     # Written out because mypyc does not compile a generated __init__.
     def __init__(
@@ -107,6 +109,7 @@ class Delivery:
         self.sequence = sequence
         self.is_shared = False
         self.is_topic_unknown = False
+        self.may_be_unsent = False
 
     @property
     def published_topic(self) -> str:

@@ -23,6 +23,7 @@ from broker.packet.raw import measure_publish
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery, DeliveryState, parse_identifiers
 from broker.session.manager import SessionManager
+from broker.session.numbering import is_long_lived
 from broker.session.record import SessionRecord, StoredRun, StoredRunPart
 from broker.session.runs import PUBLISHER_SEPARATOR, QueuedRun, publishers_of
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
@@ -70,6 +71,7 @@ class Restore:
         self._runs: dict[int, RestoredRun] = {}
         self._records: dict[int, SessionRecord] = {}
         self._outdated_records: list[SessionRecord] = []
+        self._crashed_ids: set[int] = set()  # of the sessions that had a connection
         self.orphans: list[tuple[Table, int]] = []  # the skipped rows
         # Sessions whose disconnect was not processed before a crash. The caller must process it.
         self.connected: list[Session] = []
@@ -186,6 +188,8 @@ class Restore:
         session.recorder = record
         session.state_recorder = record if is_persistent else None
         self._records[row_id] = record
+        if was_connected:
+            self._crashed_ids.add(row_id)
 
         lacks_expiry = expires_at is None and expiry_interval != NEVER_EXPIRES_INTERVAL
         lacks_will_deadline = will_id is not None and will_due is None
@@ -248,6 +252,8 @@ class Restore:
         delivery.row_id = row_id
         session.reserve_delivery(delivery)
         if is_in_flight:
+            if qos == 1 and session_id in self._crashed_ids:
+                delivery.may_be_unsent = is_long_lived(delivery.message)
             session.ensure_inflight().restore(delivery)
         else:
             session.ensure_backlog().enqueue(delivery)

@@ -44,6 +44,8 @@ PUBLISHER_SEPARATOR: Final = "\0"
 class RunRecorder(Protocol):
     """Keeps the row of a stored run up to date. `StoredRunPart` documents the methods."""
 
+    packet_id: int
+
     @property
     def stored_run(self) -> Any: ...
 
@@ -189,6 +191,11 @@ class QueuedRun:
         self.packet_id_offset = packet_id_offset  # within each packet of a uniform run
         self.stored_part: RunRecorder | None = None
         self.is_shared = False  # the memory budget counts `packets` once for all holders
+
+    @property
+    def packet_id(self) -> int:
+        """The ID of the first message if the run is numbered, or 0. See numbering.py."""
+        return 0 if self.stored_part is None else self.stored_part.packet_id
 
     def copy(self) -> QueuedRun:
         """Return the same messages for another recipient. The run must not have been split."""

@@ -222,6 +222,7 @@ class Session:
         self.inflight = self.inflight.open(window)
         if self.backlog is not None:
             self.backlog.fewest_unsent = NOT_MEASURED
+            self.cancel_numbering()
         flow = self.context.flow
         if flow.congested or flow.offline:
             flow.reconnected(self)
@@ -235,6 +236,7 @@ class Session:
         if self.client is not client:
             return False
         self.client = None
+        self.cancel_numbering()
         if self._subscriptions:
             self.context.connection_generation += 1
         self.inflight = self.inflight.close()
@@ -244,6 +246,11 @@ class Session:
         if self.backlog is not None:
             self.backlog.wake_pager()  # it frees the messages that it had kept ready
         return True
+
+    def cancel_numbering(self) -> None:
+        """Take back the packet IDs that queued messages have been given ahead. See numbering.py."""
+        if self.backlog is not None and self.context.numbering is not None:
+            self.context.numbering.cancel(self)
 
     # ---- accepting messages for the client
 
@@ -467,6 +474,7 @@ class Session:
 
     def _send_backlog(self, backlog: Backlog) -> None:
         had_room = self.can_send
+        used_slots = self.inflight.used_slots
         optional = self.optional
         while backlog.entries and not self.inflight.resend and self.can_send:
             if optional.owed_feeds is not None:  # a run can hold messages from both sides of a feed's place
@@ -477,19 +485,24 @@ class Session:
             if self._waits_for_memory(backlog.entries[0]):
                 break
             delivery = backlog.take()
-            expires_at = delivery.message.expires_at
-            if expires_at is not None and expires_at <= self.context.clock():
+            if self._has_expired(delivery):
                 self.drop(delivery, "expired")
             else:
                 self._send(delivery, None)
                 delivery.message.forget_frames()
         if had_room and backlog.entries:
             self.context.expect_reply()
+            if self.state_recorder is not None and self.context.numbering is not None:
+                self.context.numbering.record_sent(self, self.inflight.used_slots - used_slots)
         owed = optional.owed_feeds
         if owed is not None:
             owed.wake_oldest()
             if owed.are_finished(self.inflight):
                 optional.owed_feeds = None
+
+    def _has_expired(self, delivery: Delivery) -> bool:
+        expires_at = delivery.message.expires_at
+        return expires_at is not None and expires_at <= self.context.clock()
 
     def _waits_for_retained(self, owed: OwedFeeds) -> bool:
         """Return True if owed retained messages precede the next one in the backlog, and there is room."""
@@ -519,10 +532,15 @@ class Session:
             return
         if self.inflight.is_shared_empty:
             self.ensure_inflight()
-        self.inflight.start(delivery)
         if recorder is not None:
+            self.inflight.start(delivery)
             batch = recorder.add_sent_delivery(delivery)
+        elif delivery.packet_id:  # it was numbered ahead, so its row stays as it is
+            batch = _uncommitted_batch(delivery)
+            self.inflight.skip_to(delivery.packet_id)
+            self.inflight.start(delivery)
         else:
+            self.inflight.start(delivery)
             batch = 0 if delivery.record is None else delivery.record.update_delivery(delivery)
         sent = client.publish(
             message, delivery.qos, retain, delivery.subscription_ids, delivery.packet_id, after=batch
@@ -558,6 +576,11 @@ class Session:
         if self.free_qos2_slots < 0 and inflight.used_slots >= self.context.maximum_qos2_3x:
             return False  # an earlier connection had a larger window
         inflight.resend.popleft()
+        if delivery.may_be_unsent and self._has_expired(delivery):
+            inflight.finish(delivery)
+            self.drop(delivery, "expired")
+            return True
+        delivery.may_be_unsent = False
         inflight.take_slot(delivery)
         retain = delivery.retain and _keeps_retain_flag(delivery, client)
         batch = _uncommitted_batch(delivery)
@@ -971,6 +994,7 @@ class Session:
         if recorder is None:
             return
         self.expand_runs()
+        self.cancel_numbering()
         self.state_recorder = None
         for topic_filter in self.subscriptions:
             recorder.delete_subscription(topic_filter)

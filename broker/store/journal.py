@@ -119,6 +119,7 @@ class Journal:
         self.participant: Participant | None = None
         self.disk = DiskSpace() if store is None else store.disk
         self.commit_observers: list[Callable[[], None]] = []  # unlike waiters, they do not hasten a commit
+        self.before_closing: Callable[[], None] = lambda: None  # may add changes to the open batch
         # The messages and runs that both a `backlog` row and something in memory may refer to, by row ID.
         # A row that is read again must share the object, so that it keeps one reference count.
         self.referenced: dict[int, Any] = {}
@@ -642,6 +643,7 @@ class Journal:
         )
 
     def _close_batch(self) -> Batch:
+        self.before_closing()
         now = self._clock()
         batch = Batch(self.open_batch, self._fsync, trims=self._trims)
         self._trims = {}

@@ -25,7 +25,6 @@ from broker.queues.service import QueueService
 from broker.queues.session_feed import SessionFeed
 from broker.runtime.diagnostics import describe_duration, quote
 from broker.session import queue_limits
-from broker.session.queue_limits import maximum_count
 from broker.session.session import Session
 from broker.store.order import Action
 from broker.topic.match import match
@@ -203,7 +202,7 @@ class Explainer:
         context = session.context
         if session.can_send and not session.backlog_bytes:
             return
-        too_many = session.queued_count >= maximum_count(session)
+        too_many = session.queued_count >= queue_limits.maximum_count(session)
         if too_many or session.backlog_bytes + cost > session.limit_bytes:
             policy = context.queue_full
             slows = policy == "slow_publishers" and not too_many and context.flow.is_consuming(session)
@@ -308,8 +307,8 @@ class Explainer:
             else:
                 text += " Its window had grown, because it fell behind live messages."
                 advice += (
-                    "narrow its subscriptions, or set limits.outbound_receive_maximum = "
-                    f"{SMALL_CLIENT_WINDOW} (max_inflight_messages in a mosquitto.conf), which limits every client."
+                    "narrow its subscriptions, or limit every client with limits.outbound_receive_maximum = "
+                    f"{SMALL_CLIENT_WINDOW} (max_inflight_messages in a mosquitto.conf)."
                 )
             yield Finding("warning", "flooded", text, advice)
 
