@@ -26,6 +26,7 @@ TYPE_AND_QOS_MASK: Final = 0xF6
 PUBLISH: Final = 0x30
 PUBLISH_QOS_1: Final = 0x32
 PUBACK: Final = 0x40
+PUBREL: Final = 0x60
 REFUSABLE_ACKS: Final = (0x40, 0x50)  # PUBACK and PUBREC
 
 
@@ -97,6 +98,11 @@ class Gate:
     def add(self, entry: GateEntry) -> None:
         self.entries.append(entry)
         self._adjust_size(len(entry.data))
+
+    @property
+    def holds_deliveries(self) -> bool:
+        """True if a packet of an outgoing message is waiting."""
+        return any(entry.data[0] & TYPE_MASK in (PUBLISH, PUBREL) for entry in self.entries)
 
     def join_held_puback(self, data: bytes, future: asyncio.Future[None], message: Message | None) -> bool:
         """Add a plain PUBACK to the last gate entry. Return False unless that is one for the same future."""

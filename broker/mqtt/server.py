@@ -10,7 +10,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from broker.core.rate_limits import limits_input
-from broker.core.service import Service
+from broker.core.service import Problem, Service
 from broker.core.slices import SlicedQueue, Step
 from broker.errors import MqttError, QuotaExceeded, ServerShuttingDown
 from broker.hook.cancellation import cancel_task, is_in_hook
@@ -19,6 +19,7 @@ from broker.hook.eager import ResumedCoroutine
 from broker.mqtt.client import Client, ClientContext, no_fast_lane
 from broker.mqtt.client_state import Pause, Phase
 from broker.mqtt.cut_off import ACKS_AND_PINGS
+from broker.mqtt.falling_behind import GrowingQueues
 from broker.mqtt.fastlane.lane import FastLane
 from broker.mqtt.handlers.deadlines import check_deadlines, is_at_rest, keep_alive_deadline
 from broker.mqtt.handlers.disconnect import serve_client
@@ -78,6 +79,7 @@ class MqttServer(Service):
         self._addresses = core.access.addresses
         self._refusal_log = LogLimiter(log, core.clock)
         self.backlogs = BacklogSurvey(core.sessions)
+        self._growing_queues = GrowingQueues(core, self.backlogs)
         self.accepting = False
         self.failure_observers: list[Callable[[BaseException], None]] = []  # for errors that end a task
         self.interrupted_sessions: list[Session] = []  # connected at the last crash; detached by `start`
@@ -171,7 +173,12 @@ class MqttServer(Service):
             yield None
         self._core.hooks.caller.spare_task.retire()
         yield from due_session_steps(self._core, now)
-        yield from self.backlogs.sweep(now)
+        if self.backlogs.is_due(now):
+            yield from self.backlogs.sweep(now)
+            yield from self._growing_queues.sample(now)
+
+    def problems(self) -> Iterator[Problem]:
+        return self._growing_queues.problems()
 
     def _check_client(self, client: Client, now: float) -> None:
         check_deadlines(client, self._core.config.limits, now)

@@ -41,6 +41,16 @@ def congestion_bytes(session: BacklogOwner) -> int:
     return _within_cluster_limit(session, min(maximum_bytes(session), allowed_bytes))
 
 
+def full_at_bytes(session: BacklogOwner) -> int:
+    """Return the size at which the backlog is full, if further messages are as large as the present ones."""
+    limit_bytes = congestion_bytes(session)
+    if not session.queued_count:
+        return limit_bytes
+    in_flight = session.inflight.count_messages()
+    full_count = maximum_count(session) + in_flight
+    return min(limit_bytes, session.backlog_bytes * full_count // (session.queued_count + in_flight))
+
+
 def _within_cluster_limit(session: BacklogOwner, limit_bytes: int, message: Message | None = None) -> int:
     """Lower a limit to what a cluster's store allows, if the backlog is saved in one."""
     cluster_limit = session.context.cluster_limit

@@ -20,6 +20,14 @@ export const empty = text => html("p", { class: "empty" }, text);
 export const facts = values =>
   Object.entries(values).flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, value ?? "–")]);
 
+// A quoted name comes from a client, so its backticks mark no command.
+const NAME_OR_COMMAND = /(\B'(?:\\.|[^'\\])*'|\B"(?:\\.|[^"\\])*"|`[^`]+`)/;
+
+// Return the parts of a report, with each `command` as code.
+export const withCode = text =>
+  text.split(NAME_OR_COMMAND).map((part, index) =>
+    index % 2 && part.startsWith("`") ? html("code", { class: "mono" }, part.slice(1, -1)) : part);
+
 // Give `parent` these children. Existing nodes are reused, so a refresh keeps focus, selection and scrolling.
 export function render(parent, children) {
   const existing = [...parent.childNodes];

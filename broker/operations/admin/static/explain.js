@@ -1,7 +1,7 @@
 // Asks the broker why a client does or does not receive a topic.
 
 import { get } from "./api.js";
-import { badge, byId, html, onSubmit, render } from "./dom.js";
+import { badge, byId, html, onSubmit, render, withCode } from "./dom.js";
 
 const form = byId("explain-form");
 const card = byId("explanation");
@@ -15,7 +15,7 @@ export function askAbout(clientId) {
 function findingRow({ level, text, advice }) {
   return html("div", { class: "finding" },
     badge(level, level),
-    html("div", {}, html("p", {}, text), html("p", { class: "muted" }, advice)));
+    html("div", {}, html("p", {}, withCode(text)), html("p", { class: "muted" }, withCode(advice ?? ""))));
 }
 
 onSubmit(form, async values => {

@@ -2,7 +2,7 @@
 
 import { call, get } from "./api.js";
 import { groupLinks } from "./device-groups.js";
-import { byId, empty, facts, html, onSubmit, render, svg } from "./dom.js";
+import { byId, empty, facts, html, onSubmit, render, svg, withCode } from "./dom.js";
 import { bytes, compact, count, duration } from "./format.js";
 
 const WINDOWS_SECONDS = [30, 60, 120, 240, 600, 1200, 3600, 7200, 21600, 43200, 86400]; // the charts widen after a start
@@ -89,7 +89,7 @@ export function countProblems({ problems }) {
 
 function problemRow({ text, page }) {
   const link = page ? html("a", { href: `#${page}` }, "Details") : null;
-  return html("p", {}, `${text[0].toUpperCase()}${text.slice(1)}. `, link);
+  return html("p", {}, withCode(`${text[0].toUpperCase()}${text.slice(1)}. `), link);
 }
 
 export async function refresh(status) {

@@ -21,14 +21,13 @@ const perQueue = content => client => client.subscribed_to.map(cursor => html("d
 function logTable(kind, title, emptyText, moreColumns) {
   const search = byId(`${kind}-search`);
   const largest = byId(`${kind}-largest`);
-  const link = log =>
-    html("button", { class: "link mono clip", title: log.name, onclick: () => openDialog(kind, log) }, log.name);
+  const link = log => html("button", { class: "link mono", onclick: () => openDialog(kind, log) }, log.name);
   const table = new PagedTable(byId(`${kind}-list`), () => ({
     path: `${kind}s`,
     query: { search: search.value.trim(), order: largest.checked ? "largest" : "oldest" },
     emptyText,
     columns: [
-      [title, link],
+      [title, link, "wrap"],
       ["Messages", log => count(log.messages), "number"],
       ["Size", log => bytes(log.bytes), kind === "queue" ? "number optional" : "number"],
       ["Newest index", log => count(log.indexes.newest), "number optional"],
