@@ -32,6 +32,7 @@ from broker.store.budget import CLIENT_RESERVE_BYTES, DiskSpace
 from broker.store.pacing import DELIVERY_TABLES, PACED_TABLES, CommitPacer
 from broker.store.postponed import Postponed
 from broker.store.rows import encode_changes, message_row
+from broker.store.stall import STALL_CHECK_SECONDS, StallDetector
 from broker.store.waiters import FUTURE_WAITERS, CommitOrStallWaiter, FutureWaiter
 from broker.store.writer import WriterThread
 
@@ -41,8 +42,6 @@ SMALL_ROW_BYTES: Final = 256  # an estimate for a session or a subscription, wit
 RETRY_SECONDS = 1.0  # between attempts while the store cannot be written
 CLOCK_RECORD_SECONDS: Final = 1.0  # the clock is stored at most this often
 STOP_TIMEOUT_SECONDS: Final = 10.0  # how long `stop` waits for the disk
-STALL_SECONDS = 5.0  # a commit that takes longer counts as a failure until it ends
-STALL_CHECK_SECONDS: Final = 0.1
 # How often the event loop yields the GIL to a working writer.
 GIL_YIELD_INTERVAL_SECONDS: Final = 0.001
 GIL_YIELD_SECONDS: Final = 0.0001  # and for how long
@@ -142,15 +141,12 @@ class Journal:
         self._busy = False  # a closed batch is with the writer or waits for `_hook_writes`
         self._hook_writes: asyncio.Future[None] | None = None
         self._hand_over_scheduled = False
-        self._is_yielding_gil = False
-        self._idle_loop_timer: asyncio.TimerHandle | None = None  # for `_yield_gil`, while the loop is idle
+        self._is_watching_writer = False
+        self._idle_loop_timer: asyncio.TimerHandle | None = None  # for `_watch_writer`, while the loop is idle
         self._loop_sampled_at = 0.0
         self._loop_cpu_seconds = 0.0  # at that time
         self._loop_was_busy = True  # until that time
-        self._writing_seconds = 0.0  # for which the event loop has seen the writer work on the current batch
-        self._writer_checked_at = 0.0
-        self._is_stalled = False
-        self._stall_error: StoreError | None = None
+        self._stall = StallDetector("" if store is None else store.path)
         self._pacer = CommitPacer()
         self._is_urgent = False  # the open batch changes a table that is not paced, or holds up a backlog
         self._is_hurried = False  # more than the acknowledgement of a message waits for it
@@ -460,8 +456,8 @@ class Journal:
         self._queries += 1
         try:
             answer = self._writer.query(read)
-            if not self._is_yielding_gil:
-                self._yield_gil()
+            if not self._is_watching_writer:
+                self._watch_writer()
             return await answer
         except StoreError as error:
             raise StoreUnavailable(error) from None
@@ -623,11 +619,10 @@ class Journal:
         self._start_writing(writer, batch)
 
     def _start_writing(self, writer: WriterThread, batch: Batch) -> None:
-        self._writing_seconds = 0.0
-        self._writer_checked_at = monotonic()
+        self._stall.begin_commit()
         writer.submit(batch)
-        if not self._is_yielding_gil:
-            self._yield_gil()
+        if not self._is_watching_writer:
+            self._watch_writer()
 
     def _on_hooks_written(
         self, writer: WriterThread, batch: Batch, hook_writes: asyncio.Future[None]
@@ -671,27 +666,27 @@ class Journal:
                 if changes[number] is None:
                     del changes[number]
 
-    def _yield_gil(self) -> None:
-        """Release the GIL briefly and repeatedly while the writer has work.
+    def _watch_writer(self) -> None:
+        """While the writer has work, release the GIL for it repeatedly, and check for a stalled disk.
 
         A loop that is busy with sockets retakes the GIL before the writer wakes, which starves it.
         """
         writer, loop = self._writer, self._loop
-        self._is_yielding_gil = False
+        self._is_watching_writer = False
         self._idle_loop_timer = None
         if (self._busy or self._queries) and writer is not None and loop is not None:
-            self._is_yielding_gil = True
+            self._is_watching_writer = True
             is_loop_busy = self._is_loop_busy()
             if is_loop_busy:
                 writer.let_work(GIL_YIELD_SECONDS)
-            if self._busy and self._hook_writes is None and not self._is_stalled:
-                self._check_for_stall()
-            if self._is_stalled:
-                loop.call_later(STALL_CHECK_SECONDS, self._yield_gil)
+            if self._busy and self._hook_writes is None and (error := self._stall.check()) is not None:
+                self._report_stall(error)
+            if self._stall.error is not None:
+                loop.call_later(STALL_CHECK_SECONDS, self._watch_writer)
             elif is_loop_busy:
-                loop.call_later(GIL_YIELD_INTERVAL_SECONDS, self._yield_gil)
+                loop.call_later(GIL_YIELD_INTERVAL_SECONDS, self._watch_writer)
             else:
-                self._idle_loop_timer = loop.call_later(IDLE_LOOP_CHECK_SECONDS, self._yield_gil)
+                self._idle_loop_timer = loop.call_later(IDLE_LOOP_CHECK_SECONDS, self._watch_writer)
 
     def _is_loop_busy(self) -> bool:
         """Return True if the event loop has lately used enough CPU time to be in the writer's way."""
@@ -710,14 +705,11 @@ class Journal:
         if self._idle_loop_timer is not None and not self._queries:
             self._idle_loop_timer.cancel()
             self._idle_loop_timer = None
-            self._is_yielding_gil = False
-        if self._is_stalled:
-            self._is_stalled = False
-            log.warning(
-                "the commit ended after %.0f s", STALL_SECONDS + monotonic() - self._writer_checked_at
-            )
-            if self.failure is self._stall_error:
+            self._is_watching_writer = False
+        if self._stall.error is not None:
+            if self.failure is self._stall.error:
                 self.failure = None
+            log.warning("the commit ended after %.0f s", self._stall.end_stall())
         (changes, fsync), self._in_progress = self._in_progress, ({}, Fsync.NEVER)
         if failure is not None:
             self._merge(changes, fsync)
@@ -768,20 +760,10 @@ class Journal:
 
     # ---- failure
 
-    def _check_for_stall(self) -> None:
-        """Treat the store as failing once a commit has taken too long. The commit itself goes on."""
-        now = monotonic()
-        # A longer gap means that the process was not running, which is not the disk's fault.
-        self._writing_seconds += min(now - self._writer_checked_at, STALL_CHECK_SECONDS)
-        self._writer_checked_at = now
-        if self._writing_seconds < STALL_SECONDS or self.store is None:
-            return
-        self._is_stalled = True
+    def _report_stall(self, error: StoreError) -> None:
+        """Treat the store as failing, because a commit has taken too long. The commit itself goes on."""
         if self.failure is None:
-            self._stall_error = StoreError(
-                f"{self.store.path}: the disk has not answered for {STALL_SECONDS:g} s"
-            )
-            self._report_failure(self._stall_error)
+            self._report_failure(error)
         if self.may_postpone:
             for waiter in tuple(self._waiting):
                 if isinstance(waiter, StallWaiter) and not waiter.on_stall():

@@ -415,12 +415,12 @@ async def test_notes_and_held_rows_wait_for_hook_holds(bench: Bench, table: Tabl
 
 @with_bench()
 async def test_slow_hook_is_not_taken_for_a_hanging_disk(bench, monkeypatch):
-    monkeypatch.setattr("broker.store.journal.STALL_SECONDS", 0)
+    monkeypatch.setattr("broker.store.stall.STALL_SECONDS", 0)
     keeper = Keeper(bench)
     until = keeper.hold()
     bench.put(1, table=Table.NOTE)
     await bench.turn()
-    bench.journal._yield_gil()  # as it does while a query is running
+    bench.journal._watch_writer()  # as it does while a query is running
     assert bench.journal.failure is None
     monkeypatch.undo()
     until.set_result(None)

@@ -28,7 +28,7 @@ from tests.support.peer import run_async, settle
 )
 @run_async
 async def test_growing_queue_is_a_problem(tmp_path, monkeypatch, counts, state, cause):
-    monkeypatch.setattr("broker.store.journal.STALL_SECONDS", 3600)
+    monkeypatch.setattr("broker.store.stall.STALL_SECONDS", 3600)
     config = load(None, {}, ["limits.default_receive_maximum=20", "capacity.sweep_interval=0"])
     async with Machine(tmp_path, config) as machine, contextlib.AsyncExitStack() as stack:
         subscriber = machine.peer()
