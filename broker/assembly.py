@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 from broker.app.application import Router
 from broker.broadcast.service import BroadcastService
@@ -173,6 +173,17 @@ def add_bridge_service(core: Core, config: Config) -> None:
         services.insert(next(at for at, each in enumerate(services) if isinstance(each, MqttServer)), bridges)
 
 
+@runtime_checkable
+class FileKeepingHook(Protocol):
+    """A hook with files beside the store, such as `MessageLog`, which a plain broker does not import."""
+
+    def use_store_time(self, store_time: StoreTime) -> None:
+        """Measure the age of the files in the broker's store time."""
+
+    def give_way_to(self, store_path: str) -> None:
+        """Leave room for this store if it is on the same volume."""
+
+
 def build_core(
     config: Config,
     user_hooks: Sequence[HookBase],
@@ -195,10 +206,10 @@ def build_core(
     )
     journal = make_journal(config, clock)
     for hook in all_hooks:
-        if hasattr(hook, "use_store_time"):  # a MessageLog
+        if isinstance(hook, FileKeepingHook):
             hook.use_store_time(store_time)
-        if journal.store is not None and hasattr(hook, "give_way_to"):
-            hook.give_way_to(journal.store.path)
+            if journal.store is not None:
+                hook.give_way_to(journal.store.path)
     shortage = Shortage(budget, journal.disk if journal.has_store else None)
     retained = retained_store_type(config, clock, wall)(
         capacity.maximum_retained_messages,

@@ -138,9 +138,8 @@ class Client:
         self.read_state = ReadState.IDLE
         self.pause: Pause | None = None  # what the read loop waits for, and the input behind that
         self.reader: PacketReader | None = None  # borrowed for CONNECT or for an incomplete packet
-        self.reads_without_fast_lane = (
-            0  # this many reads use the fast lane only if they hold several packets
-        )
+        # This many reads use the fast lane only if they hold several packets.
+        self.reads_without_fast_lane = 0
         self.task: asyncio.Task[Any] | None = None  # the task of the read loop, if it needs one
         self.last_packet_at = 0.0  # before CONNECT, the time at which the connection was accepted
         self.parked_in: list[Client] | None = None  # owned by the server's SweepSchedule
