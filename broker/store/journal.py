@@ -142,9 +142,7 @@ class Journal:
         self._hook_writes: asyncio.Future[None] | None = None
         self._hand_over_scheduled = False
         self._is_watching_writer = False
-        self._idle_loop_timer: asyncio.TimerHandle | None = (
-            None  # runs `_watch_writer` in an idle loop
-        )
+        self._idle_loop_timer: asyncio.TimerHandle | None = None  # runs `_watch_writer` in an idle loop
         self._loop_sampled_at = 0.0
         self._loop_cpu_seconds = 0.0  # at that time
         self._loop_was_busy = True  # until that time

@@ -148,6 +148,13 @@ def test_crowds_measures_each_event_for_both_trees() -> None:
     assert all(float(row[4]) >= 1 for row in body)
 
 
+@pytest.mark.full
+def test_slow_paths_delivers_every_load() -> None:
+    head, _, *body = rows(run("slow_paths", "--scale", "0.02", "--rounds", "1"))
+    assert len(head) == 3 and len(body) == 9
+    assert all(cell.endswith(" 0 lost") for row in body for cell in row[1:])
+
+
 def test_generator_reports_a_server_with_another_protocol() -> None:
     """Plain MQTT where WebSocket is wanted: an answer of the generator's own, and exit status 2."""
     done = subprocess.run(
