@@ -173,7 +173,8 @@ class Pace:
             measured = self._measured
         self._measured = min(measured, self.rate)
         if is_costly and is_similar and not self._is_rough:
-            self._return_seconds = min(3 * self._return_seconds, MAX_RETURN_SECONDS)
+            if self._busy_seconds >= RETURN_SECONDS:  # a link that keeps breaking fails at any pace
+                self._return_seconds = min(3 * self._return_seconds, MAX_RETURN_SECONDS)
         else:
             self._return_seconds = RETURN_SECONDS
         self._is_rough = is_first
