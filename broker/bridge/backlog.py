@@ -104,7 +104,7 @@ class BridgeBacklog(TopicSink):
 
     def takes(self, qos: int) -> bool:
         """Return True if messages of this QoS are queued now."""
-        return self._context.is_connected or qos >= self._offline_qos
+        return self._context.is_online or qos >= self._offline_qos
 
     def describe_refusal(self, outgoing: Message) -> str:
         """Return why there is no room for a message, or "" if there is."""
@@ -153,6 +153,11 @@ class BridgeBacklog(TopicSink):
             if count % TOPICS_PER_STEP == 0:
                 await sleep(0)
 
+    def forget_changes(self) -> None:
+        """Call this instead of `add_changed` if the backlog has the changes already."""
+        for topic_name in list(self._changed_topics):
+            self._forget_change(topic_name)
+
     def add_current(self, topic_name: str) -> bool:
         """Append a topic's retained value. Return False if none can go out. Raise MqttError without room."""
         core = self._context.core
@@ -179,7 +184,7 @@ class BridgeBacklog(TopicSink):
             self.write(source, message.with_(retain=True))
 
     def _record_change(self, message: Message) -> bool:
-        """Note a retained message instead of queueing it. Return False if there are too many topics."""
+        """Note that a retained value has changed. Return False if there are too many topics."""
         topic_name = message.topic_name
         if len(self._changed_topics) >= MAX_CHANGED_TOPICS and topic_name not in self._changed_topics:
             return False
@@ -244,7 +249,10 @@ class BridgeBacklog(TopicSink):
             self._context.drop(message, reason)
             return message, UNMATCHED
         if message.retain:
-            self._forget_change(message.topic_name)
+            if self._context.is_connected or self._context.settings.queue_offline:
+                self._forget_change(message.topic_name)
+            else:  # the backlog is discarded if the reconnection fails
+                self._record_change(message)
             self.differences.record_change(message)
         if batch:
             return message, Receipt(True, batch)
@@ -262,7 +270,7 @@ class BridgeBacklog(TopicSink):
             return None
         if settings.maximum_messages and self._count_queued(log) + len(messages) > settings.maximum_messages:
             return None
-        lowest_qos = 0 if context.is_connected else self._offline_qos
+        lowest_qos = 0 if context.is_online else self._offline_qos
         run = []
         for message in messages:
             target = self._rules.translate(message.topic_name)
@@ -318,7 +326,7 @@ class BridgeBacklog(TopicSink):
     def _count_queued(self, log: Log) -> int:
         """Return the number of messages besides those that may be in flight."""
         context = self._context
-        return self.progress.unfinished(log) - (context.settings.in_flight if context.is_connected else 0)
+        return self.progress.unfinished(log) - (context.settings.in_flight if context.is_online else 0)
 
     def _full_error(self, setting: str) -> QuotaExceeded:
         return QuotaExceeded(

@@ -48,6 +48,8 @@ class BridgeContext:
         self.source = Sender("client", info.client_id, info, allows_answer=self._allows_answer)
         self.outgoing_rules, self.incoming_rules = build_rules(settings)
         self.is_connected = False
+        # Also true while the bridge replaces a connection in order to send messages again.
+        self.is_online = False
         self.sent = 0
         self.received = 0
         self.last_error = ""

@@ -37,6 +37,7 @@ NO_RETAINED: Final = 2  # a value of Retain Handling
 TICK_SECONDS: Final = 0.25
 BEHIND_SECONDS: Final = 60.0  # a backlog that takes longer at the link's pace is a problem
 QUICK_RETRY_SECONDS: Final = 1.0  # from the start of a connection that a packet may have ended to the next
+RECONNECT_SECONDS: Final = 10.0  # the bridge's own reconnection counts as an outage if it takes longer
 
 
 class Link:
@@ -58,7 +59,7 @@ class Link:
         self.changed_at = core.clock()  # when the link last came up or went down
         self.connections = 0
         self._is_loaded = False
-        self._needs_retained = False  # the remote broker has lost its session, or was restored
+        self._needs_retained = False  # the remote broker may have lost or missed some
         self._may_blame_packet = False
 
     def gauges(self) -> dict[str, int]:
@@ -164,6 +165,9 @@ class Link:
                     if self._core.clock() - began >= STABLE_SECONDS:
                         backoff.reset()
                     break
+                if self.context.is_online and dialer.address == self.address:
+                    self._go_offline()
+                    await self.backlog.trim()
             if self._may_blame_packet:
                 await sleep(min(settings.retry_delay, began + QUICK_RETRY_SECONDS - self._core.clock()))
             else:
@@ -177,6 +181,9 @@ class Link:
             await self._load_progress()
             await self._record_filters()
             connection = await dialer.dial()
+            if self._core.clock() - self.changed_at > RECONNECT_SECONDS:
+                context.is_online = False
+            self._needs_retained |= self._may_lack_retained(connection, dialer)
             self.address = dialer.address
             self.limits = connection.limits
             await self._serve(connection)
@@ -195,6 +202,20 @@ class Link:
         except* Exception:
             log.exception("bridge %s: unexpected error", self._settings.name)
 
+    def _go_offline(self) -> None:
+        """Treat the time since the last connection as an outage. This may be repeated."""
+        self.context.is_online = False
+        self.backlog.close()
+        if not self._settings.queue_offline:
+            self.outbox.discard()
+
+    def _may_lack_retained(self, connection: OutgoingConnection, dialer: Dialer) -> bool:
+        """Return True if the broker behind a new connection should get all retained messages."""
+        has_session = connection.connack.session_present
+        if self.context.is_online and dialer.address == self.address:
+            return not (has_session or self._settings.clean_start)
+        return not (has_session and self._settings.queue_offline)
+
     async def _record_filters(self) -> None:
         """Store new filters before subscribing, so that a later run with other rules can unsubscribe."""
         context = self.context
@@ -209,15 +230,16 @@ class Link:
     async def _serve(self, connection: OutgoingConnection) -> None:
         context = self.context
         sender = None
+        follows_outage = not context.is_online
         try:
             receiver = Receiver(context, connection, self.differences)
             if not connection.connack.session_present:
                 self.outbox.forget_session()
                 receiver.forget_session()
-                self._needs_retained = True
             await self._check_remote_store(connection)
-            if not self._settings.queue_offline:
-                self.outbox.discard()
+            if follows_outage:
+                self._go_offline()  # a restart or a slow reconnection may have left a backlog
+            context.is_online = True
             self._set_connected(True)
             log.info("bridge %s: connected to %s", self._settings.name, self.address)
             async with asyncio.TaskGroup() as tasks:
@@ -226,7 +248,7 @@ class Link:
                 await self._publish_local_state()
                 await self._publish_remote_state(connection)
                 await self._subscribe(connection, receiver, two_way=False)
-                await self._synchronize(connection)
+                await self._synchronize(connection, follows_outage)
                 self.differences.begin_fetch()
                 sender = Sender(context, self.outbox, connection)
                 sender.start()
@@ -247,9 +269,8 @@ class Link:
             may_blame_request = self._requests.finish(ending)
             may_blame_message = sender is not None and sender.stop(is_explained=may_blame_request)
             self._may_blame_packet = may_blame_request or may_blame_message
-            self.backlog.close()
-            if not self._settings.queue_offline:
-                self.outbox.discard()
+            if sender is None or not sender.has_timed_out:
+                self._go_offline()
             await connection.close(send_will=bool(context.state_topic))
 
     async def _check_remote_store(self, connection: OutgoingConnection) -> None:
@@ -378,7 +399,7 @@ class Link:
             self.context.refused_filters[topic_filter] = reason
             self.context.warn("subscribe", f"cannot subscribe to {quote(topic_filter)}: {reason}")
 
-    async def _synchronize(self, connection: OutgoingConnection) -> None:
+    async def _synchronize(self, connection: OutgoingConnection, follows_outage: bool) -> None:
         """Bring the remote broker up to date after an outage, a new session or a change of the rules."""
         context = self.context
         settings = self._settings
@@ -389,13 +410,15 @@ class Link:
         previous = json.loads(self._core.notes.get(context.note_key) or b"{}")
         if connection.connack.session_present and self._core.notes.durable and "out" not in previous:
             self.differences.mark_outdated()  # the store that knew this session is lost
-        is_current = settings.queue_offline and not self._needs_retained
         retain = settings.retain and connection.limits.retain_available
         self.backlog.open()
-        if retain and not (is_current and previous.get("out") == current["out"]):
+        if retain and (self._needs_retained or previous.get("out") != current["out"]):
             await self.backlog.add_retained()
         self._needs_retained = False
-        await self.backlog.add_changed()
+        if follows_outage:
+            await self.backlog.add_changed()
+        else:
+            self.backlog.forget_changes()
         await self._core.journal.drain(STABLE_SECONDS)
         await self._unsubscribe(connection, set(previous.get("in", ())).difference(current["in"]))
         if current != previous:

@@ -53,7 +53,7 @@ class Sender:
         self._retained_at = -inf  # when the latest retained message was sent
         self._pace_timer: asyncio.TimerHandle | None = None
         self._last_answered = 0  # the highest `Flight.attempt` with an answer on this connection
-        self._has_timed_out = False
+        self.has_timed_out = False  # the sender has ended the connection in order to send messages again
         self._window = min(context.settings.in_flight, connection.limits.receive_maximum)
         # mosquitto acknowledges and discards an MQTT 3 client's QoS 2 messages beyond its own window.
         self._qos2_window = self._window if context.is_v5 else min(self._window, DEFAULT_QOS_2_WINDOW_3X)
@@ -104,7 +104,7 @@ class Sender:
                 self._record_loss(unanswered, ending.reason_code)
         for flight in unanswered:
             flight.sent_at = None
-        return is_related or self._has_timed_out
+        return is_related or self.has_timed_out
 
     def _record_loss(self, unanswered: list[Flight], reason_code: int | None) -> None:
         for flight in unanswered:
@@ -457,7 +457,7 @@ class Sender:
             lost = overdue if pace.is_slowed or len(overdue) >= MIN_STALLED else lost
         if len(lost) < (1 if pace.is_slowed else MIN_DISCARDED) or not pace.record_loss(lost, now):
             return False
-        self._has_timed_out = True
+        self.has_timed_out = True
         self._connection.abort("messages were not acknowledged, so they are sent again more slowly")
         return True
 
@@ -489,5 +489,5 @@ class Sender:
         for flight in [first] if is_alone else overdue:
             if flight.topic_name == first.topic_name:
                 self._outbox.fail(flight, Failure.SILENCE, reason)
-        self._has_timed_out = True
+        self.has_timed_out = True
         self._connection.abort(f"a message on {quote(first.topic_name)} was not acknowledged")

@@ -147,7 +147,7 @@ class Bridge(Section):
     queue_full: Literal["refuse", "drop_newest"] = "refuse"
     """Whether a QoS 1 message that does not fit into the backlog is refused, or only delivered locally."""
     queue_offline: bool = True
-    """Queue outgoing messages while the link is down. If false, the backlog ends with each connection."""
+    """Queue outgoing messages while the link is down. If false, an outage also discards the backlog."""
     retain: bool = True
     """Keep the RETAIN flag of outgoing messages."""
     bridge_bit: bool = True
