@@ -14,10 +14,12 @@ from broker.errors import ConfigError, ReasonCode
 from broker.outgoing.mqtt import ConnectRefused, OutgoingConnection, connect, tls_context
 from broker.packet.packets import Connect, Will
 from broker.packet.raw import MAX_PACKET_ID
+from broker.runtime.timing import sleep
 from broker.session.session import NEVER_EXPIRES_INTERVAL
 
 RECEIVE_MAXIMUM: Final = 1000
 MAX_CONNECT_SECONDS: Final = 30
+MAX_PAUSE_SECONDS: Final = 1.0  # between attempts with and without the User Property
 TOPIC_AND_PROPERTIES_BYTES: Final = 128 << 10  # the Receiver applies the local limit to the payload
 
 
@@ -40,16 +42,44 @@ class Dialer:
     def __init__(self, context: BridgeContext, url: str) -> None:
         self._context = context
         self.address = parse_remote_address(url)
+        self.store_key = f"{context.note_key}/store/{self.address}"  # the note with a remote store's identity
+        self._refuses_property = False  # the remote broker has accepted CONNECT only without a User Property
 
     async def dial(self) -> OutgoingConnection:
         """Return an accepted connection. Raise OSError, or ConfigError if the TLS files are unreadable.
 
         Each call begins with the configured options and files, because the remote broker or they may change.
+
+        Azure Event Grid answers 0x83 to the User Property that asks for the identity of the store. A pybroker
+        gives the same code for a passing failure, and must still be asked. So the first connection without
+        the property is only a test, after which the property gets one more attempt.
         """
+        context = self._context
+        pause = min(context.settings.retry_delay, MAX_PAUSE_SECONDS)
+        while True:
+            try:
+                connection = await self._connect(asks_for_store=True)
+            except ConnectRefused as refusal:
+                is_pybroker = context.core.notes.get(self.store_key) is not None
+                if is_pybroker or refusal.reason_code != ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR:
+                    raise
+                log.info("bridge %s: %s; trying without a User Property", context.settings.name, refusal)
+            else:
+                self._refuses_property = False
+                return connection
+            await sleep(pause)
+            connection = await self._connect(asks_for_store=False)
+            if self._refuses_property:
+                return connection
+            self._refuses_property = True
+            await connection.close()
+            await sleep(pause)
+
+    async def _connect(self, asks_for_store: bool) -> OutgoingConnection:
         context = self._context
         settings = context.settings
         tls = await asyncio.to_thread(load_tls_files, settings) if self.address.uses_tls else None
-        packet = self._build_packet()
+        packet = self._build_packet(asks_for_store)
         timeout = min(2 * settings.keep_alive, MAX_CONNECT_SECONDS)
         # CONNECT does not announce the limit, because the remote broker would then drop a message unnoticed.
         maximum_bytes = context.core.config.limits.maximum_packet_size + TOPIC_AND_PROPERTIES_BYTES
@@ -72,7 +102,7 @@ class Dialer:
                 connection.request_ids = range(MAX_PUBLISH_ID + 1, MAX_PACKET_ID + 1)
                 return connection
 
-    def _build_packet(self) -> Connect:
+    def _build_packet(self, asks_for_store: bool) -> Connect:
         context = self._context
         settings = context.settings
         return Connect(
@@ -86,7 +116,7 @@ class Dialer:
             properties={
                 "session_expiry_interval": 0 if settings.clean_start else NEVER_EXPIRES_INTERVAL,
                 "receive_maximum": RECEIVE_MAXIMUM,
-                "user_property": [IDENTITY_REQUEST],
+                "user_property": [IDENTITY_REQUEST] if asks_for_store else [],
             },
             bridge=settings.bridge_bit and not context.is_v5,
         )

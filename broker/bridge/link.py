@@ -181,12 +181,11 @@ class Link:
             await self._load_progress()
             await self._record_filters()
             connection = await dialer.dial()
-            if self._core.clock() - self.changed_at > RECONNECT_SECONDS:
-                context.is_online = False
+            context.is_online &= self._core.clock() - self.changed_at <= RECONNECT_SECONDS
             self._needs_retained |= self._may_lack_retained(connection, dialer)
             self.address = dialer.address
             self.limits = connection.limits
-            await self._serve(connection)
+            await self._serve(connection, dialer)
         except* (BrokerError, OSError) as errors:
             error = errors.exceptions[0]
             what = "lost the connection to" if self.connections > connections else "cannot connect to"
@@ -227,7 +226,7 @@ class Link:
             self._core.notes.put(context.note_key, json.dumps(stored).encode())
             await self._core.journal.drain(STABLE_SECONDS)
 
-    async def _serve(self, connection: OutgoingConnection) -> None:
+    async def _serve(self, connection: OutgoingConnection, dialer: Dialer) -> None:
         context = self.context
         sender = None
         follows_outage = not context.is_online
@@ -236,7 +235,7 @@ class Link:
             if not connection.connack.session_present:
                 self.outbox.forget_session()
                 receiver.forget_session()
-            await self._check_remote_store(connection)
+            await self._check_remote_store(connection, dialer.store_key)
             if follows_outage:
                 self._go_offline()  # a restart or a slow reconnection may have left a backlog
             context.is_online = True
@@ -273,11 +272,10 @@ class Link:
                 self._go_offline()
             await connection.close(send_will=bool(context.state_topic))
 
-    async def _check_remote_store(self, connection: OutgoingConnection) -> None:
+    async def _check_remote_store(self, connection: OutgoingConnection, key: str) -> None:
         """Notice that a remote pybroker has another store than at the last connection to its address."""
         pairs = connection.connack.properties.get("user_property", ())
         identity = dict(pairs).get(IDENTITY_PROPERTY, "").encode()
-        key = f"{self.context.note_key}/store/{self.address}"
         known = self._core.notes.get(key)
         if not identity or identity == known:
             return
