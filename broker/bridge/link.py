@@ -379,7 +379,6 @@ class Link:
         fetches_own: bool,
     ) -> None:
         no_local = not topic_filter.startswith("$share/")  # [MQTT-3.8.3-4]
-        qos = min(qos, connection.limits.maximum_qos)
         request = partial(SubscribeRequest, topic_filter, qos, retain_as_published=True)
         requests = [request(no_local=no_local)]
         if fetches_own and no_local:

@@ -15,6 +15,7 @@ import os
 import select
 import signal
 import socket
+import struct
 import time
 from collections.abc import Callable, Mapping
 from types import ModuleType
@@ -30,6 +31,7 @@ FALLBACK_DESCRIPTOR_LIMITS = (1 << 20, 1 << 16, 24_576, 10_240)
 PREALLOCATED_DESCRIPTORS = 16_384
 BLOCK_BYTES = 4096
 UNKNOWN_VOLUME_BYTES = 1 << 50
+TCP_PROGRESS = struct.Struct("=120xQ16xI")  # tcpi_bytes_acked and tcpi_notsent_bytes in Linux's tcp_info
 
 
 def _optional_module(name: str) -> ModuleType | None:
@@ -207,6 +209,19 @@ def allow_rebind(sock: socket.socket) -> None:
     """
     if not hasattr(socket, "SO_EXCLUSIVEADDRUSE"):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+
+
+def read_send_progress(sock: socket.socket | None) -> tuple[int, int]:
+    """Return the bytes that the TCP peer has acknowledged, and those that the kernel has yet to send.
+
+    Both are 0 if the system does not tell. TCP_INFO has another layout on the systems without TCP_CORK.
+    """
+    if sock is not None and hasattr(socket, "TCP_INFO") and hasattr(socket, "TCP_CORK"):
+        with contextlib.suppress(OSError, struct.error):
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_PROGRESS.size)
+            acknowledged, unsent = TCP_PROGRESS.unpack(info)
+            return acknowledged, unsent
+    return 0, 0
 
 
 def try_add_reader(sock: socket.socket, callback: Callable[[socket.socket], object]) -> bool:

@@ -6,6 +6,8 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import replace
+from math import inf
 from typing import Any, Final, cast
 
 from broker.errors import ReasonCode
@@ -38,6 +40,7 @@ from broker.packet.packets import (
 )
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.runtime.futures import fail, resolve
+from broker.runtime.system import read_send_progress
 from broker.transport.frames import Opcode
 from broker.transport.websocket_protocol import WebSocketProtocol
 
@@ -102,6 +105,7 @@ class OutgoingConnection(asyncio.BufferedProtocol):
         self._timer: asyncio.TimerHandle | None = None
         self._has_heard = True  # since the last check of Keep Alive
         self._unsent_bytes = 0  # at that check
+        self._acknowledged_bytes = inf  # by TCP at that check, if the kernel had more to send
 
     @property
     def request_ids(self) -> range:
@@ -138,8 +142,12 @@ class OutgoingConnection(asyncio.BufferedProtocol):
     async def subscribe(
         self, requests: Iterable[SubscribeRequest], properties: Properties = NO_PROPERTIES
     ) -> Suback:
-        """Send SUBSCRIBE and return the SUBACK, whose Reason Codes may be refusals."""
-        return cast(Suback, await self._request(Subscribe(0, list(requests), properties)))
+        """Send SUBSCRIBE and return the SUBACK, whose Reason Codes may be refusals.
+
+        No request exceeds the server's Maximum QoS, because AWS IoT Core does not answer one for QoS 2.
+        """
+        limited = [replace(each, qos=min(each.qos, self.limits.maximum_qos)) for each in requests]
+        return cast(Suback, await self._request(Subscribe(0, limited, properties)))
 
     async def unsubscribe(
         self, topic_filters: Iterable[str], properties: Properties = NO_PROPERTIES
@@ -292,12 +300,16 @@ class OutgoingConnection(asyncio.BufferedProtocol):
         """Ping once in each period, and give up after a period without any sign of the server."""
         assert self._transport is not None
         unsent_bytes = self._transport.get_write_buffer_size()
-        is_alive = self._has_heard or self._is_reading_paused or unsent_bytes < self._unsent_bytes
-        if not is_alive:
+        acknowledged_bytes, kernel_bytes = read_send_progress(self._transport.get_extra_info("socket"))
+        # On a slow link, the ping waits behind data. Without such data, TCP's acknowledgements prove
+        # nothing, because the kernel of a frozen server sends them too.
+        is_advancing = unsent_bytes < self._unsent_bytes or acknowledged_bytes > self._acknowledged_bytes
+        if not (self._has_heard or self._is_reading_paused or is_advancing):
             self.abort(f"the server has not answered for {self._protocol.keep_alive} s (Keep Alive)")
             return
         self._has_heard = False
         self._unsent_bytes = unsent_bytes
+        self._acknowledged_bytes = acknowledged_bytes if kernel_bytes else inf
         self._pings.append(None)
         self.send(Pingreq())
         self._timer = self._loop.call_later(self._protocol.keep_alive, self._check_keep_alive)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import socket
 import ssl
 
 import pytest
@@ -142,6 +143,34 @@ async def test_every_wait_ends_with_the_connection(answer, text, reason_code):
         errors = await asyncio.gather(*waits, return_exceptions=True)
         assert set(errors) == {await connection.wait_ended()}
         assert text in str(errors[0]) and errors[0].reason_code == reason_code
+
+
+async def test_keep_alive_spares_a_slow_upload_until_the_server_freezes():
+    loop = asyncio.get_running_loop()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        listener.setblocking(False)
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        connecting = asyncio.create_task(connect(address, Connect("c", keep_alive=1)))
+        server, _ = await loop.sock_accept(listener)
+    with server:
+        await loop.sock_recv(server, 4096)
+        await loop.sock_sendall(server, CONNACK)
+        connection = await connecting
+        await connection.publish(Publish("t", bytes(600_000)))
+        for _ in range(70):  # for over three periods of Keep Alive
+            await loop.sock_recv(server, 4096)
+            await asyncio.sleep(0.05)
+        assert not connection.ended.done()
+        assert "Keep Alive" in str(await asyncio.wait_for(connection.wait_ended(), 60))
+
+
+async def test_a_subscription_asks_for_no_more_than_the_maximum_qos(site):
+    remote = site.scripted(lambda packet: 0, {"maximum_qos": 1})  # it grants what is asked for
+    connection = await connect(f"127.0.0.1:{remote.port}", Connect("c"))
+    answer = await connection.subscribe([SubscribeRequest("a", 2), SubscribeRequest("b", 0)])
+    await connection.close()
+    assert answer.reason_codes == [1, 0]
 
 
 async def test_an_invalid_message_does_not_end_the_connection():
