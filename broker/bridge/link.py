@@ -106,7 +106,7 @@ class Link:
             yield f"has set {_count_messages(gauges['set_aside'])} aside"
 
     def explain_refusal(self, topic_filter: str) -> str:
-        """Return why the bridge is not subscribed to a remote filter, or ""."""
+        """Return why the remote broker refuses a filter, or ""."""
         reason = self.context.refused_filters.get(topic_filter)
         return reason or self._requests.find_reason(_name_subscription(topic_filter))
 
@@ -292,6 +292,7 @@ class Link:
         context.is_connected = is_connected
         context.incoming_problem = ""
         context.refused_filters.clear()
+        context.granted_filters.clear()
         self.connections += is_connected
         self.changed_at = self._core.clock()
 
@@ -395,6 +396,8 @@ class Link:
             reason = describe_reason(answer.reason_codes[0], answer.properties)
             self.context.refused_filters[topic_filter] = reason
             self.context.warn("subscribe", f"cannot subscribe to {quote(topic_filter)}: {reason}")
+        else:
+            self.context.granted_filters.add(topic_filter)
 
     async def _synchronize(self, connection: OutgoingConnection, follows_outage: bool) -> None:
         """Bring the remote broker up to date after an outage, a new session or a change of the rules."""

@@ -3,6 +3,8 @@
 MQTT 3.1.1 allows that answer to a SUBSCRIBE, an UNSUBSCRIBE or a PUBLISH that is not authorized. Requests go
 out together at first. Each one that is unanswered when the connection ends becomes a suspect, and goes alone
 on the next. If that ends too, the request is *forbidden*: it is left out, and tried again at long intervals.
+
+A request that is merely ignored is *overdue*: it is a problem until its answer comes or the connection ends.
 """
 
 from __future__ import annotations
@@ -14,12 +16,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker.bridge.context import BridgeContext
+from broker.hook.validation import future_error
 from broker.outgoing.mqtt import ConnectionEnded, OutgoingConnection, describe_reason
 from broker.outgoing.mqtt.errors import UNRELATED_CODES
 from broker.runtime.backoff import Backoff
+from broker.runtime.futures import start_task
 
 TIMEOUT_SECONDS: Final = 5.0  # sending begins even if the remote broker ignores a request
 RETRY_DELAYS: Final = Backoff(first=60.0, maximum=3600.0, factor=4.0)  # each attempt may cost the connection
+NO_ANSWER: Final = "the remote broker has not answered"
 
 Request = Callable[[], Awaitable[object]]
 
@@ -39,6 +44,8 @@ class Requests:
         self._suspects: dict[str, Suspicion] = {}
         self._postponed: dict[str, Request] = {}  # the forbidden ones that this connection has left out
         self._unanswered: dict[str, bool] = {}  # on this connection, and whether each went alone
+        self._overdue: set[str] = set()
+        self._tasks: list[asyncio.Task[None]] = []  # one for each request on this connection
 
     def find_reason(self, name: str) -> str:
         """Return why a request is forbidden, or "" if it is not."""
@@ -46,10 +53,9 @@ class Requests:
 
     async def make(self, connection: OutgoingConnection, requests: Mapping[str, Request]) -> None:
         """Make the requests that are not forbidden. Raise ConnectionEnded."""
-        trusted = [name for name in requests if name not in self._suspects]
-        with suppress(TimeoutError):
-            async with asyncio.timeout(TIMEOUT_SECONDS):
-                await asyncio.gather(*(self._make_one(name, requests[name], False) for name in trusted))
+        trusted = {name: request for name, request in requests.items() if name not in self._suspects}
+        if trusted:
+            await self._make_and_wait(trusted, is_alone=False)
         for name, request in requests.items():
             if self.find_reason(name):
                 self._postponed[name] = request
@@ -62,6 +68,7 @@ class Requests:
         for name in names:
             self._suspects.pop(name, None)
             self._postponed.pop(name, None)
+            self._overdue.discard(name)
 
     async def retry_forbidden(self, connection: OutgoingConnection) -> None:
         """Make the forbidden requests that are due. Call this regularly. Raise ConnectionEnded."""
@@ -74,13 +81,26 @@ class Requests:
         with suppress(TimeoutError):
             async with asyncio.timeout(TIMEOUT_SECONDS):
                 await connection.ping()  # the connection has survived all that was sent before
-        with suppress(TimeoutError):
-            async with asyncio.timeout(TIMEOUT_SECONDS):
-                await self._make_one(name, request, True)
+        await self._make_and_wait({name: request}, is_alone=True)
+
+    async def _make_and_wait(self, requests: Mapping[str, Request], is_alone: bool) -> None:
+        """Wait for a limited time. The requests go on afterwards, so that a late answer counts."""
+        tasks = {name: start_task(self._make_one(name, each, is_alone)) for name, each in requests.items()}
+        self._tasks += tasks.values()
+        for task in tasks.values():
+            task.add_done_callback(future_error)  # the connection may end when no caller waits
+        await asyncio.wait(tasks.values(), timeout=TIMEOUT_SECONDS)
+        for name, task in tasks.items():
+            if task.done():
+                task.result()
+            else:
+                self._overdue.add(name)
+                self._context.warn("request", f"cannot {name}: {NO_ANSWER} within {TIMEOUT_SECONDS:g} s")
 
     async def _make_one(self, name: str, request: Request, is_alone: bool) -> None:
         self._unanswered[name] = is_alone
         await request()
+        self._overdue.discard(name)
         self._unanswered.pop(name, None)
         self._suspects.pop(name, None)
 
@@ -89,6 +109,10 @@ class Requests:
         unanswered = self._unanswered
         self._unanswered = {}
         self._postponed.clear()
+        self._overdue.clear()
+        for task in self._tasks:
+            task.cancel()
+        self._tasks.clear()
         if ending is None or not ending.by_server or ending.reason_code in UNRELATED_CODES:
             return False
         for name, was_alone in unanswered.items():
@@ -103,4 +127,6 @@ class Requests:
         return bool(unanswered)
 
     def problems(self) -> list[str]:
-        return [f"cannot {name}: {each.reason}" for name, each in self._suspects.items() if each.reason]
+        reasons = {name: each.reason for name, each in self._suspects.items() if each.reason}
+        reasons |= dict.fromkeys(sorted(self._overdue), NO_ANSWER)
+        return [f"cannot {name}: {reason}" for name, reason in reasons.items()]

@@ -7,6 +7,7 @@ import pytest
 from broker import Config, Http
 from broker.cli.main import main
 from broker.config import Bridge, Store
+from broker.packet.packets import Suback, Subscribe
 from tests.bridge.conftest import free_port, gauge, topic
 from tests.operations.admin.chromium import MARKUP
 from tests.operations.admin.chromium import browser as browser
@@ -61,6 +62,47 @@ def test_a_dead_bridge_is_shown(start, ctl):
     assert explain(edge, "a/x", qos=0) == ("no", ["subscribed", "bridge_offline"])
     assert explain(edge, "b") == ("no", ["no_matching_filter"])
     assert "bridge_incoming" in explain(edge, "in/x")[1]
+
+
+def explain_incoming(edge, topic_name, name="up"):
+    finding = edge.get("explain", client=f"$bridge/{name}", topic=topic_name)["findings"][0]
+    return finding["level"], finding["code"]
+
+
+def test_a_dead_bridge_claims_no_subscription(start):
+    assert explain_incoming(start(free_port()), "in/x") == ("warning", "bridge_incoming")
+
+
+@pytest.mark.parametrize(
+    ("reason_code", "remaining", "finding"),
+    [
+        (2, [], ("ok", "bridge_incoming")),
+        (
+            0x87,
+            ["the bridge 'far' cannot subscribe to 'c/#': Not authorized (0x87)"],
+            ("warning", "not_authorized"),
+        ),
+    ],
+)
+def test_a_subscription_is_a_problem_until_its_suback(
+    site, start, monkeypatch, caplog, reason_code, remaining, finding
+):
+    monkeypatch.setattr("broker.bridge.requests.TIMEOUT_SECONDS", 0.05)
+    remote = site.scripted()
+    remote.ignored_types = (Subscribe,)
+    rules = (topic("c/dose", "in", qos=2), topic("c/#", "in"))
+    edge = start(site.scripted().port, Bridge(name="far", address=f"127.0.0.1:{remote.port}", topics=rules))
+    text = "cannot subscribe to 'c/#': the remote broker has not answered"
+    wait_until(lambda: problems(edge) == [f"the bridge 'far' {text}"])
+    assert text in caplog.text
+    assert {explain_incoming(edge, name, "far") for name in ("c/dose", "c/x")} == {
+        ("warning", "bridge_incoming")
+    }
+
+    (request,) = remote.of_type(Subscribe)
+    edge.run(remote.send(Suback(request.packet_id, [reason_code])))
+    wait_until(lambda: problems(edge) == remaining)
+    assert {explain_incoming(edge, name, "far") for name in ("c/dose", "c/x")} == {finding}
 
 
 def test_a_message_that_is_being_retried_is_shown(site, start, ctl):

@@ -55,13 +55,26 @@ def _check_link(link: Link, qos: int) -> Iterator[Finding]:
 
 def _check_incoming(link: Link, topic_name: str) -> Iterator[Finding]:
     context = link.context
-    for rule in context.incoming_rules.all:
-        if not match(rule.new_prefix + rule.topic_filter.removeprefix(rule.old_prefix), topic_name):
-            continue
-        subscription = quote(rule.subscription)
-        if reason := link.explain_refusal(rule.subscription):
-            text = f"The remote broker refuses the subscription to {subscription}: {reason}."
-            yield Finding("warning", "not_authorized", text, "Grant the bridge read access there.")
-        else:
-            yield Finding("ok", "bridge_incoming", f"The bridge receives this topic through {subscription}.")
-        return
+    rules = context.incoming_rules.all
+    remote_topics = {
+        rule.old_prefix + topic_name.removeprefix(rule.new_prefix)
+        for rule in rules
+        if rule.can_produce(topic_name)
+    }
+    # The bridge may have subscribed to the wider filter of another rule.
+    filters = [
+        rule.subscription for rule in rules if any(match(rule.topic_filter, each) for each in remote_topics)
+    ]
+    if granted := [each for each in filters if each in context.granted_filters]:
+        yield Finding("ok", "bridge_incoming", f"The bridge receives this topic through {quote(granted[0])}.")
+    elif refused := next(filter(link.explain_refusal, filters), ""):
+        reason = link.explain_refusal(refused)
+        text = f"The remote broker refuses the subscription to {quote(refused)}: {reason}."
+        yield Finding("warning", "not_authorized", text, "Grant the bridge read access there.")
+    elif filters:
+        cause = "the bridge is not connected"
+        advice = "See `pybroker ctl bridges`."
+        if context.is_connected:
+            cause = "the remote broker has not confirmed a subscription on this connection"
+            advice += " Some services ignore a subscription with qos = 2."
+        yield Finding("warning", "bridge_incoming", f"A rule lets this topic in, but {cause}.", advice)
