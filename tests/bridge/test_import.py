@@ -36,6 +36,10 @@ def convert(tmp_path, capsys):
         ("max_queued_messages 10\nmax_queued_bytes 5000", {"maximum_messages": 10, "maximum_bytes": 5000}),
         ("notification_topic s", {"state_topic": "s", "local_state_topic": "s"}),
         ("notifications_local_only 1\nnotification_topic s", {"state_topic": "", "local_state_topic": "s"}),
+        ("max_inflight_messages 1", {"in_flight": 1}),
+        ("max_inflight_messages 19", {"in_flight": 19}),
+        ("max_inflight_messages 20", {"in_flight": 100}),
+        ("max_inflight_messages 0", {"in_flight": 100}),
         ("notifications false", {"state_topic": "", "local_state_topic": ""}),
         ("restart_timeout 2 20 60", {"retry_delay": 2, "maximum_retry_delay": 20}),
         ("bridge_tls_use_os_certs true", {"address": "tls://127.0.0.1:1", "ca": ""}),
@@ -47,6 +51,11 @@ def test_options(convert, lines, expected):
     assert {name: getattr(bridge, name) for name in expected} == expected
     assert (bridge.topics[0].filter, bridge.topics[0].qos) == ("$share/g/a/#", 2)
     assert report.count("warning") == report.count("warning: configuration")
+
+
+def test_several_addresses_get_a_warning(convert):
+    _, report = convert("connection up\naddresses 127.0.0.1:1 127.0.0.1:2\ntopic a out\n")
+    assert "returns to its first address only when a connection ends" in report
 
 
 @pytest.mark.parametrize("program", ["pybroker", full("mosquitto")])

@@ -10,6 +10,7 @@ from broker.operations.migration.directives import CIPHERS
 from broker.operations.migration.scope import Directive, Report, Scope, Table, without_empty
 
 VERSIONS = {"mqttv31": "3.1.1", "mqttv311": "3.1.1", "mqttv50": "5"}
+MOSQUITTO_WINDOW = 20  # the default of max_inflight_messages
 
 
 def translate_bridge(scope: Scope, general: Scope) -> Table:
@@ -30,6 +31,8 @@ def translate_bridge(scope: Scope, general: Scope) -> Table:
     if local_clean_start is None:
         local_clean_start = clean_start
     addresses = [_url(word, uses_tls) for directive in scope.all("address") for word in directive.words]
+    if len(addresses) > 1:
+        scope.say("warning", "address", "a bridge returns to its first address only when a connection ends")
     topics = [_topic(directive, scope.report) for directive in scope.all("topic")]
     table = without_empty(
         {
@@ -50,6 +53,7 @@ def translate_bridge(scope: Scope, general: Scope) -> Table:
             "queue_offline": False if local_clean_start else None,
             "keep_alive": scope.number("keepalive_interval") or 60,
             **_retry_delays(scope),
+            "in_flight": _window(general),
             "maximum_packet_size": scope.number("bridge_max_packet_size") or None,
             "maximum_messages": general.number("max_queued_messages") or None,
             "maximum_bytes": general.number("max_queued_bytes") or None,
@@ -70,6 +74,12 @@ def _url(address: str, uses_tls: bool) -> str:
     if ":" in host:
         host = f"[{host.strip('[]')}]"
     return f"{'tls' if uses_tls else 'tcp'}://{host}:{port}"
+
+
+def _window(general: Scope) -> int | None:
+    """Return a window that was lowered on purpose. A restated default would only slow a distant link."""
+    window = general.number("max_inflight_messages") or 0
+    return window if 0 < window < MOSQUITTO_WINDOW else None
 
 
 def _retry_delays(scope: Scope) -> Table:
