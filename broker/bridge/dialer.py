@@ -44,15 +44,25 @@ class Dialer:
         self.address = parse_remote_address(url)
         self.store_key = f"{context.note_key}/store/{self.address}"  # the note with a remote store's identity
         self._refuses_property = False  # the remote broker has accepted CONNECT only without a User Property
+        self._has_trial_session = False  # the remote session began with a trial connection
 
     async def dial(self) -> OutgoingConnection:
         """Return an accepted connection. Raise OSError, or ConfigError if the TLS files are unreadable.
 
         Each call begins with the configured options and files, because the remote broker or they may change.
+        """
+        connection = await self._negotiate()
+        if self._has_trial_session:
+            self._has_trial_session = False
+            connection.connack.session_present = False
+        return connection
 
-        Azure Event Grid answers 0x83 to the User Property that asks for the identity of the store. A pybroker
+    async def _negotiate(self) -> OutgoingConnection:
+        """Connect, and ask for the identity of the remote store if that is allowed.
+
+        Azure Event Grid answers 0x83 to the User Property that carries this question. A pybroker
         gives the same code for a passing failure, and must still be asked. So the first connection without
-        the property is only a test, after which the property gets one more attempt.
+        the property is only a trial, after which the property gets one more attempt.
         """
         context = self._context
         pause = min(context.settings.retry_delay, MAX_PAUSE_SECONDS)
@@ -72,6 +82,7 @@ class Dialer:
             if self._refuses_property:
                 return connection
             self._refuses_property = True
+            self._has_trial_session |= not connection.connack.session_present
             await connection.close()
             await sleep(pause)
 

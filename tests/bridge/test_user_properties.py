@@ -1,4 +1,4 @@
-"""A remote broker answers CONNECT with 0x83: for its User Property, as Azure Event Grid does, or by chance."""
+"""A remote broker answers CONNECT with 0x83: for its User Property, as Event Grid does, or by chance."""
 
 import pytest
 
@@ -45,3 +45,22 @@ def test_a_passing_refusal_does_not_hide_a_restore(site, caplog, at_first, later
     wait_until(lambda: gauge(edge, "connections") == 2)
     assert "was restored or replaced" in caplog.text
     assert all("user_property" in each.properties for each in remote.of_type(Connect))
+
+
+@pytest.mark.parametrize("keeps_session", [False, True])
+def test_the_trial_connection_does_not_hide_a_lost_session(site, tmp_path, keeps_session):
+    def answer(packet):
+        remote.session_present = remote.connections > 0
+        return 0x83 if "user_property" in packet.properties else 0
+
+    remote = site.scripted()
+    remote.refuse_connect = answer
+    for payload in (b"first", b"second"):
+        edge = site.bridged(remote.port, topic("#"), store=tmp_path / "db")
+        edge.publish("ready", "", qos=1)
+        wait_until(lambda edge=edge: gauge(edge, "sent"))
+        edge.publish(payload.decode(), payload, qos=1, retain=True)
+        wait_until(lambda edge=edge: not gauge(edge, "queued"))
+        edge.close()
+        remote.connections = int(keeps_session)
+    assert remote.accepted.count(b"first") == (1 if keeps_session else 2)
