@@ -25,6 +25,7 @@ from broker.errors import DestinationRefused, DestinationRejected, Reject, Unava
 from broker.packet.message import Message
 from broker.queues.handlers.reports import WorkerReport
 from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.misspellings import advise_user_name
 from broker.runtime.outages import unwrap_group
 from broker.runtime.payloads import encode_result
 from broker.runtime.timing import monotonic
@@ -125,7 +126,9 @@ class Calls:
                 0 < entry.delivery.offset <= self.last_rejectable_offset for entry in entries
             ):
                 return None, DestinationRejected(str(error))
-            return None, unwrap_group(error)
+            cause = unwrap_group(error)
+            advise_user_name(cause)
+            return None, cause
 
     async def _call(self, entries: list[Entry]) -> Any:
         handler = self._handler

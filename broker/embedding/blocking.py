@@ -14,6 +14,7 @@ from broker.embedding.arguments import check_callable
 from broker.embedding.local import NOT_A_DECORATOR, LocalSubscription
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
+from broker.runtime.misspellings import advise_user_name
 from broker.runtime.timing import monotonic
 
 log = logging.getLogger("broker")
@@ -111,7 +112,8 @@ class CallbackThread(threading.Thread):
     def _handle(self, message: Message) -> None:
         try:
             self._callback(message)
-        except Exception:
+        except Exception as error:
+            advise_user_name(error)
             text = "the callback for %s failed on %s"
             log.exception(text, quote(self._topic_filter), quote(message.topic_name))
 

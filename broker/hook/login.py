@@ -8,7 +8,6 @@ from math import inf
 from typing import Literal, Protocol
 
 from broker.errors import NotAuthorized
-from broker.runtime.misspellings import advise_user_name
 
 Action = Literal["read", "write"]
 
@@ -61,9 +60,6 @@ class Login:
 
     async def before_subscribe(self, client_id: str, topic_filter: str) -> None:
         """Fetch the rules again, if they may have gained this filter since the login."""
-
-
-advise_user_name(Login)
 
 
 class CertificateLogin(Login):

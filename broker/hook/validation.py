@@ -24,6 +24,7 @@ from broker.packet.message import Message, _as_subclass
 from broker.packet.packets import NO_PROPERTIES, SubscribeRequest
 from broker.packet.properties import Place, convert_properties, property_block
 from broker.runtime.diagnostics import LogLimiter
+from broker.runtime.misspellings import advise_user_name
 from broker.topic.name import check_topic_name
 
 log = logging.getLogger("broker.hook")
@@ -75,8 +76,9 @@ def note_slow_call(method: HookMethod, seconds: float, warnings: LogLimiter) -> 
 
 
 def log_hook_failure(method: HookMethod) -> None:
-    log.exception("hook %s failed in %s", method.hook, method.event)
     error = sys.exception()
+    advise_user_name(error)
+    log.exception("hook %s failed in %s", method.hook, method.event)
     for observer in method.observers:
         if error is not None:
             observer(f"{method.hook}.{method.event}", error)

@@ -54,7 +54,6 @@ from broker.packet.payloads import payload_bytes
 from broker.packet.reader import PacketReader, Readers
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import resolve, start_task
-from broker.runtime.misspellings import advise_user_name
 from broker.session.alias import OutboundAliases, encode_aliased
 from broker.session.backlog import Backlog
 from broker.session.session import Session
@@ -775,6 +774,3 @@ class Client:
         if self.optional.inbound_aliases is not None:
             self.optional.inbound_aliases.clear()
         self.connection.close()
-
-
-advise_user_name(Client)

@@ -9,7 +9,6 @@ from typing import Any, Literal
 from broker.core.denials import Denial
 from broker.core.devices import Departure, Visit
 from broker.core.state import Core
-from broker.runtime.misspellings import advise_user_name
 from broker.runtime.unix_time import unix_time
 from broker.stats import Refusal
 
@@ -69,9 +68,6 @@ class DeviceInfo:
     denied_reads: int = 0
     denied_read_topic: str | None = None
     denied_read_at: float | None = None
-
-
-advise_user_name(DeviceInfo)
 
 
 def device_ids(core: Core) -> Iterator[str]:

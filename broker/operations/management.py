@@ -16,7 +16,6 @@ from broker.mqtt.state import MqttState
 from broker.operations.device_info import DeviceInfo, describe_device, device_ids
 from broker.packet.message import Message, as_message
 from broker.packet.packets import SubscribeRequest
-from broker.runtime.misspellings import advise_user_name
 from broker.runtime.timing import sleep
 from broker.session.context import NEVER
 from broker.session.session import Session
@@ -55,9 +54,6 @@ class SessionInfo:
     message_bytes: int
     expiry_interval: int
     expires_in: int | None
-
-
-advise_user_name(SessionInfo)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,7 +26,6 @@ from broker.packet.raw import packet_id_bytes as halves
 from broker.packet.raw import topic_size
 from broker.packet.wire import Seen, TopicNames, read_varint, string_bytes, varint_bytes
 from broker.runtime.bounded import BoundedCache
-from broker.runtime.misspellings import advise_user_name
 from broker.runtime.payloads import encode_payload
 
 if TYPE_CHECKING:
@@ -357,9 +356,6 @@ class Message:
         """
         self._size = size
         self._preset = varint_bytes(len(wire)) + wire
-
-
-advise_user_name(Message)
 
 
 def _as_subclass(plain: Message, model: Message) -> Message:

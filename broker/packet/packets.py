@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, NoReturn
 
 from broker.packet.enums import Version
-from broker.runtime.misspellings import advise_user_name
 
 Properties = Mapping[str, Any]
 
@@ -87,9 +86,6 @@ class Connect:
     will: Will | None = None
     properties: Properties = NO_PROPERTIES
     bridge: bool = False
-
-
-advise_user_name(Connect)
 
 
 @dataclass(slots=True)

@@ -1,12 +1,17 @@
 """A wrong first guess fails with advice."""
 
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
-from broker import BackgroundBroker, ClientInfo, Connect, Message, RemoteBroker
+import broker as package
+from broker import BackgroundBroker, RemoteBroker
 from broker.hook.login import Login
+from broker.mqtt.client import Client
+from tests.support.made import hook
 from tests.support.peer import Peer, memory_broker, run_async
+from tests.support.waiting import wait_until
 
 
 def check_decorator_fails(broker):
@@ -38,16 +43,46 @@ def test_subscribe_as_a_decorator_advises_on_in_other_brokers():
         check_remote()
 
 
+def test_every_attribute_of_a_public_class_can_be_read():
+    exported = [getattr(package, name) for name in package.__all__]
+    for owner in (Login, Client, *(each for each in exported if isinstance(each, type))):
+        assert [name for name in vars(owner) if not hasattr(owner, name)] == [], owner
+
+
+@pytest.mark.parametrize(
+    ("mistake", "is_advised"),
+    [
+        (lambda client, packet: client.username, True),
+        (lambda client, packet: packet.username, True),
+        (lambda client, packet: Login("ada").username, True),
+        (lambda client, packet: setattr(client, "username", "ada"), True),
+        (lambda client, packet: client.certificate.username, False),
+        (lambda client, packet: client.name, False),
+    ],
+)
 @run_async
-async def test_username_advises_user_name():
-    async with memory_broker() as broker:
+async def test_log_of_a_hook_advises_user_name(mistake, is_advised, caplog):
+    async with memory_broker(hooks=[hook(on_connect=mistake)]) as broker:
+        assert (await Peer(broker).connect("c")).reason_code == 0x83
+    assert ("use user_name" in caplog.text) == is_advised
+
+
+@run_async
+async def test_log_of_a_login_advises_user_name(caplog):
+    broker = memory_broker()
+    broker.login(lambda client: client.username)
+    async with broker:
         await Peer(broker).connect("c")
-        for subject in (Connect(), ClientInfo("c"), Login("ada"), Message("t"), broker.clients["c"]):
-            with pytest.raises(AttributeError, match="no attribute 'username'; use user_name"):
-                subject.username  # noqa: B018
-            assert "username" not in dir(subject) and "user_name" in dir(subject)
-    with pytest.raises(AttributeError, match="use user_name"):
-        ClientInfo("c").username = "ada"
+    assert "use user_name" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["handler", "callback"])
+def test_log_of_a_subscriber_advises_user_name(kind, caplog):
+    with BackgroundBroker(listen="memory:") as broker:
+        register = broker.on("t", attempts=1) if kind == "handler" else partial(broker.subscribe, "t")
+        register(lambda message: message.username)
+        broker.publish("t")
+        wait_until(lambda: "use user_name" in caplog.text, "the log has no advice")
 
 
 def test_subclass_can_have_a_username():
@@ -57,3 +92,5 @@ def test_subclass_can_have_a_username():
 
     assert Account("a", username="b").username == "b"
     assert "username" in dir(Account("a", username="b"))
+    with pytest.raises(TypeError, match="username"):
+        Account("a")

@@ -29,7 +29,6 @@ from broker.mqtt.listeners import Endpoint, Listeners
 from broker.operations.mounts import check_not_replaced
 from broker.operations.reloading import apply_user_changes
 from broker.runtime.diagnostics import quote
-from broker.runtime.misspellings import advise_user_name
 from broker.runtime.text_files import Lines, edit_lines, in_steps
 from broker.transport.address import parse_address
 
@@ -60,9 +59,6 @@ class User:
     rules: list[str]
     connections: int
     is_banned: bool = False
-
-
-advise_user_name(User)
 
 
 class ChangedLine(NamedTuple):
