@@ -92,7 +92,7 @@ class HookCaller:
         if message is None or method.is_built_in:
             self.notify_now(method, args)
             return
-        given = message.copy()
+        given = _copy_for_notification(method, message)
         self.notify_now(method, (args[0], given, *args[2:]))
         message.mark = given.mark
 
@@ -156,6 +156,21 @@ class HookCaller:
             check_notification_result(method, await self.call(method, *args))
         except Exception:
             log_hook_failure(method)
+
+
+def _copy_for_notification(method: HookMethod, message: Message) -> Message:
+    """Return the copy kept for this hook, or a new one if there is none or the hook has changed it."""
+    copies = message._hook_copies
+    kept = None if copies is None else copies.get(method.position)
+    if kept is not None and is_unchanged(kept, message):
+        kept.mark = message.mark
+        return kept
+    copy = message.copy()
+    if method.keeps_copy:
+        if copies is None:
+            copies = message._hook_copies = {}
+        copies[method.position] = copy
+    return copy
 
 
 def _reject_coroutine(method: HookMethod, result: Any) -> Any:

@@ -43,7 +43,7 @@ class HookMethod:
     """One hook's handler for one event."""
 
     __slots__ = (
-        "blocked_seconds", "call", "event", "hook", "is_built_in", "observers", "position",
+        "blocked_seconds", "call", "event", "hook", "is_built_in", "keeps_copy", "observers", "position",
         "returned_none", "returned_verdict", "transforms", "usual_verdict", "warned",
     )  # fmt: skip
 
@@ -56,6 +56,8 @@ class HookMethod:
         self.event = event
         self.call: Callable[..., Any] = getattr(hook, event)
         self.is_built_in = type(hook).__module__.startswith("broker.")  # so it needs no copy of a message
+        # The hook may match an acknowledgement with its delivery by the identity of the message.
+        self.keeps_copy = event in ("on_delivered", "on_acknowledged") and "on_acknowledged" in hook.provides
         self.transforms = event == "on_publish_received"  # its result replaces the message
         self.blocked_seconds = 0.0  # in slow calls since the last warning; see `note_slow_call`
         self.warned = False  # an unexpected result has been logged

@@ -139,6 +139,8 @@ class Message:
     # The encoded form of `properties`, or None until it is known.
     block: PropertyBlock | None = field(init=False, repr=False, compare=False)
     mark: Any = field(init=False, repr=False, compare=False)
+    # The copies that hooks get at each delivery and acknowledgement, by the position of the hook.
+    _hook_copies: dict[int, Message] | None = field(init=False, repr=False, compare=False)
     _size: int = field(init=False, repr=False, compare=False)
     _frames: Frames | None = field(init=False, repr=False, compare=False)
     _preset: bytes | None = field(init=False, repr=False, compare=False)  # see `preset`
@@ -166,6 +168,7 @@ class Message:
         self.record = None
         self.block = None
         self.mark = None
+        self._hook_copies = None
         self._size = -1
         self._frames = None
         self._preset = None
