@@ -23,6 +23,11 @@ CHANGED_DEFAULTS = {
     "queues.overflow",
     "tls.handshake_timeout",
 }
+# The record of 0.11.0 lists `username` for six classes, but reading it only raised AttributeError.
+NEVER_WORKED = {
+    f"broker:{name}: lost username"
+    for name in ("ClientInfo", "Connect", "DeviceInfo", "Message", "SessionInfo", "User")
+}
 
 
 def released(kind):
@@ -43,6 +48,7 @@ def test_names_and_signatures():
             problems.append(f"{name}: missing")
         else:
             problems += [f"{name}: {change}" for change in breaking_changes(old, new)]
+    problems = [each for each in problems if each not in NEVER_WORKED]
     assert not problems, "\n".join(problems)
 
 
