@@ -180,6 +180,10 @@ class Message:
         """The same as `topic_name`, under the name that paho-mqtt and aiomqtt use."""
         return self.topic_name
 
+    @topic.setter
+    def topic(self, topic_name: str) -> None:
+        self.topic_name = topic_name
+
     @property
     def text(self) -> str:
         """The payload decoded as UTF-8."""

@@ -373,6 +373,7 @@ async def test_assignment_in_a_delivery_hook_reaches_only_its_subscriber(names, 
 INVALID = [
     ("payload", "text", 0x83),
     ("topic_name", "a/+", 0x90),
+    ("topic", "a/+", 0x90),
     ("topic_name", "", 0x90),
     ("topic_name", None, 0x83),
     ("qos", 3, 0x83),
@@ -422,6 +423,15 @@ async def test_valid_assignment_reaches_the_subscriber(event, waits, kind):
         subscriber = await connect(broker, "s", "#")
         assert await (await connect(broker, "p")).publish("t", b"x", 1) == 0
         assert (await subscriber.expect(Publish)).payload == b"new"
+
+
+@pytest.mark.parametrize(("event", "waits"), ASSIGNING)
+@run_async
+async def test_topic_can_be_assigned_by_its_short_name(event, waits):
+    async with memory_broker(hooks=[assigning(event, "topic", "v2/t", waits)]) as broker:
+        subscriber = await connect(broker, "s", "#")
+        assert await (await connect(broker, "p")).publish("t", b"x", 1) == 0
+        assert (await subscriber.expect(Publish)).topic_name == "v2/t"
 
 
 @run_async
