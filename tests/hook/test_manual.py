@@ -32,7 +32,7 @@ def test_guide_says_which_events_can_be_async():
 
 
 @run_async
-async def test_examples_work_together(tmp_path, monkeypatch):
+async def test_examples_work_together(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     hooks = []
     for block in re.findall(r"```python\n(.*?)```", CONTRACT.read_text(), re.DOTALL):
@@ -40,6 +40,7 @@ async def test_examples_work_together(tmp_path, monkeypatch):
         exec(block, names)
         hooks.append(names[re.search(r"class (\w+)", block)[1]]())
     async with memory_broker(hooks=hooks, clock=Clock()) as broker:
+        assert caplog.messages == []
         presence = aiter(broker.subscribe("presence/+"))
         for password in (None, b"", b"wrong"):
             assert (await Peer(broker).connect(user_name="ann", password=password)).reason_code == 0x87

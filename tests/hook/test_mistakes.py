@@ -155,6 +155,38 @@ def subclass(**methods):
 
 
 @pytest.mark.parametrize(
+    ("name", "method", "warns"),
+    [
+        ("on_authenticate", lambda self, client, username, password: None, True),
+        ("on_auth", lambda self, client, username, password: None, True),
+        ("on_auth", lambda self, client, user, secret: None, True),
+        ("on_auth", lambda self, client_id, name, passwd: None, True),
+        ("on_auth", staticmethod(lambda client, user, secret: None), True),
+        ("on_auth", lambda self, client, method, password: None, False),
+        ("on_auth", lambda self, user, mechanism, user_data: None, False),
+        ("on_auth", lambda *arguments: None, False),
+    ],
+)
+def test_password_check_that_is_never_called_leads_to_the_login_function(name, method, warns, caplog):
+    class Base(HookBase):
+        def on_auth(self, client, method, data): ...
+
+    Broker(hooks=[type("Auth", (Base,), {name: method})()])
+    assert ["@broker.login" in text for text in warnings_in(caplog)] == [True] * warns
+
+
+def test_on_auth_that_on_connect_calls_is_not_reported(caplog):
+    class Auth(HookBase):
+        def on_connect(self, client, packet):
+            return self.on_auth(client, packet.user_name, packet.password)
+
+        def on_auth(self, client, user_name, password): ...
+
+    Broker(hooks=[Auth()])
+    assert warnings_in(caplog) == []
+
+
+@pytest.mark.parametrize(
     ("hooks", "text"),
     [
         ([Login], "hooks=[Login()], got the class Login"),
