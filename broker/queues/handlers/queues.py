@@ -41,6 +41,7 @@ REMIND_SECONDS = 3600.0
 RECALL_SECONDS = 1.5  # for the worker's answer
 RECALL_POLL_SECONDS = 0.02
 MAX_SUCCESSORS = 100  # a client names them, and each moved message is compared with all
+NO_HANDLER = "this program no longer has that handler, so new messages are no longer kept for it"
 
 
 class HandlerQueues:
@@ -58,6 +59,7 @@ class HandlerQueues:
         self._is_cluster = is_cluster
         self._existing: dict[str, str] = {}  # the Topic Filters, by log name
         self._embedded: dict[str, str] = {}  # the same for the handlers of this program
+        self._left_over: set[str] = set()  # found at the start, and without an embedded handler since
         self._progress: dict[str, tuple[int, float]] = {}  # the count of settled messages, and since when
         self._problems: dict[str, str] = {}
         self._warned_at: dict[str, float] = {}
@@ -66,6 +68,7 @@ class HandlerQueues:
 
     def add_embedded(self, log_name: str) -> None:
         self._embedded[log_name] = handler_filter(log_name) or ""
+        self._left_over.discard(log_name)
 
     def keep_embedded(self, log_names: Iterable[str]) -> None:
         """Forget the program's other handlers."""
@@ -104,6 +107,7 @@ class HandlerQueues:
         return queues
 
     async def load(self) -> None:
+        self._left_over = self._existing.keys() - self._embedded
         await self.dead_letters.refresh(tuple(self._existing))
 
     def count_waiting(self, log_name: str) -> int:
@@ -328,6 +332,8 @@ class HandlerQueues:
         try:
             if log_name in self._logs and log_name not in self._embedded:
                 await self._logs.remove(log_name)
+                if log_name in self._left_over and not forward_name(log_name):
+                    logger.warning("deleted the empty queue %s: %s", log_name.removeprefix(QUEUE), NO_HANDLER)
         except StoreUnavailable as error:
             logger.debug("cannot delete %s: %s", log_name, error)  # the store reports its own failure
 
@@ -340,8 +346,8 @@ class HandlerQueues:
             )
         if is_abandoned:
             return (
-                f"{waiting} messages wait in the queue {queue} or among its dead letters, but this program "
-                "no longer has that handler; if you have renamed it, keep its former name with "
+                f"{waiting} messages wait in the queue {queue} or among its dead letters, but {NO_HANDLER}; "
+                "if you have renamed it, keep its former name with "
                 f"@broker.on(..., name={handler_name(log.name)!r}). Otherwise move them with "
                 "broker.queues.move_backlog or `pybroker ctl move`, or delete the queue"
             )
