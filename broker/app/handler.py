@@ -210,6 +210,18 @@ class Handler:
             except TypeError as error:
                 raise TypeError(f"parameter {name} of {function.name}: {error}") from None
             self._warn_of_near_miss(name, pattern)
+            self._warn_of_unused_default(name)
+
+    def _warn_of_unused_default(self, name: str) -> None:
+        """Warn if the parameter for the payload looks like a setting, as `limit: float = 30.0` does."""
+        default = self.function.parameters[name].default
+        if default is EMPTY or default is None or (isinstance(default, str | bytes) and not default):
+            return
+        text = (
+            "parameter %s of handler %s gets the payload, so its default is never used; "
+            "for a fixed value, use functools.partial, and otherwise remove the default"
+        )
+        log.warning(text, name, self.name)
 
     def _warn_of_near_miss(self, name: str, pattern: TopicPattern) -> None:
         """Warn if the parameter for the payload was probably meant to get the topic, or a part of it."""

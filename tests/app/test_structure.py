@@ -4,6 +4,7 @@ import asyncio
 import threading
 from contextvars import ContextVar
 from datetime import UTC, datetime
+from functools import partial
 from typing import Annotated
 
 import pytest
@@ -225,3 +226,25 @@ async def test_batch_waits_as_long_as_it_is_told_but_not_beyond_a_stop():
             await broker.publish("t", number)
             await asyncio.sleep(0.07)
     assert batches == [[0, 1, 2], [3]]
+
+
+@pytest.mark.parametrize(
+    ("parameters", "bound", "warns"),
+    [
+        ("message, limit: float = 30.0", {}, True),
+        ("table: str = 'readings'", {}, True),
+        ("value: int = 0", {}, True),
+        ("value: float | None = None", {}, False),
+        ("text: str = ''", {}, False),
+        ("data: bytes = b''", {}, False),
+        ("oven: int = 1", {}, False),
+        ("message, limit=30.0", {}, False),
+        ("value: float, limit: float = 30.0", {}, False),
+        ("message, limit: float = 30.0", {"limit": 40.0}, False),
+    ],
+)
+def test_default_that_the_payload_replaces_gets_a_warning(parameters, bound, warns, caplog):
+    names = {}
+    exec(f"def alarm({parameters}): ...", names)
+    Router().on("ovens/{oven}")(partial(names["alarm"], **bound))
+    assert ["its default is never used" in text for text in caplog.messages] == [True] * warns

@@ -45,9 +45,10 @@ def load_app(path, code, monkeypatch):
 
 
 @pytest.mark.parametrize(("path", "code"), list(find_programs()))
-def test_good_readings_between_bad_ones_are_handled(path, code, tmp_path, monkeypatch):
+def test_good_readings_between_bad_ones_are_handled(path, code, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     app = load_app(path, code, monkeypatch)
+    assert caplog.messages == []
     handled = []
 
     @app.middleware
