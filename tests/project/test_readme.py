@@ -3,21 +3,22 @@
 import os
 import shlex
 import signal
+import socket
 import sqlite3
 import subprocess
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 
 from broker.testing import MqttBroker
 from tests.project.manual import ROOT, blocks
 from tests.support.ports import free_port
-from tests.support.tools import require_tool
+from tests.support.waiting import wait_until
 from tests.system.platforms.pythons import NATIVE
 
-[HOOKED] = blocks(ROOT / "README.md", "python")
+DECORATED, HOOKED = blocks(ROOT / "README.md", "python")
 [SERVER] = blocks(ROOT / "docs/index.md", "python")
 [CLIENTS] = blocks(ROOT / "docs/index.md", "sh")
 
@@ -58,23 +59,52 @@ def test_server_checks_logins_and_stops_quietly(tmp_path):
         assert line.endswith("(failed login)") and server.returncode == 0
 
 
-@pytest.mark.parametrize(("stop", "exit_code"), [(signal.SIGINT, 0), (signal.SIGTERM, -signal.SIGTERM)])
-def test_hook_greets_a_client_and_stops_quietly(tmp_path, stop, exit_code):
+@contextmanager
+def serve(program, folder, stop=signal.SIGINT):
+    """Yield the program's process, and a function that runs a client's command against it."""
     port = free_port()
-    command = [require_tool("mosquitto_pub", install="mosquitto-clients"), "-h", "127.0.0.1", "-p", str(port)]
-    source = HOOKED.replace("1883", str(port))
+    (folder / ".venv").symlink_to(sys.prefix)
+
+    def run(command):
+        script = command.replace(" -t ", f" -h 127.0.0.1 -p {port} -t ")
+        return subprocess.run(["sh", "-ec", script], cwd=folder, capture_output=True, text=True, timeout=60)
+
+    def is_listening():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    source = program.replace("1883", str(port))
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "env": os.environ | NATIVE.environ}
-    with subprocess.Popen([sys.executable, "-uc", source], text=True, cwd=tmp_path, **options) as server:
+    with subprocess.Popen([sys.executable, "-uc", source], text=True, cwd=folder, **options) as server:
         try:
-            for _ in range(600):
-                if not (done := subprocess.run([*command, "-i", "ann", "-t", "t", "-n"])).returncode:
-                    break
-                time.sleep(0.1)
             assert server.stdout.readline().startswith("starting")
-            assert not done.returncode and server.stdout.readline() == "hello, ann\n"
+            wait_until(is_listening, "the program does not listen")
+            yield server, run
         finally:
             server.send_signal(stop)
-        assert server.communicate() == ("", "") and server.returncode == exit_code
+        server.output, server.log = server.communicate()
+
+
+def test_login_admits_only_its_user_and_the_handler_gets_the_reading(tmp_path):
+    user, stranger = blocks(ROOT / "README.md", "sh")[2].splitlines()
+    guesses = [user.replace("-u ann -P secret", each) for each in ("-u eve", "-u ann", "-u ann -P wrong")]
+    with serve(DECORATED, tmp_path) as (server, run):
+        assert run(user).returncode == 0
+        assert server.stdout.readline() == "kitchen 21.5\n"
+        for command in (stranger, *guesses):
+            assert "refused the connection" in run(command).stderr
+    assert (server.output, server.returncode) == ("", 0)
+    assert all("failed login" in line for line in server.log.splitlines())
+
+
+@pytest.mark.parametrize(("stop", "exit_code"), [(signal.SIGINT, 0), (signal.SIGTERM, -signal.SIGTERM)])
+def test_hook_sees_messages_refuses_a_topic_and_stops_quietly(tmp_path, stop, exit_code):
+    with serve(HOOKED, tmp_path, stop) as (server, run):
+        assert run(".venv/bin/pybroker pub -i ann -q 1 -t open -m hi").returncode == 0
+        assert run(".venv/bin/pybroker pub -i ann -q 1 -t private -m hi").returncode != 0
+    assert server.output == "ann open b'hi'\nann private b'hi'\n"
+    assert all("private" in line for line in server.log.splitlines())
+    assert server.returncode == exit_code
 
 
 def test_forward_fills_its_table(tmp_path):

@@ -177,7 +177,7 @@ def check_readme(shell):
     port = free_port()
     address = f"tcp://127.0.0.1:{port}"
     (shell.folder / ".venv").symlink_to("venv")
-    _, greeting, _, recording, pipeline = blocks(ROOT / "README.md", "sh")
+    _, greeting, _, _, recording, pipeline = blocks(ROOT / "README.md", "sh")
     record = shlex.split(recording.splitlines()[1])
     reading, update = pipeline.splitlines()
     index = ROOT / "docs/index.md"
@@ -197,10 +197,10 @@ def check_readme(shell):
             assert server.returncode == 0
 
     for page, clients, text in (
-        (ROOT / "README.md", greeting, "hello,"),
+        (ROOT / "README.md", greeting, "greetings/first"),
         (index, *blocks(index, "sh"), "first hello"),
     ):
-        [program] = blocks(page, "python")
+        program = blocks(page, "python")[-1]
         program = program.replace("port=1883, ", "").replace("Broker(", f"Broker(port={port}, ")
         (shell.folder / "app.py").write_text(program)
         serve_clients(clients, text, "python", "-u", "app.py")
