@@ -1,7 +1,7 @@
 """Map the statements of the MQTT standards to their tests.
 
 `python -m tests.conformance.coverage_table` updates docs/reference/conformance.md, and `--print` prints
-the tables instead. Statements come from `tables/`. Tests are found by name, without importing them.
+its summary instead. Statements come from `tables/`. Tests are found by name, without importing them.
 """
 
 from __future__ import annotations
@@ -155,22 +155,11 @@ def generate() -> str:
         lines.append(
             f"| {title} | {len(mine)} | {len(bound)} | {proven} | {count} | {len(mine) - len(bound)} |"
         )
-    for standard, title in STANDARDS.items():
-        lines += ["", f"## {title}", "", "| ID | Section | Requirement | Tests |", "|---|---|---|---|"]
-        lines += [_line(one) for one in found if one.standard == standard]
     return "\n".join(lines)
 
 
-def _line(one: Statement) -> str:
-    shown = str(len(one.tests) or "")
-    if one.binds == "client":
-        shown = "client only"
-    requirement = one.requirement.replace("|", "&#124;")
-    return f"| {one.id} | {one.section} | {requirement} | {shown or '**none**'} |"
-
-
 def document(old: str) -> str:
-    """Return *old* with its tables regenerated."""
+    """Return *old* with its summary regenerated."""
     before, _, rest = old.partition(BEGIN)
     _, _, after = rest.partition(END)
     return f"{before}{BEGIN}\n\n{generate()}\n\n{END}{after}"
