@@ -107,6 +107,7 @@ nav:
           - repository/ARCHITECTURE.md
           - development/fast-lane.md
           - development/design-storage.md
+          - development/store-tables.md
           - development/design-cluster.md
           - development/design-hooks.md
           - development/design-web.md

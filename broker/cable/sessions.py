@@ -1,4 +1,4 @@
-"""Sessions that a client can restore by sid. They are kept as notes; see docs/reference/store-format.md."""
+"""Sessions that a client can restore by sid. They are kept as notes; see docs/development/store-tables.md."""
 
 from __future__ import annotations
 

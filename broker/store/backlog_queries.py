@@ -17,7 +17,7 @@ MAX_INLINE_BYTES: Final = 16 << 10  # larger contents are fetched separately, wh
 
 
 class BacklogRow(NamedTuple):
-    """A row of the `backlog` table, with its ID. docs/reference/store-format.md describes the columns."""
+    """A row of the `backlog` table, with its ID. docs/development/store-tables.md describes the columns."""
 
     id: int
     session: int

@@ -1,7 +1,7 @@
 """Log records and their stored form.
 
 Consecutive records that are committed together share one row, a chunk, so SQLite's cost per row is
-paid once for many messages. docs/reference/store-format.md gives the byte layout.
+paid once for many messages. docs/development/store-tables.md gives the byte layout.
 """
 
 from __future__ import annotations

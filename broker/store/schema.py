@@ -1,4 +1,4 @@
-"""The tables of a store and their migrations, as documented in docs/reference/store-format.md."""
+"""The tables of a store and their migrations. docs/development/store-tables.md describes the rows."""
 
 from __future__ import annotations
 

@@ -21,6 +21,7 @@ from broker.store.rows import message_of, message_row
 from broker.store.schema import COLUMNS, column_names, create_statements
 
 DOCUMENT = (Path(__file__).parents[2] / "docs" / "reference/store-format.md").read_text()
+TABLES_DOCUMENT = (Path(__file__).parents[2] / "docs" / "development/store-tables.md").read_text()
 
 
 def declared(table: Table) -> list[tuple[str, str]]:
@@ -114,7 +115,7 @@ def tables_in(text: str) -> dict[str, list[list[str]]]:
 
 @pytest.mark.parametrize("table", Table)
 def test_format_document_lists_every_column(table: Table) -> None:
-    rows = tables_in(DOCUMENT)[table.name.lower()]
+    rows = tables_in(TABLES_DOCUMENT)[table.name.lower()]
     assert [(row[0].strip("`"), row[1]) for row in rows] == declared(table)
     assert all(len(row) == 3 and row[2] for row in rows[1:])
 
@@ -126,7 +127,7 @@ def test_format_document_gives_the_version_and_application_id() -> None:
 
 
 def test_format_document_lists_the_meta_keys() -> None:
-    keys = {key for row in tables_in(DOCUMENT)["meta"] for key in re.findall(r"`(\w+)`", row[0])}
+    keys = {key for row in tables_in(TABLES_DOCUMENT)["meta"] for key in re.findall(r"`(\w+)`", row[0])}
     folder = Path(schema.__file__).parent
     program = "".join((folder / name).read_text() for name in ("sqlite.py", "statements.py", "reopening.py"))
     program += (folder.parent / "operations/migration" / "stored_data.py").read_text()
@@ -138,7 +139,7 @@ def test_format_document_lists_the_meta_keys() -> None:
 
 
 def test_format_document_lists_the_delivery_states() -> None:
-    (row,) = [row for row in tables_in(DOCUMENT)["delivery"] if row[0] == "`state`"]
+    (row,) = [row for row in tables_in(TABLES_DOCUMENT)["delivery"] if row[0] == "`state`"]
     told = {int(number): words for number, words in re.findall(r"(\d) ([a-zA-Z ]+)", row[2])}
     assert {number: words.split()[-1].upper() for number, words in told.items()} == {
         state.value: state.name.removeprefix("WAIT_")

@@ -1,6 +1,6 @@
 """Convert the contents of a mosquitto database to the rows of a new store.
 
-See docs/reference/store-format.md.
+See docs/development/store-tables.md.
 """
 
 from __future__ import annotations
