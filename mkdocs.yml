@@ -92,6 +92,7 @@ nav:
       - reference/web-protocols.md
       - reference/message-log-format.md
       - reference/store-format.md
+      - Older upgrades: reference/older-upgrades.md
       - repository/CHANGELOG.md
       - Python API:
           - Broker: reference/api.md
