@@ -2,7 +2,11 @@
 
     python -m benchmarks.acl [rounds]
 
-docs/reference/performance-features.md describes the method.
+One publisher sends payloads of 20 to 120 bytes, each on a different topic from the previous one, to one
+subscriber. Both are connected through memory, so no system calls hide the cost of the checks. It reports
+the median ratio of messages per CPU second over alternating rounds.
+
+The first message on each topic has to consult the rules, so the benchmark also reports its first round.
 """
 
 from __future__ import annotations

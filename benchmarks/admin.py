@@ -2,7 +2,15 @@
 
     python -m benchmarks.admin [ROUNDS [ENTRIES]]
 
-Needs a C compiler for the load generator. The method is described in docs/reference/performance-features.md.
+Needs a C compiler for the load generator.
+
+The first part measures QoS 1 throughput over loopback TCP while `/metrics` and the overview page's request
+are each fetched once a second, in alternating rounds with a broker that has no HTTP listener. The script
+sends the requests itself, so that no browser or Prometheus competes for the CPU. One more round shows the
+cost of the Topics page.
+
+The second part measures the broker's CPU time for a page of 100 clients or retained messages, at 10,000 and
+at 100,000 entries: for the first page, and averaged over all pages.
 """
 
 from __future__ import annotations

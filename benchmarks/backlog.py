@@ -7,6 +7,11 @@ drain      How fast a backlog of singly published messages is delivered, against
 bystander  The latency of a light client pair beside a camera, whose viewer is healthy or has stopped.
 
 Needs Linux, two idle cores, mosquitto, a C compiler and about 2 GB of disk space.
+
+Each figure is the median of five turns, except the memory while filling. The queued messages have 64 bytes
+and wait in ten sessions. The viewer subscribes to everything, including a camera that sends 20 frames of
+200 KB a second, while the pair exchanges 200 QoS 1 messages a second. Its p99 varies by a factor of two
+between runs.
 """
 
 from __future__ import annotations

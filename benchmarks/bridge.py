@@ -3,6 +3,10 @@
     python -m benchmarks.bridge [--turns 20] [--store] [--version 3.1.1]
 
 Both bridges keep running while the load alternates between them. Each ratio is the median over the turns.
+
+By default neither bridge has a store. The messages have 100 bytes and ten topics, and go over MQTT 5 with a
+window of 20. The figure is the bridging broker's CPU time per message. A store's commits cost most when
+messages come singly.
 """
 
 from __future__ import annotations

@@ -2,7 +2,15 @@
 
     python -m benchmarks.cable
 
-Run tests/install.sh first. docs/reference/performance-features.md describes the method.
+Run tests/install.sh first.
+
+The benchmark sends 100-byte broadcasts by HTTP to 1,000 subscribers, singly and in arrays of 20, and waits
+for every delivery before the next request. It alternates between the daemon and a Node `ws` loop that
+stores nothing, and reports the median of five rounds: first with history in memory, then in a store file
+with an fsync per request. For single messages, both servers spend most of their time in the kernel.
+
+Idle memory is the growth in resident memory for 10,000 subscribed clients, on one stream and on a stream
+each. Kernel socket buffers are not included.
 """
 
 from __future__ import annotations

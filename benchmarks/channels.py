@@ -2,7 +2,15 @@
 
     python -m benchmarks.channels
 
-Run tests/install.sh first. docs/reference/performance-features.md describes the method.
+Run tests/install.sh first.
+
+The npm server's logging is turned off. A round trip is a payload of about 90 bytes and its echo, both
+confirmed. Each figure is the median of three alternating runs. One Node.js process generates the load,
+either with prepared frames (`raw`), which measures the server, or through the npm client (`npm`), whose own
+cost then limits the rate.
+
+Idle memory is the growth of the daemon's resident set for 10,000 registered clients. It excludes kernel
+socket buffers.
 """
 
 from __future__ import annotations

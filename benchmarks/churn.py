@@ -2,7 +2,9 @@
 
     python -m benchmarks.churn [--connections 450000] [--samples 15]
 
-docs/reference/performance.md describes the method.
+Each client has a new ClientID, a clean session and a will. It subscribes to a new topic, publishes there
+three times at QoS 1, and leaves. Half of the clients return once. The daemon has a store file, and
+otherwise its default settings.
 """
 
 from __future__ import annotations

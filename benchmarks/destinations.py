@@ -7,6 +7,9 @@
 cpu: the broker's CPU time for each message, beside a forward into SQLite. The brokers take turns.
 backlog: the broker's peak memory while a backlog grows during an outage, and while it drains.
 refusals: the backlog while InfluxDB refuses one point in a hundred.
+
+The rate and the turns are those of forwards.py. The CPU time is that of the broker's process, so it
+includes SQLite, but not the other destinations' servers.
 """
 
 from __future__ import annotations

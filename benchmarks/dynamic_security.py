@@ -3,6 +3,10 @@
     python -m benchmarks.dynamic_security [fleet] [commands] [--clients N] [--mosquitto BINARY --plugin FILE]
 
 The brokers keep running while the load moves from one to the next.
+
+`fleet` runs 2,000 devices under dynamic security, and under an ACL file with the same rights. `commands`
+changes a file of 20,000 clients, each with a role of its own, while another client sends pings. It reports
+the median time of five commands, and the longest wait for a ping.
 """
 
 from __future__ import annotations

@@ -2,7 +2,10 @@
 
     python -m benchmarks.forwards
 
-docs/reference/performance-features.md describes the method.
+100 devices publish 2,000 JSON readings a second at QoS 1, and the CPU time counts until each is a row. The
+script inserts every 50 ms. Both set-ups keep running, and the load alternates every quarter second. The
+benchmark then kills all processes of each set-up under load, three times, and counts the acknowledged
+messages that have no row, or two.
 """
 
 from __future__ import annotations

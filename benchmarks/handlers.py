@@ -2,7 +2,12 @@
 
     python -m benchmarks.handlers [cpu | bystander | scheduling]
 
-docs/reference/performance-features.md describes the method.
+In `cpu`, 100 devices publish JSON readings at QoS 1. That part compares the CPU time of a broker that has a
+store and an async handler with that of mosquitto 2.0.11 and an aiomqtt consumer together. The load
+alternates between them every quarter second.
+
+`bystander` measures another client's p99 latency while 100 devices log in with a password hash, and beside
+a handler that blocks for 50 ms.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@
 
 Every broker has a home of its own, and all homes run at once, a quarter second apart. Taking turns would
 divide the rate, and so multiply each message's share of the timers and of the delayed writes.
+
+25 devices send 20 retained QoS 1 messages a second, of 120 bytes on 200 topics, to one persistent consumer.
+Idle CPU time is measured afterwards, while the devices stay connected.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@
 Fills one store with RECORDS and another with ten times as many, then starts a broker on each in a fresh
 process, after a clean stop and after `kill -9`.
 The default needs about 1.2 GB of disk space.
+
+The records have 64 bytes. The last 100,000 are appended normally, 1,000 per commit at the fsync level
+`normal`; the others are written as whole chunks. Each figure is the median of five starts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Measure how simultaneous logins affect another client's latency: python -m benchmarks.logins"""
+"""Measure how simultaneous logins affect another client's latency: python -m benchmarks.logins
+
+The daemon has 1,000 users. One client sends itself a message every millisecond, without waiting for the
+previous one. The benchmark compares its 99th percentile latency on an idle broker with that while all users
+log in at once, from the first connection to the last CONNACK.
+
+Cheap hashes let logins arrive as fast as the event loop can set up sessions, so messages wait behind them.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,16 @@
 
     python -m benchmarks.queues [--turns N]
 
-Needs nats-server and the `benchmark` extra. docs/reference/performance-features.md describes the method.
+Needs nats-server and the `benchmark` extra.
+
+The benchmark sends 100-byte messages over loopback from one Python client, with a window of 100 and one
+acknowledgement per message. The servers keep running and take turns with 8,000 messages each, and the
+medians count. The client is nats-py for JetStream, and a small one built on the broker's codec for MQTT, so
+the rates compare client and server together. In the row "consume", neither client parses a delivery's
+metadata; the other rows decode all properties.
+
+JetStream's file storage acknowledges before syncing, like `store.fsync = "normal"`, which the broker uses
+here.
 """
 
 from __future__ import annotations

@@ -3,7 +3,12 @@
     python -m benchmarks.small_machine writes [--release FOLDER] [--seconds 120]
     python -m benchmarks.small_machine restart [--release FOLDER] [--retained 1000000]
 
-docs/reference/performance.md describes the method.
+`writes` runs a home in which 100 devices each send 120 bytes every ten seconds, and one persistent consumer
+is connected. It scales the kernel's count of the bytes that the daemon has written to a day. That count
+leaves out the file system's own journal.
+
+`restart` retains a million QoS 0 messages of 60 bytes, stops the broker, and measures the time to its first
+CONNACK.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Time to start and stop `broker.testing.MqttBroker`.
 
 python -m benchmarks.testing_kit [ROUNDS]
+
+The broker starts and stops 200 times, on its own and with a connected client, and the medians count.
+Importing the broker, once per process, is not included.
 """
 
 from __future__ import annotations
