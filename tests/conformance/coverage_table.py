@@ -50,8 +50,6 @@ class Statement:
 
     standard: str
     id: str
-    section: str
-    requirement: str
     binds: str = "server"
     tests: list[str] = field(default_factory=list)
 
@@ -76,11 +74,11 @@ def statements() -> dict[tuple[str, str], Statement]:
     found: dict[tuple[str, str], Statement] = {}
     for standard in ("mqtt5", "mqtt311"):
         for row in rows(f"{standard}.tsv"):
-            one = Statement(standard, row["id"], row["section"], row["requirement"], row["binds"])
+            one = Statement(standard, row["id"], row["binds"])
             found[standard, one.id] = one
     for row in rows("unnumbered.tsv"):
         standard = {"X5": "x5", "X3": "x3"}.get(row["id"][:2], "b")
-        found[standard, row["id"]] = Statement(standard, row["id"], row["section"], row["requirement"])
+        found[standard, row["id"]] = Statement(standard, row["id"])
     return found
 
 
