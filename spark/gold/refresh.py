@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict
 from functools import reduce
-from typing import Any
+from typing import Any, NamedTuple
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -45,6 +45,14 @@ def writers(lake: Lake) -> dict[str, Progress]:
     return jobs | {"decode": decode_progress(lake)}
 
 
+class Period(NamedTuple):
+    """The hours that a refresh examines. None leaves an end open."""
+
+    start: str | None
+    stop: str | None
+    changed_hours: set[str]  # a job has written them, or a gold table has lost them
+
+
 class Gold:
     """The caller holds the lock DERIVED."""
 
@@ -70,11 +78,37 @@ class Gold:
         return self.lake.table(GOLD_TABLES[name], like=self.bronze["messages"])
 
     def refresh(self, since: str | None = None, until: str | None = None) -> None:
+        """Bring gold and the audit up to date for a report on this period."""
         self.sensors.refresh((since, until))
         notes = self._progress.notes
         totals: dict[str, Any] = notes.setdefault("days", {})
-        jobs = self._jobs
-        changes = [job.changes_since(notes.get(name)) for name, job in jobs.items()]
+        period = self._choose_period(since, until)
+        digests = self._digests(period.start, period.stop)
+        days = days_of(digests) | {day for day in totals if is_within(day, period.start, period.stop)}
+        entries = {hour: entry for day in days for hour, entry in self._load(day).items()}
+        stale = self._find_stale_hours(period, digests, entries)
+        self._compute_stale_hours(stale, digests, entries)
+        self.computed = stale
+        for day in days:
+            totals.pop(day, None)
+        totals |= _add_up_days(entries)
+        self.balances = {
+            hour: entry["balance"]
+            for hour, entry in entries.items()
+            if entry["balance"] and is_within(hour, since, until)
+        }
+        self.records = _records(entries, (hour for hour in entries if is_within(hour, since, until)))
+        with tuned_for(self.lake.session, 0):
+            self._audit(totals.values())
+        notes |= {name: job.mark for name, job in self._jobs.items()}
+        notes["tables"] = [name for name in REPORT_TABLES if self.table(name).exists()]
+        self._progress.save()
+        (self.lake.root / "gold" / "_made_from.json").unlink(missing_ok=True)  # of earlier releases
+
+    def _choose_period(self, since: str | None, until: str | None) -> Period:
+        """Widen the report's period to the hours that jobs have changed, or to all if anything is missing."""
+        notes = self._progress.notes
+        changes = [job.changes_since(notes.get(name)) for name, job in self._jobs.items()]
         touched = {hour for hours, _ in changes for hour in hours}
         if self._progress.exists and all(is_complete for _, is_complete in changes):
             start = since and min([since, *touched])
@@ -87,21 +121,25 @@ class Gold:
         ):
             start = stop = None
             incomplete = self._incomplete_hours(start, stop)
-        digests = self._digests(start, stop)
-        days = days_of(digests) | {day for day in totals if is_within(day, start, stop)}
-        entries = {hour: entry for day in days for hour, entry in self._load(day).items()}
-        known = {hour for hour in entries if is_within(hour, start, stop)}
+        return Period(start, stop, touched | incomplete)
+
+    def _find_stale_hours(
+        self, period: Period, digests: Mapping[str, str], entries: Mapping[str, Any]
+    ) -> set[str]:
+        """Return the hours whose rows in gold are missing, outdated or left over."""
+        known = {hour for hour in entries if is_within(hour, period.start, period.stop)}
         if not self._progress.exists:  # an earlier release may have written hours that are gone
             known |= self.table("rates").partitions().keys()
-        stale = {
-            hour
-            for hour in known | digests.keys()
-            if entries.get(hour, {}).get("digest") != digests.get(hour)
-        }
-        stale |= (touched | incomplete | (known - entries.keys())) & (known | digests.keys())
-        stale |= {
-            moved(hour, 1) for hour in stale
-        } & digests.keys()  # a drop may follow its message by an hour
+        hours = known | digests.keys()
+        stale = {hour for hour in hours if entries.get(hour, {}).get("digest") != digests.get(hour)}
+        stale |= (period.changed_hours | (known - entries.keys())) & hours
+        following = {moved(hour, 1) for hour in stale}  # a drop may follow its message by an hour
+        return stale | (following & digests.keys())
+
+    def _compute_stale_hours(
+        self, stale: set[str], digests: Mapping[str, str], entries: dict[str, Any]
+    ) -> None:
+        """Write the tables a few days at a time, and replace and save the *entries* of those hours."""
         for hours in by_days(stale, DAYS_AT_ONCE):
             computed = self._compute(hours, entries)
             stored = self._stored_keys(min(hours), moved(max(hours), 1))
@@ -113,25 +151,6 @@ class Gold:
                         "tables": _tables_with(hour, stored),
                     }
             self._save(days_of(hours), entries)
-        self.computed = stale
-        by_day = defaultdict(list)
-        for hour in entries:
-            by_day[hour[:10]].append(hour)
-        for day in days:
-            totals.pop(day, None)
-        totals |= {day: _total({hour: entries[hour] for hour in hours}) for day, hours in by_day.items()}
-        self.balances = {
-            hour: entry["balance"]
-            for hour, entry in entries.items()
-            if entry["balance"] and is_within(hour, since, until)
-        }
-        self.records = _records(entries, (hour for hour in entries if is_within(hour, since, until)))
-        with tuned_for(self.lake.session, 0):
-            self._audit(totals.values())
-        notes |= {name: job.mark for name, job in jobs.items()}
-        notes["tables"] = [name for name in REPORT_TABLES if self.table(name).exists()]
-        self._progress.save()
-        (self.lake.root / "gold" / "_made_from.json").unlink(missing_ok=True)  # of earlier releases
 
     def _stored_keys(self, since: str | None, until: str | None) -> dict[str, Collection[str]]:
         return {name: self.table(name).partitions(since, until) for name in REPORT_TABLES}
@@ -300,6 +319,13 @@ def _records(entries: Mapping[str, Any], hours: Iterable[str], kinds: Collection
     """Return the number of rows that bronze has in *hours*."""
     accounts = (each for hour in hours if hour in entries for each in entries[hour]["accounts"])
     return sum(each["rows"] for each in accounts if each["kind"] in kinds)
+
+
+def _add_up_days(entries: Mapping[str, Any]) -> dict[str, Any]:
+    by_day: dict[str, dict[str, Any]] = defaultdict(dict)
+    for hour, entry in entries.items():
+        by_day[hour[:10]][hour] = entry
+    return {day: _total(hours) for day, hours in by_day.items()}
 
 
 def _total(entries: dict[str, Any]) -> dict[str, Any]:
