@@ -187,6 +187,23 @@ def test_a_piped_run_hides_the_notices_of_java(tmp_path, monkeypatch, capfd):
     assert "enough" in errors and "incubator" not in errors
 
 
+def test_a_piped_run_keeps_the_warnings_of_a_function(tmp_path, monkeypatch, capfd):
+    java = []
+
+    def start(*_, **__):
+        java.append(os.dup(2))
+        return mock.MagicMock(**{"__exit__.return_value": False})
+
+    monkeypatch.setattr(command, "running_session", lambda: None)
+    monkeypatch.setattr(command.command, "opened", start)
+    monkeypatch.setattr(command, "describe_resources", mock.Mock(side_effect=Refused("enough")))
+    command.main(["--log", str(tmp_path), "--out", str(tmp_path), "--sensors-only"])
+    with open(java[0], "w") as stream:
+        stream.write("Warning: Java versions\nWARNING: bad checksum\nplain line\n")
+    wait_until(has_relayed_all)
+    assert capfd.readouterr().err.endswith("enough\nWARNING: bad checksum\nplain line\n")
+
+
 def test_the_cores_are_stated_apart_from_the_advice(spark):
     assert describe_resources(spark).startswith("Spark uses 2 cores and a Java heap of 1 GB (to change that")
 
@@ -197,7 +214,8 @@ def test_latest_values_leave_out_clocks_and_keep_the_end_of_a_name(spark):
         ('ts', 1798879159730D, NULL), ('taken', 1798879159D, NULL), ('time', NULL, '2027-01-02T08:39:19Z'),
         ('wh', 1234567890123D, NULL), ('uptime', 7D, NULL), ('watts', 12.5D, '12,5 W')
         AS rows(field, number, text)"""
-    _, _, *lines = latest_values(spark.sql(rows)).splitlines()
+    _, head, *lines = latest_values(spark.sql(rows)).splitlines()
+    assert head.split()[:2] == ["series", "field"]
     assert [line.split()[1:3] for line in lines] == [
         ["uptime", "7"],
         ["watts", "12.5"],
