@@ -78,8 +78,21 @@ for (const canvas of document.querySelectorAll(".timeline")) {
   let drawn = 0;
   let zoomed = null;
 
+  // A line may break after each slash of the text.
   function element(tag, text = "", className = "") {
-    return Object.assign(document.createElement(tag), { textContent: text, className });
+    const made = Object.assign(document.createElement(tag), { className });
+    const [first, ...levels] = text.split("/");
+    made.append(first);
+    for (const level of levels) made.append("/", document.createElement("wbr"), level);
+    return made;
+  }
+
+  // Each end keeps four digits, its whole part, and two digits of its distance from the other end.
+  function describeRange({ min, max }) {
+    const magnitude = (value) => Math.floor(Math.log10(Math.abs(value))) + 1;
+    const digits = (end) => Math.max(4, magnitude(end), magnitude(end) - magnitude(max - min) + 2);
+    const rounded = (end) => end && Number(end.toPrecision(Math.min(digits(end), 15)));
+    return [min, max].map((end) => number(rounded(end))).join(" to ");
   }
 
   // Plots share the period that the reader chose, or else that of all plotted series.
@@ -135,7 +148,7 @@ for (const canvas of document.querySelectorAll(".timeline")) {
     const figure = element("div", "", "series");
     const canvas = element("div");
     const line = `c${(drawn++ % 6) + 1}`;
-    const range = each.count === 1 ? `value, ${number(each.min)}` : `values, ${number(each.min)} to ${number(each.max)}`;
+    const range = each.count === 1 ? `value, ${number(each.min)}` : `values, ${describeRange(each)}`;
     const amount = each.bar ? `${number(each.sum)} in all` : `${each.count.toLocaleString("en")} ${range}`;
     const note = `${each.series} · ${amount}`;
     figure.append(element("h3", each.field), element("p", note, "note"), canvas);

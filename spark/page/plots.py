@@ -48,6 +48,11 @@ def escape_for_plotly(text: str) -> str:
     return escape(text, quote=False).replace("%", "&#37;")
 
 
+def breakable(name: str) -> str:
+    """Escape a name, and let the browser break its line after each slash."""
+    return escape(name).replace("/", "/<wbr>")
+
+
 def bars(rows: Sequence[tuple[str, float, str, str]], color: str = "c1") -> str:
     """Lying bars: (name, value, its text, title) each; the longest is as wide as the plot."""
     most = max((value for _, value, _, _ in rows), default=0) or 1
@@ -55,7 +60,7 @@ def bars(rows: Sequence[tuple[str, float, str, str]], color: str = "c1") -> str:
     for name, value, text, title in rows:
         width = max(value / most * 100, 0.4 if value else 0)
         found.append(
-            f'<div class="bar" title="{escape(title)}"><span class="name">{escape(name)}</span>'
+            f'<div class="bar" title="{escape(title)}"><span class="name">{breakable(name)}</span>'
             f'<span class="track"><i style="width:{width:.2f}%;background:var(--{color})"></i></span>'
             f'<span class="value">{escape(text)}</span></div>'
         )

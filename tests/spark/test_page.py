@@ -76,7 +76,7 @@ class Words(HTMLParser):
         self.outside: list[str] = []
         self.tags: list[tuple[str, str]] = []
         self.titles: set[str] = set()
-        self.feed(page)
+        self.feed(page.replace("<wbr>", ""))
 
     def handle_starttag(self, tag: str, attributes: list[tuple[str, str | None]]) -> None:
         for name, value in attributes:
@@ -209,15 +209,13 @@ while (walker.nextNode()) {
   if (!node.data.trim() || !e.offsetWidth || e.closest('.strip,svg')) continue;
   const range = document.createRange();
   range.selectNodeContents(node);
-  const cut = e.closest('.name,td:first-child'), r = range.getBoundingClientRect();
-  const edge = cut ? Math.min(r.right, box(cut).right) : r.right;
-  texts.push({e, left: r.left, right: edge, top: r.top, bottom: r.bottom});
+  for (const {left, right, top, bottom} of range.getClientRects()) texts.push({e, left, right, top, bottom});
 }
 const aside = (a, b) => a.right <= b.left + 1 || a.bottom <= b.top + 3, ROOM = '.card,.fact,header,footer';
 const apart = (a, b) => aside(a, b) || aside(b, a);
 const over = [];
 texts.forEach((a, n) => texts.slice(n + 1).forEach(b => {
-  if (!apart(a, b)) over.push(said(a.e) + ' | ' + said(b.e));
+  if (a.e !== b.e && !apart(a, b)) over.push(said(a.e) + ' | ' + said(b.e));
 }));
 const light = color => {
   const of = color.match(/[0-9.]+/g).slice(0, 3).map(v => v / 255);
@@ -370,3 +368,42 @@ def test_nasty_names_keep_the_lines_of_a_terminal() -> None:
     shown = text(nasty())
     assert not re.search("[\x00-\x09\x0b-\x1f\x7f-\x9f\u2028\u202a-\u202e]", shown)
     assert max(map(len, shown.splitlines())) <= 260
+
+
+def with_plot(name: str, low: float, high: float) -> dict[str, Any]:
+    series = {"rule": "r", "series": name, "field": "t", "count": 2, "min": low, "max": high}
+    series |= {"start": NOON, "at": [0, 1000], "means": [low, high]}
+    return full(topic=name) | {"explorer": {"series": [series], "featured": 1, "total": 1}}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("low", "high", "shown"),
+    [
+        (-0.012345678, 23.456789, "-0.01235 to 23.46"),
+        (0, 1234567.891, "0 to 1234568"),
+        (71043.512, 71052.234, "71043.5 to 71052.2"),
+        (52.5200123, 52.5204567, "52.52001 to 52.52046"),
+        (1013.25, 1013.25, "1013.25 to 1013.25"),
+    ],
+)
+def test_a_range_is_rounded_but_its_ends_stay_apart(show, low: float, high: float, shown: str) -> None:
+    page, _ = show(document(with_plot("s", low, high)))
+    assert page.locator("#plots .note").text_content() == f"s · 2 values, {shown}"
+
+
+@pytest.mark.full
+def test_a_long_topic_breaks_after_a_slash(show) -> None:
+    topic = "application/building7/basement/device/0011223344556677/up"
+    doubt = {"topics": [topic], "topic_count": 1, "message": "m", "sample": "s", "rule": ""}
+    page, _ = show(document(with_plot(topic, 1, 2) | {"doubts": [doubt]}), width=390)
+    end_of_first_line = """element => {
+        const box = element.getBoundingClientRect();
+        const caret = document.caretRangeFromPoint(box.right - 1, box.top + 5);
+        caret.setStart(element, 0);
+        return caret.toString().at(-1);
+    }"""
+    for place in map(page.locator, ("#choices small", "#plots .note", ".doubt h3")):
+        place.scroll_into_view_if_needed()
+        assert place.text_content().startswith(topic)
+        assert place.evaluate(end_of_first_line) == "/"

@@ -137,3 +137,12 @@ def test_live_rates_tell_what_the_watermark_dropped(
     assert sum(line["numRowsDroppedByWatermark"] for line in lines) == 1
     found = spark.read.parquet(str(lake.out / "gold" / "live_rates")).orderBy("root").collect()
     assert [(row.root, row.messages, row.bytes) for row in found] == [("a", 2, 3), ("b", 1, 0)]
+
+
+def test_unreadable_payloads_are_listed_with_their_main_topic(spark: SparkSession, tmp_path: Path) -> None:
+    lake = Lake(spark, tmp_path)
+    lake.publish(*((topic, '{"connected"}') for topic in ("attic", "shed", "shed", "hall", "hall")))
+    made = lake.decode().report(tmp_path / "report.html")
+    assert made["quarantine"] == [{"rule": "auto", "reason": "not JSON", "count": 5, "topic": "hall"}]
+    assert ">hall: not JSON<" in (tmp_path / "report.html").read_text()
+    assert re.search("not JSON +5 +hall", report.written(made, "table"))
