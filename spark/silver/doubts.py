@@ -16,7 +16,8 @@ from spark.silver.rules import DEFAULT, read_rules
 from spark.silver.suggestions import Settings, printable, quoted, shortened, toml_lines
 from spark.silver.trials import DECIMAL_OR_COLUMNS, Example, apply
 
-KINDS = ("rule", "meter", "mixed", "split", "time", "quality", "text", "unclear", "words")
+# In the order shown. Advice on a meter is wrong while its series mixes sensors.
+KINDS = ("rule", "mixed", "split", "meter", "time", "quality", "text", "unclear", "words")
 SPARKPLUG = 'format = "sparkplug"'
 MAX_ADVICE_PER_KIND = 12
 MAX_QUIET_ADVICE_PER_KIND = 100

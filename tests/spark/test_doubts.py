@@ -1,4 +1,4 @@
-"""The rules that are suggested for text, and the form of advice. test_facts.py covers the other doubts."""
+"""The rules that are suggested for text, and the form of advice. guesses.py has the other doubts."""
 
 import json
 import tomllib

@@ -14,67 +14,12 @@ from spark import explain
 from spark.errors import Refused
 from spark.silver.rules import DEFAULT, load_rules
 from tests.spark.decoding import NOON, RULE, SECOND, decode, decoded, results
+from tests.spark.guesses import INFLUX, INFLUX_POINTS, KEPWARE
 
 T = NOON // 1000 - 60_000
 EARLIER = NOON // SECOND - 60
-KEPWARE = {"values": [{"id": "Oven.Temp", "v": 20, "t": T}, {"id": "Motor.Rpm", "v": 1450, "t": T}]}
-OPC_UA = {"Messages": [{"DataSetWriterId": 3, "Timestamp": "2026-11-27T11:59:00Z", "Payload": {"p": 2}}]}
-TELEGRAF = {"name": "cpu", "tags": {"host": "a b"}, "fields": {"load": 1}, "timestamp": EARLIER}
-INFLUX = f'# note\r\nair\\ x,room=a t=20.5,n=3i,s="a, b",on=t {T}000000\r\nair,room=b t=-18\n'
-INFLUX_POINTS = [
-    *(
-        ("t measurement='air x' room=a", *each, EARLIER)
-        for each in {"t": 20.5, "n": 3, "s": "a, b", "on": 1}.items()
-    ),
-    ("t measurement=air room=b", "t", -18, None),
-]
-MIXED = ("[0].ts", "[0].values", "[1].a")
 REGEX = {"format": "regex", "pattern": r"(?P<name>\w+)=(?P<a>[\d,]*)"}
 ONE = [("t", "a", 1, None)]
-
-
-@pytest.mark.parametrize(
-    ("payload", "points"),
-    [
-        ({"a": 1}, ONE),
-        (gzip.compress(b'{"a":1}', mtime=0), ONE),
-        (" +21.5\n", [("t", "value", 21.5, None)]),
-        ("OFF", [("t", "value", 0, None)]),
-        ("a = b", [("t", "value", "a = b", None)]),
-        ([4, 5], [("t", "[0]", 4, None), ("t", "[1]", 5, None)]),
-        ({"ts": T, "values": 1, "a": 2}, [("t", "values", 1, EARLIER), ("t", "a", 2, EARLIER)]),
-        ([{"ts": 1, "values": 2}, {"a": 3}], [("t", name, n, None) for n, name in enumerate(MIXED, 1)]),
-        ({"id": 5}, [("t", "id", 5, None)]),
-        ({"id": "fridge-2", "a": 4}, [("t id=fridge-2", "a", 4, None)]),
-        *(
-            ({"id": number, "a": 4}, [("t", "id", number, None), ("t", "a", 4, None)])
-            for number in ("msg-1234", "deadbeef", "f47ac10b-58cc", "x7Kq2pZ")
-        ),
-        ({"sensor": 512}, [("t", "sensor", 512, None)]),
-        ({"sensor": 21.5, "ts": T}, [("t", "sensor", 21.5, EARLIER)]),
-        ({"state": "ON", "mode": "heat"}, [("t", "state", 1, None), ("t", "mode", "heat", None)]),
-        (
-            {"mac": "m", "ts": T, "readings": [{"sensor": "a", "v": 1}, {"sensor": "b", "v": 2}]},
-            [("t mac=m sensor=a", "v", 1, EARLIER), ("t mac=m sensor=b", "v", 2, EARLIER)],
-        ),
-        ({"sensor": {"t": 5}}, [("t", "sensor.t", 5, None)]),
-        ({"id": 77, "temperature_C": -18}, [("t id=77", "temperature_C", -18, None)]),
-        ({"time": "2026-11-27 12:59:00"}, [("t", "time", "2026-11-27 12:59:00", None)]),
-        ({"lat": 60, "tst": EARLIER}, [("t", "lat", 60, EARLIER)]),
-        (KEPWARE, [("t", "Oven.Temp", 20, EARLIER), ("t", "Motor.Rpm", 1450, EARLIER)]),
-        (OPC_UA, [("t DataSetWriterId=3", "p", 2, EARLIER)]),
-        (TELEGRAF, [("t name=cpu host='a b'", "load", 1, EARLIER)]),
-        ({"metrics": [TELEGRAF]}, [("t name=cpu host='a b'", "load", 1, EARLIER)]),
-        ([{"ts": T, "values": {"a": 1}}], [("t", "a", 1, EARLIER)]),
-        ([{"bn": "dev:", "bv": 20, "n": "temp", "v": 1.5, "loc": "hall"}], [("t", "dev:temp", 21.5, None)]),
-        ('{"mac":"x","a":1}\n{"mac":"y","a":2}', [("t mac=x", "a", 1, None), ("t mac=y", "a", 2, None)]),
-        (INFLUX, INFLUX_POINTS),
-        ('{"a":', "not JSON"),
-        (b"\xff", "not UTF-8"),
-    ],
-)
-def test_ordinary_payloads_need_no_rule_file(payload, points):
-    assert decoded(payload) == points
 
 
 def test_no_mixture_of_known_keys_stops_a_batch():
