@@ -203,7 +203,10 @@ def test_only_changed_hours_are_computed_and_old_ones_are_not_opened(spark, tmp_
     def computed(**period: str) -> int:
         capsys.readouterr()
         assert pipeline.report(**period)["ok"]
-        return int(capsys.readouterr().err.split()[0])
+        line = capsys.readouterr().err
+        return (
+            0 if line.startswith("checked") else int(line.removeprefix("updated the tables for ").split()[0])
+        )
 
     assert [computed(since="2026-11-29"), computed()] == [3, 0]
     lake.publish(("t", "1"), at=NOON + 24 * HOUR)
