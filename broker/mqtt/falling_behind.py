@@ -47,7 +47,7 @@ class GrowingQueues:
                 elif count > growth.count:
                     growth.grew_at = now
                     growth.count = count
-                growth.disk_lead += 1 if _waits_for_disk(session) else -1
+                growth.disk_lead += 1 if waits_for_disk(session) else -1
                 growths[client_id] = growth
             yield
         self._growths = growths
@@ -67,16 +67,18 @@ class GrowingQueues:
         count, client_id = max(behind)
         if self._growths[client_id].disk_lead <= 0:
             cause = f"its acknowledgements{describe_full_window(self._core, client_id)}"
-        elif self._core.config.cluster.enabled:
-            cause = "the cluster's store"
         else:
-            cause = "the disk (store.fsync_for)"
+            cause = name_disk(self._core)
         text = f"the queue of the connected client {quote(client_id)} has kept growing for a minute or more"
         others = f"; {len(behind)} clients are falling behind in all" if len(behind) > 1 else ""
         yield Problem(f"{text}: {count} messages wait for {cause}{others}", "capacity")
 
 
-def _waits_for_disk(session: Session) -> bool:
+def name_disk(core: Core) -> str:
+    return "the cluster's store" if core.config.cluster.enabled else "the disk (store.fsync_for)"
+
+
+def waits_for_disk(session: Session) -> bool:
     """Return True if packets wait for a commit, or the next message is still being read."""
     client = session.client
     gate = client.output.gate if isinstance(client, Client) else None

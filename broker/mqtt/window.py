@@ -44,9 +44,14 @@ def describe_full_window(core: Core, client_id: str) -> str:
     if not isinstance(client, Client) or client.session is None or not client.options.has_default_window:
         return ""
     inflight = client.session.inflight
+    limits = core.config.limits
+    if client.session.free_qos2_slots <= 0 and inflight.qos2_count < limits.outbound_receive_maximum:
+        return (
+            f"; it has {inflight.qos2_count} unfinished QoS 2 messages, the limit for MQTT 3 "
+            "(limits.outbound_receive_maximum, or max_inflight_messages in a mosquitto.conf)"
+        )
     if inflight.used_slots < inflight.window:
         return ""
-    limits = core.config.limits
     is_capped = inflight.window >= limits.outbound_receive_maximum
     setting = "outbound_receive_maximum" if is_capped else "default_receive_maximum"
     return (

@@ -11,6 +11,7 @@ from broker.config.queues import parse_rule
 from broker.core.state import Core
 from broker.errors import MqttError
 from broker.mqtt.client import Client
+from broker.mqtt.falling_behind import name_disk, waits_for_disk
 from broker.mqtt.window import describe_full_window
 from broker.operations.admin.bridges import find_links
 from broker.operations.admin.drops import DropHistory, drop_causes
@@ -361,7 +362,9 @@ def _slow_client(core: Core, session: Session) -> Finding:
         f"and {session.queued_count} queued{full_window}."
     )
     advice = "Make the client read and acknowledge its messages."
-    if full_window:
+    if waits_for_disk(session):
+        advice = f"At this moment its messages wait for {name_disk(core)}, so the client may not be at fault."
+    elif full_window:
         advice += " If it acknowledges in batches, raise that setting and restart."
     return Finding("delay", "slow_client", text, advice)
 

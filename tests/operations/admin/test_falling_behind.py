@@ -4,13 +4,14 @@ import contextlib
 
 import pytest
 
+from broker import Version
 from broker.config import load
 from broker.operations.admin.problems import ProblemFinder
-from broker.packet.packets import Puback, Publish
+from broker.packet.packets import Puback, Publish, Pubrec
 from tests.operations.admin.chromium import MARKUP
 from tests.operations.admin.chromium import browser as browser
 from tests.support.durable import Machine, slow_disk
-from tests.support.peer import run_async, settle
+from tests.support.peer import Peer, run_async, settle
 
 
 @pytest.mark.parametrize(
@@ -74,6 +75,32 @@ def test_capacity_shows_the_limit_that_comes_first(start, sets, offline, share):
     [backlog] = site.get("capacity")["backlogs"]
     assert backlog["bytes"] / backlog["limit_bytes"] == pytest.approx(share, abs=0.04)
     assert f'session_limit_bytes{{client_id="c"}} {backlog["limit_bytes"]}' in site.get("/metrics")
+
+
+@pytest.mark.parametrize("is_disk_slow", [False, True])
+def test_explain_names_what_holds_up_qos_2(start, tmp_path, monkeypatch, is_disk_slow):
+    monkeypatch.setattr("broker.store.stall.STALL_SECONDS", 3600)
+    site = start(f"store.path={tmp_path / 'b.db'}", "limits.default_receive_maximum=20")
+    stack = contextlib.AsyncExitStack()
+
+    async def fall_behind():
+        peer = Peer(site.broker, Version.MQTT_3_1_1)
+        await peer.connect("c", clean_start=False)
+        await peer.subscribe("a", qos=2)
+        for _ in range(25):
+            await site.broker.publish("a", qos=2)
+        packets = [await peer.expect(Publish) for _ in range(20)]
+        if is_disk_slow:
+            await stack.enter_async_context(slow_disk(site.broker))
+            peer.send(*(Pubrec(each.packet_id) for each in packets))
+        await peer.expect_nothing()
+
+    site.run(fall_behind())
+    report = str(site.get("explain", client="c", topic="a"))
+    site.run(stack.aclose())
+    assert "20 unfinished QoS 2 messages" in report and "default_receive_maximum" not in report
+    assert ("wait for the disk" in report) == is_disk_slow
+    assert ("Make the client read" in report) != is_disk_slow
 
 
 def test_dashboard_shows_commands_as_code_and_fits_a_phone(site, browser, tmp_path):
