@@ -4,6 +4,7 @@ import faulthandler
 import os
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -81,6 +82,22 @@ def data_folder(tmp_path_factory: pytest.TempPathFactory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("STATE_DIRECTORY", str(tmp_path_factory.mktemp("state")))
         yield
+
+
+@pytest.fixture
+def used_folders() -> Iterator[list[Path]]:
+    """Leave deleted folders behind empty. A later test would otherwise get a path that Spark has cached."""
+    folders: list[Path] = []
+    yield folders
+    for folder in folders:
+        folder.mkdir(exist_ok=True)
+
+
+@pytest.fixture(autouse=True)
+def early_tmp_path(request: pytest.FixtureRequest) -> None:
+    """Create the folder first, so that it is deleted after the fixtures whose servers have files in it."""
+    if "tmp_path" in request.fixturenames:
+        request.getfixturevalue("used_folders").append(request.getfixturevalue("tmp_path"))
 
 
 @pytest.fixture
