@@ -125,14 +125,14 @@ class Backlog:
         self.enqueue_run(run, is_shared)
         return stored
 
-    def track_lag(self, added_count: int, is_live: bool) -> bool:
+    def track_lag(self, added_count: int, counts_as_lag: bool) -> bool:
         """Call this after appending for a connected client. Return True if its window has grown."""
         unsent_count = self.count + len(self.session.inflight.resend)
         self.fewest_unsent = min(self.fewest_unsent, unsent_count - added_count)
-        if is_live:
+        if counts_as_lag:
             return widen_window(self.session, added_count, unsent_count - self.fewest_unsent)
         self.fewest_unsent += added_count
-        return False
+        return widen_window(self.session, added_count, 0)
 
     def _must_page(self, cost: int) -> bool:
         if self.disk is not None:

@@ -340,7 +340,9 @@ class Session:
         elif not self._is_next(message, cost):
             backlog = self.ensure_backlog()
             if backlog.append(delivery, cost) and self.client is not None:
-                if backlog.track_lag(1, is_live=not delivery.from_subscribe):
+                if backlog.track_lag(
+                    1, counts_as_lag=not (delivery.from_subscribe or delivery.shared_filter)
+                ):
                     self.send_pending()
                 elif self.optional.owed_feeds is not None:
                     self._send_backlog(backlog)  # a feed that waits for a hook brings no acknowledgements
@@ -869,6 +871,8 @@ class Session:
                 if queue_limits.may_overflow(self, message)
                 else MemberReadiness.REFUSES
             )
+        if self.queued_count >= self.context.maximum_queued_messages:  # its window would have to grow
+            return MemberReadiness.CONGESTED
         return MemberReadiness.OFFLINE if self.client is None else MemberReadiness.FULL
 
     def pop_queued_shared(self, shared_filter: str = "") -> list[Delivery]:

@@ -20,10 +20,10 @@ class Scene:
         self.clock = clock
         self.published = 0
 
-    async def connect(self, **properties):
+    async def connect(self, client_id="c", **properties):
         self.peer = Peer(self.broker, Version.MQTT_5 if properties else Version.MQTT_3_1_1)
         self.held = []
-        await self.peer.connect("c", clean_start=False, properties=properties)
+        await self.peer.connect(client_id, clean_start=False, properties=properties)
 
     async def leave(self):
         self.peer.drop()
@@ -94,8 +94,24 @@ async def subscribed(fast_lane, *sets, topic_filter="t/#", **properties):
 async def test_burst(fast_lane, topic_filter, sets, properties, count, window, kept):
     async with subscribed(fast_lane, *sets, topic_filter=topic_filter, **properties) as scene:
         await scene.publish(count)
-        assert await scene.count_unacknowledged() == window
+        is_shared_lag = topic_filter.startswith("$share") and count > 1000
+        assert await scene.count_unacknowledged() == (20 if is_shared_lag else window)
         assert await scene.drain() == list(range(kept))
+
+
+@pytest.mark.parametrize(("sets", "burst"), [([f"{LIMIT}=100"], 100), ([], 600)])
+@run_async
+async def test_frozen_member_gets_no_more_while_another_has_room(fast_lane, sets, burst):
+    async with subscribed(fast_lane, *sets, topic_filter="$share/g/t/#") as frozen:
+        healthy = Scene(frozen.broker, frozen.clock)
+        await healthy.connect("healthy", receive_maximum=20)
+        await healthy.peer.subscribe("$share/g/t/#", qos=1)
+        received = []
+        for _ in range(4):
+            await frozen.publish(burst)
+            received += await healthy.drain()
+        await frozen.leave()
+        assert len(received + await healthy.drain()) == 4 * burst - 20
 
 
 @run_async

@@ -216,7 +216,7 @@ class Qos1Path:
                 is_shared = recipients.queuing_count > 1
                 backlog = session.ensure_backlog()
                 stored_run = backlog.append_run(queued_run, stored_run, is_shared)
-                if session.client is not None and backlog.track_lag(count, is_live=True):
+                if session.client is not None and backlog.track_lag(count, counts_as_lag=True):
                     # Sending now would split the run, which the next member copies.
                     asyncio.get_running_loop().call_soon(session.send_pending)
                 continue
