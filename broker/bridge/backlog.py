@@ -127,15 +127,20 @@ class BridgeBacklog(TopicSink):
 
     # ---- retained messages
 
-    async def add_retained(self) -> None:
-        """Append the local retained messages, except those that came in through this bridge or will."""
+    async def add_retained(self, remote_topics: set[str] | None = None) -> None:
+        """Append the local retained messages, except those that came in through this bridge or will.
+
+        With *remote_topics*, append only the messages that go to those topics.
+        """
         context = self._context
         for rule in self._rules.all:
             for chunk in await context.core.router.find_retained(rule.topic_filter):
                 for message in map(as_message, context.core.router.still_retained(chunk)):
                     target = self._rules.translate(message.topic_name)
                     is_outdated = self.differences.awaits_remote_value(message.topic_name)
-                    if target is not None and target.rule is rule and not is_outdated:
+                    if target is None or target.rule is not rule or is_outdated:
+                        continue
+                    if remote_topics is None or target.topic_name in remote_topics:
                         self._add_retained(message)
                 await sleep(0)
 

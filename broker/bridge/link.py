@@ -60,6 +60,7 @@ class Link:
         self.connections = 0
         self._is_loaded = False
         self._needs_retained = False  # the remote broker may have lost or missed some
+        self._unconfirmed_topics: set[str] = set()  # of the previous sender
         self._may_blame_packet = False
 
     def gauges(self) -> dict[str, int]:
@@ -270,6 +271,8 @@ class Link:
             self._may_blame_packet = may_blame_request or may_blame_message
             if sender is None or not sender.has_timed_out:
                 self._go_offline()
+            else:  # a broker that has discarded messages may have discarded these too
+                self._unconfirmed_topics = sender.unconfirmed_topics
             await connection.close(send_will=bool(context.state_topic))
 
     async def _check_remote_store(self, connection: OutgoingConnection, key: str) -> None:
@@ -414,6 +417,9 @@ class Link:
         self.backlog.open()
         if retain and (self._needs_retained or previous.get("out") != current["out"]):
             await self.backlog.add_retained()
+        elif retain and self._unconfirmed_topics:
+            await self.backlog.add_retained(self._unconfirmed_topics)
+        self._unconfirmed_topics = set()
         self._needs_retained = False
         if follows_outage:
             await self.backlog.add_changed()

@@ -54,6 +54,7 @@ class Sender:
         self._pace_timer: asyncio.TimerHandle | None = None
         self._last_answered = 0  # the highest `Flight.attempt` with an answer on this connection
         self.has_timed_out = False  # the sender has ended the connection in order to send messages again
+        self.unconfirmed_topics: set[str] = set()  # whose latest retained value went at QoS 0
         self._window = min(context.settings.in_flight, connection.limits.receive_maximum)
         # mosquitto acknowledges and discards an MQTT 3 client's QoS 2 messages beyond its own window.
         self._qos2_window = self._window if context.is_v5 else min(self._window, DEFAULT_QOS_2_WINDOW_3X)
@@ -314,6 +315,10 @@ class Sender:
         self._packets.append(packet)
         if message.client_id == RETAIN:
             self._retained_at = now
+            if qos or not message.payload:
+                self.unconfirmed_topics.discard(message.topic_name)
+            elif self._context.settings.clean_start or not self._context.settings.queue_offline:
+                self.unconfirmed_topics.add(message.topic_name)
             if self._pace.spacing.record_sent(message.topic_name, now):
                 self._retries.has_changed |= message.topic_name in self._progress.passed_over
         if self._pace.is_limited:
