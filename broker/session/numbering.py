@@ -26,7 +26,7 @@ from broker.session.session import Session
 from broker.store.journal import Journal
 
 MAX_AHEAD: Final = 1000  # messages of one session
-AHEAD_PER_SENT: Final = 50  # for each message sent since the previous batch, so a slow client gets few
+AHEAD_PER_SENT: Final = 50  # for each recently sent message, so a slow client gets few
 MAX_ROWS_PER_BATCH: Final = 4096  # for all sessions, because the event loop waits meanwhile
 MIN_EXPIRY_INTERVAL_SECONDS: Final = 300
 
@@ -42,7 +42,7 @@ class Numbering:
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self._sent_counts: dict[Session, int] = {}  # since the previous batch
+        self._sent_counts: dict[Session, int] = {}  # halved at each batch
         journal.before_closing = self._number_backlogs
 
     def record_sent(self, session: Session, count: int) -> None:
@@ -66,7 +66,8 @@ class Numbering:
             if free_rows > 0 and session.backlog is not None and _may_number(session):
                 count = min(MAX_AHEAD, AHEAD_PER_SENT * sent_count)
                 free_rows -= self._number_backlog(session, session.backlog, count)
-        self._sent_counts.clear()
+        # A session that has waited for this batch, or for its next page, is still draining.
+        self._sent_counts = {session: count // 2 for session, count in self._sent_counts.items() if count > 1}
 
     def _number_backlog(self, session: Session, backlog: Backlog, count: int) -> int:
         """Make sure that up to *count* messages are numbered. Return how many rows have changed."""

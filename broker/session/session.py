@@ -656,16 +656,6 @@ class Session:
             source.acknowledged(delivery, reason_code, properties)
         return delivery
 
-    def complete(self, delivery: Delivery) -> None:
-        """Apply a final acknowledgement that the caller has already validated, and refill the window."""
-        self.inflight.finish(delivery)
-        self.release(delivery)
-        if self.backlog is not None or self.inflight.resend:
-            self.send_pending()
-        source = self.optional.source
-        if source is not None:
-            source.acknowledged(delivery, 0, NO_PROPERTIES)
-
     # ---- deliveries that a DeliverySource stores itself
 
     def track(self, delivery: Delivery) -> None:

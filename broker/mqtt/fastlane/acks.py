@@ -79,18 +79,16 @@ class AckPath:
             delivery = session.inflight.entries.get(data[offset + 2] << 8 | data[offset + 3])
             if delivery is None or delivery.state is not WAIT_PUBACK:
                 break
-            if source is None:
-                session.complete(delivery)
-            else:
-                session.abandon(delivery)
+            session.abandon(delivery)
+            if source is not None:
                 completed.append(delivery)
             read.work_left -= WORK_PER_ACK
             offset += ACK_BYTES
-        if source is not None and completed:
+        if offset > start:
             if session.has_unsent():
                 session.send_pending()
-            source.acknowledged_run(completed)
-        if offset > start:
+            if source is not None:
+                source.acknowledged_run(completed)
             self._stats.messages_received += (offset - start) // ACK_BYTES
             client.output.resume_retained_feeds()
             self._journal.close_if_delivered()
