@@ -21,7 +21,7 @@ from broker.session.disk_queue import DiskQueue
 from broker.session.inflight import NO_DELIVERIES
 from broker.session.owner import BacklogOwner
 from broker.session.runs import PUBLISHER_SEPARATOR, QueuedRun, RunRecorder, SentRun
-from broker.session.window_growth import NOT_MEASURED, widen_window
+from broker.session.window_growth import Lag, widen_window
 from broker.store.budget import CLIENT_RESERVE_BYTES, MAX_WINDOW_BYTES, MIN_SHARED_BYTES
 
 # Looking for expired messages scans the whole queue, so a long queue is scanned less often.
@@ -33,7 +33,7 @@ class Backlog:
 
     __slots__ = (
         "_extra_run_messages", "_qos_0_span", "added_count", "disk", "entries", "expires_at",
-        "fewest_unsent", "qos_0_count", "session", "shared_filters",
+        "lag", "qos_0_count", "session", "shared_filters",
     )  # fmt: skip
 
     def __init__(self, session: BacklogOwner) -> None:
@@ -44,7 +44,7 @@ class Backlog:
         self.qos_0_count = 0  # including those on disk; later QoS 0 messages must not overtake them
         self.shared_filters: set[str] | None = None  # the shared subscriptions that may have entries
         self.expires_at = NEVER  # the time of the next scan for expired messages
-        self.fewest_unsent = NOT_MEASURED  # on this connection; see `track_lag`
+        self.lag: Lag | None = None  # of the current connection
         self._extra_run_messages = 0  # messages in `entries` minus the number of entries
         self._qos_0_span = 0  # all QoS 0 entries are within this many entries of the end
 
@@ -127,12 +127,12 @@ class Backlog:
 
     def track_lag(self, added_count: int, counts_as_lag: bool) -> bool:
         """Call this after appending for a connected client. Return True if its window has grown."""
-        unsent_count = self.count + len(self.session.inflight.resend)
-        self.fewest_unsent = min(self.fewest_unsent, unsent_count - added_count)
-        if counts_as_lag:
-            return widen_window(self.session, added_count, unsent_count - self.fewest_unsent)
-        self.fewest_unsent += added_count
-        return widen_window(self.session, added_count, 0)
+        session = self.session
+        unsent_count = self.count + len(session.inflight.resend)
+        if self.lag is None:
+            self.lag = Lag(session, unsent_count)
+        lag_count = self.lag.measure(unsent_count, added_count, counts_as_lag)
+        return widen_window(session, added_count, lag_count, self.lag.count_recent_acks(session))
 
     def _must_page(self, cost: int) -> bool:
         if self.disk is not None:

@@ -29,7 +29,6 @@ from broker.session.optional import EMPTY_SESSION_STATE, OptionalSessionState
 from broker.session.owed_feeds import OwedFeeds
 from broker.session.runs import QueuedRun, SentRun
 from broker.session.will import PendingWill
-from broker.session.window_growth import NOT_MEASURED
 from broker.store.budget import CLIENT_RESERVE_BYTES, MIN_SHARED_BYTES, SMALL_MESSAGE_BYTES, intern_int
 from broker.store.order import Action
 from broker.topic.shared import READY, MemberReadiness
@@ -221,7 +220,7 @@ class Session:
         self.expand_runs()
         self.inflight = self.inflight.open(window)
         if self.backlog is not None:
-            self.backlog.fewest_unsent = NOT_MEASURED
+            self.backlog.lag = None
             self.cancel_numbering()
         flow = self.context.flow
         if flow.congested or flow.offline:

@@ -84,19 +84,50 @@ async def subscribed(fast_lane, *sets, topic_filter="t/#", **properties):
         ([f"{LIMIT}=100", f"{OUTBOUND}=50"], {}, 300, 50, 150),
         ([f"{LIMIT}=100", f"{OUTBOUND}=20"], {}, 300, 20, 120),
         ([f"{LIMIT}=100"], {"receive_maximum": 20}, 300, 20, 120),
-        ([], {}, 1020, 20, 1020),
-        ([], {}, 1300, 300, 1300),
-        ([f"{OUTBOUND}=50"], {}, 1300, 50, 1300),
-        ([], {"receive_maximum": 20}, 1300, 20, 1300),
+        ([], {}, 1300, 20, 1300),
     ],
 )
 @run_async
 async def test_burst(fast_lane, topic_filter, sets, properties, count, window, kept):
     async with subscribed(fast_lane, *sets, topic_filter=topic_filter, **properties) as scene:
         await scene.publish(count)
-        is_shared_lag = topic_filter.startswith("$share") and count > 1000
-        assert await scene.count_unacknowledged() == (20 if is_shared_lag else window)
+        assert await scene.count_unacknowledged() == window
         assert await scene.drain() == list(range(kept))
+
+
+@pytest.mark.parametrize(
+    ("sets", "options", "round_trip", "window"),
+    [
+        ([], {}, 1 / 32, 300),
+        ([], {}, 1 / 8, 160),  # a small client, whose PINGRESP would wait behind a larger window
+        ([], {}, 2, 20),
+        ([f"{OUTBOUND}=50"], {}, 1 / 32, 50),
+        ([], {"receive_maximum": 20}, 1 / 32, 20),
+        ([], {"topic_filter": "$share/g/t/#"}, 1 / 32, 20),
+    ],
+)
+@run_async
+async def test_lag_widens_the_window_to_one_second_of_acknowledgements(
+    fast_lane, sets, options, round_trip, window
+):
+    async with subscribed(fast_lane, *sets, **options) as scene:
+        await scene.publish(1000)
+        received = []
+        for _ in range(31):
+            received += await scene.acknowledge()
+            scene.clock.now += round_trip
+            await scene.publish(20)
+        await scene.publish(300)
+        assert await scene.count_unacknowledged() == window
+        assert received + await scene.drain() == list(range(scene.published))
+
+
+@run_async
+async def test_lag_of_a_frozen_member_leaves_the_shared_messages_to_the_others(fast_lane):
+    async with subscribed(fast_lane, topic_filter="$share/g/t/#") as frozen:
+        await frozen.peer.subscribe("t/#", qos=1)
+        await frozen.publish(1500)
+        assert await frozen.count_unacknowledged() == 20
 
 
 @pytest.mark.parametrize(("sets", "burst"), [([f"{LIMIT}=100"], 100), ([], 600)])
@@ -161,8 +192,8 @@ async def test_retained_values_do_not_widen_the_window(fast_lane, sets, live):
 
 @run_async
 async def test_window_shrinks_once_the_client_has_caught_up(fast_lane):
-    async with subscribed(fast_lane) as scene:
-        await scene.publish(1300)
+    async with subscribed(fast_lane, f"{LIMIT}=100") as scene:
+        await scene.publish(400)
         await scene.drain()
         scene.clock.now += 10
         await scene.broker.sweep()
