@@ -62,7 +62,8 @@ class Dialer:
 
         Azure Event Grid answers 0x83 to the User Property that carries this question. A pybroker
         gives the same code for a passing failure, and must still be asked. So the first connection without
-        the property is only a trial, after which the property gets one more attempt.
+        the property is only a trial, after which the property gets one more attempt. A connection that
+        resumes a session is kept, because the session's QoS 0 messages would be lost with it.
         """
         context = self._context
         pause = min(context.settings.retry_delay, MAX_PAUSE_SECONDS)
@@ -79,10 +80,10 @@ class Dialer:
                 return connection
             await sleep(pause)
             connection = await self._connect(asks_for_store=False)
-            if self._refuses_property:
+            if self._refuses_property or connection.connack.session_present:
                 return connection
             self._refuses_property = True
-            self._has_trial_session |= not connection.connack.session_present
+            self._has_trial_session = True
             await connection.close()
             await sleep(pause)
 

@@ -47,6 +47,17 @@ def test_a_passing_refusal_does_not_hide_a_restore(site, caplog, at_first, later
     assert all("user_property" in each.properties for each in remote.of_type(Connect))
 
 
+def test_a_connection_that_resumes_a_session_is_no_trial(site):
+    """The remote broker sends that session's messages at once, and never repeats those at QoS 0."""
+    refusals = [0x83]
+    remote = site.scripted()
+    remote.session_present = True
+    remote.refuse_connect = lambda packet: refusals.pop() if refusals else 0
+    edge = site.bridged(remote.port, topic("#", "in"))
+    wait_until(lambda: gauge(edge, "connected"))
+    assert remote.connections == 1
+
+
 @pytest.mark.parametrize("keeps_session", [False, True])
 def test_the_trial_connection_does_not_hide_a_lost_session(site, tmp_path, keeps_session):
     def answer(packet):
