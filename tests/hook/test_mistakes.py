@@ -175,6 +175,14 @@ def test_password_check_that_is_never_called_leads_to_the_login_function(name, m
     assert ["@broker.login" in text for text in warnings_in(caplog)] == [True] * warns
 
 
+@pytest.mark.parametrize("name", ["on_authenticate", "on_login", "authenticate", "check_password"])
+def test_password_check_is_led_to_the_login_function_before_on_connect(name, caplog):
+    """In `on_connect`, `USERS.get(packet.user_name) == packet.password` admits strangers."""
+    Broker(hooks=[subclass(**{name: lambda self, client, username, password: None})])
+    [warning] = warnings_in(caplog)
+    assert warning.index("@broker.login") < warning.index("on_connect")
+
+
 def test_on_auth_that_on_connect_calls_is_not_reported(caplog):
     class Auth(HookBase):
         def on_connect(self, client, packet):
