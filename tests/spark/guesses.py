@@ -545,6 +545,25 @@ SHAPES = {
         "mixed note, comment",
         says='payload_tags = ["slave"]',
     ),
+    # A whole-number reading must not hide the doubt about the sensors.
+    "addresses and humidity": Shape(
+        run(lambda n: {"slave": 1 + turn(n), "t": 9 * turn(n) + noise(n), "hum": 40 + n % 7}, 90),
+        "slave, t, hum",
+        "mixed note, comment",
+        says='payload_tags = ["slave"]',
+    ),
+    "addresses from 11 and humidity": Shape(
+        run(lambda n: {"slave": 11 + turn(n), "t": 9 * turn(n) + noise(n), "hum": 40 + n % 7}, 90),
+        "slave, t, hum",
+        "mixed note, comment",
+        says='payload_tags = ["slave"]',
+    ),
+    "levels and humidity": Shape(
+        run(lambda n: {"t": two(n), "hum": 40 + n % 7}),
+        "t, hum",
+        "mixed note; mixed note, comment",
+        says="jumps between levels",
+    ),
     "numbered loads": Shape(
         run(lambda n: {"load": 1 + turn(n), "kw": 4.1 * turn(n)}), "load, kw", "mixed note, comment"
     ),
