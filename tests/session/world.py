@@ -250,7 +250,9 @@ class World:
             for one in chain.from_iterable(core.retained.find_in_chunks("#", now))
         ]
         found["retained"] = sorted(retained, key=str), core.retained.size
-        found["budget"] = core.budget.used
+        # Sessions that read one message from disk each get a copy, so count shared content for each holder.
+        savings = sum((holders - 1) * size for holders, size in core.budget._shared.values())
+        found["budget"] = core.budget.used + savings
         return found
 
     def matches(self, topic_name: str) -> list[Any]:
