@@ -35,6 +35,7 @@ RELEASES = {
     "0.9.0": "6794e668",
     "0.10.0": "98c0dbd9",
     "0.11.0": "f445dc55",
+    "0.12.0": "bbc44ed4",
 }
 *OLDER_RELEASES, LAST_RELEASE = RELEASES
 READINGS_PER_STEP = 20
