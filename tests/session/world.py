@@ -250,9 +250,7 @@ class World:
             for one in chain.from_iterable(core.retained.find_in_chunks("#", now))
         ]
         found["retained"] = sorted(retained, key=str), core.retained.size
-        # Sessions that read one message from disk each get a copy, so count shared content for each holder.
-        savings = sum((holders - 1) * size for holders, size in core.budget._shared.values())
-        found["budget"] = core.budget.used + savings
+        found["budget"] = core.budget.used
         return found
 
     def matches(self, topic_name: str) -> list[Any]:
