@@ -27,7 +27,7 @@ from broker.transport.base import Peer, RawConnection
 from broker.transport.frames import CloseCode, text_frame
 from broker.transport.http11 import Request
 from broker.web.json_text import JsonError, split_object, string_value
-from broker.web.service import TEMPORARY_REFUSALS
+from broker.web.service import may_connect_later
 from broker.web.socket import SocketGroup, WebSocket
 
 MAX_MALFORMED_MESSAGES = 10
@@ -137,7 +137,7 @@ class CableSocket(WebSocket):
         self.hub.core.budget.reserve(self._request_bytes)
 
     def _refuse(self, refusal: MqttError, by_application: bool) -> None:
-        if refusal.reason in TEMPORARY_REFUSALS:  # `unauthorized` would stop the client from trying again
+        if may_connect_later(refusal):  # `unauthorized` would stop the client from trying again
             self.close(CloseCode.TRY_AGAIN_LATER, "the broker cannot accept the connection now")
         elif by_application:
             self.transmit(self.connection.transmissions)

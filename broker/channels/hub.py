@@ -17,6 +17,7 @@ from broker.channels.presence import Presence, role_level
 from broker.core.source import Source
 from broker.core.state import Core
 from broker.errors import MqttError
+from broker.hook.outages import is_outage
 from broker.store.order import Action
 from broker.web.json_text import dump, string_value, value_end
 
@@ -202,8 +203,8 @@ class Hub:
     def _authorize(self, member: HubMember, request_name: str, role: str) -> None:
         try:
             self._core.access.check_publish(member.source, f"$channels/{request_name}/{role_level(role)}")
-        except MqttError:
-            raise Failure("Not authorized") from None
+        except MqttError as refusal:
+            raise Failure("Try again later" if is_outage(refusal) else "Not authorized") from None
 
     def _encode(self, message_type: str, content: str) -> str:
         return f'{{"type":"{message_type}","id":{self._next_id()},{content}}}'

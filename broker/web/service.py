@@ -10,6 +10,7 @@ from broker.core.service import Service
 from broker.core.slices import Step
 from broker.errors import ConfigError, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.cancellation import cancel_task
+from broker.hook.outages import is_outage
 from broker.runtime.timing import sleep
 from broker.store.order import Action
 from broker.transport.base import Peer, RawConnection
@@ -22,17 +23,18 @@ log = logging.getLogger("broker")
 
 MINIMUM_GRACE_SECONDS = 0.1  # lets `on_disconnect` run when `capacity.grace_time` is 0
 
-# Refusals after which the same credentials may succeed.
-TEMPORARY_REFUSALS = frozenset(
-    (
-        ReasonCode.QUOTA_EXCEEDED,
-        ReasonCode.CONNECTION_RATE_EXCEEDED,
-        ReasonCode.SERVER_BUSY,
-        ReasonCode.SERVER_UNAVAILABLE,
-        ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR,
-        ReasonCode.UNSPECIFIED_ERROR,
-    )
+# A limit, or a hook that has failed. Neither says that the credentials are wrong.
+UNDECIDED_REASONS = (
+    ReasonCode.QUOTA_EXCEEDED,
+    ReasonCode.CONNECTION_RATE_EXCEEDED,
+    ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR,
+    ReasonCode.UNSPECIFIED_ERROR,
 )
+
+
+def may_connect_later(refusal: MqttError) -> bool:
+    """Return True if the same credentials may succeed after *refusal*."""
+    return is_outage(refusal) or refusal.reason in UNDECIDED_REASONS
 
 
 class WebService(SocketGroup, Service):
@@ -56,7 +58,7 @@ class WebService(SocketGroup, Service):
             try:
                 await make_socket(raw, peer).open(request, rest)
             except MqttError as refusal:  # Access has logged the cause
-                if refusal.reason in TEMPORARY_REFUSALS:
+                if may_connect_later(refusal):
                     raise HttpError(503, "The broker cannot accept the connection now.") from None
                 raise HttpError(
                     401, "Not authorized.", [("WWW-Authenticate", 'Basic realm="pybroker"')]
