@@ -49,11 +49,11 @@ class AttemptHistory:
         self._attempts: OrderedDict[Key, Attempts] = OrderedDict()
 
     def get(self, cursor: Cursor, offset: int) -> Attempts:
-        return self._attempts.get(_key(cursor, offset)) or Attempts()
+        return self._attempts.get(record_key(cursor, offset)) or Attempts()
 
     def edit(self, cursor: Cursor, offset: int) -> Attempts:
         """Return the entry in which to record the outcome of the latest delivery."""
-        key = _key(cursor, offset)
+        key = record_key(cursor, offset)
         attempts = self._attempts.get(key)
         if attempts is None or cursor.outstanding.get(offset, 0) <= 1:  # a seek starts the count again
             attempts = Attempts()
@@ -75,7 +75,7 @@ class AttemptHistory:
         return attempts
 
     def forget(self, cursor: Cursor, offset: int) -> None:
-        key = _key(cursor, offset)
+        key = record_key(cursor, offset)
         if self._attempts.pop(key, None) is not None:
             self.note_change(key)
 
@@ -90,7 +90,7 @@ class AttemptHistory:
         """Called when an entry is deleted, or is about to be changed in this turn of the event loop."""
 
 
-def _key(cursor: Cursor, offset: int) -> Key:
+def record_key(cursor: Cursor, offset: int) -> Key:
     return cursor.client_name, cursor.log.epoch, offset
 
 
