@@ -264,6 +264,38 @@ async def test_subscribers_share_a_head_start_that_renews() -> None:
         assert are_complete == [True, True, False, True, False, True, True, False]
 
 
+@pytest.mark.parametrize("expiry", [0, 60])  # the output of a stored session waits for a commit
+@pytest.mark.parametrize("count", [2040, 3000])  # almost as much as the output holds, and more
+@run_async
+async def test_head_start_costs_a_slow_reader_no_live_message(tmp_path, expiry, count) -> None:
+    async with memory_broker(store=tmp_path / "broker.db") as broker:
+        await fill(broker, count, b"x" * 2048)
+        peer = await subscribed(broker, properties={"session_expiry_interval": expiry})
+        topic_names = []
+        for _ in range(100):
+            await broker.publish("live", b"x" * 2048)
+        while len(topic_names) < count + 100 - broker.stats.dropped["outbound_full"]:
+            topic_names.append((await peer.expect(Publish)).topic_name)
+        assert topic_names.count("live") == 100
+        assert topic_names.index("live") > 2000
+
+
+@run_async
+async def test_head_start_at_most_doubles_the_output_and_only_once() -> None:
+    limit = 1024 * 1024
+    async with memory_broker(Config(limits=Limits(maximum_outbound_bytes=limit))) as broker:
+        await fill(broker, 1000, b"x" * 1000)
+        peer = await subscribed(broker)
+        for unread_count, most_count in ((1000, 2300), (0, 1300)):
+            broker.stats.dropped.clear()
+            for _ in range(3000):
+                await broker.publish("live", b"x" * 1000)
+            unread_count += 3000 - broker.stats.dropped["outbound_full"]
+            assert most_count - 400 < unread_count < most_count
+            await received(peer, unread_count)
+            await peer.expect_nothing()
+
+
 @run_async
 async def test_unsubscribe_stops_the_retained_feed() -> None:
     async with memory_broker() as broker:
