@@ -137,6 +137,35 @@ def test_helpers_and_decorators_are_not_reported(caplog):
     assert warnings_in(caplog) == []
 
 
+def passes_through(method):
+    return functools.wraps(method)(lambda *args: method(*args))
+
+
+@pytest.mark.parametrize(
+    ("source", "advice"),
+    [
+        ("def on_subscribe(self, client, topic): return topic != 'keys'", "topic.plain_filter"),
+        ("def on_subscribe(self, client, topic_filter): return topic_filter != 'k'", "filter.plain_filter"),
+        ("async def on_publish(self, client, topic): return topic not in ('keys',)", "topic.topic_name"),
+        ("@passes_through\n def on_publish(self, client, topic): return topic != 'keys'", "topic.topic_name"),
+        ("@staticmethod\n def on_publish(client, topic_name): return topic_name != 'k'", "name.topic_name"),
+        ("def on_publish_received(self, client, topic): return topic != 'k' and topic", "topic.topic_name"),
+        ("def on_publish_deliver(self, client_id, topic): return topic != 'k' and topic", "topic.topic_name"),
+        ("def on_subscribe(self, client, topic): return topic.topic_filter != 'keys'", None),
+        ("def on_publish(self, client, topic): return all(topic.topic != each for each in 'ab')", None),
+        ("def on_publish(self, client, message): return len(message.payload) < 9", None),
+        ("def on_publish(self, *arguments): return True", None),
+        ("def may_publish(self, client, topic): return topic != 'keys'", None),
+        ("def on_unsubscribe(self, client, topic): return topic != 'keys'", None),
+    ],
+)
+def test_object_that_is_taken_for_a_topic_is_reported(source, advice, caplog):
+    names = dict(globals())
+    exec(f"class Guard(HookBase):\n {source}", names)
+    Broker(hooks=[names["Guard"]()])
+    assert [advice in each for each in warnings_in(caplog)] == ([True] if advice else [])
+
+
 def test_handlers_that_override_nothing_are_reported(caplog):
     class Mixin:
         def on_connect(self, client, packet): ...
