@@ -64,7 +64,7 @@ async def test_read_that_completes_after_a_pause_is_kept():
     assert await connection.read() == b"b" * 10
 
 
-def test_message_log_opens_files_while_connections_wait_for_descriptors(tmp_path):
+def test_message_log_and_ctl_work_while_connections_wait_for_descriptors(tmp_path):
     output = tmp_path / "output"
     settings = [
         "listen=tcp://127.0.0.1:0",
@@ -72,6 +72,7 @@ def test_message_log_opens_files_while_connections_wait_for_descriptors(tmp_path
         f"message_log.path={tmp_path / 'log'}",
         "message_log.fsync=ack",
         "message_log.segment_bytes=1",
+        f"http.socket={tmp_path}/c",
     ]
     command = [sys.executable, "-c", LIMITED_DAEMON, *(f"--set={each}" for each in settings)]
     with contextlib.ExitStack() as stack:
@@ -89,6 +90,9 @@ def test_message_log_opens_files_while_connections_wait_for_descriptors(tmp_path
         for _ in range(5):
             clients[0].sendall(b"\x32\x05\x00\x01t\x00\x01")
             assert clients[0].recv(4) == b"\x40\x02\x00\x01"
+
+        status = [sys.executable, "-m", "broker", "ctl", "--url", f"unix:{tmp_path}/c", "status"]
+        assert subprocess.run(status, capture_output=True, timeout=PATIENCE).returncode == 0
 
         for client in clients[:-1]:
             client.close()
