@@ -35,6 +35,6 @@ def login(user_name: str, password: bytes) -> Permissions | None:
 
 
 if __name__ == "__main__":
-    broker = Broker(listen="tcp://127.0.0.1:1883")
+    broker = Broker(listen="tcp://127.0.0.1:1883", store="broker.db")
     broker.login(login)
     broker.run()

@@ -1,5 +1,6 @@
 """The examples in docs/python/hooks.md and the tables of events match the broker."""
 
+import asyncio
 import inspect
 import re
 import sqlite3
@@ -36,8 +37,6 @@ async def test_examples_work_together(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     hooks = []
     for block in re.findall(r"```python\n(.*?)```", CONTRACT.read_text(), re.DOTALL):
-        if "psycopg" in block:  # tests/system/outages runs it with a real server
-            continue
         names = {"__name__": "example"}
         exec(block, names)
         hooks.append(names[re.search(r"class (\w+)", block)[1]]())
@@ -52,6 +51,13 @@ async def test_examples_work_together(tmp_path, monkeypatch, caplog):
         assert await ann.publish("bob/t", qos=1) == 0x87
         await ann.publish("ann/t")
         assert (await ann.expect(Publish)).properties == {"message_expiry_interval": 3600}
+        await ann.subscribe("ann/cmd", qos=1)
+        answer = asyncio.create_task(broker.request("ann/cmd", "state"))
+        reply_topic = (request := await ann.expect(Publish)).properties["response_topic"]
+        properties = {"correlation_data": request.properties["correlation_data"]}
+        assert await ann.publish(reply_topic, b"on", qos=1, properties=properties) == 0
+        assert (await answer).payload == b"on"
+        assert (await ann.subscribe("$reply/#")).reason_codes == [0x87]
         ann.drop()
         for state in ("online", "offline"):
             assert (await anext(presence)).topic_name == f"presence/{state}"

@@ -21,7 +21,7 @@ import pytest
 import trustme
 
 from broker import BackgroundBroker, Broker, Config, HookBase, ReasonCode
-from broker.packet.packets import Publish
+from broker.packet.packets import Puback, Publish
 from tests.cable.redis_server import redis as redis
 from tests.spark import jvm
 from tests.spark.brokers import broker_with_dedup, read_all, subscribe
@@ -163,6 +163,56 @@ async def test_postgresql_users(postgresql, monkeypatch) -> None:
         assert await run_mosquitto(broker, f"{publish} ada/lamp") == (3, "")  # Server unavailable
         postgresql.start()
         assert await run_mosquitto(broker, read_one) == (0, "other hidden\n")
+
+
+@run_async
+async def test_rights_from_postgresql_lose_and_leak_nothing(postgresql, monkeypatch, tmp_path) -> None:
+    monkeypatch.setenv("DATABASE_URL", postgresql.url)
+    example = load("postgresql_users")
+    postgresql.query("".join(line for line in example.__doc__.splitlines() if line.endswith(";")))
+
+    def make_broker():
+        broker = memory_broker(store=tmp_path / "broker.db")
+        broker.login(example.login)
+        return broker
+
+    async def connect(name):
+        peer = Peer(broker)
+        session = {"clean_start": False, "properties": {"session_expiry_interval": 3600}}
+        assert not (await peer.connect(name, user_name=name, password=b"pw", **session)).reason_code
+        return peer
+
+    async with make_broker() as broker, broker.subscribe("+/reading") as readings:
+        await broker.publish("pump-1/setting", "slow", qos=1, retain=True)
+        for name in ("pump-1", "pump-10"):  # added a moment before they connect
+            topics = f"'{{{name}/#}}'"
+            hashed = "crypt('pw', gen_salt('bf', 4))"
+            postgresql.query(f"INSERT INTO mqtt_users VALUES ('{name}', {hashed}, {topics}, {topics})")
+        one, ten = await connect("pump-1"), await connect("pump-10")
+        await one.subscribe("+/setting", "$reply/#")
+        assert (await one.expect(Publish)).payload == b"slow"
+        assert [await one.publish(f"{each}/reading", qos=1) for each in ("pump-10", "pump-1")] == [0x87, 0]
+        assert (await anext(readings)).topic_name == "pump-1/reading"
+        for peer in (one, ten):
+            await peer.subscribe("+/cmd", qos=1)
+        answer = asyncio.create_task(broker.request("pump-10/cmd", "state"))
+        request = await ten.expect(Publish)
+        ten.send(Puback(request.packet_id))
+        properties = {"correlation_data": request.properties["correlation_data"]}
+        await ten.publish(request.properties["response_topic"], b"on", qos=1, properties=properties)
+        assert (await answer).payload == b"on"
+        await one.expect_nothing()
+    postgresql.stop()
+    async with make_broker() as broker:
+        try:
+            for name in ("pump-10", "pump-1"):
+                await broker.publish(f"{name}/cmd", "start", qos=1)
+        finally:
+            postgresql.start()
+        for name in ("pump-1", "pump-10"):
+            peer = await connect(name)
+            assert (await peer.expect(Publish)).topic_name == f"{name}/cmd"
+            await peer.expect_nothing()
 
 
 @run_async

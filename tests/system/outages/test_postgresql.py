@@ -2,11 +2,9 @@
 
 import asyncio
 import itertools
-import re
 import subprocess
 import time
 from contextlib import AsyncExitStack
-from pathlib import Path
 
 import pytest
 from paho.mqtt import client as paho
@@ -18,15 +16,14 @@ from tests.support.postgresql import run_postgresql
 from tests.support.tools import require_module, require_tool
 from tests.support.waiting import until
 
-GUIDE = Path(__file__).parents[3] / "docs/python/hooks.md"
 BACKLOG = 100
 
 
-def make_guide_hook(url):
-    names = {}
-    blocks = re.findall(r"(?s)```python\n(.*?)```", GUIDE.read_text())
-    exec(next(each for each in blocks if "class DatabaseRights" in each), names)
-    return names["DatabaseRights"](url)
+def make_released_hook(url):
+    require_module("psycopg")
+    from tests.system.outages.released_hook import DatabaseRights
+
+    return DatabaseRights(url)
 
 
 class CarelessHook(HookBase):
@@ -124,7 +121,7 @@ async def run_outage(folder, server, make_hook, seconds):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("make_hook", "seconds"), [(CarelessHook, 60), (make_guide_hook, 300)])
+@pytest.mark.parametrize(("make_hook", "seconds"), [(CarelessHook, 60), (make_released_hook, 300)])
 def test_nothing_is_lost(tmp_path, make_hook, seconds):
     with run_postgresql() as server:
         server.query(
