@@ -31,6 +31,7 @@ from benchmarks.mqttload import compare
 from benchmarks.peers import free_ports
 from benchmarks.small_machine import read_number
 from benchmarks.tables import COMPILED, RELEASE, SOURCE, between, markdown, short
+from broker.config import VERSION
 
 DOCUMENT = peers.HERE.parent / "docs" / "reference/performance.md"
 TURN_SECONDS = 0.25
@@ -383,16 +384,16 @@ def write_document(results: dict[Setup, list[Round]], machine: str) -> None:
     text = between(
         DOCUMENT.read_text(encoding="utf-8"), "cpu", f"{markdown(cpu_head, cpu_rows)}\n\n{machine}"
     )
-    DOCUMENT.write_text(between(text, "devices", markdown(device_head, device_rows)), encoding="utf-8")
+    devices_table = f"{markdown(device_head, device_rows)}\n\nFrom the same run of pybroker {VERSION}."
+    DOCUMENT.write_text(between(text, "devices", devices_table), encoding="utf-8")
 
 
 def describe_machine(options: argparse.Namespace) -> str:
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     return (
-        f"Measured on {os.cpu_count()} cores of {model[1] if model else platform.machine()}, with "
-        f"{platform.python_implementation()} {platform.python_version()} and "
-        f"{peers.mosquitto(options.mosquitto)[0].title}.\n"
-        f"Each figure is the median of {options.rounds} rounds of {options.turns} turns."
+        f"Measured with pybroker {VERSION}, {peers.mosquitto(options.mosquitto)[0].title} and "
+        f"{platform.python_implementation()} {platform.python_version()}, "
+        f"on {os.cpu_count()} cores of {model[1] if model else platform.machine()}."
     )
 
 
@@ -476,7 +477,8 @@ def main() -> None:
         print("#", *rows[-1].values(), sep="  ", file=sys.stderr, flush=True)
     print(markdown(list(rows[0]), [list(row.values()) for row in rows]))
     if options.write:
-        write_document(results, describe_machine(options))
+        method = f"Each figure is the median of {options.rounds} rounds of {options.turns} turns."
+        write_document(results, f"{describe_machine(options)}\n{method}")
 
 
 if __name__ == "__main__":

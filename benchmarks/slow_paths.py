@@ -1,6 +1,6 @@
 """Measure what one subscriber gets if the disk is slow, or the subscriber is far away.
 
-    python -m benchmarks.slow_paths [LOAD...] [--sync 10] [--round-trip 50] [--release FOLDER]
+    python -m benchmarks.slow_paths [LOAD...] [--sync 10] [--round-trip 50] [--release FOLDER] [--write]
 
 Every broker serves the same `mosquitto.conf`, with `persistence true`, so pybroker's window starts at 20.
 A preloaded library lengthens each sync; mosquitto does not sync. The subscriber has a persistent session in
@@ -16,6 +16,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import re
 import shlex
 import statistics
 import struct
@@ -28,9 +29,9 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
-from benchmarks import peers
+from benchmarks import deployed, peers
 from benchmarks.mqttload import compare
-from benchmarks.tables import RELEASE, SOURCE, markdown
+from benchmarks.tables import RELEASE, SOURCE, between, markdown
 
 CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(1, 10)
 PAYLOAD = struct.Struct("!Id38x")  # the message's number and the time at which it was published
@@ -275,6 +276,14 @@ def describe(results: tuple[Result, ...]) -> str:
     return f"{rate:,.0f}/s, {delay:.2f} s, {max(result.lost for result in results):,} lost"
 
 
+def write_document(table: str, machine: str) -> None:
+    """Replace the table of the manual. It names only the losses that there were."""
+    note = "" if re.search(r"[1-9][\d,]* lost", table) else " **Neither broker lost a message.**"
+    text = f"{table.replace(', 0 lost', '')}\n\n{machine}{note}"
+    document = deployed.DOCUMENT
+    document.write_text(between(document.read_text(encoding="utf-8"), "slow", text), encoding="utf-8")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     add = parser.add_argument
@@ -289,7 +298,10 @@ def main() -> None:
     add("--older", type=Path, metavar="FOLDER", help="add the source tree of a release before that one")
     add("--mosquitto", default="mosquitto", metavar="BINARY")
     add("--no-mosquitto", action="store_true", help="compare only versions of pybroker")
+    add("--write", action="store_true", help="update docs/reference/performance.md; takes no other option")
     options = parser.parse_args()
+    if options.write and options != parser.parse_args(["--write"]):
+        parser.error("--write takes no other option, because the manual describes the default loads")
     if unknown := set(options.loads) - set(LOADS):
         parser.error(f"unknown load: {', '.join(sorted(unknown))}")
     if min(options.rate, options.seconds, options.rounds) < 1 or min(options.sync, options.round_trip) < 0:
@@ -301,7 +313,10 @@ def main() -> None:
         rounds = [[measure(daemon, load, options) for daemon in daemons] for _ in range(count)]
         rows.append([load.title, *map(describe, zip(*rounds, strict=True))])
         print("#", *rows[-1], sep="  ", file=sys.stderr, flush=True)
-    print(markdown(["Load", *(daemon.title for daemon in daemons)], rows))
+    table = markdown(["Load", *(daemon.title for daemon in daemons)], rows)
+    print(table)
+    if options.write:
+        write_document(table, deployed.describe_machine(options))
 
 
 if __name__ == "__main__":
