@@ -5,10 +5,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from broker import HookBase
+from broker import HookBase, Unavailable
 from tests.cluster.harness import KEPT
 from tests.conformance import wire
 from tests.support.waiting import wait_until
+from tests.system.outages.hooks import Database
 
 GROUP = "$share/workers/jobs/#"
 
@@ -168,3 +169,18 @@ def test_programs_on_two_nodes_share_a_subscription(cluster):
     nodes[1].stop()
     publish(nodes[0], [2, 3])
     assert [nodes[0].run(anext(subscriptions[0])).payload for _ in range(2)] == [b"2", b"3"]
+
+
+def test_backlog_of_a_member_that_left_waits_for_the_end_of_a_hooks_outage(cluster, caplog):
+    database = Database(["can_read"])
+    first, second = cluster.node(hooks=database.make_hooks()), cluster.node()
+    leaver = member(second, "leaver", auto_ack=False, receive_maximum=2)
+    publish(first, range(5))
+    assert receive(leaver, 2) == [0, 1]
+    other = member(first, "other")
+    database.error = Unavailable
+    leaver.drop()
+    wait_until(lambda: database.failures >= 5)
+    database.error = None
+    assert collect([other], 5) == [list(range(5))]
+    caplog.clear()  # the outage's traceback is expected
