@@ -143,6 +143,7 @@ async def _serve(config: Config, daemon_settings: DaemonSettings) -> None:
     print(example_command(broker.addresses, with_password, with_psk), flush=True)
     reloading = start_task(_reload_on_request(broker, reload_requested))
     systemd.notify("READY=1")
+    systemd.start_feeding_watchdog()
     try:
         await broker.serve()
     finally:
