@@ -39,6 +39,18 @@ include_dir /etc/mosquitto/conf.d
 """
 
 
+# The directives of mosquitto 2.1's unit that need the broker's help. The real watchdog has three minutes.
+UNIT_OF_2_1 = """\
+[Service]
+User=mosquitto
+WatchdogSec=1
+RuntimeDirectory=mosquitto
+"""
+AS_MOSQUITTO = (
+    "setpriv --reuid=mosquitto --regid=mosquitto --init-groups env -u STATE_DIRECTORY HOME=/var/lib/mosquitto"
+)
+
+
 def packaged_unit():
     roots = (ROOT / "build/servers/files", Path("/"))
     paths = [root / lib / "systemd/system/mosquitto.service" for root in roots for lib in ("lib", "usr/lib")]
@@ -52,6 +64,7 @@ class Debian:
         self.root = root
         self.cleanup = cleanup
         self.service = None
+        self.notifications = None  # the socket of the latest start
         root.chmod(0o755)
         for folder in (
             *FOLDERS,
@@ -71,6 +84,7 @@ class Debian:
         self.unit = self.write("/etc/systemd/system/mosquitto.service", packaged_unit())
         self.load_unit()
         python = root / "python" / Path(sys.executable).resolve().relative_to(Path(sys.base_prefix).resolve())
+        self.path("/opt/pybroker/bin/python3").symlink_to(python)
         launcher = f"#!{python}\nfrom _pybroker import main\nraise SystemExit(main())\n"
         self.write("/opt/pybroker/bin/pybroker", launcher, mode=0o755)
 
@@ -99,6 +113,7 @@ class Debian:
         environment = {
             "PATH": f"{os.environ['PATH']}:/usr/sbin",
             "PYTHONPATH": f"{root}/source:{root}/site:{root}/libraries",
+            "LD_LIBRARY_PATH": f"{root}/python/lib",  # for a Python that the account starts
             "STATE_DIRECTORY": f"{root}/var/lib/pybroker",
         }
         lines += (f"PATH={root}/opt/pybroker/bin:$PATH", script)
@@ -122,6 +137,7 @@ class Debian:
     def start(self, command, before=()):
         """Return the process of a relocated command, once it has reported that it is ready."""
         listener = self.cleanup.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+        self.notifications = listener
         listener.bind("")  # Linux chooses an abstract name
         listener.settimeout(WAIT_SECONDS)
         name = listener.getsockname()[1:].decode()
@@ -142,9 +158,16 @@ class Debian:
         variables = [f"set -a; . {file}" for file in self._values("EnvironmentFile") if os.path.exists(file)]
         [command] = self._values("ExecStart")
         self._is_pybroker = command.startswith(str(self.root))
+        for seconds in self._values("WatchdogSec"):
+            variables.append(f"export WATCHDOG_USEC={seconds}000000 WATCHDOG_PID=$$")
+        for name in self._values("RuntimeDirectory"):
+            os.chown(self.path(f"/run/{name}"), ACCOUNT_ID, ACCOUNT_ID)
+        if self._values("User"):
+            command = f"{self.relocate(AS_MOSQUITTO)} {command}"
         self.service = self.start(command, (*variables, *self._values("ExecStartPre")))
 
     def _stop(self):
+        self.notifications.close()  # unread notifications would hold up the daemon
         if self._is_pybroker:
             self.service.terminate()
         else:

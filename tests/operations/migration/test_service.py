@@ -11,7 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.operations.migration.debian import ACCOUNT_ID, SETTINGS, WAIT_SECONDS, Debian
+from tests.operations.migration.debian import (
+    ACCOUNT_ID,
+    AS_MOSQUITTO,
+    SETTINGS,
+    UNIT_OF_2_1,
+    WAIT_SECONDS,
+    Debian,
+)
 from tests.project.manual import ROOT, blocks
 from tests.support.certificates import Certificates
 from tests.support.ports import free_port
@@ -23,6 +30,19 @@ pytestmark = pytest.mark.timeout(300)
 GUIDE = ROOT / "docs/operations/migration.md"
 CHECK, TRY, END_TRIAL, SWITCH, CTL, EXTEND, GO_BACK = blocks(GUIDE, "sh")[1:8]
 MAIN_FILE = "/etc/mosquitto/mosquitto.conf"
+RELEASED_SWITCH = """\
+ln -sf pybroker /opt/pybroker/bin/mosquitto
+mkdir -p /etc/systemd/system/mosquitto.service.d
+cat > /etc/systemd/system/mosquitto.service.d/pybroker.conf <<'END'
+[Service]
+ExecStart=
+ExecStart=/opt/pybroker/bin/mosquitto -c /etc/mosquitto/mosquitto.conf
+EnvironmentFile=-/etc/mosquitto/pybroker.env
+TimeoutStartSec=10min
+END
+systemctl daemon-reload
+systemctl restart mosquitto
+"""  # the guide up to 0.13.0
 
 
 class Site(Debian):
@@ -142,12 +162,36 @@ def test_guide_moves_the_service_and_back(debian):
 
 
 def test_override_is_valid(debian):
+    debian.path("/opt/pybroker/bin/python3").unlink()  # its target exists only in the mount namespace
+    debian.write("/opt/pybroker/bin/python3", "", mode=0o755)
     debian.run(SWITCH.replace("systemctl", ":"))
     command = [require_tool("systemd-analyze", install="systemd"), "verify", "--man=no", debian.unit]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS)
     assert done.returncode == 0 and debian.unit.name not in done.stderr, done.stderr
-    debian.path("/opt/pybroker/bin/mosquitto").unlink()  # only the override names it
+    assert "pybroker.conf" not in done.stderr, done.stderr
+    debian.path("/opt/pybroker/sbin/mosquitto").unlink()  # only the override names it
     assert subprocess.run(command, capture_output=True, timeout=WAIT_SECONDS).returncode != 0
+
+
+@pytest.mark.parametrize("switch", [SWITCH, RELEASED_SWITCH], ids=["current", "released"])
+def test_unit_of_mosquitto_2_1(debian, switch):
+    debian.unit.write_text(debian.unit.read_text() + UNIT_OF_2_1)
+    debian.run(switch)
+    assert debian.notifications.recv(100) == b"WATCHDOG=1"
+    debian.notifications.close()
+    check_reload(debian)
+    debian.run(CTL)
+    debian.write(MAIN_FILE, SETTINGS.replace("persistence true", "persistence false"))
+    debian.restart()
+    debian.run(f"{AS_MOSQUITTO} {CTL}")
+
+
+def test_scripts_find_the_service_by_name(debian):
+    debian.run(RELEASED_SWITCH)
+    debian.run(SWITCH)
+    for command in ("pidof mosquitto", "pgrep -x mosquitto"):
+        assert str(debian.service.pid) in debian.run(f"{command} || true").split(), command
+    assert "would listen" in debian.run(f"/opt/pybroker/bin/mosquitto check {MAIN_FILE}")
 
 
 def test_reload_with_a_private_folder(debian):
