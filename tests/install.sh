@@ -58,6 +58,8 @@ needs_nats() { ! PATH=$PATH:/usr/local/sbin:/usr/sbin has nats-server && [ ! -x 
 needs_newer_nats() { [ "$suite" = --full ] && [ ! -x ../build/nats-trixie/usr/sbin/nats-server ]; }
 needs_newest_nats() { [ "$suite" = --full ] && [ ! -x ../build/nats-sid/usr/sbin/nats-server ]; }
 needs_postgresql() { ! is_quick && ! has initdb && [ ! -x ../build/postgresql/bin/initdb ]; }
+needs_mysql() { [ "$suite" = --full ] && [ ! -x ../build/mysql/bin/mysqld ]; }
+needs_postgis() { [ "$suite" = --full ] && [ ! -x ../build/postgis/bin/initdb ]; }
 needs_newer_python() {
     ! is_quick || return
     ! "$python" -c 'import annotationlib, ssl; ssl.HAS_PSK' 2>/dev/null && [ ! -x ../build/python3.14/bin/python ]
@@ -166,11 +168,20 @@ if needs_postgresql && has micromamba; then
     micromamba create -qy -p "${PWD%/*}/build/postgresql" --override-channels -c conda-forge postgresql=17 ||
         advice+=" Put PostgreSQL's initdb on the PATH (micromamba could not install it)."
 fi
+if needs_mysql && has micromamba; then
+    micromamba create -qy -p "${PWD%/*}/build/mysql" --override-channels -c conda-forge mysql-server=9.6 ||
+        advice+=" Put MySQL in build/mysql (micromamba could not install it)."
+fi
+if needs_postgis && has micromamba; then
+    micromamba create -qy -p "${PWD%/*}/build/postgis" --override-channels -c conda-forge postgis=3.6 postgresql=18 ||
+        advice+=" Put PostgreSQL with PostGIS in build/postgis (micromamba could not install it)."
+fi
 if needs_newer_python && has micromamba; then
     micromamba create -qy -p "${PWD%/*}/build/python3.14" --override-channels -c conda-forge python=3.14 ||
         advice+=" Put python3.14 on the PATH (micromamba could not install it)."
 fi
-if { needs_consul || needs_minio || needs_newer_mosquitto || needs_postgresql || needs_newer_python || needs_wine; } && ! has micromamba; then
+if { needs_consul || needs_minio || needs_newer_mosquitto || needs_postgresql || needs_mysql || needs_postgis ||
+    needs_newer_python || needs_wine; } && ! has micromamba; then
     advice+=" Install micromamba from conda-forge (Debian does not package it)."
 fi
 if ! is_quick && ! has promtool && [ ! -x ../build/prometheus/usr/bin/promtool ] && has dpkg-deb; then

@@ -14,6 +14,8 @@ from tests.auth.test_sql import VECTORS, everywhere, insert, rights
 from tests.auth.test_sql import database as database
 from tests.support.mariadb import mariadb as mariadb
 from tests.support.mariadb import mariadb_server as mariadb_server
+from tests.support.mysql import mysql as mysql
+from tests.support.mysql import mysql_server as mysql_server
 from tests.support.peer import run_async
 from tests.support.ports import free_port
 from tests.support.postgresql import postgresql as postgresql

@@ -6,6 +6,9 @@ from broker.cli.main import main
 from tests.forwards.support import MockWebhook, SqliteFile
 from tests.support.mariadb import mariadb as mariadb
 from tests.support.mariadb import mariadb_server as mariadb_server
+from tests.support.mysql import mysql as mysql
+from tests.support.mysql import mysql_server as mysql_server
+from tests.support.postgresql import postgis as postgis
 from tests.support.postgresql import postgresql as postgresql
 from tests.support.postgresql import postgresql_server as postgresql_server
 

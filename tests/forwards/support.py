@@ -15,13 +15,14 @@ from broker import Config, Unavailable
 from broker.config import from_table
 from broker.core.service import Service
 from broker.testing import MqttBroker
+from tests.support.mysql import MYSQL
 from tests.support.waiting import wait_until
 
 QUEUE = "@app/forward.history/plant/*/state"
 HTTP = {"listen": "127.0.0.1:0"}
 COLUMNS = {"machine": "{machine}", "celsius": "$.sensor.temperature"}
 # For the tests that need neither a conversion nor SQL that MariaDB lacks.
-with_mariadb = pytest.mark.parametrize("database", ["sqlite", "postgresql", "mariadb"], indirect=True)
+with_mariadb = pytest.mark.parametrize("database", ["sqlite", "postgresql", "mariadb", MYSQL], indirect=True)
 
 
 def forward(to, **settings):

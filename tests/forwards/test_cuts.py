@@ -14,6 +14,7 @@ import pytest
 from tests.forwards.support import Plant, forward
 from tests.support.effort import case
 from tests.support.links import SEGMENT_BYTES, DyingLink, Link
+from tests.support.mysql import MYSQL
 from tests.support.pgbouncer import run_pgbouncer
 from tests.support.waiting import wait_until
 
@@ -54,8 +55,8 @@ class Server(NamedTuple):
 
 @pytest.fixture
 def server(request, tmp_path):
-    if request.param == "mariadb":
-        database = request.getfixturevalue("mariadb")
+    if request.param in ("mariadb", "mysql"):
+        database = request.getfixturevalue(request.param)
         database.query(f"CREATE USER IF NOT EXISTS {USER} IDENTIFIED BY 'tulip'")
         database.query(f"GRANT INSERT, SELECT, CREATE, ALTER ON test.* TO {USER}")
         yield Server(database, "mysql", database.port, "test")
@@ -127,6 +128,8 @@ def run(server, workload, cut_at=None, **manner):
         case("pgbouncer", "add", b"INSERT 0", {}, quick=True),
         case("mariadb", "batch", b"Records: ", {}, quick=True),
         case("mariadb", "batch", b"Records: ", {"is_silent": True}, quick=False),
+        case("mysql", "batch", b"Records: ", {}, quick=False),
+        case("mysql", "batch", b"Records: ", {"is_silent": True}, quick=False),
     ],
     indirect=["server"],
 )
@@ -140,7 +143,7 @@ def test_cut_before_a_commit(server, workload, cut_at, manner):
     ("server", "segments"),
     [
         case(name, segments, quick=(name, segments) == ("postgresql", 1))
-        for name in ("postgresql", "pgbouncer", "mariadb")
+        for name in ("postgresql", "pgbouncer", "mariadb", "mysql")
         for segments in (1, 3)
     ],
     indirect=["server"],
@@ -155,7 +158,7 @@ def test_cut_within_a_statement(server, segments):
     ("server", "workload"),
     [
         *itertools.product(["postgresql"], ["create", "add", "convert", "batch"]),
-        *itertools.product(["mariadb"], ["create", "add", "batch"]),  # it converts no column
+        *itertools.product(["mariadb", "mysql"], ["create", "add", "batch"]),  # they convert no column
     ],
     indirect=["server"],
 )
@@ -209,7 +212,7 @@ def test_limits_do_not_reach_the_other_clients_of_a_pooler(server):
     assert {name for name, _ in set(read_settings()) - set(before)} <= {"application_name"}
 
 
-@pytest.mark.parametrize("server", ["postgresql", "mariadb"], indirect=True)
+@pytest.mark.parametrize("server", ["postgresql", "mariadb", MYSQL], indirect=True)
 def test_longest_timeout_fits_every_limit(server):
     with Plant() as plant:
         plant.reload(forward(server.url(server.port), table="patient", columns=COLUMNS, timeout=86400))

@@ -14,6 +14,7 @@ from paho.mqtt.publish import multiple
 from tests.conformance import wire
 from tests.forwards.support import MockWebhook, count_rows
 from tests.support.influxdb import InfluxDb
+from tests.support.mysql import MYSQL
 from tests.support.postgresql import run_postgresql
 from tests.support.waiting import wait_for_count, wait_until
 from tests.system.faults.daemon import Restartable
@@ -149,18 +150,19 @@ def test_influxdb_has_each_reading_once_and_in_order_after_kills_of_both_sides(t
         assert numbers == list(range(machine, count, MACHINES))
 
 
-def test_mariadb_has_each_row_once_and_in_order_after_kills_of_both_sides(mariadb, tmp_path):
+@pytest.mark.parametrize("database", ["mariadb", MYSQL], indirect=True)
+def test_mysql_has_each_row_once_and_in_order_after_kills_of_both_sides(database, tmp_path):
     def wait_for_rows(wanted):
-        wait_for_count(lambda: count_rows(mariadb), wanted, "the rows", interval=0.05)
+        wait_for_count(lambda: count_rows(database), wanted, "the rows", interval=0.05)
 
     count = 20_000
     settings = tmp_path / "broker.toml"
-    settings.write_text(SETTINGS.rpartition("[[forwards]]")[0].format(database=mariadb.url))
+    settings.write_text(SETTINGS.rpartition("[[forwards]]")[0].format(database=database.url))
     with closing(Restartable(tmp_path / "broker.db", flags=["-c", str(settings)])) as broker:
         broker.start()
         with closing(Publisher(broker.port, count)) as publisher:
-            wait_until(lambda: mariadb.query("SHOW TABLES"), "the table")
-            for step, sides in enumerate([[mariadb], [broker], [broker, mariadb], [mariadb, broker]], 1):
+            wait_until(lambda: database.query("SHOW TABLES"), "the table")
+            for step, sides in enumerate([[database], [broker], [broker, database], [database, broker]], 1):
                 wait_for_rows(step * count / 6)
                 for side in sides:
                     side.kill()
@@ -169,7 +171,7 @@ def test_mariadb_has_each_row_once_and_in_order_after_kills_of_both_sides(mariad
             wait_for_rows(count)
             assert wait_for_count(lambda: publisher.acknowledged, count) == count
         assert broker.stop() == 0
-    rows = mariadb.query("SELECT machine, number FROM states ORDER BY machine, received_at, number DESC")
+    rows = database.query("SELECT machine, number FROM states ORDER BY machine, received_at, number DESC")
     assert rows == sorted((str(number % MACHINES), number) for number in range(count))
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from broker.cli.main import main
 from tests.forwards.support import COLUMNS, HTTP, Plant, catch_up, count_rows, forward, with_mariadb
+from tests.support.mysql import MYSQL, on_mysql
 
 DATABASES = ("sqlite", "postgresql", "mariadb")
 TABLE = "CREATE TABLE states (machine text, celsius {})"
@@ -18,6 +19,7 @@ TRIGGERS = {
     f"{TRIGGER} EXECUTE FUNCTION guard()",
     "mariadb": TRIGGER + "IF new.celsius < 0 THEN SIGNAL SQLSTATE '22000'; END IF",
 }
+TRIGGERS["mysql"] = TRIGGERS["mariadb"]
 
 
 @pytest.mark.parametrize(
@@ -29,6 +31,10 @@ TRIGGERS = {
         ("sqlite", "text CHECK (json(celsius) <> '')", "{"),
         ("mariadb", "enum('20')", "warm"),
         ("mariadb", "real, inverse real AS (1 / celsius) STORED", 0),
+        on_mysql("real CHECK (celsius > -50)", -127),
+        on_mysql("real NOT NULL", None),
+        on_mysql("smallint", 70_000),
+        on_mysql("enum('20')", "warm"),
     ],
     indirect=["database"],
 )
@@ -68,7 +74,7 @@ def test_mistaken_constraint_loses_nothing(database, count, ctl, tmp_path):
     assert database.query("SELECT celsius FROM states ORDER BY 1") == [(each,) for each in range(count)]
 
 
-@pytest.mark.parametrize("name", DATABASES)
+@pytest.mark.parametrize("name", [*DATABASES, MYSQL])
 @pytest.mark.parametrize("cause", ["foreign key", "unique index", "trigger"])
 def test_command_in_the_problem_passes_the_rows_that_block(request, name, cause, ctl):
     database = request.getfixturevalue(name)

@@ -1,4 +1,4 @@
-"""A MariaDB server of the test's own, on loopback. TEST_MYSQLD names MySQL's `mysqld` to use instead."""
+"""A MariaDB server of the test's own, on loopback."""
 
 import contextlib
 import os
@@ -22,6 +22,7 @@ class MariaDb:
     """`url` leads to the database `test`, as root without a password."""
 
     is_sqlite = False
+    is_mysql = False
 
     def __init__(self, folder):
         self._folder = Path(folder)
@@ -29,22 +30,21 @@ class MariaDb:
         self._tls = []
         self.port = free_port()
         self.url = f"mysql://root@127.0.0.1:{self.port}/test"
-        libraries = [*UNPACKED.glob("usr/lib/*-linux-*"), *UNPACKED.glob("lib/*-linux-*")]
-        self._environ = {**os.environ, "TZ": ZONE, "LD_LIBRARY_PATH": os.pathsep.join(map(str, libraries))}
-        options = ["--no-defaults", f"--datadir={folder}/data", f"--tmpdir={folder}", "--skip-name-resolve"]
+        self._environ = {**os.environ, "TZ": ZONE}
+        options = ["--no-defaults", f"--datadir={folder}/data", f"--tmpdir={folder}"]
         options += ["--user=root"] if os.geteuid() == 0 else []
-        if mysqld := os.environ.get("TEST_MYSQLD"):
-            self._command = [mysqld, *options, "--mysqlx=OFF"]
-            self._command.remove("--skip-name-resolve")  # its only account is root@localhost
-            install = [*self._command, "--initialize-insecure"]
-        else:
-            program = require_tool(f"{UNPACKED}/usr/sbin/mariadbd", install="MariaDB, with tests/install.sh")
-            options += [f"--basedir={UNPACKED}/usr", "--innodb-log-file-size=16M"]
-            self._command = [program, *options]
-            install = [UNPACKED / "usr/bin/mariadb-install-db", *(x for x in options if x != "--user=root")]
-            install += ["--auth-root-authentication-method=normal", "--skip-test-db"]
+        self._command, install = self._choose_commands(options)
         done = subprocess.run(install, env=self._environ, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
+
+    def _choose_commands(self, options):
+        """Return the commands that start the server and that create its files."""
+        program = require_tool(f"{UNPACKED}/usr/sbin/mariadbd", install="MariaDB, with tests/install.sh")
+        libraries = [*UNPACKED.glob("usr/lib/*-linux-*"), *UNPACKED.glob("lib/*-linux-*")]
+        self._environ["LD_LIBRARY_PATH"] = os.pathsep.join(map(str, libraries))
+        options = [*options, "--skip-name-resolve", f"--basedir={UNPACKED}/usr", "--innodb-log-file-size=16M"]
+        install = [UNPACKED / "usr/bin/mariadb-install-db", *(x for x in options if x != "--user=root")]
+        return [program, *options], [*install, "--auth-root-authentication-method=normal", "--skip-test-db"]
 
     def start(self):
         import pymysql
@@ -106,9 +106,9 @@ class MariaDb:
 
 
 @contextlib.contextmanager
-def run_mariadb():
+def run_mariadb(kind=MariaDb):
     with tempfile.TemporaryDirectory() as folder:
-        server = MariaDb(folder)
+        server = kind(folder)
         try:
             server.start()
             yield server

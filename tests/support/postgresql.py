@@ -14,13 +14,14 @@ from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
 UNPACKED = Path(__file__).parents[2] / "build/postgresql/bin/initdb"
+POSTGIS = Path(__file__).parents[2] / "build/postgis/bin/initdb"
 
 
 class PostgreSql:
     is_sqlite = False
 
-    def __init__(self, folder):
-        initdb = require_tool(str(UNPACKED), "initdb", install="PostgreSQL, with tests/install.sh")
+    def __init__(self, folder, initdb=None):
+        initdb = initdb or require_tool(str(UNPACKED), "initdb", install="PostgreSQL, with tests/install.sh")
         self._programs = Path(initdb).resolve().parent
         self._folder = folder
         self._user = "nobody" if os.geteuid() == 0 else None  # the server refuses to run as root
@@ -116,9 +117,9 @@ class PostgreSql:
 
 
 @contextlib.contextmanager
-def run_postgresql():
+def run_postgresql(initdb=None):
     with tempfile.TemporaryDirectory() as folder:
-        server = PostgreSql(folder)
+        server = PostgreSql(folder, initdb)
         try:
             server.start()
             yield server
@@ -137,3 +138,11 @@ def postgresql_server():
 def postgresql(postgresql_server):
     postgresql_server.query("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
     return postgresql_server
+
+
+@pytest.fixture
+def postgis():
+    with run_postgresql(
+        require_tool(str(POSTGIS), install="PostGIS, with tests/install.sh --full")
+    ) as server:
+        yield server
