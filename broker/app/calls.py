@@ -21,13 +21,14 @@ from broker.app.sessions import Delivery, WorkerLink
 from broker.app.threads import HandlerThreads
 from broker.app.timers import Timers
 from broker.app.turns import Lane
-from broker.errors import DestinationRefused, DestinationRejected, Reject, Unavailable
+from broker.errors import DestinationRejected, Reject, Unavailable
 from broker.packet.message import Message
 from broker.queues.handlers.reports import WorkerReport
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.misspellings import advise_user_name
 from broker.runtime.outages import unwrap_group
 from broker.runtime.payloads import encode_result
+from broker.runtime.refusals import is_rejectable
 from broker.runtime.timing import monotonic
 
 log = logging.getLogger("broker.handlers")
@@ -122,7 +123,7 @@ class Calls:
             if self._is_ending() and isinstance(error, asyncio.CancelledError):
                 raise
             self._reporter.pending.failures += 1
-            if isinstance(error, DestinationRefused) and any(
+            if is_rejectable(error) and any(
                 0 < entry.delivery.offset <= self.last_rejectable_offset for entry in entries
             ):
                 return None, DestinationRejected(str(error))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import date, datetime
 from decimal import Decimal
@@ -21,6 +21,7 @@ from broker.errors import (
 from broker.forwards.values import NUMBERS, Kind
 from broker.outgoing.secrets import hide
 from broker.runtime.extras import needs_extra
+from broker.runtime.refusals import RejectableOutage
 
 try:
     import sqlalchemy as sa
@@ -55,6 +56,14 @@ class Busy(Unavailable):
 
 class Disconnected(Unavailable):
     """The connection has ended, so the server has refused nothing."""
+
+
+class StatementFailed(Unavailable):
+    """The server works, but has answered with an error that names no bad value. A row may be the cause."""
+
+
+class ExpressionFailed(StatementFailed):
+    """The error is one that a function or a subquery raises for some values."""
 
 
 class Column(NamedTuple):
@@ -235,13 +244,23 @@ class Database(ABC):
         """Return a note for each column whose times the server may shift. This has its own transaction."""
         return []
 
-    def record_filled(self, shape: Shape, names: Collection[str]) -> None:
-        """Call this before an insert, so that its error can be traced to the row or to a default."""
+    def save(self, shape: Shape, key: Sequence[str], rows: list[dict[str, Any]]) -> None:
+        """Call `insert` in a transaction of its own. Only the insert and its commit can blame a row."""
         self._default_columns = {
             name
             for name, column in shape.columns.items()
-            if column.has_computed_default and name not in names
+            if column.has_computed_default and name not in rows[0]
         }
+        has_begun = False
+        try:
+            with self.transaction() as connection:
+                has_begun = True
+                self.insert(connection, shape, key, rows)
+        except StatementFailed as error:
+            if not has_begun:
+                raise
+            kind = DestinationSuspected if isinstance(error, ExpressionFailed) else RejectableOutage
+            raise kind(str(error)) from None
 
     def _blame_column(self, name: str, text: str) -> DestinationRefused:
         """Return the error for a value that does not fit this column, which may be in a trigger's table."""

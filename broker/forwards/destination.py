@@ -12,10 +12,11 @@ from typing import Any
 
 from broker.app.application import Router
 from broker.config.forward import HANDLER_PREFIX, Forward
-from broker.errors import ConfigError, DestinationRefused, Reject, TopicFilterInvalid
+from broker.errors import ConfigError, Reject, TopicFilterInvalid
 from broker.forwards.values import is_text, to_text
 from broker.outgoing.secrets import hide
 from broker.packet.message import Message
+from broker.runtime.refusals import is_rejectable
 from broker.runtime.timing import monotonic
 from broker.topic.name import check_topic_filter
 
@@ -95,7 +96,7 @@ class Destination(ABC):
             self.latest_error = (text, monotonic())
             if not isinstance(error, Reject):
                 self.failure = text
-                self.is_refusal = isinstance(error, DestinationRefused)
+                self.is_refusal = is_rejectable(error)
                 self.is_failing = True
             raise
         self.saved += tally.saved

@@ -17,7 +17,9 @@ from broker.forwards.databases import (
     Busy,
     ConvertingDatabase,
     Disconnected,
+    ExpressionFailed,
     Shape,
+    StatementFailed,
     TimedOut,
     exceeds_precision,
     make_refusal,
@@ -38,6 +40,13 @@ except ImportError as error:
 # Data exception, constraint, a view's check option, size limit, and RAISE or ASSERT in a trigger.
 MESSAGE_STATES = ("22", "23", "44", "54", "P0")
 VALUE_STATES = ("22", "23502", "23514", "44", "54")  # of the constraints, only NOT NULL and CHECK
+INTERNAL_ERROR = "XX000"
+# A lookup with several results, a CASE without a match, and a value that an extension cannot read.
+# ltree and hstore report such a value as a syntax error, and PostGIS as an internal error.
+EXPRESSION_STATES = ("21000", "20000", "42601", INTERNAL_ERROR)
+# No row is the cause of these: a read-only server, the two limits on a transaction's time, a conflict
+# between transactions, and a full or failing disk.
+OUTAGE_STATES = ("25006", "25P03", "25P04", "40001", "53100", "58030")
 SEQUENCE_EXHAUSTED = "2200H"
 NOT_NULL_VIOLATION = "23502"
 LIMIT_EXCEEDED = "54000"
@@ -298,7 +307,12 @@ class PostgreSql(ConvertingDatabase):
         details = getattr(error, "diag", None)
         source = getattr(details, "source_function", None)
         if not (state.startswith(MESSAGE_STATES) or source == "ExecWithCheckOptions"):
-            return Unavailable(f"{self}: {text}")
+            has_ended = getattr(details, "severity_nonlocalized", None) in ("FATAL", "PANIC")
+            is_from_pooler = state == INTERNAL_ERROR and not source
+            if has_ended or is_from_pooler or state in OUTAGE_STATES:
+                return Unavailable(f"{self}: {text}")
+            kind = ExpressionFailed if state in EXPRESSION_STATES else StatementFailed
+            return kind(f"{self}: {text}")
         if state == LIMIT_EXCEEDED and getattr(details, "source_file", None) in SERVER_LIMIT_FILES:
             return Unavailable(f"{self}: {text}")
         if source in PARTITION_FUNCTIONS or state == SEQUENCE_EXHAUSTED:

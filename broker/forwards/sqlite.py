@@ -20,6 +20,7 @@ from broker.forwards.databases import (
     Column,
     ConvertingDatabase,
     Shape,
+    StatementFailed,
     make_refusal,
     quote_name,
     quote_or_null,
@@ -43,6 +44,8 @@ VALUE_ERRORS = (
     sqlite3.SQLITE_TOOBIG,
     CONSTRAINT_DATATYPE,
 )
+# No row is the cause of these. The name of an extended code begins with that of its primary code.
+OUTAGE_NAMES = ("SQLITE_CANTOPEN", "SQLITE_FULL", "SQLITE_IOERR", "SQLITE_PROTOCOL", "SQLITE_READONLY")
 COLUMN_ERROR = re.compile(r"(?:NOT NULL constraint failed:|cannot store \w+ value in \w+ column) .*?\.(.*)")
 THIS_TABLE = "WHERE type = 'table' AND name = ?"
 SQLITE_NUMBER = re.compile("NUM|DEC|REAL|FLOA|DOUB")  # SQLAlchemy also takes STRING or ANY for a number
@@ -187,9 +190,12 @@ class Sqlite(ConvertingDatabase):
         if is_from_expression or isinstance(error, sqlite3.IntegrityError | sqlite3.DataError):
             is_bad_value = is_from_expression or getattr(error, "sqlite_errorcode", 0) in VALUE_ERRORS
             return make_refusal(text, is_bad_value=is_bad_value, is_duplicate=text.startswith("UNIQUE"))
-        if getattr(error, "sqlite_errorname", "").startswith("SQLITE_BUSY"):
+        name = getattr(error, "sqlite_errorname", "")
+        if name.startswith("SQLITE_BUSY"):
             return Busy(f"{self}: {text}")
-        return Unavailable(f"{self}: {text}")
+        if isinstance(error, OSError) or name.startswith(OUTAGE_NAMES):
+            return Unavailable(f"{self}: {text}")
+        return StatementFailed(f"{self}: {text}")
 
 
 def _read_sqlite_number(text: str) -> float | None:

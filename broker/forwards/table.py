@@ -204,9 +204,7 @@ class Table(Destination):
         for writer in plan.writers:
             writer.nulls = 0
         rows = [self._make_row(plan, values) for values in batch]
-        self._database.record_filled(plan.shape, rows[0])
-        with self._database.transaction() as connection:
-            self._database.insert(connection, plan.shape, plan.key, rows)
+        self._database.save(plan.shape, plan.key, rows)
         self._record_rows(plan, rows, batch)
 
     def _record_rows(self, plan: Plan, rows: list[dict[str, Any]], batch: list[Values]) -> None:
