@@ -42,4 +42,6 @@ if [ "$(id -u)" = 0 ]; then
     case ${1-} in '' | -* | serve) chown -R 1883:1883 /mosquitto/data /mosquitto/log || true ;; esac
     grep -qs '^[[:space:]]*user[[:space:]]' "$file" || export PYBROKER_USER="${PYBROKER_USER:-mosquitto}"
 fi
+# This link to Python names the daemon `mosquitto`, for `pidof` and `pkill`.
+case ${1-} in '' | -* | serve) exec /opt/pybroker/sbin/mosquitto "$program" "$@" ;; esac
 exec "$program" "$@"

@@ -1,8 +1,11 @@
-"""The container's health check: `python -m broker.cli.health` exits with 0 if the daemon serves connections.
+"""The container's health check: it exits with 0 if the daemon serves connections.
 
 It cannot know the daemon's flags, so the daemon writes its addresses to a file once it is ready. The check
 connects, ends its input and waits for the daemon to close. That needs a running event loop, but no login or
 certificate, and it leaves no line in the log.
+
+The image runs this file as a script, which must import nothing from `broker`: that takes several times
+as long as the check. Users' compose files may also run `python -m broker.cli.health`.
 """
 
 from __future__ import annotations
@@ -13,14 +16,13 @@ import socket
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-
-from broker.transport.address import Address, parse_address
+from urllib.parse import urlsplit
 
 log = logging.getLogger("broker")
 
 ADDRESS_FILE = "PYBROKER_ADDRESS_FILE"
 TIMEOUT_SECONDS = 5.0
-LOOPBACK_OF = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
+LOOPBACK_OF = {"*": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 def record_addresses(urls: Iterable[str]) -> None:
@@ -32,13 +34,14 @@ def record_addresses(urls: Iterable[str]) -> None:
             log.warning("cannot write %s (%s), so health checks fail: %s", path, ADDRESS_FILE, error.strerror)
 
 
-def _connect(address: Address) -> socket.socket:
-    if address.scheme != "unix":
-        host = LOOPBACK_OF.get(address.host, address.host)
-        return socket.create_connection((host, address.port), TIMEOUT_SECONDS)
+def _connect(url: str) -> socket.socket:
+    if not url.startswith("unix:"):
+        parts = urlsplit(url)
+        host = parts.hostname or "*"
+        return socket.create_connection((LOOPBACK_OF.get(host, host), parts.port or 0), TIMEOUT_SECONDS)
     sock = socket.socket(socket.AF_UNIX)
     sock.settimeout(TIMEOUT_SECONDS)
-    sock.connect(address.path)
+    sock.connect(url.removeprefix("unix:"))
     return sock
 
 
@@ -49,7 +52,7 @@ def find_problem() -> str | None:
     except (KeyError, OSError, IndexError):
         return f"the broker is not ready: {ADDRESS_FILE} names no file with its addresses"
     try:
-        with _connect(parse_address(url)) as sock:
+        with _connect(url) as sock:
             sock.shutdown(socket.SHUT_WR)
             sock.recv(1)
     except OSError as error:

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 
@@ -9,7 +10,7 @@ import pytest
 
 from broker.cli.main import main
 from tests.operations.migration.support import Wire
-from tests.support.process import FREE, ROOT, daemon
+from tests.support.process import FREE, ROOT, WAIT, daemon
 
 
 @pytest.mark.parametrize(
@@ -66,19 +67,43 @@ def test_incomplete_first_login_stops_the_start(tmp_path, variables, error):
     assert status == 2 and error in errors and not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("scheme", ["tcp", "ws", "unix"])
-def test_health_check(tmp_path, scheme):
+# The image runs the file, with only the standard library. Compose files may still name the module.
+SCRIPT = ("-I", "-S", "broker/cli/health.py")
+MODULE = ("-m", "broker.cli.health")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "address"),
+    [
+        (SCRIPT, "tcp://127.0.0.1:0"),
+        (SCRIPT, "ws://127.0.0.1:0/mqtt"),
+        (SCRIPT, "unix:{}/a #?b"),
+        (MODULE, "tcp://127.0.0.1:0"),
+    ],
+)
+def test_health_check(tmp_path, arguments, address):
     environ = {"PYBROKER_ADDRESS_FILE": str(tmp_path / "addresses")}
 
     def check():
-        command = [sys.executable, "-m", "broker.cli.health"]
+        command = [sys.executable, *arguments]
         return subprocess.run(command, cwd=ROOT, env=os.environ | environ, capture_output=True, text=True)
 
     assert "not ready" in check().stderr
-    address = f"unix:{tmp_path}/s" if scheme == "unix" else f"{scheme}://127.0.0.1:0"
-    with daemon("--listen", address, **environ) as run:
+    with daemon("--listen", address.format(tmp_path), **environ) as run:
         run.until(run.out, "^try:")
         assert check().returncode == 0
         run.process.send_signal(signal.SIGTERM)
         assert "refused" not in run.end()[2]
-    assert check().returncode == 1
+    stopped = check()
+    assert stopped.returncode == 1 and "does not answer" in stopped.stderr
+
+
+@pytest.mark.parametrize("host", ["*", "0.0.0.0", "localhost"])
+def test_health_check_finds_a_listener_on_loopback(tmp_path, monkeypatch, host):
+    monkeypatch.setenv("PYBROKER_ADDRESS_FILE", str(tmp_path / "addresses"))
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(WAIT)
+        (tmp_path / "addresses").write_text(f"tls://{host}:{server.getsockname()[1]}\n")
+        with subprocess.Popen([sys.executable, *SCRIPT], cwd=ROOT) as check:
+            server.accept()[0].close()
+    assert check.returncode == 0

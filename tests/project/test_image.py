@@ -45,6 +45,8 @@ def image(tmp_path_factory):
     output(require_tool("debootstrap"), "--variant=minbase", packages, "trixie", root)
     if authorities := ssl.get_default_verify_paths().cafile:  # pip may have to trust a proxy
         shutil.copy(authorities, root / "etc/ssl/certs/ca-certificates.crt")
+    for file in list(root.rglob("*.pyc")):  # python:slim has none
+        file.unlink()
     scratch = output("buildah", "from", "scratch")
     output("buildah", "add", scratch, root, "/")
     base = output("buildah", "commit", "-q", "--rm", scratch)
@@ -149,6 +151,15 @@ def test_first_login_volume_user_and_health(container):
         assert container.client("mosquitto_sub", "-C", "1", *ANN).stdout == "kept\n"
 
 
+def test_health_check_is_light_and_the_released_one_works(container):
+    python, *arguments = container.settings["Healthcheck"]["Test"][1:]
+    with container.run():
+        imports = container.execute((), f"{python} -v {' '.join(arguments)} 2>&1")
+        container.execute((), "python3 -I -m broker.cli.health")
+    assert "import 'socket'" in imports and "import 'broker'" not in imports
+    assert "could not create" not in imports  # said of each module that has no .pyc file
+
+
 def test_data_in_a_folder_of_the_host(container, tmp_path):
     # On /data itself, buildah would ignore the mount in favour of the image's volume.
     flags = ("-v", f"{tmp_path}/data:/state", "-e", "STATE_DIRECTORY=/state", *LOGIN)
@@ -173,7 +184,7 @@ def test_mounted_files_replace_the_defaults(container, tmp_path):
     with container.run(*mounts, "-e", "PYBROKER_CONFIG=/config/broker.toml") as pid:
         assert container.admits("-p", "2883", *ANN) and not container.admits(*ANN)
         output("mosquitto_passwd", "-b", users, "bob", "word")
-        os.kill(pid, signal.SIGHUP)
+        output(*container.command((), "kill", "-HUP", str(pid)))  # `docker exec` runs no shell
         wait_until(lambda: container.admits("-p", "2883", "-u", "bob", "-P", "word"))
 
 
@@ -207,8 +218,10 @@ PERSISTENCE = (
 )
 def test_mosquitto_file_is_served(container, tmp_path, name, command):
     mounts = mount_mosquitto_files(tmp_path, name, "user mosquitto", *PERSISTENCE)
-    with container.run(*mounts, command=command):
+    with container.run(*mounts, command=command) as pid:
         assert container.admits("-p", "2883", *ANN) and not container.admits("-p", "2883")
+        for finder in ("pidof", "pgrep -x"):
+            assert str(pid) in container.execute(mounts, f"{finder} mosquitto || true").split()
         container.execute(mounts, "mosquitto_sub -p 2883 -u ann -P right -t '$SYS/#' -C 1 -W 20")
         assert "ann" in container.execute(mounts, "pybroker ctl users")
         container.execute(mounts, "pybroker check && pybroker backup /mosquitto/data/backup.tar.gz")
