@@ -16,6 +16,7 @@ from spark.hours import by_days, condition, key_of, moved, values_of
 from spark.progress import furthest
 from spark.schema import KINDS
 from spark.session import crash_point, temporary_settings
+from spark.silver import births
 from spark.silver.frame import matches
 from spark.silver.layout import SERIES_TAG
 from spark.silver.tables import Silver
@@ -85,6 +86,9 @@ def delete_days(lake: Lake, day: str, dry_run: bool) -> dict[str, int]:
         for kind in KINDS:
             progress = deletions(lake, kind)
             hours = {hour for table in tables for hour in old[table.name]}
+            if kind == "messages":
+                with temporary_settings(lake.session, ROW_BY_ROW):
+                    progress.notes["edges"] = births.declarations_after(lake, rows[kind])
             progress.notes["days_deleted"] = progress.label  # a new value makes gold keep its increases
             progress.finish(furthest(progress.position, ends_of(rows[kind])), hours)
         for table in tables:
@@ -118,6 +122,12 @@ def delete_device(
         for table, kind in tables:
             if hours[kind].keys() & table.partitions().keys():
                 table.check_rewritable("delete a device")
+        if not dry_run and (edges := births.deleted_declarations(lake)):
+            # Without the device's own BIRTH, its later messages must not get the names of an older one.
+            erased = bronze["messages"].read(hours["messages"]).join(chosen["messages"], IDENTITY, "semi")
+            progress = deletions(lake, "messages")
+            progress.notes["edges"] = births.without_replaced(lake, edges, erased)
+            progress.save()
         for table, kind in () if dry_run else tables:
             for some in by_days(hours[kind], 1):
                 _erase(table, some, chosen[kind], is_bronze=table.name.startswith("bronze/"))
