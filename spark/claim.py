@@ -18,7 +18,7 @@ STATE_FOLDERS = (
     *(f"_checkpoints/ingest-{kind}" for kind in KINDS),
     *(f"bronze/_deleted-{kind}" for kind in KINDS),
     *("_checkpoints/report-live", "_staging", "_schemas", "silver/_decoded", "gold/_computed", "gold/_days"),
-    *("gold/_sensors", "gold/_facts"),
+    *("gold/_sensors", "gold/_facts", "_checkpoints/compact"),
 )
 
 

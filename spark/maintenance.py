@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Mapping
 from functools import reduce
 from typing import Any
 
@@ -11,9 +12,11 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.bronze import deletions, ends_of, ingest_table
+from spark.gold.refresh import writers
+from spark.gold.sensors import sensor_progress
 from spark.gold.tables import GOLD_TABLES
 from spark.hours import by_days, condition, key_of, moved, values_of
-from spark.progress import furthest
+from spark.progress import Progress, furthest
 from spark.schema import KINDS
 from spark.session import crash_point, temporary_settings
 from spark.silver import births
@@ -21,7 +24,7 @@ from spark.silver.frame import matches
 from spark.silver.layout import SERIES_TAG
 from spark.silver.tables import Silver
 from spark.tables import LINES_TABLE
-from spark.tables.base import IDENTITY, Table
+from spark.tables.base import IDENTITY, Partition, Table
 from spark.tables.lake import BRONZE, DERIVED, Lake
 
 # These jobs read payloads of any size, and the vectorized reader holds thousands of rows at once.
@@ -36,11 +39,18 @@ def _tables_of_ingest(lake: Lake) -> list[Table]:
 
 
 def compact(lake: Lake, since: str | None, until: str, dry_run: bool, as_json: bool) -> None:
-    """Merge the files of each hour in the period. Without *since*, also delete replaced files."""
+    """Merge the files of each hour in the period.
+
+    Without *since*, look only at the hours that jobs have written since their last compaction, and also
+    delete replaced files.
+    """
+    progress = Progress(lake.root / "_checkpoints" / "compact")
+    jobs = writers(lake) | {"sensors": sensor_progress(lake.root)}
+    written = _written_hours(progress, jobs) if since is None else None
     of_ingest = _tables_of_ingest(lake)
-    for table in (*of_ingest, *Silver(lake).all_tables(), lake.table(GOLD_TABLES["readings"])):
+    for table in _compacted_tables(lake):
         locks = [DERIVED, BRONZE] if table in of_ingest else [DERIVED]
-        for hour, partition in sorted(table.partitions(since, until).items()):
+        for hour, partition in sorted(_partitions(table, written, since, until).items()):
             if partition.files <= partition.wanted_files:
                 continue
             began = time.monotonic()
@@ -68,6 +78,32 @@ def compact(lake: Lake, since: str | None, until: str, dry_run: bool, as_json: b
         for table in (*of_ingest, *Silver(lake).all_tables(), *gold):
             if table.exists():
                 table.vacuum()
+        progress.notes = {name: job.mark for name, job in jobs.items()}
+        if written is None:
+            written = {hour for table in _compacted_tables(lake) for hour in table.partitions(until)}
+        progress.notes["waiting"] = sorted(hour for hour in written if hour >= until)
+        progress.save()
+
+
+def _compacted_tables(lake: Lake) -> list[Table]:
+    return [*_tables_of_ingest(lake), *Silver(lake).all_tables(), lake.table(GOLD_TABLES["readings"])]
+
+
+def _written_hours(progress: Progress, jobs: Mapping[str, Progress]) -> set[str] | None:
+    """Return the hours that may have new files, or None if any hour may."""
+    changes = [job.changes_since(progress.notes.get(name)) for name, job in jobs.items()]
+    if not progress.exists or not all(is_complete for _, is_complete in changes):
+        return None
+    return set(progress.notes["waiting"]).union(*(hours for hours, _ in changes))
+
+
+def _partitions(table: Table, hours: set[str] | None, since: str | None, until: str) -> dict[str, Partition]:
+    if hours is None:
+        return table.partitions(since, until)
+    found: dict[str, Partition] = {}
+    for some in by_days((hour for hour in hours if hour < until), 1):
+        found |= table.partitions(min(some), moved(max(some), 1))
+    return found
 
 
 def delete_days(lake: Lake, day: str, dry_run: bool) -> dict[str, int]:
