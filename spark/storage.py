@@ -98,7 +98,11 @@ def relative_name(path: Location, folder: Location) -> str:
 
 def list_names(folder: Location) -> list[str]:
     """Return the names in *folder*, or none if it does not exist."""
-    return sorted(path.name for path in folder.iterdir()) if folder.is_dir() else []
+    if not folder.is_dir():
+        return []
+    return sorted(
+        os.listdir(folder) if isinstance(folder, Path) else (each.name for each in folder.iterdir())
+    )
 
 
 def list_files(folder: Location) -> dict[str, int]:
@@ -106,10 +110,12 @@ def list_files(folder: Location) -> dict[str, int]:
     if not isinstance(folder, Path):
         return folder.list_files()
     sizes = {}
-    for parent, _, names in os.walk(folder):
+    top = os.path.join(folder, "")  # a year has 100,000 files, and text is much cheaper than a Path
+    for parent, _, names in os.walk(top):
         for name in names:
+            path = os.path.join(parent, name)
             with suppress(FileNotFoundError):
-                sizes[relative_name(Path(parent, name), folder)] = os.path.getsize(f"{parent}/{name}")
+                sizes[path.removeprefix(top)] = os.path.getsize(path)
     return sizes
 
 

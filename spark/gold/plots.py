@@ -6,6 +6,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Callable
+from datetime import timedelta
 from functools import reduce
 from itertools import pairwise
 from operator import and_
@@ -17,8 +18,9 @@ from pyspark.sql import functions as F
 from spark.gold.intervals import IS_MISMATCH
 from spark.gold.readings import SERIES, SERIES_HASH
 from spark.gold.values import INTERVAL_SECONDS, IS_MEASUREMENT, SPAN_MERGES
-from spark.silver.times import CURRENT_SECONDS
+from spark.silver.times import CURRENT_SECONDS, EPOCH
 from spark.silver.values import MAX_EXACT_INTEGER
+from spark.tables.base import Table
 from spark.tables.guest import checkpointed
 from spark.wording import MISMATCH_ADVICE, mismatch
 
@@ -190,7 +192,7 @@ class Plots:
             result.append(row)
         return {"total": self.total, "at": axis.milliseconds(), "series": result}
 
-    def explorer(self, intervals: DataFrame | None = None) -> dict[str, Any]:
+    def explorer(self, intervals: Table | None = None) -> dict[str, Any]:
         """Return all series for the page's script. `at` counts milliseconds from `start`.
 
         With gold/intervals, each declared meter also gets a series of its consumption.
@@ -212,16 +214,16 @@ class Plots:
         series_list = [*increases[:1], *result, *increases[1:]]
         return {"total": self.total + len(increases), "featured": FEATURED_SERIES, "series": series_list}
 
-    def _increases(self, intervals: DataFrame) -> list[Row]:
+    def _increases(self, intervals: Table) -> list[Row]:
         """Return the increases of meters by hour, or by day for a long period. Lifetime totals come first."""
         plotted = {_key(row) for row in self.series if not CLOCK_FIELD.search(row["field"])}
         first = min(row["first"] for row in self.series) // SECOND
         last = max(row["last"] for row in self.series) // SECOND
         unit, width = ("hour", 3600) if last - first <= MAX_HOURLY_BARS * 3600 else ("day", 86_400)
-        days = (
-            f"date BETWEEN date_from_unix_date({first // 86_400}) AND date_from_unix_date({last // 86_400})"
-        )
-        rows = intervals.where(f"{days} AND meter IN ('total', 'counter') AND increase IS NOT NULL")
+        since, until = (f"{EPOCH + timedelta(seconds=each):%Y-%m-%dT%H}" for each in (first, last + 3600))
+        if (rows := intervals.find(intervals.partitions(since, until))) is None:
+            return []
+        rows = rows.where("meter IN ('total', 'counter') AND increase IS NOT NULL")
         rows = rows.withColumn("bar", F.expr(f"floor(unix_seconds(event_time) / {width})"))
         rows = rows.where(f"bar BETWEEN {first // width} AND {last // width}").where(self._is_match)
         measures = ("sum(increase) AS increase", "sum(unexplained) AS unexplained", "max(meter) AS meter")

@@ -141,7 +141,7 @@ class Log:
         return self._closed(folder, entries(folder))
 
     def _closed(self, folder: str, files: Iterable[tuple[str, str | Location]]) -> Iterator[Segment]:
-        date, hour = (part.partition("=")[2] for part in Path(folder).parts[-2:])
+        date, hour = (part.partition("=")[2] for part in folder.rsplit("/", 2)[-2:])
         for name, path in files:
             found = CLOSED.fullmatch(name)
             if found is None or not self._wanted(found[1]):
