@@ -133,7 +133,8 @@ class HandlerService(Service):
             if backlog is not None and self.log_name(runner.handler) == log_name and runner.schedule.size:
                 runner.reject_refused(backlog.newest)
                 return
-        raise NotFound(f"no running forward holds messages of {log_name.removeprefix(QUEUE)!r}")
+        queue = log_name.removeprefix(QUEUE)
+        raise NotFound(f"nothing waits to be rejected: no running forward holds messages of {queue!r}")
 
     def leftovers(self) -> Iterator[str]:
         for log_name in sorted(self._removed):
