@@ -130,6 +130,11 @@ def memory_bytes() -> int:
     return total
 
 
+def adopt_orphans() -> None:
+    """The JVM outlives the command. As a child of this process, it is counted to its end."""
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
+
+
 def run_module(version: Version, folder: Path, arguments: Sequence[str]) -> Cost:
     """Run `python -m` in *folder*, which is beside the log."""
     folder.mkdir(exist_ok=True)
@@ -222,8 +227,7 @@ def main() -> int:
     add("--flag", action="append", default=[], help="for the command, as in --flag=--redo")
     add("--keep", type=Path, metavar="FOLDER", help="leave the logs and tables there")
     options = parser.parse_args()
-    # The JVM outlives the command. As a child of this process, it is counted to its end.
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
+    adopt_orphans()
     checkouts = [ROOT, options.release.absolute()] if options.release else [ROOT]
     results = []
     with tempfile.TemporaryDirectory() as temporary:

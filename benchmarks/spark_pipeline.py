@@ -1,8 +1,10 @@
 """Measure how the Spark pipeline grows with its history and its batches. Linux only.
 
-    python -m benchmarks.spark_pipeline [--only history|memory]
+    python -m benchmarks.spark_pipeline [--only history|memory] [--histories FOLDER] [--checkout CHECKOUT]
 
-The session is warm, and the compared runs take turns.
+`history` compares a year with a week: each command of the guide's crontab gets three new messages, or their
+files to merge. The log keeps all its segments. Memory is the peak of all processes together (PSS).
+--histories keeps the tables for the next call. The report covers seven days, so build them anew after a day.
 """
 
 from __future__ import annotations
@@ -11,61 +13,40 @@ import argparse
 import json
 import os
 import random
+import shutil
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.spark import ROOT, cpu
+from benchmarks import spark_history
+from benchmarks.spark import ROOT
+from benchmarks.spark_command import Version, adopt_orphans, run_module
+from benchmarks.spark_history import HOUR
 from broker.message_log.line import MessageRecord, Publisher
+from spark.log.listing import Log
 from spark.tools.logfiles import Segments, write_log
 
 RULES = '[[rule]]\nname = "all"\nfilter = "site/#"\nformat = "json"\n'
 PUBLISHER = Publisher("client", 1, 5, None)
-HOUR = 3_600_000_000
-WARM_UP_ROUNDS = 3
-# Keeps one session, and runs the command for each line of arguments.
+SCHEDULED = ("spark", "--log=log", "--out=tables", "--schemas=rules.toml", "--consumer=spark")
+COMMANDS = {
+    "--sensors-only": (*SCHEDULED, "--sensors-only"),
+    "report": (*SCHEDULED, "--last=7d"),
+    "spark.compact": ("spark.compact", "--out=tables", "--after=0s"),
+}
+FIGURES = (("time", "s"), ("CPU time", "s"), ("peak memory", "MB"))
+# Runs the command, and prints the peak memory of its Python process.
 DRIVER = """
-import contextlib, io, json, resource, sys
+import contextlib, io, resource, sys
 from spark import __main__ as command
 from spark.session import build
-session = build("benchmark")
-for line in sys.stdin:
-    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-        assert command.run(command.parser().parse_args(json.loads(line)), session) == 0
-    print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, flush=True)
+with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+    assert command.run(command.parser().parse_args(sys.argv[1:]), build("benchmark")) == 0
+print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)
 """
-
-
-class Driver:
-    """A process with a warm session."""
-
-    def __init__(self, process: subprocess.Popen[str]) -> None:
-        self.process = process
-        self.peak_megabytes = 0.0
-
-    def run(self, folder: Path, *more: str) -> float:
-        """Run `python -m spark` in *folder*. Return the CPU seconds of Python, the JVM and its workers."""
-        assert self.process.stdin and self.process.stdout
-        (folder / "rules.toml").write_text(RULES)
-        names = {"log": "log", "out": "out", "schemas": "rules.toml", "output": "report.html"}
-        flags = [f"--{flag}={folder / name}" for flag, name in names.items()]
-        began = cpu(self.process.pid)
-        print(json.dumps([*flags, *more]), file=self.process.stdin, flush=True)
-        self.peak_megabytes = int(self.process.stdout.readline()) / 1024
-        return cpu(self.process.pid) - began
-
-
-@contextmanager
-def driver(checkout: Path) -> Iterator[Driver]:
-    environment = os.environ | {"PYTHONPATH": str(checkout), "SPARK_LOCAL_IP": "127.0.0.1"}
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    command = [sys.executable, "-c", DRIVER]
-    with subprocess.Popen(command, cwd=checkout, env=environment, text=True, **pipes) as process:
-        yield Driver(process)
 
 
 def messages(count: int, start: int, step: int = 1000) -> Iterator[MessageRecord]:
@@ -86,43 +67,64 @@ def print_ratio(what: str, measured: float, reference: float, unit: str) -> None
     print(f"{what:44} {measured:7.1f} / {reference:7.1f} {unit:2} = {measured / reference:5.2f}", flush=True)
 
 
-def least(jobs: Sequence[Callable[[], float]], rounds: int) -> list[float]:
-    """Run the jobs in turn, and return the least figure of each."""
-    return [min(each) for each in zip(*([job() for job in jobs] for _ in range(rounds)), strict=True)]
+def prepare_history(folder: Path, days: int, end: int) -> None:
+    """Build a history, unless an earlier call has finished it."""
+    if not (folder / "built").exists():
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+        command = [sys.executable, "-m", "benchmarks.spark_history", str(folder), str(days), str(end)]
+        subprocess.run(command, cwd=ROOT, env=os.environ | {"SPARK_LOCAL_IP": "127.0.0.1"}, check=True)
+        (folder / "built").touch()
 
 
-def measure_history(folder: Path, options: argparse.Namespace) -> None:
-    """Add one message, and report on the last hour."""
+def publish(folder: Path, at: int) -> None:
+    """Add a message of each device to the log of a history."""
+    log = Segments(folder / "log", "messages", "n", 1, 100_000, False)
+    log.next = Log(folder / "log", "messages").segments()[-1].last + 1
+    for record in spark_history.messages(at):
+        log.add(record)
+    log.close()
 
-    def cycle_after(hours: int) -> Callable[[], float]:
-        work = folder / str(hours)
-        log = Segments(work / "log", "messages", "n", 1, 100_000, False)
-        for record in messages(10 * hours, this_hour() - hours * HOUR, HOUR // 10):
-            log.add(record)
 
-        def cycle() -> float:
-            log.add(next(messages(1, time.time_ns() // 1000)))
-            log.close()
-            return ours.run(work, "--last=1h")
-
-        cycle()
-        for segment in sorted(log.root.rglob("*.jsonl"))[:-1]:  # as the log's retention does
-            segment.unlink()
-        return cycle
-
-    with driver(ROOT) as ours:
-        figures = least([cycle_after(options.hours), cycle_after(24)], WARM_UP_ROUNDS + options.rounds)
-    print_ratio(f"a cycle after {options.hours:,} hours / after 24", *figures, "s")
+def measure_history(scratch: Path, options: argparse.Namespace) -> None:
+    """Run each scheduled command on both histories in turn, each time in a new JVM."""
+    root = (options.histories or scratch).absolute()
+    folders = [root / f"{days}d" for days in (options.days, 7)]
+    end = this_hour() - HOUR
+    for folder in folders:
+        prepare_history(folder, int(folder.name[:-1]), end)
+    version = Version(options.checkout.absolute(), root / "cache")
+    adopt_orphans()
+    for _ in range(2):  # the second run on a machine writes the class archive
+        if not any(version.cache.rglob("*.tried")):
+            publish(folders[1], time.time_ns() // 1000 - HOUR)
+            run_module(version, folders[1], COMMANDS["report"])
+    print(f"{options.days} days / 7 days", flush=True)
+    for _ in range(options.rounds):
+        at = time.time_ns() // 1000 - HOUR  # compaction leaves the current hour alone
+        for number, (name, arguments) in enumerate(COMMANDS.items()):
+            figures = []
+            for folder in folders:
+                if arguments[0] == "spark":
+                    publish(folder, at + number * 1000)
+                began = time.monotonic()
+                cost = run_module(version, folder, arguments)
+                figures.append((time.monotonic() - began, cost.seconds, cost.peak_bytes / 1e6))
+            for (what, unit), long, short in zip(FIGURES, *figures, strict=True):
+                print_ratio(f"{name}, {what}", long, short, unit)
 
 
 def measure_memory(folder: Path, options: argparse.Namespace) -> None:
     """The JVM of a local session is also the executor, and keeps to its default heap of 1 GB."""
     peaks = []
     for count in (options.messages, options.messages // 10):
-        write_log(messages(count, this_hour() - HOUR), folder / str(count) / "log")
-        with driver(ROOT) as ours:
-            ours.run(folder / str(count), f"--max-records={count}", "--format=json")
-            peaks.append(ours.peak_megabytes)
+        work = folder / str(count)
+        write_log(messages(count, this_hour() - HOUR), work / "log")
+        (work / "rules.toml").write_text(RULES)
+        flags = ["--log=log", "--out=out", "--schemas=rules.toml", f"--max-records={count}", "--format=json"]
+        environment = os.environ | {"PYTHONPATH": str(ROOT), "SPARK_LOCAL_IP": "127.0.0.1"}
+        printed = subprocess.check_output([sys.executable, "-c", DRIVER, *flags], cwd=work, env=environment)
+        peaks.append(int(printed) / 1024)
     print_ratio(f"driver, a batch of {options.messages:,} / a tenth", *peaks, "MB")
 
 
@@ -131,8 +133,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=parts)
     parser.add_argument("--messages", type=int, default=1_000_000)
-    parser.add_argument("--hours", type=int, default=360, help="of the long history")
-    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--days", type=int, default=365, help="of the long history")
+    parser.add_argument("--histories", type=Path, metavar="FOLDER", help="build them there, or reuse them")
+    parser.add_argument("--checkout", type=Path, default=ROOT, help="whose commands run on the histories")
+    parser.add_argument("--rounds", type=int, default=1)
     options = parser.parse_args()
     for name in [options.only] if options.only else parts:
         with tempfile.TemporaryDirectory() as folder:
