@@ -26,6 +26,7 @@ from tests.spark.lake import Lake
 from tests.support.made import hook
 from tests.support.peer import Peer, memory_broker, run_async
 from tests.support.ports import free_port
+from tests.support.tools import require_tool
 
 DOCUMENT = "".join(
     (ROOT / "docs/analytics" / name).read_text() for name in ("spark.md", "spark-streaming.md")
@@ -95,6 +96,35 @@ def test_the_five_commands(tmp_path: Path) -> None:
     assert sum(each["rows"] for each in batches if each["kind"] == "messages") == published >= 2000
     page = (tmp_path / "report.html").read_text()
     assert page.lstrip().lower().startswith("<!doctype html>")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1500)
+@pytest.mark.full
+@pytest.mark.long
+def test_the_crontab_works_when_its_jobs_start_together(spark, tmp_path: Path) -> None:
+    require_tool("flock", install="util-linux")
+    lake = Lake(spark, tmp_path, out=tmp_path / "tables")
+    for hours_ago in (367 * 24, 8 * 24, 4, 4):
+        lake.publish(("plant/oven", "121.5"), at=(int(time.time()) // 3600 - hours_ago) * 3600 * 10**6)
+        lake.decode()
+    lake.publish(("plant/oven", "122.5"), at=time.time_ns() // 1000)
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    lines = block("Running on a schedule", "crontab").replace("/srv/iot", str(tmp_path)).splitlines()
+    environ = os.environ | {
+        "PYTHONPATH": str(ROOT),
+        "XDG_CACHE_HOME": str(tmp_path),
+        **jvm.environment(tmp_path),
+    }
+    jobs = []
+    for line in lines:
+        jobs.append(subprocess.Popen(line.split(maxsplit=5)[5], shell=True, env=environ))
+        while not (tmp_path / "tables.lock").exists() and jobs[0].poll() is None:
+            time.sleep(0.05)  # the first job would be skipped if another had the lock
+    assert [job.wait() for job in jobs] == [0] * 4, (tmp_path / "spark.log").read_text()[-3000:]
+    assert lake.offsets("gold/readings") == [1, 2, 3, 4]
+    assert len(list(tmp_path.glob("tables/bronze/messages/**/*.parquet"))) == 3, "one for each hour"
+    assert "plant/oven" in (tmp_path / "report.html").read_text()
 
 
 @pytest.mark.full
