@@ -7,13 +7,14 @@ import time
 
 import pytest
 
-from broker import Broker, ConfigError
+from broker import Broker, ConfigError, StoreError, StoreUnavailable
 from broker.channels import ChannelClient
 from tests.cable.npm_clients import subscriber
 from tests.cable.redis_server import KEY, redis  # noqa: F401
 from tests.cable.support import Proxy, after, goodbye, pubsub
 from tests.cluster.cable_nodes import LISTEN, serving
 from tests.cluster.harness import KEPT
+from tests.support.made import hook
 from tests.support.peer import run_async
 from tests.support.waiting import until
 
@@ -252,6 +253,13 @@ async def test_state_of_a_killed_node_can_be_revoked_and_expires(cluster):
             interval=0.02,
         )
         assert not await b.restores(bob)
+
+
+@run_async
+async def test_broadcast_that_cannot_be_stored_may_be_repeated(cluster):
+    refusing = hook(on_publish=lambda *_: StoreUnavailable(StoreError("no answer")))
+    async with serving(cluster.node(listen=LISTEN, hooks=[refusing])) as [node]:
+        assert await node.post({"stream": "s", "data": "1"}) == 503  # a single broker answers 501
 
 
 @pytest.mark.full

@@ -171,7 +171,8 @@ def test_programs_on_two_nodes_share_a_subscription(cluster):
     assert [nodes[0].run(anext(subscriptions[0])).payload for _ in range(2)] == [b"2", b"3"]
 
 
-def test_backlog_of_a_member_that_left_waits_for_the_end_of_a_hooks_outage(cluster, caplog):
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_backlog_of_a_member_that_left_waits_for_the_end_of_a_hooks_outage(cluster, caplog, is_replaced):
     database = Database(["can_read"])
     first, second = cluster.node(hooks=database.make_hooks()), cluster.node()
     leaver = member(second, "leaver", auto_ack=False, receive_maximum=2)
@@ -181,6 +182,9 @@ def test_backlog_of_a_member_that_left_waits_for_the_end_of_a_hooks_outage(clust
     database.error = Unavailable
     leaver.drop()
     wait_until(lambda: database.failures >= 5)
+    if is_replaced:
+        other.unsubscribe(GROUP)
+        other = member(first, "third")
     database.error = None
     assert collect([other], 5) == [list(range(5))]
     caplog.clear()  # the outage's traceback is expected

@@ -93,6 +93,13 @@ def test_value_that_a_trigger_cannot_read_is_a_dead_letter(database, expression,
     expect_dead_letter(database, good, bad, columns=COLUMNS)
 
 
+def test_internal_error_for_one_value_is_a_dead_letter(postgresql):
+    """PostGIS reports bad values in this way."""
+    postgresql.query(TABLE)
+    add_trigger(postgresql, "IF NEW.celsius = 'bad' THEN RAISE internal_error; END IF")
+    expect_dead_letter(postgresql, "good", "bad", columns=COLUMNS)
+
+
 CASE = "CASE NEW.celsius WHEN 'once' THEN {}; END CASE"
 
 

@@ -155,6 +155,7 @@ def passes_through(method):
         ("def on_publish(self, client, topic): return all(topic.topic != each for each in 'ab')", None),
         ("def on_publish(self, client, message): return len(message.payload) < 9", None),
         ("def on_publish(self, *arguments): return True", None),
+        ("on_publish = staticmethod(functools.partial(lambda *_: True))", None),
         ("def may_publish(self, client, topic): return topic != 'keys'", None),
         ("def on_unsubscribe(self, client, topic): return topic != 'keys'", None),
     ],
