@@ -80,3 +80,15 @@ async def test_call_raises_without_a_start_that_succeeds(tmp_path):
         await broker.publish("t")
     errors = await asyncio.gather(broker.serve(), broker.publish("t"), return_exceptions=True)
     assert [type(each) for each in errors] == [RuntimeError, BrokerError]
+
+
+@run_async
+async def test_call_during_a_stop_does_not_wait_for_a_start(tmp_path):
+    broker = memory_broker(store=tmp_path / "db")
+    await broker.start()
+    stop = asyncio.create_task(broker.stop())
+    while not stop.done():
+        with suppress(BrokerError):
+            await asyncio.wait_for(broker.publish("t"), WAIT)
+        await asyncio.sleep(0)
+    await stop

@@ -218,3 +218,17 @@ async def test_reauthentication_asks_again_about_what_the_client_sent():
         await device.expect(Auth)
         assert await device.publish("t", qos=1) == 0x87
         assert await drain(broker, device) == []
+
+
+@run_async
+async def test_cached_answer_counts_as_a_denial_only_if_it_refuses():
+    rules = hook(user_may_receive=lambda user_name, client_id, topic_name: topic_name != "secret")
+    async with memory_broker(hooks=[rules]) as broker:
+        device = await connect(broker)
+        for topic_filter in ("#", "+"):  # each subscription has the routes computed again
+            await device.subscribe(topic_filter, qos=0)
+            for topic_name in ("secret", "open"):
+                await broker.publish(topic_name)
+            assert (await device.expect(Publish)).topic_name == "open"
+        [info] = await broker.list_devices()
+        assert (info.denied_reads, info.denied_read_topic) == (2, "secret")
