@@ -40,10 +40,11 @@ except ImportError as error:
 # Data exception, constraint, a view's check option, size limit, and RAISE or ASSERT in a trigger.
 MESSAGE_STATES = ("22", "23", "44", "54", "P0")
 VALUE_STATES = ("22", "23502", "23514", "44", "54")  # of the constraints, only NOT NULL and CHECK
+# A lookup with several results, a CASE without a match, and a value that ltree or hstore cannot read.
+EXPRESSION_STATES = ("21000", "20000", "42601")
+# This is the code of every error that names no other. Only in PostGIS is it known to mean a bad value.
 INTERNAL_ERROR = "XX000"
-# A lookup with several results, a CASE without a match, and a value that an extension cannot read.
-# ltree and hstore report such a value as a syntax error, and PostGIS as an internal error.
-EXPRESSION_STATES = ("21000", "20000", "42601", INTERNAL_ERROR)
+POSTGIS_FILE_PREFIX = "lwgeom"
 # No row is the cause of these: a read-only server, the two limits on a transaction's time, a conflict
 # between transactions, and a full or failing disk.
 OUTAGE_STATES = ("25006", "25P03", "25P04", "40001", "53100", "58030")
@@ -311,7 +312,9 @@ class PostgreSql(ConvertingDatabase):
             is_from_pooler = state == INTERNAL_ERROR and not source
             if has_ended or is_from_pooler or state in OUTAGE_STATES:
                 return Unavailable(f"{self}: {text}")
-            kind = ExpressionFailed if state in EXPRESSION_STATES else StatementFailed
+            source_file = getattr(details, "source_file", None) or ""
+            is_from_postgis = state == INTERNAL_ERROR and source_file.startswith(POSTGIS_FILE_PREFIX)
+            kind = ExpressionFailed if state in EXPRESSION_STATES or is_from_postgis else StatementFailed
             return kind(f"{self}: {text}")
         if state == LIMIT_EXCEEDED and getattr(details, "source_file", None) in SERVER_LIMIT_FILES:
             return Unavailable(f"{self}: {text}")

@@ -54,7 +54,8 @@ class Status(NamedTuple):
             parts = [f"the forward {name} is failing: {outage}", *self._describe_backlog()]
             if self.destination.is_refusal and outage == self.destination.failure:
                 command = f"pybroker ctl dead {name} --reject all"
-                parts.append(f"fix the cause, or make dead letters of the refused messages with `{command}`")
+                remedy = f"make dead letters of the refused messages with `{command}`"
+                parts.append(f"fix the cause, or {remedy}, unless every message fails")
             yield "; ".join(parts)
         elif backlog.is_late:
             remedy = f"unless it is catching up, {self.destination.LATE_REMEDY}"

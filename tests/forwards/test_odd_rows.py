@@ -93,13 +93,6 @@ def test_value_that_a_trigger_cannot_read_is_a_dead_letter(database, expression,
     expect_dead_letter(database, good, bad, columns=COLUMNS)
 
 
-def test_internal_error_for_one_value_is_a_dead_letter(postgresql):
-    """PostGIS reports bad values in this way."""
-    postgresql.query(TABLE)
-    add_trigger(postgresql, "IF NEW.celsius = 'bad' THEN RAISE internal_error; END IF")
-    expect_dead_letter(postgresql, "good", "bad", columns=COLUMNS)
-
-
 CASE = "CASE NEW.celsius WHEN 'once' THEN {}; END CASE"
 
 
@@ -124,6 +117,8 @@ def test_value_for_which_a_trigger_has_no_single_result_is_a_dead_letter(databas
     [
         case("postgresql", "ltree", "ltree", "a.b", "a..b", quick=False),  # 42601
         case("postgis", "postgis", "geometry(Point, 4326)", "POINT(1 2)", "POINT(nil nil)", quick=False),
+        case("postgis", "postgis", "geography(Point)", "POINT(1 2)", "offline", quick=False),
+        case("postgis", "postgis", "geometry", POINT, POINT.replace("[1, 2]", "null"), quick=False),
     ],
     indirect=["database"],
 )
@@ -167,6 +162,21 @@ def test_command_in_the_problem_passes_a_row_with_an_unknown_error(request, name
         drop_trigger(database)
         ctl(plant, "dead", "history", "--retry", "all")
         catch_up(plant, database, 9)
+
+
+def test_internal_error_waits_while_another_topic_succeeds(postgresql):
+    """An extension also reports in this way that a service which it calls is down."""
+    postgresql.query(TABLE)
+    add_trigger(postgresql, "IF NEW.machine = 'press' THEN RAISE internal_error; END IF")
+    with Plant(forward(postgresql.url, columns=COLUMNS)) as plant:
+        for number in range(10):
+            plant.send(number, machine="press")
+            plant.send(number, machine="lathe")
+            plant.wait(30)
+        assert not plant.errors()
+        assert "--reject all`, unless every message fails" in plant.problems()
+        drop_trigger(postgresql)
+        catch_up(plant, postgresql, 20)
 
 
 def test_command_passes_a_row_that_fails_at_the_commit(postgresql, ctl):
