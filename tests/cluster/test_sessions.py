@@ -7,7 +7,9 @@ from collections import deque
 import pytest
 
 from broker import HookBase
+from broker.cluster.sessions import claims
 from tests.cluster.harness import KEPT
+from tests.cluster.links import DistantLink
 from tests.cluster.sessions import (
     TAKEN_OVER,
     WAIT_SECONDS,
@@ -69,6 +71,29 @@ def test_clean_start_ends_the_session_of_another_node(cluster, earlier):
     publisher = a.connect("publisher")
     publisher.publish("t", b"old filter", 1)
     expect_only(resume(a), publisher, topic_name="u")
+
+
+@pytest.mark.parametrize(
+    ("session", "qos"), [({}, 0), ({}, 1), (KEPT, 1)], ids=["QoS 0", "QoS 1", "QoS 1, kept"]
+)
+def test_messages_stay_in_order_when_their_publisher_moves(cluster, session, qos, monkeypatch):
+    monkeypatch.setattr(claims, "ANSWER_SECONDS", WAIT_SECONDS)  # the machine may be busy
+    link = DistantLink(cluster.server, 0.05)
+    cluster.cleanup.callback(link.close)
+    distant, near = cluster.node(servers=link.url), cluster.node()
+    watcher = subscriber(near, client_id="watcher")
+    watcher.auto_ack = True
+    device = distant.connect("device", **session)
+    for number in range(1, 9):  # each is a write of its own
+        payload = bytes([number]) * 200_000
+        device.send(wire.publish("t", payload, qos=qos, packet_id=number if qos else None, retain=True))
+    device.send(wire.disconnect())
+    wait_until(lambda: "device" not in distant.broker.clients)
+
+    near.connect("device", **session).publish("t", bytes([9]), qos, retain=True)
+
+    received = [watcher.expect("PUBLISH", timeout=WAIT_SECONDS).payload[0] for _ in range(9)]
+    assert received == list(range(1, 10))
 
 
 def test_messages_since_the_last_checkpoint_are_replayed_beyond_the_queue_limit(cluster):
