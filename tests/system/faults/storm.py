@@ -138,14 +138,14 @@ class Storm:
             else:
                 await self._kill()
             await asyncio.sleep(dice.uniform(0.0, 0.05))
-        await self._start()
+        await self._start(may_be_slow=False)  # the slowest life would need longer than `_calm` waits
 
-    async def _start(self) -> None:
-        await _blocking(self._start_now)
+    async def _start(self, *, may_be_slow: bool = True) -> None:
+        await _blocking(lambda: self._start_now(may_be_slow))
         self.history.append(Started("broker"))
 
-    def _start_now(self) -> None:
-        if self.dice.random() < self.plan.slow:
+    def _start_now(self, may_be_slow: bool) -> None:
+        if may_be_slow and self.dice.random() < self.plan.slow:
             takes = {TAKES: f"{self.dice.choice(COMMITS):g}"}
             self.broker.start(*self._settings(), module="tests.system.faults.killer", **takes)
         else:
@@ -176,7 +176,7 @@ class Storm:
     async def _calm(self, actors: list[asyncio.Task[None]]) -> None:
         """Until nothing more comes; what is missing even then is what `check` finds.
 
-        With a small window and a slow disk a long queue takes its time: as long as something comes we wait.
+        With a small window a long queue takes its time: as long as something comes we wait.
         """
         now = time.monotonic()
         deadline, latest = now + self.plan.patience, now + LONGEST * self.plan.patience
