@@ -73,14 +73,19 @@ def test_clean_start_ends_the_session_of_another_node(cluster, earlier):
     expect_only(resume(a), publisher, topic_name="u")
 
 
-@pytest.mark.parametrize(
-    ("session", "qos"), [({}, 0), ({}, 1), (KEPT, 1)], ids=["QoS 0", "QoS 1", "QoS 1, kept"]
-)
-def test_messages_stay_in_order_when_their_publisher_moves(cluster, session, qos, monkeypatch):
+@pytest.fixture
+def distant_and_near(cluster, monkeypatch):
     monkeypatch.setattr(claims, "ANSWER_SECONDS", WAIT_SECONDS)  # the machine may be busy
     link = DistantLink(cluster.server, 0.05)
     cluster.cleanup.callback(link.close)
-    distant, near = cluster.node(servers=link.url), cluster.node()
+    return cluster.node(servers=link.url), cluster.node()
+
+
+@pytest.mark.parametrize(
+    ("session", "qos"), [({}, 0), ({}, 1), (KEPT, 1)], ids=["QoS 0", "QoS 1", "QoS 1, kept"]
+)
+def test_messages_stay_in_order_when_their_publisher_moves(distant_and_near, session, qos):
+    distant, near = distant_and_near
     watcher = subscriber(near, client_id="watcher")
     watcher.auto_ack = True
     device = distant.connect("device", **session)
@@ -94,6 +99,22 @@ def test_messages_stay_in_order_when_their_publisher_moves(cluster, session, qos
 
     received = [watcher.expect("PUBLISH", timeout=WAIT_SECONDS).payload[0] for _ in range(9)]
     assert received == list(range(1, 10))
+
+
+def test_qos_0_message_behind_retained_ones_of_another_client_keeps_its_order(distant_and_near):
+    distant, near = distant_and_near
+    watcher = subscriber(near, client_id="watcher")
+    device, camera = distant.connect("device"), distant.connect("camera")
+    for _ in range(8):
+        camera.send(wire.publish("picture", bytes(200_000), retain=True))
+    camera.ping()
+    device.send(wire.publish("t", b"first") + wire.disconnect())
+    wait_until(lambda: "device" not in distant.broker.clients)
+
+    near.connect("device").publish("t", b"second", 0)
+
+    received = [watcher.expect("PUBLISH", timeout=WAIT_SECONDS).payload for _ in range(2)]
+    assert received == [b"first", b"second"]
 
 
 def test_messages_since_the_last_checkpoint_are_replayed_beyond_the_queue_limit(cluster):
