@@ -26,7 +26,7 @@ from broker.forwards.databases import (
     quote_or_null,
 )
 from broker.forwards.documents import format_document
-from broker.forwards.sqlite_file import shared_file
+from broker.forwards.sqlite_file import ReadOnly, shared_file
 from broker.forwards.values import ISO_TIME, NUMBERS, Kind, read_number, to_text
 from broker.runtime.extras import needs_extra
 
@@ -45,7 +45,7 @@ VALUE_ERRORS = (
     CONSTRAINT_DATATYPE,
 )
 # No row is the cause of these. The name of an extended code begins with that of its primary code.
-OUTAGE_NAMES = ("SQLITE_CANTOPEN", "SQLITE_FULL", "SQLITE_IOERR", "SQLITE_PROTOCOL", "SQLITE_READONLY")
+OUTAGE_NAMES = ("SQLITE_CANTOPEN", "SQLITE_FULL", "SQLITE_IOERR", "SQLITE_PROTOCOL")
 COLUMN_ERROR = re.compile(r"(?:NOT NULL constraint failed:|cannot store \w+ value in \w+ column) .*?\.(.*)")
 THIS_TABLE = "WHERE type = 'table' AND name = ?"
 SQLITE_NUMBER = re.compile("NUM|DEC|REAL|FLOA|DOUB")  # SQLAlchemy also takes STRING or ANY for a number
@@ -193,6 +193,8 @@ class Sqlite(ConvertingDatabase):
         name = getattr(error, "sqlite_errorname", "")
         if name.startswith("SQLITE_BUSY"):
             return Busy(f"{self}: {text}")
+        if name.startswith("SQLITE_READONLY"):
+            return ReadOnly(f"{self}: {text}")
         if isinstance(error, OSError) or name.startswith(OUTAGE_NAMES):
             return Unavailable(f"{self}: {text}")
         return StatementFailed(f"{self}: {text}")

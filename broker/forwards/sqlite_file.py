@@ -18,6 +18,10 @@ CHECKPOINT_SECONDS = 0.5  # rows are only in the write-ahead log for this long
 FILE_MODE = 0o640  # as for the message log
 
 
+class ReadOnly(Unavailable):
+    """The connection cannot write, for example because a reader owned the -shm file when it was opened."""
+
+
 class SqliteFile:
     """The one connection of all forwards to a path. Get it from `shared_file`.
 
@@ -61,6 +65,10 @@ class SqliteFile:
                 self._leave_old_file()
             try:
                 yield
+            except ReadOnly:
+                if self._is_in_place():
+                    self._disconnect()  # only a new connection notices changed permissions
+                raise
             finally:
                 self._plan_checkpoint()
 

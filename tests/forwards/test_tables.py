@@ -219,6 +219,26 @@ def test_sqlite_file_is_locked_deleted_or_loosely_typed(sqlite):
     assert temperatures(sqlite) == [2]
 
 
+def test_sqlite_file_that_was_opened_read_only_is_opened_again(sqlite, monkeypatch):
+    """SQLite opens a file read-only if its -shm file belongs to another user, which cannot happen to root."""
+    sqlite.query("CREATE TABLE states (machine, celsius)")
+    connect = sqlite3.connect
+    mode = "ro"
+
+    def connect_in_mode(path, *arguments, **options):
+        if path == str(sqlite.path):
+            return connect(f"file:{path}?mode={mode}", *arguments, uri=True, **options)
+        return connect(path, *arguments, **options)
+
+    monkeypatch.setattr(sqlite3, "connect", connect_in_mode)
+    with Plant(forward(sqlite.url, columns=COLUMNS)) as plant:
+        plant.send(1, 2)
+        plant.expect_problem("readonly database")
+        mode = "rw"
+        plant.wait()
+    assert temperatures(sqlite) == [1, 2]
+
+
 def test_full_backlog_refuses_publishers_after_a_warning(tmp_path):
     with Plant(forward(f"sqlite:///{tmp_path}/new/history.db"), queues={"maximum_messages": 10}) as plant:
         plant.send(*range(6))
