@@ -36,7 +36,6 @@ class Batch:
         self.topics: list[str] = []  # of `entries`
         self.choices: list[Choice] = []
         self.singles: dict[str, tuple[bytes, str]] = {}  # an entry and its append ID, by publisher
-        self.publishers: set[str] = set()
         self.size = 0
         self.is_urgent = False  # it does not wait for the tick
         self.retained: list[tuple[str, bytes]] = []  # the topics and entries that are stored here already
@@ -71,7 +70,6 @@ class Outbox:
         self._waiting_bytes = 0
         self._batches: deque[Batch] = deque()  # the first is being sent
         self._open: Batch | None = None
-        self._latest_batches: dict[str, Batch] = {}  # by publisher
         self._latest_singles: dict[str, Batch] = {}  # by publisher
         self._batch_bytes = 0  # the limit of the open batch
         self.room: asyncio.Future[None] | None = None  # set while the outbox is full
@@ -91,8 +89,6 @@ class Outbox:
             or len(batch.entries) >= MAX_BATCH_ENTRIES
         ):
             batch = self._begin_batch()
-        batch.publishers.add(publisher)
-        self._latest_batches[publisher] = batch
         if append_id:
             batch.singles[publisher] = (entry, append_id)
             self._latest_singles[publisher] = batch
@@ -139,11 +135,6 @@ class Outbox:
             self._hurry()
             await asyncio.shield(self._batches[-1].sent)
 
-    async def flush_publisher(self, publisher: str) -> None:
-        """Wait until all of the publisher's entries have been sent."""
-        if batch := self._latest_batches.get(publisher):
-            await asyncio.shield(batch.sent)
-
     async def flush_singles(self, publisher: str) -> None:
         """Wait until the publisher's entries with an append ID have been sent."""
         if batch := self._latest_singles.get(publisher):
@@ -165,15 +156,11 @@ class Outbox:
             self._tick.note_sent(has_more=bool(self._batches))
             resolve(batch.sent)
             size = batch.size + batch.count * ENTRY_OVERHEAD_BYTES
-            for publisher in batch.publishers:
-                if self._latest_batches[publisher] is batch:
-                    del self._latest_batches[publisher]
             for publisher in batch.singles:
                 if self._latest_singles[publisher] is batch:
                     del self._latest_singles[publisher]
             batch.entries.clear()
             batch.singles.clear()
-            batch.publishers.clear()
             batch.topics.clear()
             batch.choices.clear()
             self._budget.release(size)

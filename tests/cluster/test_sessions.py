@@ -1,5 +1,6 @@
 """Sessions that move between nodes, and that outlive the node that held them."""
 
+import asyncio
 import random
 import time
 from collections import deque
@@ -7,9 +8,8 @@ from collections import deque
 import pytest
 
 from broker import HookBase
-from broker.cluster.sessions import claims
+from broker.cluster.tick import Tick
 from tests.cluster.harness import KEPT
-from tests.cluster.links import DistantLink
 from tests.cluster.sessions import (
     TAKEN_OVER,
     WAIT_SECONDS,
@@ -71,50 +71,6 @@ def test_clean_start_ends_the_session_of_another_node(cluster, earlier):
     publisher = a.connect("publisher")
     publisher.publish("t", b"old filter", 1)
     expect_only(resume(a), publisher, topic_name="u")
-
-
-@pytest.fixture
-def distant_and_near(cluster, monkeypatch):
-    monkeypatch.setattr(claims, "ANSWER_SECONDS", WAIT_SECONDS)  # the machine may be busy
-    link = DistantLink(cluster.server, 0.05)
-    cluster.cleanup.callback(link.close)
-    return cluster.node(servers=link.url), cluster.node()
-
-
-@pytest.mark.parametrize(
-    ("session", "qos"), [({}, 0), ({}, 1), (KEPT, 1)], ids=["QoS 0", "QoS 1", "QoS 1, kept"]
-)
-def test_messages_stay_in_order_when_their_publisher_moves(distant_and_near, session, qos):
-    distant, near = distant_and_near
-    watcher = subscriber(near, client_id="watcher")
-    watcher.auto_ack = True
-    device = distant.connect("device", **session)
-    for number in range(1, 9):  # each is a write of its own
-        payload = bytes([number]) * 200_000
-        device.send(wire.publish("t", payload, qos=qos, packet_id=number if qos else None, retain=True))
-    device.send(wire.disconnect())
-    wait_until(lambda: "device" not in distant.broker.clients)
-
-    near.connect("device", **session).publish("t", bytes([9]), qos, retain=True)
-
-    received = [watcher.expect("PUBLISH", timeout=WAIT_SECONDS).payload[0] for _ in range(9)]
-    assert received == list(range(1, 10))
-
-
-def test_qos_0_message_behind_retained_ones_of_another_client_keeps_its_order(distant_and_near):
-    distant, near = distant_and_near
-    watcher = subscriber(near, client_id="watcher")
-    device, camera = distant.connect("device"), distant.connect("camera")
-    for _ in range(8):
-        camera.send(wire.publish("picture", bytes(200_000), retain=True))
-    camera.ping()
-    device.send(wire.publish("t", b"first") + wire.disconnect())
-    wait_until(lambda: "device" not in distant.broker.clients)
-
-    near.connect("device").publish("t", b"second", 0)
-
-    received = [watcher.expect("PUBLISH", timeout=WAIT_SECONDS).payload for _ in range(2)]
-    assert received == [b"first", b"second"]
 
 
 def test_messages_since_the_last_checkpoint_are_replayed_beyond_the_queue_limit(cluster):
@@ -243,6 +199,29 @@ def test_will_when_the_client_returns_on_another_node(cluster, is_lost, delay, w
     if is_lost:
         cut()
     expect_only(watcher, resume(b, user_name="alice"), *wills)
+
+
+def test_disconnect_is_saved_while_the_last_message_still_waits(cluster, monkeypatch):
+    """A later save would hold up other clients, and let the next node publish the will."""
+    a, b = cluster.node(), cluster.node()
+    watcher = subscriber(b, client_id="watcher")
+    device = a.connect("device", will=wire.Will("t", b"will", 1), **KEPT)
+    with monkeypatch.context() as patch:
+        is_held = True
+
+        async def hold(tick):
+            while is_held:
+                await asyncio.sleep(0.01)
+
+        patch.setattr(Tick, "wait", hold)
+        try:
+            device.send(wire.publish("t", b"last", qos=1, packet_id=1), wire.disconnect())
+            wait_until(lambda: "device" not in a.broker.clients)
+            bystander = a.connect("bystander")
+            resume(b)
+        finally:
+            is_held = False
+    expect_only(watcher, bystander, b"last")
 
 
 def test_deadlines_continue_after_all_nodes_have_stopped(cluster):

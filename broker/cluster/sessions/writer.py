@@ -200,9 +200,6 @@ class RecordWriter:
         await node.groups.wait_for_departures()
         await node.groups.wait_for_passed_messages()
         await node.log.outbox.flush_singles(head.client_id)  # its will
-        if not head.connected:  # or the client's messages from its next node could overtake these
-            await node.log.outbox.flush_publisher(head.client_id)
-            await node.distributor.live.flush_publisher(head.client_id)
         if recorder.needs_flush:
             recorder.needs_flush = False
             await node.log.flush()

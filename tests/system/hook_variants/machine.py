@@ -32,6 +32,7 @@ class Device:
         self._machine = machine
         self._random = machine.random
         self.name = name
+        self._prefix = f"state/{name}"
         self.command_topics = [f"command/{name}/{number}" for number in range(2)]
         self.link = None
         self.received = defaultdict(list)
@@ -57,7 +58,7 @@ class Device:
             self._end_session()
         self._is_persistent = self._random.random() < 0.75
         self._will = next(self._machine.numbers)
-        will = Will(f"state/{self.name}/1", b"%d" % self._will, qos=1, retain=True)
+        will = Will(f"{self._prefix}/1", b"%d" % self._will, qos=1, retain=True)
         self.link = await self._machine.open(
             self.received, self.name, is_persistent=self._is_persistent, clean_start=clean_start, will=will
         )
@@ -73,14 +74,14 @@ class Device:
 
     async def publish(self):
         qos = self._random.randrange(3)
-        message = (f"state/{self.name}/{qos}", next(self._machine.numbers), qos)
+        message = (f"{self._prefix}/{qos}", next(self._machine.numbers), qos)
         is_large = self._random.random() < 0.2 and not self._machine.is_about_to_stop
         self.link.publish(*message, retain=True, size=LARGE_BYTES * is_large)
         self._machine.route(*message)
 
     async def publish_burst(self):
         for _ in range(12):
-            message = (f"state/{self.name}/0", next(self._machine.numbers), 0)
+            message = (f"{self._prefix}/0", next(self._machine.numbers), 0)
             self.link.publish(*message, retain=True)
             self._machine.route(*message)
 
@@ -107,6 +108,8 @@ class Device:
         self.link.send(Disconnect())
         self._will = None
         await self.vanish()
+        if self._machine.is_cluster:  # messages through another node may overtake the unacknowledged ones
+            self._prefix += "x"
 
     async def vanish(self):
         self.link.close()
@@ -114,7 +117,7 @@ class Device:
 
     def end_connection(self):
         if self._will is not None:
-            self._machine.route(f"state/{self.name}/1", self._will, qos=1)
+            self._machine.route(f"{self._prefix}/1", self._will, qos=1)
         if not self._is_persistent:
             self._end_session()
         self._will = None
@@ -143,6 +146,10 @@ class Machine:
         self._received = defaultdict(list)
         self._expected = defaultdict(list)
         self._retained = {}
+
+    @property
+    def is_cluster(self):
+        return len(self._brokers) > 1
 
     @property
     def is_about_to_stop(self):
