@@ -33,6 +33,7 @@ class SqliteFile:
         self._lock = threading.Lock()
         self._connection: sqlite3.Connection | None = None
         self._inode = 0
+        self._is_read_only = False
         self._has_rows_in_log = False
         self._timer: threading.Timer | None = None
 
@@ -66,16 +67,17 @@ class SqliteFile:
             try:
                 yield
             except ReadOnly:
-                if self._is_in_place():
-                    self._disconnect()  # only a new connection notices changed permissions
+                self._is_read_only = True
                 raise
             finally:
                 self._plan_checkpoint()
 
     def connect(self, timeout: float) -> sqlite3.Connection:
         """Call this inside `use`."""
-        if self._connection is None:
+        if self._connection is None or self._is_read_only:
             is_new = self.is_missing()
+            # Only a new connection sees changed permissions. The old one was kept to notice a move.
+            self._close_connection()
             if is_new:
                 os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT, FILE_MODE))
             self._connection = sqlite3.connect(self._path, timeout, factory=Shared, check_same_thread=False)
@@ -104,10 +106,14 @@ class SqliteFile:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        self._close_connection()
+        self._has_rows_in_log = False
+
+    def _close_connection(self) -> None:
         if self._connection is not None:
             sqlite3.Connection.close(self._connection)
             self._connection = None
-        self._has_rows_in_log = False
+        self._is_read_only = False
 
     # ---- a file that has been moved, deleted or replaced
 

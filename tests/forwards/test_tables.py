@@ -219,9 +219,15 @@ def test_sqlite_file_is_locked_deleted_or_loosely_typed(sqlite):
     assert temperatures(sqlite) == [2]
 
 
-def test_sqlite_file_that_was_opened_read_only_is_opened_again(sqlite, monkeypatch):
+@pytest.mark.parametrize("is_rotated", [False, True], ids=["in place", "rotated meanwhile"])
+def test_sqlite_file_that_was_opened_read_only_is_opened_again(sqlite, tmp_path, monkeypatch, is_rotated):
     """SQLite opens a file read-only if its -shm file belongs to another user, which cannot happen to root."""
-    sqlite.query("CREATE TABLE states (machine, celsius)")
+    with closing(sqlite3.connect(tmp_path / "crashed.db")) as crashed:
+        crashed.executescript(
+            "PRAGMA journal_mode = WAL; CREATE TABLE states AS SELECT '' machine, 0 celsius"
+        )
+        for suffix in ("", "-wal"):
+            shutil.copy(tmp_path / f"crashed.db{suffix}", f"{sqlite.path}{suffix}")
     connect = sqlite3.connect
     mode = "ro"
 
@@ -235,8 +241,14 @@ def test_sqlite_file_that_was_opened_read_only_is_opened_again(sqlite, monkeypat
         plant.send(1, 2)
         plant.expect_problem("readonly database")
         mode = "rw"
+        if is_rotated:
+            archive = sqlite.path.rename(tmp_path / "archive.db")
+            sqlite.path.touch()
+            plant.wait()
+            assert "move the file back" in plant.problems()
+            archive.replace(sqlite.path)
         plant.wait()
-    assert temperatures(sqlite) == [1, 2]
+    assert temperatures(sqlite) == [0, 1, 2]
 
 
 def test_full_backlog_refuses_publishers_after_a_warning(tmp_path):
