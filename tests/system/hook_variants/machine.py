@@ -33,6 +33,8 @@ class Device:
         self._random = machine.random
         self.name = name
         self._prefix = f"state/{name}"
+        self._node = None
+        self._has_disconnected = False
         self.command_topics = [f"command/{name}/{number}" for number in range(2)]
         self.link = None
         self.received = defaultdict(list)
@@ -57,10 +59,20 @@ class Device:
         if clean_start:
             self._end_session()
         self._is_persistent = self._random.random() < 0.75
+        node = self._machine.choose_node()
+        if self._has_disconnected and node != self._node:
+            self._prefix += "x"  # new topics, because its new messages may overtake its unacknowledged ones
+        self._node = node
+        self._has_disconnected = False
         self._will = next(self._machine.numbers)
         will = Will(f"{self._prefix}/1", b"%d" % self._will, qos=1, retain=True)
         self.link = await self._machine.open(
-            self.received, self.name, is_persistent=self._is_persistent, clean_start=clean_start, will=will
+            self.received,
+            self.name,
+            node,
+            is_persistent=self._is_persistent,
+            clean_start=clean_start,
+            will=will,
         )
         assert self.link.connack.session_present == self.has_session
         self.has_session = True
@@ -106,10 +118,9 @@ class Device:
 
     async def disconnect(self):
         self.link.send(Disconnect())
+        self._has_disconnected = True
         self._will = None
         await self.vanish()
-        if self._machine.is_cluster:  # messages through another node may overtake the unacknowledged ones
-            self._prefix += "x"
 
     async def vanish(self):
         self.link.close()
@@ -148,10 +159,6 @@ class Machine:
         self._retained = {}
 
     @property
-    def is_cluster(self):
-        return len(self._brokers) > 1
-
-    @property
     def is_about_to_stop(self):
         """A stop does not wait for the rest of a large packet."""
         return self._watcher is None
@@ -161,8 +168,12 @@ class Machine:
         if qos or self._watcher:
             self._expected[topic_name].append(number)
 
-    async def open(self, inbox, client_id, **fields):
-        link = await Link.open(self.random.choice(self._brokers).addresses[0], inbox, client_id, **fields)
+    def choose_node(self):
+        return self.random.randrange(len(self._brokers))
+
+    async def open(self, inbox, client_id, node=None, **fields):
+        broker = self._brokers[self.choose_node() if node is None else node]
+        link = await Link.open(broker.addresses[0], inbox, client_id, **fields)
         self._links.append(link)
         return link
 
