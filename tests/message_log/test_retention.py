@@ -82,6 +82,34 @@ def test_size_limit_deletes_the_oldest_first(root: Path) -> None:
     assert list((root / "v1/closed/kind=messages").iterdir()) == []
 
 
+@pytest.mark.parametrize("moment", ["between hours", "within an hour"])
+@pytest.mark.parametrize("held_back", [0, 1])
+def test_size_limit_counts_what_an_operator_deletes_during_the_sweep(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: str, held_back: int
+) -> None:
+    prepare(tmp_path, "n")
+    paths = [add_file(tmp_path, "messages", n // 2, ClosedSegment("n", 1, n, n, 0)) for n in range(20)]
+    consumer(tmp_path, kind="events", offsets={})
+    events = [add_file(tmp_path, "events", 2, ClosedSegment("n", 1, n, n, 0)) for n in range(2 * held_back)]
+    settle_folders(tmp_path)
+    real_listdir = os.listdir
+
+    def clear_by_hand() -> None:
+        for path in (*paths[3:9], *events[:1]):
+            path.unlink(missing_ok=True)
+
+    def listdir(folder: str) -> list[str]:
+        if folder == str(paths[3].parent) and not paths[0].exists():
+            clear_by_hand()
+        return real_listdir(folder)
+
+    monkeypatch.setattr(os, "listdir", listdir)
+    for _ in retention.Sweeper(tmp_path, "n", Retention(most_bytes=70)).delete_expired(NOW):
+        if moment == "between hours":
+            clear_by_hand()
+    assert [path for path in paths if path.exists()] == paths[13 + held_back :]
+
+
 def test_other_nodes_segments_are_kept(root: Path) -> None:
     write_segments(root, "messages", [MessageRecord(AT, "t", 0, WHO, b"")], node="other", epoch=7)
     assert left(root, seconds=1) == [0, 9]
