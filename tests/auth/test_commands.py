@@ -20,6 +20,13 @@ BRIDGE_LOGIN = 'user_name = "u"\npassword = "hunter2"'
 CALLBACK = 'auth.http.url = "http://127.0.0.1/?key=hunter2"\n'
 TOKENS = 'auth.jwt.jwks_url = "http://127.0.0.1/keys"\nauth.jwt.issuer = "a"\nauth.jwt.audience = "mqtt"\n'
 CABLE = 'listen = "ws://127.0.0.1:0"\ncable.enabled = true\n'
+GUESTS = """
+from broker import LoginHook
+
+class Guests(LoginHook):
+    def authenticate(self, client, packet):
+        return client.user_name == "guest"
+"""
 
 
 @pytest.fixture
@@ -102,6 +109,14 @@ def test_concurrent_edits_all_apply():
         (TOKENS + 'acl.file = "empty"', "fine", "with a valid token"),
         (PASSWORDS + 'acl.file = "empty"', "warning", "empty has no rules"),
         (PASSWORDS + TOKENS + 'acl.file = "empty"', "warning", "empty has no rules"),
+        (TOKENS + CABLE + 'acl.file = "empty"', "fine", "with a valid token"),
+        (TOKENS + CABLE + 'acl.file = "empty"\ncable.anonymous = true', "warning", "empty has no rules"),
+        (
+            TOKENS + CABLE + 'acl.file = "empty"\ncable.rpc_url = "http://127.0.0.1/"',
+            "warning",
+            "empty has no rules",
+        ),
+        (TOKENS + 'acl.file = "empty"\nhooks = ["guests.py:Guests"]', "warning", "empty has no rules"),
         (CALLBACK + 'acl.file = "empty"\nauth.anonymous = "loopback"', "warning", "empty has no rules"),
         (
             f'acl.file = "empty"\n{PASSWORDS}listen = 0\n[[listeners]]\naddress = 0\n{CALLBACK}',
@@ -137,6 +152,7 @@ def test_concurrent_edits_all_apply():
 def test_check(run, settings, kind, text):
     Path("b.toml").write_text(settings)
     Path("empty").touch()
+    Path("guests.py").write_text(GUESTS)
     Path("rules").write_text("user ann\ntopic read a/#\nuser bob\ntopic b\nuser $broadcast\ntopic c\n")
     trustme.CA().issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path("server.pem")
     for name in ("b.toml", "rules", "server.pem"):
