@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from spark import ship
+from spark.bronze import Ingest
 from spark.errors import Refused
 from spark.log.listing import Log
 from tests.message_log.files import offsets
@@ -89,6 +90,31 @@ def test_each_later_cycle_refuses_a_damaged_log(lake, damage):
     for _ in range(2):
         with pytest.raises(Refused, match=r"gap|data loss"):
             cycle()
+
+
+def test_cycle_refuses_a_log_that_was_cut_off_during_the_previous_one(lake, monkeypatch):
+    *_, last = write_hours(lake.log, 3)
+    cycle = follower(lake, startingOffsets="latest")
+    cycle()
+    cycle()
+    newest = closed(lake.log, 3, 1, at=AT + 3 * HOUR)
+    real_advance = Ingest.advance
+
+    def advance(job, *arguments):
+        is_busy = real_advance(job, *arguments)
+        for path in (last, newest):
+            shutil.rmtree(path.parent, ignore_errors=True)
+        return is_busy
+
+    monkeypatch.setattr(Ingest, "advance", advance)
+    assert cycle() == 1
+    with pytest.raises(Refused, match="data loss"):
+        cycle()
+
+
+def test_kinds_may_come_from_an_iterator(lake):
+    write_hours(lake.log, 1)
+    assert lake.pipeline().ingest(lake.log, kinds=iter(["messages"])) == 1
 
 
 def test_cycle_reads_a_mount_whose_folders_keep_their_time_stamps(lake, monkeypatch):
