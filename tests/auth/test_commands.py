@@ -20,6 +20,13 @@ BRIDGE_LOGIN = 'user_name = "u"\npassword = "hunter2"'
 CALLBACK = 'auth.http.url = "http://127.0.0.1/?key=hunter2"\n'
 TOKENS = 'auth.jwt.jwks_url = "http://127.0.0.1/keys"\nauth.jwt.issuer = "a"\nauth.jwt.audience = "mqtt"\n'
 CABLE = 'listen = "ws://127.0.0.1:0"\ncable.enabled = true\n'
+CERTIFICATE_NAMES = """
+listen = "tls://127.0.0.1:0"
+tls.certificate = "server.pem"
+tls.client_ca = "server.pem"
+tls.client_certificates = "optional"
+tls.user_name = "common_name"
+"""
 GUESTS = """
 from broker import LoginHook
 
@@ -107,6 +114,8 @@ def test_concurrent_edits_all_apply():
             "every topic on",
         ),
         (TOKENS + 'acl.file = "empty"', "fine", "with a valid token"),
+        (CALLBACK + 'acl.file = "empty"', "fine", "users that the HTTP callback accepts"),
+        (TOKENS + CERTIFICATE_NAMES + 'acl.file = "empty"', "warning", "empty has no rules"),
         (PASSWORDS + 'acl.file = "empty"', "warning", "empty has no rules"),
         (PASSWORDS + TOKENS + 'acl.file = "empty"', "warning", "empty has no rules"),
         (TOKENS + CABLE + 'acl.file = "empty"', "fine", "with a valid token"),

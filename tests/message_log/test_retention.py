@@ -389,6 +389,36 @@ async def test_stop_on_a_full_disk_waits_for_the_room_that_retention_makes(
     assert hours(root) == [*range(1, 11)]
 
 
+@run_async
+async def test_stop_lets_a_short_sweep_finish(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    real_unlink = os.unlink
+
+    def unlink(path: Path) -> None:
+        time.sleep(0.05 * ("closed" in Path(path).parts))
+        real_unlink(path)
+
+    monkeypatch.setattr("broker.message_log.hook.SWEEP_WAIT_SECONDS", 30)  # the machine may be busy
+    monkeypatch.setattr(os, "unlink", unlink)
+    wall = Clock(NOW - 1)
+    hook = MessageLog(root, node="n", wall=wall, retention_seconds=9 * 3600, also=["program"])
+    async with memory_broker(hooks=[hook]) as broker:
+        await broker.publish("t", "x")
+        wall.now += 4 * 3600
+    assert hours(root) == [*range(4, 10), 9]
+
+
+def test_only_one_sweep_runs_at_a_time(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    may_delete = threading.Event()
+    real_unlink = os.unlink
+    monkeypatch.setattr(os, "unlink", lambda path: may_delete.wait(60) and real_unlink(path))
+    sweeper = retention.Sweeper(root, "n", Retention(seconds=9 * 3600))
+    try:
+        assert [sweeper.start(NOW), sweeper.start(NOW)] == [True, False]
+    finally:
+        may_delete.set()
+        sweeper.wait(60)
+
+
 def test_expired_hours_go_before_the_log_is_measured(root: Path) -> None:
     """Measuring a long log takes seconds, and a broker may stop sooner."""
     sweeper = retention.Sweeper(root, "n", Retention(seconds=9 * 3600, most_bytes=10**12))
