@@ -14,7 +14,7 @@ from spark.silver.marks import UNREAD_TIME_TAG
 from spark.silver.paths import Path, lookup, spell_path
 from spark.silver.points import Points, Tags
 from spark.silver.rules import Rule
-from spark.silver.times import MAX_TIME_CHARACTERS, configured_zone, parse_time
+from spark.silver.times import MAX_TIME_CHARACTERS, parse_time, parse_zone
 from spark.silver.values import BOOLEANS, NUMBER, Converter, to_text
 
 SCALAR_TYPES: dict[str, Type] = {"number": "DOUBLE", "boolean": "BOOLEAN", "text": "STRING", "raw": "BINARY"}
@@ -113,7 +113,7 @@ class ScalarReader(PayloadReader):
 class JsonReader(PayloadReader):
     def __init__(self, rule: Rule, kind: Type) -> None:
         super().__init__(rule, kind)
-        self.zone = configured_zone(rule.event_time.zone if rule.event_time else rule.zone or "UTC")
+        self.zone = parse_zone(rule.event_time.zone if rule.event_time else rule.zone or "UTC")
         self.time_path = rule.event_time.path if rule.event_time else None
         self.converter = Converter(coerce=True, zone=self.zone)
         needs_all_digits = rule.schema is not None and "DECIMAL(" in write_type(kind).upper()

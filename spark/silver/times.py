@@ -48,34 +48,6 @@ NAMED_DATE_PATTERNS = (
     "%a, %d %b %Y",
 )
 CLOCK_PATTERNS = ("%H:%M:%S", "%H:%M", "%H:%M:%S.%f", "%I:%M:%S %p", "%H:%M:%S %z", "%H:%M:%S GMT")
-# Short names that Spark accepts and the time zone database lacks.
-ZONE_ALIASES = {
-    "ACT": "Australia/Darwin",
-    "AET": "Australia/Sydney",
-    "AGT": "America/Argentina/Buenos_Aires",
-    "ART": "Africa/Cairo",
-    "AST": "America/Anchorage",
-    "BET": "America/Sao_Paulo",
-    "BST": "Asia/Dhaka",
-    "CAT": "Africa/Harare",
-    "CNT": "America/St_Johns",
-    "CST": "America/Chicago",
-    "CTT": "Asia/Shanghai",
-    "EAT": "Africa/Addis_Ababa",
-    "ECT": "Europe/Paris",
-    "IET": "America/Indiana/Indianapolis",
-    "IST": "Asia/Kolkata",
-    "JST": "Asia/Tokyo",
-    "MIT": "Pacific/Apia",
-    "NET": "Asia/Yerevan",
-    "NST": "Pacific/Auckland",
-    "PLT": "Asia/Karachi",
-    "PNT": "America/Phoenix",
-    "PRT": "America/Puerto_Rico",
-    "PST": "America/Los_Angeles",
-    "SST": "Pacific/Guadalcanal",
-    "VST": "Asia/Ho_Chi_Minh",
-}
 
 
 @lru_cache(maxsize=256)
@@ -90,11 +62,6 @@ def parse_zone(name: str) -> tzinfo:
         return ZoneInfo(name)
     except (KeyError, ValueError, OSError):
         raise ValueError(f"unknown time zone {name!r}: write Europe/Berlin or +01:00") from None
-
-
-def configured_zone(name: str) -> tzinfo:
-    """Like `parse_zone`, but also accept Spark's short names, which are too ambiguous in a payload."""
-    return parse_zone(ZONE_ALIASES.get(name, name))
 
 
 def parse_time(

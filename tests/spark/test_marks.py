@@ -2,8 +2,9 @@
 
 import pytest
 
-from spark.silver.messages import points_of
-from spark.silver.rules import RulesError, load_rules, rules_of
+from spark.errors import Refused
+from spark.silver.messages import check_rules, points_of
+from spark.silver.rules import DEFAULT, RulesError, load_rules, rules_of
 from tests.spark.decoding import NOON, RULE, SECOND, decode, decoded
 
 NOW = NOON // SECOND
@@ -63,6 +64,15 @@ def test_the_zone_option_yields_to_the_zone_of_a_users_rule(tmp_path):
     rules = {each.name: each for each in load_rules(tmp_path / "r.toml", "+03:00")}
     zones = [rules[name].event_time.zone for name in ("a", "b", "tasmota_sensor")]
     assert zones == ["Asia/Tokyo", "+03:00", "+03:00"]
+
+
+@pytest.mark.parametrize("zone", ["BST", "AST", "IST"])
+def test_an_ambiguous_abbreviation_of_a_zone_is_refused(zone):
+    advice = f"unknown time zone '{zone}': write Europe/Berlin or"
+    with pytest.raises(Refused, match=advice):
+        load_rules(DEFAULT, zone)
+    with pytest.raises(Refused, match=f"rule r: {advice}"):
+        check_rules(rules_of({"rule": [RULE | {"event_time": {"path": "t", "zone": zone}}]}))
 
 
 def test_an_opc_ua_value_keeps_its_name_and_source_time_beside_a_keep_alive():

@@ -406,6 +406,16 @@ def test_the_rules_for_a_quality_and_a_clock_are_comments(guess, shift):
     assert ("quality = {" in printed, "clock = " in printed) == (True, bool(shift))
 
 
+@pytest.mark.parametrize(("zone", "suggested"), [("Asia/Dhaka", 'zone = "+00:00"'), ("BST", "")])
+def test_a_shift_is_reported_even_if_the_stored_zone_is_unknown(zone, suggested):
+    sample = {"arrival": NOW, "stated": NOW - 6 * 3600, "unread_time": None}
+    row = {"rule": "r", "topic": "plug", "sample": sample, "used": 40, "by_arrival": 0}
+    row |= {"implausible": 0, "unreadable": 0, "shift": 6 * 3600, "unjudged": None}
+    [doubt] = add_doubts([], [row], {"r": {"format": "json", "event_time": {"path": "t", "zone": zone}}})
+    assert "steadily 6 h behind" in doubt.message
+    assert suggested in doubt.possible if suggested else not doubt.possible
+
+
 def test_time_doubts_keep_their_causes_apart_and_spare_good_times():
     def topic(name, unread_time=None, **counts):
         sample = {"arrival": NOW, "stated": 5, "unread_time": unread_time}
