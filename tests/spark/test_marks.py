@@ -66,6 +66,29 @@ def test_the_zone_option_yields_to_the_zone_of_a_users_rule(tmp_path):
     assert zones == ["Asia/Tokyo", "+03:00", "+03:00"]
 
 
+TASMOTA_STATE_OF_0_15 = """
+[[rule]]
+name = "tasmota_state"
+filter = "tele/+/STATE"
+format = "json"
+switches = true
+event_time = { path = "Time", unit = "iso", zone = "+01:00" }
+tags = ["", "device"]
+meters = { UptimeSec = "counter", "Wifi.Channel" = "gauge", "Wifi.SSId" = "gauge", "Wifi.BSSId" = "gauge" }
+"""
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [(TASMOTA_STATE_OF_0_15, "+03:00"), (TASMOTA_STATE_OF_0_15.partition("meters")[0], "+01:00")],
+    ids=["exact", "changed"],
+)
+def test_the_zone_option_overrides_only_an_exact_copy_of_a_built_in_rule(tmp_path, text, expected):
+    (tmp_path / "r.toml").write_text(text)
+    [rule] = load_rules(tmp_path / "r.toml", "+03:00")
+    assert rule.event_time.zone == expected
+
+
 @pytest.mark.parametrize("zone", ["BST", "AST", "IST"])
 def test_an_ambiguous_abbreviation_of_a_zone_is_refused(zone):
     advice = f"unknown time zone '{zone}': write Europe/Berlin or"
