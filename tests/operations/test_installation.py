@@ -154,3 +154,17 @@ def test_written_settings_read_back(tmp_path):
     for each in (config, replace(config, listen=())):
         Path("b.toml").write_text(format_settings(each))
         assert load("b.toml", {}) == each
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
+def test_backup_with_utf_16_files_is_restored_as_utf_8(run, encoding):
+    texts = {"broker.toml": PORTABLE + 'acl.file = "rules"', "users": entry("Zoë"), "rules": "topic Küche"}
+    with tarfile.open("old.tar.gz", "w:gz") as archive:
+        for name, text in (texts | {"names.csv": "Zoë"}).items():
+            member = tarfile.TarInfo(name)
+            member.size = len(text.encode(encoding))
+            archive.addfile(member, io.BytesIO(text.encode(encoding)))
+    run("restore", "old.tar.gz", "new")
+    assert {name: Path("new", name).read_text("utf-8") for name in texts} == texts
+    assert Path("new/names.csv").read_bytes() == "Zoë".encode(encoding)
+    run("check", "new/broker.toml")

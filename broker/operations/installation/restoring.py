@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import importlib.util
 import io
+import json
 import os
 import shutil
 import tarfile
@@ -34,7 +35,7 @@ def restore_backup(
         names = archive.getnames()
         if SETTINGS not in names or not all(each.isfile() and _is_inside(each.name) for each in members):
             raise BrokerError(f"{source} was not made by `pybroker backup`")
-        data = (archive.extractfile(SETTINGS) or io.BytesIO()).read(MAX_FILE_BYTES + 1)
+        data = _to_utf_8((archive.extractfile(SETTINGS) or io.BytesIO()).read(MAX_FILE_BYTES + 1))
         try:
             config = from_text(decode_text(data, SETTINGS), SETTINGS)
         except ConfigError as error:
@@ -42,9 +43,13 @@ def restore_backup(
         outputs = _outputs(config)
         advice = "restore into an empty folder, with --replaces OLD_FOLDER to keep removed users out"
         files.check_free([*names, *outputs], advice)
+        text_files = _list_text_files(config)
         for member in members:
+            contents = archive.extractfile(member) or io.BytesIO()
+            if Path(member.name) in text_files:
+                contents = io.BytesIO(_to_utf_8(contents.read()))
             with files.open(member.name, member.mode & 0o644 | SECRET_MODE) as file:
-                shutil.copyfileobj(archive.extractfile(member) or io.BytesIO(), file)
+                shutil.copyfileobj(contents, file)
         for name in outputs:
             files.make_folder(folder / (name if name == config.message_log.path else os.path.dirname(name)))
         if (store := store_file(config)) in names:
@@ -66,6 +71,22 @@ def _open(source: Path) -> tarfile.TarFile:
     except OSError as error:
         raise BrokerError(f"cannot read {source}: {error.strerror}") from None
     return archive
+
+
+def _list_text_files(config: Config) -> set[Path]:
+    """Return the files that the broker reads as text."""
+    names = [SETTINGS, config.dynamic_security.file, *(acl.file for acl in config.listener_acls)]
+    names += (forward.secret_file for forward in config.forwards)
+    for listener in config.listener_settings:
+        auth = listener.auth
+        names += (auth.password_file, auth.jwt.key_file, auth.sql.secret_file, listener.tls.psk_file)
+    return set(map(Path, names))
+
+
+def _to_utf_8(data: bytes) -> bytes:
+    """Backups of releases up to 0.15.0 can hold text in UTF-16 or UTF-32, which those releases read."""
+    encoding = json.detect_encoding(data)
+    return data if encoding.startswith("utf-8") else data.decode(encoding, "replace").encode()
 
 
 def _is_inside(name: str) -> bool:
