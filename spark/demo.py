@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import gzip
 import json
 import math
 import os
@@ -49,19 +48,10 @@ def parser() -> argparse.ArgumentParser:
 def claim_folder(folder: Path) -> None:
     """Raise Refused rather than publish samples into the store, the log or the tables of a real broker."""
     taken = [folder / name for name in FILES if (folder / name).exists()]
-    if taken and not (folder / MARK_FILE).exists() and not has_demo_log(folder):
+    if taken and not (folder / MARK_FILE).exists():
         raise Refused(f"{taken[0]} does not belong to the demo: move it away, or choose another --folder")
     folder.mkdir(parents=True, exist_ok=True)
     (folder / MARK_FILE).touch()
-
-
-def has_demo_log(folder: Path) -> bool:
-    """Recognize the unmarked folder of an earlier release by the gateway in its first segments."""
-    for file in sorted(folder.glob("log/v1/closed/kind=messages/*/*/*.jsonl*"))[:3]:
-        data = gzip.decompress(file.read_bytes()) if file.suffix == ".gz" else file.read_bytes()
-        if f'"{GATEWAY}"'.encode() in data:
-            return True
-    return False
 
 
 def available_port(preferred: int) -> int:

@@ -10,6 +10,7 @@ import pytest
 from spark import __main__ as command
 from spark import demo as spark_demo
 from spark.bronze import Ingest
+from spark.errors import Refused
 from spark.session import ROOT, Ending
 from tests.spark import jvm
 from tests.spark.decoding import NOON
@@ -162,3 +163,14 @@ def test_the_demo_keeps_spark_on_loopback(monkeypatch, tmp_path, variables):
     assert spark_demo.main(["--folder", str(tmp_path), "--once"]) == 0
     assert spark_demo.os.environ["SPARK_LOCAL_IP"] == "127.0.0.1"
     assert "--master=local[2]" in run.call_args.args[0]
+
+
+def test_the_demo_uses_only_a_folder_that_is_new_or_has_its_mark(tmp_path):
+    spark_demo.claim_folder(tmp_path)
+    segment = tmp_path / "log/v1/closed/kind=messages/date=2026-11-27/hour=12/n1.jsonl"
+    segment.parent.mkdir(parents=True)
+    segment.write_text(json.dumps({"c": spark_demo.GATEWAY}))
+    spark_demo.claim_folder(tmp_path)
+    (tmp_path / spark_demo.MARK_FILE).unlink()
+    with pytest.raises(Refused, match="log does not belong to the demo: move it away"):
+        spark_demo.claim_folder(tmp_path)
