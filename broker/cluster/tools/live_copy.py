@@ -104,8 +104,8 @@ async def copy_streams(cluster: Maintenance, folder: Path) -> dict[str, archive.
                 return {copy.stream.name: copy.finish() for copy in copies}
             await sleep(MAX_HOLD_SECONDS)
     raise ClusterError(
-        "the streams kept changing, so the backup would not be consistent; upgrade any nodes of pybroker "
-        "0.3.0, or run the backup on a faster link to NATS"
+        "the streams kept changing, so the backup would not be consistent; "
+        "run the backup on a faster link to NATS"
     )
 
 
