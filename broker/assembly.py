@@ -382,7 +382,7 @@ async def open_store(core: Core) -> list[Session]:
     from broker.store.backlog_queries import read_restored_contents, read_totals
 
     if core.config.store.import_from:
-        from broker.operations.migration.stored_data import import_once
+        from broker.operations.mosquitto.stored_data import import_once
 
         await acquire_in_thread(partial(import_once, core.config), lambda: None)
     stored_clock = await acquire_in_thread(journal.store.open, journal.store.close)

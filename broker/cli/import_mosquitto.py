@@ -38,7 +38,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from broker.operations.installation.files import SECRET_MODE, NewFiles  # the daemon needs neither
-    from broker.operations.migration.mosquitto import translate_file
+    from broker.operations.mosquitto.translate import translate_file
 
     text, report = translate_file(args.file, os.path.abspath(args.directory or os.path.dirname(args.file)))
     if args.output is None:

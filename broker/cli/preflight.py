@@ -53,7 +53,7 @@ def check_environment(config: Config, *, is_log_required: bool = True) -> list[s
 
 def check_import(config: Config) -> list[str]:
     """Print what the next start would import from mosquitto, and return any problem. Raise StoreError."""
-    from broker.operations.migration.stored_data import is_pending, read_source, warn_if_not_imported
+    from broker.operations.mosquitto.stored_data import is_pending, read_source, warn_if_not_imported
 
     if not is_pending(config):
         if warn_if_not_imported(config):

@@ -8,7 +8,7 @@ import pytest
 
 from broker import Broker
 from broker.config import Config, from_table
-from broker.operations.migration.mosquitto import translate_file, translate_for_serving
+from broker.operations.mosquitto.translate import translate_file, translate_for_serving
 from tests.auth.support import REFUSED, login
 from tests.auth.test_sql import VECTORS, everywhere, insert, rights
 from tests.auth.test_sql import database as database

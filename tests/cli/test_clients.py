@@ -14,7 +14,7 @@ import pytest
 import trustme
 
 from broker.cli.main import main
-from tests.operations.migration.support import WAIT, Wire
+from tests.operations.mosquitto.support import WAIT, Wire
 from tests.support.mosquitto import stop_mosquitto
 from tests.support.ports import free_port
 from tests.support.process import ROOT, daemon

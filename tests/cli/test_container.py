@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from broker.cli.main import main
-from tests.operations.migration.support import Wire
+from tests.operations.mosquitto.support import Wire
 from tests.support.process import FREE, ROOT, WAIT, daemon
 
 

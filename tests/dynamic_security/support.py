@@ -6,7 +6,7 @@ from glob import glob
 from pathlib import Path
 
 from broker.packet.packets import Publish
-from tests.operations.migration.support import Wire
+from tests.operations.mosquitto.support import Wire
 from tests.support.tools import require
 
 FILE = "security.json"

@@ -14,7 +14,7 @@ import pytest
 from broker.dynamic_security.commands import COMMANDS
 from broker.packet.packets import Publish, Unsubscribe
 from tests.dynamic_security.support import FILE, PASSWORD, Admin, connect, find_plugin, role, user, write_file
-from tests.operations.migration.support import mosquitto, write_config
+from tests.operations.mosquitto.support import mosquitto, write_config
 from tests.support.effort import case
 from tests.support.ports import free_port
 

@@ -19,7 +19,7 @@ from tests.dynamic_security.support import (
     user,
     write_file,
 )
-from tests.operations.migration.support import mosquitto, write_config
+from tests.operations.mosquitto.support import mosquitto, write_config
 from tests.support.effort import case
 from tests.support.process import daemon
 from tests.support.waiting import wait_until

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.operations.migration.support import WAIT
+from tests.operations.mosquitto.support import WAIT
 from tests.support.process import ROOT
 from tests.support.tools import require, require_tool
 from tests.support.waiting import wait_until

@@ -56,7 +56,7 @@ def load_settings(
         environ.pop("PYBROKER_LISTEN", None)
     path = named_settings(path)
     if path and is_mosquitto_settings(path):
-        from broker.operations.migration.mosquitto import translate_for_serving
+        from broker.operations.mosquitto.translate import translate_for_serving
 
         return load_table(
             translate_for_serving(os.path.expanduser(path), report), path, environ, sets, listen

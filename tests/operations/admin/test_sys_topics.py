@@ -5,7 +5,7 @@ import math
 import pytest
 
 from broker.packet.packets import Publish
-from tests.operations.migration.support import Wire
+from tests.operations.mosquitto.support import Wire
 
 
 def value(site, name):

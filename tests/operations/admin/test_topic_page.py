@@ -7,7 +7,7 @@ import pytest
 
 from broker.packet.packets import Publish
 from tests.operations.admin.chromium import browser as browser
-from tests.operations.migration.support import Wire
+from tests.operations.mosquitto.support import Wire
 
 LONG = json.dumps({"devices": [f"device {number}" for number in range(400)], "last": "the very end"})
 

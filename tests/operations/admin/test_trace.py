@@ -9,7 +9,7 @@ from broker.operations.admin import trace
 from broker.packet.enums import Version
 from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel
 from tests.auth.support import entry
-from tests.operations.migration.support import Wire
+from tests.operations.mosquitto.support import Wire
 from tests.support.waiting import wait_until
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from broker.packet.enums import Version
 from broker.packet.packets import Publish
-from tests.operations.migration.support import Wire, mosquitto, write_config
+from tests.operations.mosquitto.support import Wire, mosquitto, write_config
 from tests.support.paho import Paho
 from tests.support.ports import free_port
 from tests.support.tools import require_tool

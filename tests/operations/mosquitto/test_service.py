@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.operations.migration.debian import (
+from tests.operations.mosquitto.debian import (
     ACCOUNT_ID,
     AS_MOSQUITTO,
     SETTINGS,

@@ -9,9 +9,9 @@ from typing import Any
 from broker.config import DAY, every_setting
 from broker.config.limits import SMALL_CLIENT_WINDOW
 from broker.errors import ConfigError
-from broker.operations.migration.directives import LOGIN_SECONDS
-from broker.operations.migration.parser import MosquittoConfig
-from broker.operations.migration.scope import Scope, Table
+from broker.operations.mosquitto.directives import LOGIN_SECONDS
+from broker.operations.mosquitto.parser import MosquittoConfig
+from broker.operations.mosquitto.scope import Scope, Table
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.session.session import NEVER_EXPIRES_INTERVAL
 

@@ -11,8 +11,8 @@ import time
 from broker.config import Config
 from broker.config.paths import IN_MEMORY
 from broker.errors import StoreError
-from broker.operations.migration.database import parse_database
-from broker.operations.migration.store_rows import StoreRows
+from broker.operations.mosquitto.database import parse_database
+from broker.operations.mosquitto.store_rows import StoreRows
 from broker.runtime import system
 from broker.store import vacuum
 from broker.store.database import connect, read_meta, translate_errors

@@ -12,7 +12,7 @@ import pytest
 
 from broker import BackgroundBroker
 from broker.cli.main import main
-from tests.operations.migration.support import Wire, mosquitto, write_config
+from tests.operations.mosquitto.support import Wire, mosquitto, write_config
 from tests.support.paho import Paho, session
 from tests.support.ports import free_port
 from tests.support.process import daemon
@@ -232,7 +232,7 @@ def test_start_from_toml_does_not_import_the_translation(tmp_path):
         process.process.terminate()
         imports = process.end()[2]
     assert "broker.cli.options" in imports
-    assert "migration" not in imports
+    assert "operations.mosquitto" not in imports
 
 
 def test_quiet_log_hides_no_skipped_data(tmp_path, check):

@@ -16,7 +16,7 @@ import pytest
 
 from tests.conformance.client import Raw
 from tests.conformance.transports import Tcp
-from tests.operations.migration.support import write_config
+from tests.operations.mosquitto.support import write_config
 from tests.support.kafka import download_jars
 from tests.support.ports import free_port
 from tests.support.process import daemon

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from broker.operations.migration.scope import Directive, Scope
+from broker.operations.mosquitto.scope import Directive, Scope
 
 LOADING = ("plugin", "auth_plugin", "global_plugin", "plugin_load")
 OPTION_PREFIXES = ("plugin_opt_", "auth_opt_")

@@ -13,7 +13,7 @@ import trustme
 from broker import ConfigError
 from broker.config import load
 from broker.mqtt.listener_tls import load_tls
-from tests.operations.migration.support import WAIT, mosquitto, write_config
+from tests.operations.mosquitto.support import WAIT, mosquitto, write_config
 from tests.support.ports import free_port
 from tests.support.tools import require_tool
 

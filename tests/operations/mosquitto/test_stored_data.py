@@ -13,13 +13,13 @@ import pytest
 
 from broker import Broker, Config, StoreError
 from broker.config import Store
-from broker.operations.migration.database import parse_database
-from broker.operations.migration.store_rows import StoreRows
+from broker.operations.mosquitto.database import parse_database
+from broker.operations.mosquitto.store_rows import StoreRows
 from broker.packet.enums import Version
 from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel
 from broker.store.repair import verify
 from broker.store.validation import find_row_problem
-from tests.operations.migration.support import Wire, mosquitto, write_config
+from tests.operations.mosquitto.support import Wire, mosquitto, write_config
 from tests.support.ports import free_port
 from tests.support.process import daemon
 

@@ -12,7 +12,7 @@ from broker import ConfigError
 from broker.config import load
 from broker.config.psk_file import read_keys
 from broker.mqtt.listener_tls import load_tls
-from tests.operations.migration.support import WAIT, mosquitto, write_config
+from tests.operations.mosquitto.support import WAIT, mosquitto, write_config
 from tests.support.ports import free_port
 from tests.support.process import ROOT, daemon
 from tests.support.tools import require_tool

@@ -7,8 +7,8 @@ import re
 from pathlib import Path
 
 from broker.config.paths import IN_MEMORY
-from broker.operations.migration.parser import MosquittoConfig
-from broker.operations.migration.scope import Scope, Table
+from broker.operations.mosquitto.parser import MosquittoConfig
+from broker.operations.mosquitto.scope import Scope, Table
 
 DEFAULT_USER = "mosquitto"
 DEFAULT_DATABASE = "mosquitto.db"

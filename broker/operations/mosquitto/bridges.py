@@ -6,8 +6,8 @@ import re
 
 from broker.config import Bridge, BridgeTopic, Section, from_table
 from broker.errors import ConfigError
-from broker.operations.migration.directives import CIPHERS
-from broker.operations.migration.scope import Directive, Report, Scope, Table, without_empty
+from broker.operations.mosquitto.directives import CIPHERS
+from broker.operations.mosquitto.scope import Directive, Report, Scope, Table, without_empty
 
 VERSIONS = {"mqttv31": "3.1.1", "mqttv311": "3.1.1", "mqttv50": "5"}
 MOSQUITTO_WINDOW = 20  # the default of max_inflight_messages

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple, TypeVar
 
-from broker.operations.migration.directives import EQUIVALENT, explain
+from broker.operations.mosquitto.directives import EQUIVALENT, explain
 
 T = TypeVar("T")
 Table = dict[str, Any]  # a TOML table; values of None are left out

@@ -7,9 +7,9 @@ import re
 from collections.abc import Iterator
 
 from broker.errors import ConfigError
-from broker.operations.migration.directives import ALIASES, BRIDGE, LISTENER, PROTECTING, SECURITY
-from broker.operations.migration.plugins import Plugins, concerns_plugin
-from broker.operations.migration.scope import Directive, Report, Scope
+from broker.operations.mosquitto.directives import ALIASES, BRIDGE, LISTENER, PROTECTING, SECURITY
+from broker.operations.mosquitto.plugins import Plugins, concerns_plugin
+from broker.operations.mosquitto.scope import Directive, Report, Scope
 from broker.runtime.text_files import decode_file
 
 MAX_FILE_BYTES = 1 << 20

@@ -13,8 +13,8 @@ from broker.auth.password_file import read_passwords
 from broker.auth.sql.queries import Dialect, parse_query
 from broker.config.urls import SQLITE
 from broker.errors import ConfigError
-from broker.operations.migration.plugins import Plugin
-from broker.operations.migration.scope import Table
+from broker.operations.mosquitto.plugins import Plugin
+from broker.operations.mosquitto.scope import Table
 
 OPTION = "auth_opt_"
 # The prefix of each backend's options, and its dialect.

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 
 from broker.errors import ConfigError
-from broker.operations.migration.parser import MosquittoConfig
-from broker.operations.migration.plugins import DYNAMIC_SECURITY, Plugin
-from broker.operations.migration.scope import Table
+from broker.operations.mosquitto.parser import MosquittoConfig
+from broker.operations.mosquitto.plugins import DYNAMIC_SECURITY, Plugin
+from broker.operations.mosquitto.scope import Table
 
 OPTION = f"plugin_opt_{DYNAMIC_SECURITY}"
 

@@ -14,10 +14,10 @@ from broker.auth.acl.rules import Rule
 from broker.auth.password_file import read_passwords
 from broker.config.psk_file import read_keys
 from broker.errors import ConfigError
-from broker.operations.migration.directives import CIPHERS, LOGIN_SECONDS, PROTECTING, explain
-from broker.operations.migration.go_auth import GoAuth, translate_go_auth
-from broker.operations.migration.parser import MosquittoConfig
-from broker.operations.migration.scope import Scope, Table, without_empty
+from broker.operations.mosquitto.directives import CIPHERS, LOGIN_SECONDS, PROTECTING, explain
+from broker.operations.mosquitto.go_auth import GoAuth, translate_go_auth
+from broker.operations.mosquitto.parser import MosquittoConfig
+from broker.operations.mosquitto.scope import Scope, Table, without_empty
 from broker.transport.psk import supports_psk
 
 TLS_VERSIONS = {"tlsv1": "1.1", "tlsv1.1": "1.1", "tlsv1.2": "1.2", "tlsv1.3": "1.3"}

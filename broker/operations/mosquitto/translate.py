@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterator
 
 from broker.config import Config, from_table, to_toml
 from broker.errors import ConfigError, UnreadableFile
-from broker.operations.migration.bridges import translate_bridge
-from broker.operations.migration.daemon import translate_daemon
-from broker.operations.migration.dynamic_security import translate_dynamic_security
-from broker.operations.migration.general import translate_general
-from broker.operations.migration.listeners import translate_listeners
-from broker.operations.migration.parser import MosquittoConfig
-from broker.operations.migration.scope import Report, Table, without_empty
+from broker.operations.mosquitto.bridges import translate_bridge
+from broker.operations.mosquitto.daemon import translate_daemon
+from broker.operations.mosquitto.dynamic_security import translate_dynamic_security
+from broker.operations.mosquitto.general import translate_general
+from broker.operations.mosquitto.listeners import translate_listeners
+from broker.operations.mosquitto.parser import MosquittoConfig
+from broker.operations.mosquitto.scope import Report, Table, without_empty
 
 ADMIT_NOBODY = """\
 # Because of the errors above, this configuration admits nobody. Fix them and import again.

@@ -11,7 +11,7 @@ from itertools import count
 
 from broker.bridge.context import CLIENT_ID_PREFIX
 from broker.config import DAY, Bridge, Config
-from broker.operations.migration.database import Database, SavedDelivery, SavedMessage, SavedSession, State
+from broker.operations.mosquitto.database import Database, SavedDelivery, SavedMessage, SavedSession, State
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.properties import travelling

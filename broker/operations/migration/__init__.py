@@ -1,1 +1,0 @@
-"""Translate mosquitto's configuration. The module `mosquitto` is the entry point."""

@@ -1,0 +1,1 @@
+"""Translate mosquitto's configuration. The module `translate` is the entry point."""
