@@ -34,7 +34,7 @@ from benchmarks import peers
 from benchmarks.backlog import LOAD_CORE, TIMEOUT_SECONDS, VERSION, Client, Server, statistic
 from benchmarks.mqttload import compare
 from broker.auth.hashes import hash_pbkdf2
-from broker.operations.admin.remote import RemoteBroker
+from broker.operations.admin.admin_client import AdminClient
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Pingreq, Pubcomp, Publish, Pubrel, Will
 
@@ -206,7 +206,7 @@ def users(server: Server, scale: float) -> Result:
             )
             if stream.recv(CONNACK_BYTES)[3:] != b"\0":
                 sys.exit("the broker refused a connection")
-        control = fleet.enter_context(contextlib.closing(RemoteBroker(f"unix:{server.folder}/b.db-ctl")))
+        control = fleet.enter_context(contextlib.closing(AdminClient(f"unix:{server.folder}/b.db-ctl")))
 
         def change() -> None:
             control.call("POST", "/users", {"user_name": "new", "password": "x", "rules": ["read a"]})
@@ -236,7 +236,7 @@ def flood(server: Server, count: int, scale: float) -> Result:
             for number in range(count):
                 control.call("DELETE", f"/clients/flood-{number}")
 
-        control = fleet.enter_context(contextlib.closing(RemoteBroker(f"unix:{server.folder}/b.db-ctl")))
+        control = fleet.enter_context(contextlib.closing(AdminClient(f"unix:{server.folder}/b.db-ctl")))
         return measure(send)
 
 

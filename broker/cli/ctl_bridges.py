@@ -12,7 +12,7 @@ from urllib.parse import quote
 from broker.cli.ctl_capacity import Table
 
 if TYPE_CHECKING:
-    from broker.operations.admin.remote import RemoteBroker
+    from broker.operations.admin.admin_client import AdminClient
 
 AddAction = Callable[[str, str, object], argparse.ArgumentParser]
 Output = tuple[Any, list[str]]
@@ -57,7 +57,7 @@ def index_or_all(text: str) -> int:
     return 0 if text == "all" else _index(text)
 
 
-def _show_bridges(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
+def _show_bridges(table: Table, broker: AdminClient, args: argparse.Namespace) -> Output:
     bridges = broker.call("GET", "/bridges")["items"]
     if not bridges:
         return bridges, ["this broker has no [[bridges]]"]
@@ -74,7 +74,7 @@ def _show_bridges(table: Table, broker: RemoteBroker, args: argparse.Namespace) 
     return bridges, lines
 
 
-def _set_aside(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
+def _set_aside(table: Table, broker: AdminClient, args: argparse.Namespace) -> Output:
     name = quote(args.bridge, safe="", errors="surrogateescape")
     if args.retry is not None:
         result = broker.call("POST", f"/bridge-retries/{name}", {"index": args.retry})
@@ -89,7 +89,7 @@ def _set_aside(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> 
     return messages, table(messages, MESSAGE_COLUMNS)
 
 
-def _differences(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
+def _differences(table: Table, broker: AdminClient, args: argparse.Namespace) -> Output:
     path = f"/bridge-differences/{quote(args.bridge, safe='', errors='surrogateescape')}"
     if args.remedy:
         result = broker.call("POST", path, {"remedy": args.remedy, "topic_filter": args.topic})

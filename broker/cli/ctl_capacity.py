@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from broker.operations.admin.remote import RemoteBroker
+    from broker.operations.admin.admin_client import AdminClient
 
 Table = Callable[[Sequence[Mapping[str, Any]], Sequence[str]], list[str]]
 
@@ -21,7 +21,7 @@ SECTIONS = {
 }
 
 
-def show_capacity(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> tuple[Any, list[str]]:
+def show_capacity(table: Table, broker: AdminClient, args: argparse.Namespace) -> tuple[Any, list[str]]:
     capacity = broker.call("GET", "/capacity")
     lines = [f"warning: {text}" for text in capacity["warnings"]]
     usage = [{"resource": name, **capacity[name]} for name in ("memory", "disk") if capacity[name]]

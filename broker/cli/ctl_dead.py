@@ -14,7 +14,7 @@ from broker.errors import BrokerError
 from broker.queues.handlers.names import HANDLER_GROUP
 
 if TYPE_CHECKING:
-    from broker.operations.admin.remote import RemoteBroker
+    from broker.operations.admin.admin_client import AdminClient
 
 COLUMNS = ("index", "consumer", "reason", "time", "topic", "size", "payload", "error")
 
@@ -39,7 +39,7 @@ def add_actions(add_action: AddAction, table: Table) -> None:
     add("to", metavar="NEW", help="the present handler or its queue")
 
 
-def _move(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+def _move(broker: AdminClient, args: argparse.Namespace) -> Output:
     path = f"/handler-moves/{quote(args.queue, safe='', errors='surrogateescape')}"
     result = broker.call("POST", path, {"to": args.to})
     lines = [f"moved {result['moved']} waiting messages to {args.to}, and deleted {args.queue}"]
@@ -55,7 +55,7 @@ def _count_letters(count: int) -> str:
     return "1 dead letter" if count == 1 else f"{count} dead letters"
 
 
-def _reject(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+def _reject(broker: AdminClient, args: argparse.Namespace) -> Output:
     if args.retry is not None or args.delete or args.consumer or args.limit:
         raise BrokerError("--reject takes no --retry, --delete, --consumer or --limit")
     path = f"/handler-rejections/{quote(args.queue, safe='', errors='surrogateescape')}"
@@ -71,7 +71,7 @@ def _reject(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     ]
 
 
-def _dead(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
+def _dead(table: Table, broker: AdminClient, args: argparse.Namespace) -> Output:
     if args.reject is not None:
         return _reject(broker, args)
     path = f"/dead-letters/{quote(args.queue, safe='', errors='surrogateescape')}"

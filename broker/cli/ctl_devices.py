@@ -17,7 +17,7 @@ from broker.cli.ctl_users import parse_seconds
 from broker.runtime.diagnostics import describe_duration
 
 if TYPE_CHECKING:
-    from broker.operations.admin.remote import RemoteBroker
+    from broker.operations.admin.admin_client import AdminClient
 
 Device = Mapping[str, Any]
 
@@ -86,7 +86,7 @@ def _moment(device: Device, field: str) -> str | None:
     )
 
 
-def _devices(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
+def _devices(table: Table, broker: AdminClient, args: argparse.Namespace) -> Output:
     query = {
         name: value for name in ("search", "state", "silent_for", "order") if (value := getattr(args, name))
     }
@@ -114,7 +114,7 @@ def _last_denial(device: Device) -> str:
     return f"may not {action} {device[f'denied_{action}_topic']!r}"
 
 
-def _forget(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+def _forget(broker: AdminClient, args: argparse.Namespace) -> Output:
     body = {"search": args.search, "silent_for": args.silent_for, "confirm": args.yes}
     result = broker.call("POST", "/device-removals", body)
     if not result["devices"]:
@@ -143,7 +143,7 @@ def _row(device: Device) -> dict[str, Any]:
     }
 
 
-def _device(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+def _device(broker: AdminClient, args: argparse.Namespace) -> Output:
     device = broker.call("GET", f"/devices/{quote(args.client, safe='', errors='surrogateescape')}")
     repeats = f" ({device['refusals']} times)" if device["refusals"] > 1 else ""
     facts = {
@@ -167,7 +167,7 @@ def _device(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     return device, [f"{name:14}{value}" for name, value in facts.items() if value is not None]
 
 
-def _refused(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
+def _refused(table: Table, broker: AdminClient, args: argparse.Namespace) -> Output:
     items = broker.call("GET", "/refusals")["items"]
     rows = [
         each

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from broker.operations.admin.remote import RemoteBroker
+    from broker.operations.admin.admin_client import AdminClient
 
 SUMMARY = "list the nodes of the cluster"
 
 
 def show_nodes(
-    table: Callable[..., list[str]], broker: RemoteBroker, args: argparse.Namespace
+    table: Callable[..., list[str]], broker: AdminClient, args: argparse.Namespace
 ) -> tuple[Any, list[str]]:
     answer = broker.call("GET", "/nodes")
     nodes = answer["items"]

@@ -10,12 +10,12 @@ from broker.errors import ConfigError
 from broker.topic.name import has_wildcard
 
 if TYPE_CHECKING:
-    from broker.operations.admin.remote import RemoteBroker
+    from broker.operations.admin.admin_client import AdminClient
 
 MAX_EXAMPLES = 5
 
 
-def delete_retained(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+def delete_retained(broker: AdminClient, args: argparse.Namespace) -> Output:
     """Count the messages that match, and with `--yes` delete them."""
     _check_arguments(args)
     topics = sorted(item["topic"] for item in broker.items("/retained", filter=args.filter))

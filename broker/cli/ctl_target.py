@@ -15,28 +15,28 @@ from broker.operations.installation.locations import load_settings
 from broker.transport.address import Address
 
 if TYPE_CHECKING:
-    from broker.operations.admin.remote import RemoteBroker
+    from broker.operations.admin.admin_client import AdminClient
 
 LOOPBACK_FOR_WILDCARD = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
 HTTP_ADVICE = "start the broker with --http PORT, and give that address with --url"
 
 
-def find_broker(url: str, settings_file: str | None, cafile: str | None) -> RemoteBroker:
+def find_broker(url: str, settings_file: str | None, cafile: str | None) -> AdminClient:
     """Return a client for `--url`, or else for the installation's broker. Raise BrokerError."""
-    from broker.operations.admin.remote import RemoteBroker
+    from broker.operations.admin.admin_client import AdminClient
     from broker.operations.installation.discovery import Search, ask, describe_settings
 
     if url.startswith("unix:"):
-        return RemoteBroker(url, advice="check that the broker runs, and run this as its user or as root")
+        return AdminClient(url, advice="check that the broker runs, and run this as its user or as root")
     if url:
         # The token of the working directory or of an image is not for another broker.
         named = settings_file or os.environ.get(CONFIG_VARIABLE)
         http = (load_settings(named, (), ()) if named else load()).http
         url = url if "://" in url else str(_address_of(url))
-        return RemoteBroker(url, http.token or http.read_token, cafile, HTTP_ADVICE)
+        return AdminClient(url, http.token or http.read_token, cafile, HTTP_ADVICE)
     search = Search(settings_file)
     if running := search.find_running():
-        return RemoteBroker(running.url)
+        return AdminClient(running.url)
     if search.is_socket_taken and search.names_no_port:
         raise BrokerError(
             f"found no broker that runs with {search.settings_file} ({'; '.join(search.failures)}); "
@@ -56,7 +56,7 @@ def find_broker(url: str, settings_file: str | None, cafile: str | None) -> Remo
         )
     address = _address_of(http.listen or str(DEFAULT_HTTP_PORT))
     authority = _authority_beside(search.settings_file)
-    broker = RemoteBroker(str(address), http.token or http.read_token, cafile, advice, authority)
+    broker = AdminClient(str(address), http.token or http.read_token, cafile, advice, authority)
     if search.settings_file:
         with closing(broker):  # each call connects anew
             found = ask(broker)

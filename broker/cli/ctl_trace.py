@@ -14,7 +14,7 @@ from broker.errors import BrokerError, ConfigError
 from broker.runtime.timing import sleep_blocking
 
 if TYPE_CHECKING:
-    from broker.operations.admin.remote import RemoteBroker
+    from broker.operations.admin.admin_client import AdminClient
 
 SUMMARY = "follow the packets of a client or a topic until Ctrl-C"
 POLL_SECONDS = 0.2
@@ -27,7 +27,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--limit", metavar="N", type=int, help="stop after this many lines")
 
 
-def follow(escape: Callable[[str], str], broker: RemoteBroker, args: argparse.Namespace) -> None:
+def follow(escape: Callable[[str], str], broker: AdminClient, args: argparse.Namespace) -> None:
     if not (args.client or args.topic):
         raise ConfigError("trace needs --client, --topic or both")
     trace_id = broker.call("POST", "/traces", body={"client": args.client, "topic": args.topic})["id"]

@@ -11,7 +11,7 @@ import trustme
 
 from broker import Config, ConfigError, Http
 from broker.cli.main import main
-from broker.operations.admin.remote import RemoteBroker
+from broker.operations.admin.admin_client import AdminClient
 from tests.operations.admin.support import TOKEN
 from tests.support.process import daemon
 
@@ -138,7 +138,7 @@ def test_oversized_answer_is_refused_before_it_ends(ctl, head, body_mib, limit):
 
 def test_large_result_is_read(site):
     site.run(site.broker.publish("t", bytes(1 << 20), retain=True))  # 6 MiB as JSON
-    with closing(RemoteBroker(f"http://127.0.0.1:{site.http_port}")) as remote:
+    with closing(AdminClient(f"http://127.0.0.1:{site.http_port}")) as remote:
         assert remote.call("GET", "/retained/t")["payload"] == "\0" * (1 << 20)
 
 
@@ -212,13 +212,13 @@ def test_retained_messages_are_counted_and_deleted_only_with_yes(site, ctl, monk
 
 def test_deleting_retained_messages_ends_although_they_come_back(site, ctl, monkeypatch):
     monkeypatch.setattr("broker.operations.admin.tree.MAX_DELETIONS", 2)
-    call = RemoteBroker.call
+    call = AdminClient.call
 
     def retain_and_call(*arguments, **query):
         site.publish_all(["a", "b", "c"], "x", retain=True)
         return call(*arguments, **query)
 
-    monkeypatch.setattr(RemoteBroker, "call", retain_and_call)
+    monkeypatch.setattr(AdminClient, "call", retain_and_call)
     assert "stop their publishers" in ctl(site.http_port, "retained", "#", "--delete", "--yes")
 
 

@@ -35,7 +35,7 @@ class SocketConnection(HTTPConnection):
         self.sock = control_socket.connect(self._path, self.timeout or TIMEOUT_SECONDS)
 
 
-class RemoteBroker:
+class AdminClient:
     def __init__(
         self, url: str, token: str = "", cafile: str | None = None, advice: str = ADVICE, authority: str = ""
     ) -> None:
