@@ -36,8 +36,9 @@ from broker.cli.banner import (
 from broker.cli.options import add_config_options, describe_unused_settings, load_config, requires_log_file
 from broker.cli.preflight import check_environment, check_import
 from broker.cli.serve import create_broker, loop_factory
-from broker.config import PATH, Config, changed_settings, every_setting
+from broker.config import Config, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
+from broker.config.schema import PATH
 from broker.config.urls import sqlite_path
 from broker.errors import ConfigError, Unavailable
 from broker.mqtt.listener_tls import warn_about_unused_tls

@@ -7,8 +7,9 @@ from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from broker.config import CONFIG_VARIABLE, load
+from broker.config import load
 from broker.config.http import DEFAULT_HTTP_PORT, parse_http_address
+from broker.config.loading import CONFIG_VARIABLE
 from broker.errors import BrokerError, ConfigError
 from broker.operations.installation.files import AUTHORITY
 from broker.operations.installation.locations import load_settings

@@ -1,13 +1,8 @@
 """Broker settings. Each section has a module; root.py combines them and loading.py reads their values."""
 
-# The star imports export a new section as soon as root.py imports it.
 # ruff: noqa: F403
-from broker.config.loading import *
-from broker.config.log import *
-from broker.config.network import *
-from broker.config.protocol import *
-from broker.config.root import *
-from broker.config.schema import *
-from broker.config.store import *
+from broker.config.loading import from_table as from_table
+from broker.config.loading import load as load
+from broker.config.root import *  # this exports a new section as soon as root.py imports it
 
 VERSION = "0.15.0"

@@ -12,7 +12,8 @@ import pytest
 from paho.mqtt.publish import single
 
 from broker import Broker, Config, ConfigError
-from broker.config import from_table, from_text
+from broker.config import from_table
+from broker.config.loading import from_text
 from broker.config.settings_text import format_settings
 from tests.forwards.support import COLUMNS, QUEUE, Plant, SqliteFile, forward
 from tests.project.manual import ROOT

@@ -7,9 +7,9 @@ import os
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from broker.config import CONFIG_VARIABLE, Config, load
+from broker.config import Config, load
 from broker.config.file import is_mosquitto_file
-from broker.config.loading import is_stream, load_table, variable_name
+from broker.config.loading import CONFIG_VARIABLE, is_stream, load_table, variable_name
 from broker.config.paths import IN_MEMORY
 from broker.operations.installation.files import SETTINGS, STORE
 from broker.runtime import system

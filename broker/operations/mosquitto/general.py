@@ -6,8 +6,9 @@ import re
 from collections import defaultdict
 from typing import Any
 
-from broker.config import DAY, every_setting
+from broker.config import every_setting
 from broker.config.limits import SMALL_CLIENT_WINDOW
+from broker.config.schema import DAY
 from broker.errors import ConfigError
 from broker.operations.mosquitto.directives import LOGIN_SECONDS
 from broker.operations.mosquitto.parser import MosquittoConfig

@@ -10,7 +10,8 @@ from collections import Counter, defaultdict
 from itertools import count
 
 from broker.bridge.context import CLIENT_ID_PREFIX
-from broker.config import DAY, Bridge, Config
+from broker.config import Bridge, Config
+from broker.config.schema import DAY
 from broker.operations.mosquitto.database import Database, SavedDelivery, SavedMessage, SavedSession, State
 from broker.packet.enums import Version
 from broker.packet.message import Message

@@ -6,7 +6,8 @@ import os
 import re
 from collections.abc import Callable, Iterator
 
-from broker.config import Config, from_table, to_toml
+from broker.config import Config, from_table
+from broker.config.schema import to_toml
 from broker.errors import ConfigError, UnreadableFile
 from broker.operations.mosquitto.bridges import translate_bridge
 from broker.operations.mosquitto.daemon import translate_daemon
