@@ -27,7 +27,7 @@ from benchmarks import peers
 from benchmarks.generator import build
 from benchmarks.mqttload import compare
 from broker.message_log.line import Publisher, format_message
-from broker.message_log.names import closed_segments
+from broker.message_log.names import closed_folder
 from broker.message_log.recorder import Recorder, RecorderOptions
 from broker.message_log.recover import prepare
 
@@ -119,7 +119,7 @@ def measured(found: list[Record], fsync: str, gz: bool, clock: Callable[..., flo
     with tempfile.TemporaryDirectory(dir=Path(__file__).parent) as folder:
         root = Path(folder)
         seconds = clock(lambda: write(root, found, fsync, gz))
-        return seconds, sum(path.stat().st_size for path, _ in closed_segments(root, "messages"))
+        return seconds, sum(path.stat().st_size for path in closed_folder(root, "messages").rglob("*.jsonl*"))
 
 
 def log_alone(rounds: int, count: int) -> list[Row]:

@@ -153,14 +153,3 @@ def offset_of(line: bytes) -> int | None:
     """Return the offset of an intact *line*, or None if it does not begin with one."""
     found = OPENING.match(line)
     return int(found[1]) if found else None
-
-
-def sound_prefix(data: bytes, offset: int) -> tuple[int, int]:
-    """Return the size and the number of the leading intact lines that are numbered from *offset*."""
-    at, count = 0, 0
-    while (end := data.find(b"\n", at) + 1) > 0:
-        line = data[at:end]
-        if not is_intact(line) or offset_of(line) != offset + count:
-            break
-        at, count = end, count + 1
-    return at, count

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -80,11 +79,3 @@ def hour_folder(root: Path, kind: str, at: int) -> Path:
     """Return the folder for the hour that contains *at*, in Unix microseconds."""
     moment = time.gmtime(at // 1_000_000)
     return closed_folder(root, kind) / time.strftime("date=%Y-%m-%d/hour=%H", moment)
-
-
-def closed_segments(root: Path, kind: str) -> Iterator[tuple[Path, ClosedSegment]]:
-    """Yield the closed segments of one kind, ordered by hour. Skip other files."""
-    for path in sorted(closed_folder(root, kind).glob("date=*/hour=*/*.jsonl*")):
-        found = closed_segment(path.name)
-        if found is not None:
-            yield path, found

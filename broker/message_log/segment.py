@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import gzip
 import logging
 import os
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -265,9 +264,3 @@ def leftovers(folder: Path, node: str) -> list[tuple[Path, OpenSegment]]:
     """Return the unclosed segments of *node* in *folder*, oldest first."""
     found = [(path, open_segment(path.name)) for path in sorted(folder.glob(f"{node}.*"))]
     return [(path, name) for path, name in found if name is not None and name.node == node]
-
-
-def open_lines(path: Path) -> Iterator[bytes]:
-    """Yield the lines of a plain or compressed segment, with their newlines."""
-    with gzip.open(path, "rb") if path.suffix == ".gz" else path.open("rb") as file:
-        yield from file

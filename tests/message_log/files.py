@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import errno
+import gzip
 import json
 import os
 import threading
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -21,13 +22,27 @@ from broker.message_log.line import (
     is_intact,
     offset_of,
 )
-from broker.message_log.names import HOUR, OpenSegment, closed_segments
-from broker.message_log.segment import Disk, Segment, open_lines
+from broker.message_log.names import HOUR, ClosedSegment, OpenSegment, closed_folder, closed_segment
+from broker.message_log.segment import Disk, Segment
 
 Gap = tuple[int, None, int, int]  # when, None, how many were lost, 0
 Record = MessageRecord | EventRecord | Gap
 
 FORMATS = {"messages": format_message, "events": format_event}
+
+
+def closed_segments(root: Path, kind: str) -> Iterator[tuple[Path, ClosedSegment]]:
+    """Yield the closed segments of one kind, ordered by hour. Skip other files."""
+    for path in sorted(closed_folder(root, kind).glob("date=*/hour=*/*.jsonl*")):
+        found = closed_segment(path.name)
+        if found is not None:
+            yield path, found
+
+
+def open_lines(path: Path) -> Iterator[bytes]:
+    """Yield the lines of a plain or compressed segment, with their newlines."""
+    with gzip.open(path, "rb") if path.suffix == ".gz" else path.open("rb") as file:
+        yield from file
 
 
 def line_of(kind: str, offset: int, record: Record) -> bytes:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from broker.message_log.names import KINDS, closed_segments
-from broker.message_log.segment import open_lines
+from broker.message_log.names import KINDS
+from tests.message_log.files import closed_segments, open_lines
 from tests.message_log.golden import EVENTS, GOLDEN, MESSAGES, write
 
 

@@ -22,7 +22,6 @@ from broker.message_log import recorder as recorders
 from broker.message_log.line import MessageRecord
 from broker.message_log.names import open_folder
 from broker.message_log.recover import lock, recover
-from broker.message_log.segment import open_lines
 from broker.operations.sys_topics import SysTopics
 from broker.packet.packets import (
     Connack,
@@ -43,7 +42,7 @@ from broker.packet.packets import (
     Will,
 )
 from broker.store import journal as journals
-from tests.message_log.files import Trouble, offsets, read_log, trouble
+from tests.message_log.files import Trouble, offsets, open_lines, read_log, trouble
 from tests.support.peer import Peer, memory_broker, run_async, settle
 from tests.support.waiting import until
 

@@ -20,7 +20,6 @@ from broker.message_log.line import (
     format_message,
     is_intact,
     offset_of,
-    sound_prefix,
 )
 from tests.message_log.strategies import properties, texts, topics
 
@@ -153,19 +152,6 @@ def lines(first: int, count: int) -> list[bytes]:
     ]
 
 
-@given(st.integers(0, 400), st.binary(max_size=300))
-def test_damaged_input_yields_the_longest_valid_prefix(cut: int, garbage: bytes) -> None:
-    whole = lines(5, 4)
-    data = b"".join(whole)[:cut]
-    kept, count = sound_prefix(data + garbage, 5)
-    ends = [sum(map(len, whole[:n])) for n in range(5)]
-    most = max(n for n, end in enumerate(ends) if end <= len(data))
-    if count > most:  # the garbage went on as the log would have
-        assert (data + garbage).startswith(b"".join(whole[:count]))
-    else:
-        assert (kept, count) == (ends[most], most)
-
-
 @pytest.mark.parametrize("at", [0, 1, 5, 30, -2, -5, -12, -18])
 def test_flipped_bit_is_detected(at: int) -> None:
     line = bytearray(lines(0, 1)[0])
@@ -178,10 +164,3 @@ def test_flipped_bit_is_detected(at: int) -> None:
 )
 def test_invalid_lines_are_rejected(line: bytes) -> None:
     assert not is_intact(line)
-
-
-def test_a_hole_or_a_repeated_offset_ends_the_prefix() -> None:
-    first, second, third = lines(0, 3)
-    assert sound_prefix(first + third, 0) == (len(first), 1)
-    assert sound_prefix(first + first + second, 0) == (len(first), 1)
-    assert sound_prefix(second, 0) == (0, 0)

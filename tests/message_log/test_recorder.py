@@ -15,10 +15,10 @@ import pytest
 
 from broker.message_log import recorder as recorders
 from broker.message_log.line import MessageRecord, Publisher, format_message
-from broker.message_log.names import HOUR, closed_segments, open_folder
+from broker.message_log.names import HOUR, open_folder
 from broker.message_log.recorder import Recorder, RecorderOptions
 from broker.message_log.recover import prepare
-from tests.message_log.files import Trouble, offsets, read_log, trouble
+from tests.message_log.files import Trouble, closed_segments, offsets, read_log, trouble
 from tests.support.waiting import wait_until
 
 AT = 1_700_000_000_000_000

@@ -18,11 +18,19 @@ from hypothesis import strategies as st
 
 from broker.errors import ConfigError
 from broker.message_log.line import MessageRecord, Publisher, format_message
-from broker.message_log.names import OpenSegment, closed_segments, open_folder
+from broker.message_log.names import OpenSegment, open_folder
 from broker.message_log.recorder import Recorder, RecorderOptions
 from broker.message_log.recover import lock, prepare, recover, take_epoch
-from broker.message_log.segment import PART_SUFFIX, Segment, open_lines, publish
-from tests.message_log.files import line_of, offsets, read_log, trouble, write_segments
+from broker.message_log.segment import PART_SUFFIX, Segment, publish
+from tests.message_log.files import (
+    closed_segments,
+    line_of,
+    offsets,
+    open_lines,
+    read_log,
+    trouble,
+    write_segments,
+)
 from tests.support.effort import examples
 from tests.support.waiting import wait_until
 

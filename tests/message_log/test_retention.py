@@ -21,12 +21,12 @@ import pytest
 from broker import MessageLog
 from broker.message_log import retention
 from broker.message_log.line import MessageRecord, Publisher
-from broker.message_log.names import HOUR, KINDS, ClosedSegment, closed_segments, hour_folder
+from broker.message_log.names import HOUR, KINDS, ClosedSegment, hour_folder
 from broker.message_log.recover import prepare
-from broker.message_log.retention import Retention, needed, positions, sweep
+from broker.message_log.retention import Retention, Sweeper, needed, positions
 from broker.message_log.segment import Disk, publish
 from broker.runtime.store_time import StoreTime
-from tests.message_log.files import offsets, write_segments
+from tests.message_log.files import closed_segments, offsets, write_segments
 from tests.message_log.folders import listed_hours, settle_folders
 from tests.support.effort import quick_first
 from tests.support.peer import Clock, Peer, memory_broker, run_async
@@ -63,7 +63,7 @@ def consumer(root: Path, name: str = "bronze", **said: Any) -> Path:
 
 
 def left(root: Path, **terms: float) -> list[int]:
-    sweep(root, "n", Retention(**terms), NOW)  # type: ignore[arg-type]
+    list(Sweeper(root, "n", Retention(**terms)).delete_expired(NOW))  # type: ignore[arg-type]
     return hours(root)
 
 
@@ -154,7 +154,7 @@ def test_step_of_the_system_time_does_not_age_segments(root: Path, step: int) ->
     store_time = StoreTime(clock, wall)
     wall.now += step
     store_time.now()
-    sweep(root, "n", Retention(hard_seconds=5 * 3600), store_time)
+    list(Sweeper(root, "n", Retention(hard_seconds=5 * 3600)).delete_expired(store_time))
     assert hours(root) == [5, 6, 7, 8, 9]
     assert store_time.age_of(wall.now + 1800, 3600) < 0, "a segment of the current hour is new"
 

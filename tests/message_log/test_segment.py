@@ -17,13 +17,12 @@ from broker.message_log.names import (
     ClosedSegment,
     OpenSegment,
     closed_segment,
-    closed_segments,
     hour_folder,
     open_folder,
     open_segment,
 )
 from broker.message_log.segment import Disk, Segment, leftovers
-from tests.message_log.files import line_of, read_log, write_segments
+from tests.message_log.files import closed_segments, line_of, read_log, write_segments
 
 AT = 1_700_000_000_000_000  # 2023-11-14 22:13:20 UTC
 WHO = Publisher("c", 1, 5)

@@ -13,10 +13,11 @@ import pytest
 
 from broker import Broker, ClientInfo, HookBase, Message
 from broker.message_log.line import EventRecord, MessageRecord, format_message, is_intact
-from broker.message_log.names import closed_segment, closed_segments
+from broker.message_log.names import closed_segment
 from spark.silver.sparkplug import decode
 from spark.tools import samples
 from spark.tools.samples import Options, messages, records
+from tests.message_log.files import closed_segments
 from tests.support.broker_scenes import port_of
 
 FEW = Options(messages=4_000, devices=40, storms=2, changes_at=3_000)

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from broker.message_log.segment import open_lines
 from broker.store.base import Row, Table
 from broker.store.headroom import protected_bytes
+from tests.message_log.files import open_lines
 from tests.store.contents import FORMATS, message, write_store
 from tests.support.ports import free_port
 from tests.support.volume import Volume, small_volume

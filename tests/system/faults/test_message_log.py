@@ -18,11 +18,11 @@ from typing import Any
 
 import pytest
 
-from broker.message_log.names import closed_segments, open_folder
+from broker.message_log.names import open_folder
 from broker.message_log.recover import lock, recover
 from broker.message_log.segment import leftovers
 from tests.conformance.transports import Tcp
-from tests.message_log.files import offsets, open_lines
+from tests.message_log.files import closed_segments, offsets, open_lines
 from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
 from tests.system.faults.daemon import ROOT, Restartable

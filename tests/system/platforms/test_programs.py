@@ -15,8 +15,7 @@ import pytest
 import trustme
 from paho.mqtt import publish, subscribe
 
-from broker.message_log.names import closed_segments
-from broker.message_log.segment import open_lines
+from tests.message_log.files import closed_segments, open_lines
 from tests.support.ports import free_port
 from tests.system.platforms import pythons
 
