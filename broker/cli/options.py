@@ -10,9 +10,10 @@ from dataclasses import replace
 from typing import get_args
 
 from broker.cli import first_login, log_format
-from broker.config import BadSetting, Config, from_table
+from broker.config import Config, from_table
 from broker.config.loading import CONFIG_VARIABLE
 from broker.config.log import Format, Level
+from broker.config.schema import BadSetting
 from broker.errors import ConfigError
 from broker.operations.installation import locations
 

@@ -8,16 +8,14 @@ import pytest
 from broker.config import (
     BadSetting,
     Config,
-    ConfigError,
-    FilePath,
     Http,
     Section,
-    Timeout,
     from_table,
     settings_of,
-    to_toml,
 )
 from broker.config.reference import SettingEntry, describe
+from broker.config.schema import FilePath, Timeout, to_toml
+from broker.errors import ConfigError
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -47,7 +47,7 @@ def test_flag_variable_and_error_examples(tmp_path: Path) -> None:
     assert flag and variable
     assert load(None, {}, [flag[1]]).limits.receive_maximum == 20
     assert load(None, {variable[1]: variable[2]}).limits.receive_maximum == 20
-    assert f"`{settings.CONFIG_VARIABLE}`" in text
+    assert f"`{settings.loading.CONFIG_VARIABLE}`" in text
     for word, value in settings.SWITCH.items():
         assert not value or f"`{word}`" in text
     file = tmp_path / "broker.toml"

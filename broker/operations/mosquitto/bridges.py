@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 
-from broker.config import Bridge, BridgeTopic, Section, from_table
+from broker.config import Bridge, BridgeTopic, from_table
+from broker.config.schema import Section
 from broker.errors import ConfigError
 from broker.operations.mosquitto.directives import CIPHERS
 from broker.operations.mosquitto.scope import Directive, Report, Scope, Table, without_empty
