@@ -48,7 +48,7 @@ def test_flag_variable_and_error_examples(tmp_path: Path) -> None:
     assert load(None, {}, [flag[1]]).limits.receive_maximum == 20
     assert load(None, {variable[1]: variable[2]}).limits.receive_maximum == 20
     assert f"`{settings.loading.CONFIG_VARIABLE}`" in text
-    for word, value in settings.SWITCH.items():
+    for word, value in settings.schema.SWITCH.items():
         assert not value or f"`{word}`" in text
     file = tmp_path / "broker.toml"
     file.write_text("[limits]\nrecieve_maximum = 20\n")
