@@ -26,7 +26,6 @@ NONSTANDARD = re.compile(
        | (?P<nan>-?\bnan\b) | (?P<infinity>\binf(?:inity)?\b) """,
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
-LATIN_1_TEXT = re.compile(rb"(?=.*?[0-9A-Za-z])[\t\r\n -~\xa0-\xff]++\0*", re.DOTALL)
 REQUOTED = {"\\'": "'", '"': '\\"'}
 
 # The value, the event time, and the payload's text if the value does not represent it.
@@ -39,9 +38,10 @@ def decode_text(payload: bytes, encoding: str | None) -> str:
             payload = payload.decode(encoding).encode()
         return payload.decode().removeprefix("\ufeff").rstrip("\0")
     except UnicodeError:
-        if encoding is None and LATIN_1_TEXT.fullmatch(payload):
-            raise ValueError('not UTF-8; if it is Latin-1, add encoding = "latin-1" to the rule') from None
-        raise ValueError(f"not {encoding or 'UTF-8'}") from None
+        if encoding:
+            raise ValueError(f"not {encoding}") from None
+        advice = "set the rule's encoding, or its format if the payload is binary"
+        raise ValueError(f"not UTF-8; {advice}") from None
 
 
 def parse_json(text: str, decoder: json.JSONDecoder) -> Any:

@@ -18,10 +18,6 @@ from spark.silver.rules import Rule, rule_of
 from spark.silver.suggestions import AUTO, GROUPED_NUMBER, Settings, quoted, settings_of, text_formats
 
 NO_NUMBER = "No message gave a number, so nothing is plotted."
-WIDE_TEXT = (
-    "The payloads contain NUL bytes and are read as text. If they are UTF-16, give them a rule with"
-    ' encoding = "utf-16-le" or "utf-16-be".'
-)
 DECIMAL_OR_COLUMNS = (
     'A decimal comma needs numbers = ["value"]; two readings need format = "csv" and columns = ["a", "b"].'
 )
@@ -148,8 +144,6 @@ def _check_text(trial: Trial) -> tuple[str, Trial]:
     }
     if 2 * len(without_number) <= len(trial.payloads) - trial.failures:
         return "", trial
-    if 2 * sum("\0" in text for text in plain) > len(plain):
-        return WIDE_TEXT, trial
     is_one_quantity = all(map(QUANTITY.fullmatch, plain))  # with an unclear comma or unit; do not guess
     for settings in () if is_one_quantity else text_formats(plain):
         better = trial.with_settings(settings)

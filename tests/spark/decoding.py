@@ -13,6 +13,7 @@ SECOND = 1_000_000
 NOON = int(datetime(2026, 11, 27, 12, tzinfo=UTC).timestamp()) * SECOND
 RULE = {"name": "r", "filter": "#", "format": "json"}
 SPARKPLUG = {"name": "plant", "filter": "spBv1.0/#", "format": "sparkplug", "max_bytes": 10_000}
+NOT_UTF_8 = "not UTF-8; set the rule's encoding, or its format if the payload is binary"
 ENCODED = json.loads((Path(__file__).parent / "data" / "sparkplug.json").read_text())
 
 

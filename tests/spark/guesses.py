@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from tests.spark.decoding import NOON, SECOND
+from tests.spark.decoding import NOON, NOT_UTF_8, SECOND
 
 T = NOON // SECOND - 60
 T_MS = T * 1000
@@ -228,7 +228,7 @@ SHAPES = {
     ),
     "influx": Shape([INFLUX], "2 by measurement room: t@, n@, s@, on@, t", points=INFLUX_POINTS),
     "cut json": Shape(['{"a":'], "quarantine: not JSON"),
-    "binary": Shape([b"\xff"], "quarantine: not UTF-8"),
+    "binary": Shape([b"\xff"], f"quarantine: {NOT_UTF_8}"),
     "nested": Shape(
         [
             {

@@ -13,7 +13,7 @@ from spark.silver.facts import RuleFacts
 from spark.silver.findings import Finding
 from spark.silver.rules import rules_of
 from spark.silver.suggestions import AUTO
-from spark.silver.trials import Example, advise_on_text
+from spark.silver.trials import NO_NUMBER, Example, advise_on_text
 from tests.spark.decoding import decoded
 
 
@@ -88,10 +88,10 @@ def test_a_suggested_rule_never_gives_a_wrong_number(form, readings):
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32-le"])
-@pytest.mark.parametrize("text", ["18.17", "21,5", "1;22", "T=21.5"])
-def test_wide_text_gets_advice_instead_of_a_rule(text, encoding):
+@pytest.mark.parametrize("text", ["18.17", "21,5", "1;22", "T=21.5", "21.5 C", "<t>21</t>", "a 12 b 34"])
+def test_wide_text_gets_a_doubt_without_a_rule(text, encoding):
     [doubt] = find_doubts("t", [text.encode(encoding).decode()])
-    assert "encoding" in doubt.message and not doubt.settings
+    assert (doubt.message, doubt.settings, doubt.possible) == (NO_NUMBER, "", "")
 
 
 @pytest.mark.parametrize(

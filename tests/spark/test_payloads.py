@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from spark.silver.messages import points_of
 from spark.silver.rules import DEFAULT, load_rules
 from tests.project.manual import blocks_under, section
-from tests.spark.decoding import RULE, SPARKPLUG, decode, results, sparkplug
+from tests.spark.decoding import NOT_UTF_8, RULE, SPARKPLUG, decode, results, sparkplug
 
 MISFIT = "JSON that does not fit the schema"
 TRAILING = "more data after the JSON document"
@@ -49,7 +49,7 @@ INFERRED = [
     ('{"Power":[10,20],"rx":[{"rssi":-35}]}', {"Power[0]": 10, "Power[1]": 20, "rx[0].rssi": -35}),
     (r'{"s":"\ud83c\udfed"}', {"s": "🏭"}),
     (r'{"s":"\ud83c"}', "not JSON"),
-    (b"\xff\xfe{}", "not UTF-8"),
+    (b"\xff\xfe{}", NOT_UTF_8),
     ("", "empty"),
     (" ", "not JSON"),
     ('{"v":', "not JSON"),
