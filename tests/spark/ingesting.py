@@ -1,4 +1,4 @@
-"""Runs of `spark.ingest` in the session of the tests."""
+"""Runs of `spark.ingest` in the session of the tests, and the tables that they write."""
 
 from __future__ import annotations
 
@@ -7,10 +7,24 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pyspark.sql import SparkSession
+from pyspark.sql import DataFrame, SparkSession
 
 from spark import ingest
 from spark.errors import Refused
+from spark.tables import BRONZE_TABLES, GAPS_TABLE, LINES_TABLE
+from spark.tables.lake import open_lake
+
+
+def bronze(session: SparkSession, out: Path, kind: str) -> DataFrame:
+    return open_lake(session, out).table(BRONZE_TABLES[kind]).read()
+
+
+def quarantine_lines(session: SparkSession, out: Path) -> DataFrame:
+    return open_lake(session, out).table(LINES_TABLE).read()
+
+
+def log_gaps(session: SparkSession, out: Path) -> DataFrame:
+    return open_lake(session, out).table(GAPS_TABLE).read()
 
 
 class Ingest:

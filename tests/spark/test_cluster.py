@@ -1,10 +1,9 @@
 """The message logs of a cluster's nodes become one table."""
 
 from spark import ship
-from spark.tables import bronze
 from tests.cluster.conftest import cluster, make_cluster  # noqa: F401
 from tests.cluster.harness import KEPT
-from tests.spark.ingesting import Ingest
+from tests.spark.ingesting import Ingest, bronze
 
 
 def test_each_message_of_every_node_is_ingested_once(cluster, spark, tmp_path, capsys, monkeypatch):  # noqa: F811

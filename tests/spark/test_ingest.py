@@ -17,10 +17,9 @@ from pyspark.sql import functions as F
 from broker.message_log.line import MessageRecord
 from spark import ingest
 from spark.pipeline import Pipeline
-from spark.tables import bronze, log_gaps, quarantine_lines
 from tests.message_log.files import write_segments
 from tests.message_log.golden import GOLDEN
-from tests.spark.ingesting import Ingest
+from tests.spark.ingesting import Ingest, bronze, log_gaps, quarantine_lines
 from tests.spark.lake import is_killed, read_folder
 from tests.spark.logs import AT, EPOCH, NODE, WHO, at, closed, opened
 from tests.spark.rows import expected, flip

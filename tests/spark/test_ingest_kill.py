@@ -11,7 +11,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from spark.session import DONE
-from spark.tables import bronze
+from tests.spark.ingesting import bronze
 from tests.spark.jobs import ingest, writer
 from tests.spark.logs import closed, read_all
 
