@@ -223,6 +223,10 @@ class BackgroundBroker(Router):
     ban = blocking(Broker.ban)
     unban = blocking(Broker.unban)
 
+    def ask_again(self, client_id: str | None = None) -> None:
+        """Apply changed permissions, as `Broker.ask_again` does."""
+        self.broker.ask_again(client_id)
+
     def subscribe(
         self,
         topic_filter: str,

@@ -23,6 +23,7 @@ except ImportError:
 if TYPE_CHECKING:
     from broker.auth.keys import Key
 
+MAX_EXP_SECONDS = 10**12  # beyond the year 9999, and below any current time in milliseconds
 HMAC_ALGORITHMS = ["HS256", "HS384", "HS512"]
 # The broker checks `exp` and `aud` itself, and has no use for the others. RFC 7519 sets no rule for `iat`.
 UNCHECKED_CLAIMS = {f"verify_{claim}": False for claim in ("exp", "aud", "iat", "sub", "jti")}
@@ -97,6 +98,8 @@ def _read_exp(claims: dict[str, Any]) -> float:
         raise NotAuthorized("the token's exp claim is not a time") from None
     if isnan(expires_at):
         raise NotAuthorized("the token's exp claim is not a time")
+    if "exp" in claims and expires_at >= MAX_EXP_SECONDS:
+        raise NotAuthorized("the token's exp claim must be Unix time in seconds, not milliseconds")
     return expires_at
 
 

@@ -87,6 +87,9 @@ class CableService(WebService):
         if self.loop is not None:
             await self.hub.revoke(Revocation("user_name", user_name), reconnect=False)
 
+    def recheck_subscriptions(self, client_id: str | None) -> None:
+        self.hub.streams.recheck_subscriptions(client_id)
+
     def problems(self) -> Iterable[Problem]:
         return [Problem(text) for health in self._healths for text in health.problems()]
 

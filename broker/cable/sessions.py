@@ -81,7 +81,7 @@ class Sessions:
                 secrets,
                 rules,
                 core.config.protocol.anonymous,
-                core.hooks.authenticates,
+                core.hooks.on_connect.is_handled,
                 core.access.has_login_rules,
                 *(["anonymous"] if settings.anonymous else []),
             ]

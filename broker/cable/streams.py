@@ -19,15 +19,18 @@ from broker.cable.protocol import (
     broadcast_option,
     message_body,
     message_head,
+    topic_for,
 )
 from broker.core.receipt import MATCHED, Receipt
+from broker.core.revocation import run_at_once
 from broker.core.sink import TopicSink
-from broker.core.source import Source
+from broker.core.source import Sender, Source
 from broker.core.state import Core
-from broker.errors import HookUnavailable
+from broker.errors import HookUnavailable, MqttError
 from broker.hook.answers import ALLOWED
 from broker.hook.base import ClientInfo
 from broker.packet.message import Message
+from broker.packet.packets import SubscribeRequest
 from broker.queues.sink import StreamPublisher
 from broker.queues.storage import Log, Logs, Reader, Record
 from broker.runtime.extension import replaceable
@@ -132,6 +135,31 @@ class CableStreams(TopicSink):
             for socket in audience.everyone():
                 if can_read.ask(socket.info.client_id, topic_name) is ALLOWED and not socket.offer(frame):
                     socket.drop_as_slow()
+
+    def recheck_subscriptions(self, client_id: str | None) -> None:
+        """Do the same as `_disconnect_revoked` for the streams that `on_subscribe` no longer grants."""
+        readers = [
+            (socket, name, topic_name)
+            for topic_name, stream in self.by_topic.items()
+            for (_, name), audience in stream.audiences.items()
+            for socket in audience.everyone()
+            if client_id in (None, socket.info.client_id)
+        ]
+        for socket, name, topic_name in readers:
+            run_at_once(self.core, self._recheck(socket, name, topic_name))
+
+    async def _recheck(self, socket: Recipient, name: str, topic_name: str) -> None:
+        request = SubscribeRequest(topic_for(name, self.core.config.cable.topic_prefix), 1)
+        source = Sender("client", socket.info.client_id, socket.info)
+        try:
+            granted = await self.core.subscriptions.ask_hooks(source, request)
+        except HookUnavailable:
+            socket.close_as_busy()
+        except MqttError:
+            socket.disconnect("remote", True)
+        else:
+            if granted.topic_filter != topic_name:
+                socket.disconnect("remote", True)
 
     def _disconnect_revoked(self) -> None:
         """Make the clients that may no longer read a stream reconnect, so that they are told of it."""

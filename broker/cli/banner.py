@@ -25,15 +25,15 @@ def describe_listener(url: str, broker: Broker, settings: ListenerSettings | Non
     address = parse_address(url)
     certificates = tls.client_certificates if address.encrypted else "none"
     policy = ListenerPolicy(config, tls, auth)
-    has_hooks = broker._core.hooks.authenticates
+    has_login_hooks = broker._core.hooks.has_login
     has_logins = config.verifies_logins(auth)
-    certificate_is_enough = tls.user_name != "connect" if has_logins else not has_hooks
+    certificate_is_enough = tls.user_name != "connect" if has_logins else not has_login_hooks
     if certificates == "required" and certificate_is_enough:
         clients = "clients"
     elif has_logins:
         clients = _login_clients(auth, auth.password_file or config.dynamic_security.file)
-    elif has_hooks:
-        clients = "clients that the on_connect hooks accept"
+    elif has_login_hooks:
+        clients = "clients that the login accepts"
     elif address.websocket and config.cable.is_protected and policy.trusts_loopback_by_default:
         clients = "cable, and no anonymous MQTT clients (auth.anonymous admits them)"
     else:
@@ -47,7 +47,7 @@ def describe_listener(url: str, broker: Broker, settings: ListenerSettings | Non
         clients = f"{holders}, and otherwise for {clients}" if tls.certificate else holders
     elif address.encrypted and not tls.certificate:
         clients += f"; only with a key in {tls.psk_file}"
-    if has_logins and has_hooks:
+    if broker._core.hooks.on_connect.is_handled and (has_logins or not has_login_hooks):
         clients += ", if the on_connect hooks accept them"
     if proxy.protocol:
         clients += f"; only through proxies in {', '.join(proxy.networks)}"
@@ -71,7 +71,7 @@ def _anonymous_clients(address: Address, policy: ListenerPolicy, is_proxied: boo
     local = "clients of this machine, without authentication"
     advice = f"(--set {policy.anonymous_setting}=everywhere admits them)"
     if anonymous == "never":
-        return f"nobody: {policy.anonymous_setting} is never, and no hook authenticates"
+        return f"nobody: {policy.anonymous_setting} is never, and there is no login"
     if anonymous == "everywhere":
         return "everybody who reaches it, without authentication"
     if is_local(address) and not is_proxied:
@@ -106,22 +106,19 @@ def cable_logins(config: Config) -> list[str]:
     return [f"cable.{name}" for name in ("jwt_secret", "rpc_url") if cable.enabled and getattr(cable, name)]
 
 
-def describe_http(url: str, config: Config) -> str:
+def describe_http(url: str, broker: Broker) -> str:
     """Return the dashboard's address and the people who can use it."""
-    address = parse_http_address(url)
-    users = {
-        "every user of this machine": config.http.trust_loopback,
-        "holders of http.token": config.http.token,
-    }
-    names = " and ".join(name for name in users if users[name]) or "nobody"
-    text = f"dashboard at {url}/ with full access for {names}"
-    if config.http.read_token:
-        text += " (http.read_token can read)"
-    if is_local(address):
-        return text
-    if not config.http.token:
-        return f"{text}; only requests to localhost are served until http.token is set"
-    return text if config.http.encrypted else f"{text}, which is sent unencrypted"
+    http = broker.config.http
+    is_remote = not is_local(parse_http_address(url))
+    if http.token:
+        text = f"dashboard at {url}/ with full access for holders of http.token"
+        text += ", which is sent unencrypted" if is_remote and not http.encrypted else ""
+    elif http.read_token or broker._core.access.has_logins:
+        text = f"dashboard at {url}/ with full access for nobody until http.token is set"
+    else:
+        text = f"dashboard at {url}/ with full access for every user of this machine"
+        text += "; only requests to localhost are served until http.token is set" if is_remote else ""
+    return text + (" (http.read_token can read)" if http.read_token else "")
 
 
 def describe_store(config: Config) -> str:

@@ -43,6 +43,7 @@ from broker.config.urls import sqlite_path
 from broker.errors import ConfigError, Unavailable
 from broker.mqtt.listener_tls import warn_about_unused_tls
 from broker.mqtt.listeners import Listeners
+from broker.operations.access_checks import check_access, find_useless_denials
 from broker.operations.certificate_watch import CertificateWatch, read_certificates
 from broker.operations.installation.locations import default_store_path
 from broker.queues.service import QueueService
@@ -67,6 +68,7 @@ def run(args: argparse.Namespace) -> int:
     privileges.change_user(config.user)
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
         broker = runner.run(create_broker(config))
+    check_access(broker._core, broker._core.config)
     problems = check_environment(config, is_log_required=is_log_required)
     warn_about_unused_tls(config)
     log_warnings(broker, args.config)
@@ -83,7 +85,9 @@ def run(args: argparse.Namespace) -> int:
     problems += [each.text for each in certificates.problems()[:1]]
     if _admits_nobody(config, listeners):
         problems.append("nobody can connect")
-    status = 0
+    useless_denials = find_useless_denials(broker._core)
+    problems += useless_denials
+    status = 2 if useless_denials else 0
     if any(each.auth.sql.url for each in config.listener_settings):
         from broker.auth.sql.database import OUTAGE
 
@@ -98,7 +102,7 @@ def run(args: argparse.Namespace) -> int:
 
         problems += inspect_servers(config.cluster)
     if config.http.listen:
-        print(describe_http(config.http.listen, config))
+        print(describe_http(config.http.listen, broker))
     print(describe_store(config))
     problems += check_import(config)
     if changes := list(_describe_changes(config)):

@@ -73,7 +73,6 @@ path = "{store}"
 [http]
 listen = "https://*:{http_port}"
 token = "{token}"
-trust_loopback = false
 """
 RULES_TEMPLATE = """\
 # Whatever these rules do not grant is denied. `pybroker ctl rules` changes them while the broker runs.

@@ -11,4 +11,4 @@ class Acl(Section):
 
     file: FilePath = ""
     """Access rules in the format of mosquitto's `acl_file`. Whatever they do not grant is denied. Without a
-    file, every client may use every topic."""
+    file, a client may use every topic, unless its listener's logins bring permissions."""

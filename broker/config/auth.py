@@ -156,6 +156,12 @@ class Auth(Section):
         """True if there is a way to verify credentials."""
         return bool(self.password_file or self.jwt.enabled or self.http.url or self.sql.url)
 
+    @property
+    def brings_rights(self) -> bool:
+        """True if logins come with their topics, so that a client without any must not get all."""
+        has_callback_rights = self.http.url and self.http.format == "emqx"
+        return bool(self.jwt.enabled or has_callback_rights or self.sql.acl_query or self.sql.superuser_query)
+
     def validate(self) -> None:
         if self.http.url and self.sql.url:
             raise BadSetting("auth.sql.url", HIDDEN, "empty beside auth.http.url; use separate listeners")

@@ -46,12 +46,12 @@ class Http(Section):
     """The Unix socket for `pybroker ctl`, which only the broker's user and root can open. If empty, the
     daemon puts it beside its store, and an embedded broker has none."""
     token: Token = field(default="", repr=False)
-    """The bearer token that grants full access. Direct loopback requests need none, unless
-    `http.trust_loopback` is false."""
+    """The bearer token that grants full access. Without one, the API serves only requests from this machine,
+    and only while the broker has no login."""
     read_token: Token = field(default="", repr=False)
     """A bearer token for monitoring. It can read everything, including payloads, and change nothing."""
     trust_loopback: bool = True
-    """Serve direct loopback requests without the token. Disable this behind a proxy or on a shared host."""
+    """With `false`, the broker does not start without a token. A token always applies to this machine too."""
 
     @property
     def encrypted(self) -> bool:

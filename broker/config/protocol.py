@@ -25,8 +25,11 @@ class Protocol(Section):
     bridge_bit: bool = True
     """Accept bit 0x80 in a 3.x Protocol Level, which bridges set to identify themselves."""
     anonymous: Literal["loopback", "everywhere", "never"] = "loopback"
-    """Where clients may connect from if neither `[auth]` nor a hook authenticates them. `never` also refuses
-    clients without credentials when there is such a hook."""
+    """Where clients may connect from without a login, if `[auth]` sets none. `never` also refuses clients
+    without credentials when there is a login function or a `LoginHook`."""
+    strict_acl: bool = True
+    """Refuse to start with an ACL file that names users whom nothing verifies, or that has a `pattern` for
+    everybody directly below a `user` line. A `mosquitto.conf` turns this off, and gets a warning."""
     takeover: Literal["same_user", "any"] = "same_user"
     """Which clients may take over a client ID or its session. `same_user` applies only when `[auth]`, a hook
     or a client certificate verifies user names."""

@@ -144,6 +144,12 @@ class Config(Section):
         return auth.enabled or bool(self.dynamic_security.file)
 
     @property
+    def verifies_names(self) -> bool:
+        """True if any listener verifies User Names without a hook."""
+        listeners = self.listener_settings or (self,)
+        return any(self.verifies_logins(each.auth) or each.tls.verifies_names for each in listeners)
+
+    @property
     def listener_acls(self) -> tuple[Acl, ...]:
         """The `acl` section of each item of `listener_settings`."""
         return (*(self.acl for _ in self.listen), *(each.acl or self.acl for each in self.listeners))

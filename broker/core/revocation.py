@@ -10,31 +10,59 @@ A session cannot hold back its messages from a connected client. So if a hook ha
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from asyncio import current_task
+from collections.abc import Coroutine, Iterable, Iterator
 from functools import partial
 from operator import attrgetter
+from typing import Any
 
 from broker.core.state import Core
-from broker.core.stored_rechecks import delete_recheck, save_recheck
+from broker.core.stored_rechecks import save_recheck, settle_recheck
 from broker.core.will_permissions import save_will_permission
 from broker.errors import HookUnavailable
 from broker.hook.answers import ALLOWED, Answer
 from broker.hook.base import ClientInfo
+from broker.hook.eager import ResumedCoroutine
 from broker.hook.outages import MAX_WAIT_SECONDS
+from broker.runtime.futures import start_task
 from broker.session.context import NEVER
 from broker.session.delivery import UNKNOWN_TOPIC, Delivery
 from broker.session.optional import Recheck
 from broker.session.session import Session
+from broker.topic.match import match
+from broker.topic.name import split_share
 
 
 def refresh_permissions(core: Core, client_id: str | None = None) -> None:
-    """Ask the hooks again about one client, or about all. This implements `Broker.ask_again`."""
+    """Ask the hooks again about one client, or about all. `Broker.ask_again` begins with this."""
     forget_permissions(core, client_id)
     if client_id is None:
         for _ in recheck_sessions(core):
             pass
     elif (session := core.sessions.get(client_id)) is not None:
         recheck_session(core, session, is_named=True)
+
+
+def may_recheck_subscriptions(core: Core) -> bool:
+    """Return False within such a check, or an `on_subscribe` that calls `ask_again` would never end."""
+    hooks = core.hooks
+    is_nested = hooks.is_rechecking or (bool(hooks.recheck_tasks) and current_task() in hooks.recheck_tasks)
+    return hooks.on_subscribe.is_handled and not is_nested
+
+
+def run_at_once(core: Core, check: Coroutine[Any, Any, Any]) -> None:
+    """Run a check that calls `on_subscribe`. From the first hook that is async, it goes on in a task."""
+    hooks = core.hooks
+    previous = (hooks.caller.outside_task, hooks.is_rechecking)
+    hooks.caller.outside_task = hooks.is_rechecking = True
+    try:
+        task = start_task(ResumedCoroutine(check, check.send(None)))
+    except StopIteration:
+        return
+    finally:
+        hooks.caller.outside_task, hooks.is_rechecking = previous
+    hooks.recheck_tasks.add(task)
+    task.add_done_callback(hooks.recheck_tasks.discard)
 
 
 def forget_permissions(core: Core, client_id: str | None = None) -> None:
@@ -96,7 +124,7 @@ def _save_if_withdrawn(core: Core, session: Session, is_named: bool) -> None:
     if allowed != topic_names or (has_unseen_topics and is_named and not session.connected):
         save_recheck(core, session, allowed)
     elif not (has_unseen_topics or Recheck.OTHER_USER in session.optional.recheck):
-        delete_recheck(core, session)
+        settle_recheck(core, session)
 
 
 def _has_messages_on_disk(session: Session) -> bool:
@@ -140,6 +168,12 @@ def check_resumed_session(core: Core, session: Session, for_login: Recheck) -> N
         _remove_unreadable(core, session, recheck)
 
 
+def remove_withdrawn(core: Core, session: Session) -> None:
+    """Remove the messages of the subscriptions that a connected client has just lost."""
+    if session.connected and session.optional.withdrawn_filters:
+        _remove_unreadable(core, session, Recheck.USER)
+
+
 def check_paged_messages(core: Core, session: Session, recheck: int) -> bool:
     """Check the messages that have just returned from the disk. Return False if none may be sent."""
     return _remove_unreadable(core, session, Recheck(recheck))
@@ -174,7 +208,8 @@ def _remove_unreadable(core: Core, session: Session, recheck: Recheck) -> bool:
         optional = session.ensure_optional()
         optional.turned_away_at = NEVER
         optional.allowed_topics = None
-        delete_recheck(core, session)
+        optional.withdrawn_filters = ()
+        settle_recheck(core, session)
     return True
 
 
@@ -187,6 +222,8 @@ def _find_refused(
     allowed_topics = session.optional.allowed_topics or ()
 
     def ask(topic_name: str) -> Answer:
+        if _is_withdrawn(session, topic_name):
+            return Answer.REFUSED
         answer = core.router.ask_permission(session, topic_name)
         if answer is ALLOWED and asks_can_read and topic_name not in allowed_topics:
             return core.hooks.can_read.ask(session.client_id, topic_name)
@@ -202,6 +239,15 @@ def _find_refused(
                 answer.raise_if_outage()
             refused[topic_name] = answer.drop_reason
     return refused
+
+
+def _is_withdrawn(session: Session, topic_name: str) -> bool:
+    """Return True if the topic was only due to subscriptions that `on_subscribe` no longer grants."""
+
+    def matches_any(topic_filters: Iterable[str]) -> bool:
+        return any(match(split_share(each)[1], topic_name) for each in topic_filters)
+
+    return matches_any(session.optional.withdrawn_filters) and not matches_any(session.subscriptions)
 
 
 def _keep_waiting(session: Session, now: float) -> bool:

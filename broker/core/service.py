@@ -55,6 +55,9 @@ class Service:
     async def revoke_logins(self, user_name: str) -> None:
         """Delete, on all nodes, whatever would let this user return without logging in."""
 
+    def recheck_subscriptions(self, client_id: str | None) -> None:
+        """Ask `on_subscribe` again about one client of this front end, or about all."""
+
     def gauges(self) -> Mapping[str, int | str]:
         """Return values to publish, keyed by their topic under `$SYS/broker/`."""
         return {}

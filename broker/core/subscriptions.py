@@ -72,16 +72,7 @@ class Subscriptions:
         """Return the request as `on_subscribe` grants it. Raise MqttError if a hook or a limit refuses it."""
         info = source.info if self._hooks.has_hooks else None
         if info is not None:
-            requested = request.topic_filter
-            check_topic_filter(requested)
-            shown = self.permission_filter(requested)
-            if shown == requested:
-                request = await self._hooks.on_subscribe(info, request)
-            else:
-                granted = await self._hooks.on_subscribe(info, replace(request, topic_filter=shown))
-                request = replace(
-                    granted, topic_filter=_restore_prefix(requested, shown, granted.topic_filter)
-                )
+            request = await self.ask_hooks(source, request)
         self._check_filter(request.topic_filter)
         if info is not None:
             if info.login is not None:
@@ -89,6 +80,18 @@ class Subscriptions:
                 await info.login.before_subscribe(info.client_id, unshared)
             self._check_readable(info, request.topic_filter)
         return request
+
+    async def ask_hooks(self, source: Source, request: SubscribeRequest) -> SubscribeRequest:
+        """Like `authorize`, but ask only `on_subscribe`. The source must have a ClientInfo."""
+        info = source.info
+        assert info is not None
+        requested = request.topic_filter
+        check_topic_filter(requested)
+        shown = self.permission_filter(requested)
+        if shown == requested:
+            return await self._hooks.on_subscribe(info, request)
+        granted = await self._hooks.on_subscribe(info, replace(request, topic_filter=shown))
+        return replace(granted, topic_filter=_restore_prefix(requested, shown, granted.topic_filter))
 
     def permission_filter(self, topic_filter: str) -> str:
         """Return the filter that permissions apply to, such as `a/b` for `$stream/a/b`."""

@@ -58,6 +58,10 @@ class Login:
     def check(self) -> None:
         """Raise NotAuthorized if a reload has withdrawn the credentials."""
 
+    def may_gain_rules(self) -> bool:
+        """Return True if the rules can grow while the client is connected."""
+        return False
+
     async def before_subscribe(self, client_id: str, topic_filter: str) -> None:
         """Fetch the rules again, if they may have gained this filter since the login."""
 

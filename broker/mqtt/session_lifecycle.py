@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from broker.core.absent_members import has_connected_member
-from broker.core.access import NO_SESSION_PRESENT, ClientIdTaken
+from broker.core.access import NO_SESSION_PRESENT, RefusedAfterLogin
 from broker.core.revocation import mark_restored_session
 from broker.core.slices import Step
 from broker.core.source import Sender
@@ -99,7 +99,7 @@ def _report_end(core: MqttState, client: Client) -> MqttError:
             client.client_id,
             cause.reason,
             describe(cause),
-            has_logged_in=isinstance(cause, ClientIdTaken),
+            has_logged_in=isinstance(cause, RefusedAfterLogin),
         )
     elif log.isEnabledFor(logging.INFO):
         client_id = quote(client.client_id)
@@ -444,7 +444,7 @@ def check_session_owner(
     """Refuse a ClientID that belongs to another user, unless that user can no longer log in."""
     if has_other_owner(core, owner, user_name) and (is_connected or core.access.can_log_in(owner)):
         name = "an anonymous one" if owner is None else quote(owner)
-        raise ClientIdTaken(
+        raise RefusedAfterLogin(
             f'the ClientID belongs to another user, {name} (protocol.takeover = "same_user"); '
             "free it with `pybroker ctl disconnect ID --delete-session`"
         )

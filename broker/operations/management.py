@@ -200,7 +200,7 @@ class Management:
         if session is None:
             return False
         qos = min(qos, core.config.limits.maximum_qos)
-        subscription = Subscription(topic_filter, qos, share_name=split_share(topic_filter)[0])
+        subscription = Subscription(topic_filter, qos, share_name=split_share(topic_filter)[0]).as_assigned()
         prepared = await core.subscriptions.prepare(source, subscription)
         directory = core.sessions.directory
         await directory.before_subscribe(session, bool(subscription.share_name))

@@ -18,6 +18,7 @@ from typing import Any
 from broker.config import Config, every_setting
 from broker.config.schema import Default, with_absolute_paths
 from broker.core.absent_members import RemovedMembers
+from broker.core.grants import RuleSources
 from broker.core.listener_policy import ListenerPolicy
 from broker.core.reload import prepare_all
 from broker.core.revocation import forget_permissions, recheck_sessions
@@ -25,14 +26,15 @@ from broker.core.service import SettingsChange
 from broker.core.state import Core
 from broker.errors import BrokerError, ConfigError, UnreadableFile
 from broker.mqtt.listeners import Listeners
+from broker.operations.access_checks import check_access, find_useless_denials
 from broker.operations.topic_rules import enforce, read_sources, regrant_sessions
 
 log = logging.getLogger("broker")
 
 # The settings that a reload applies. An embedded broker leaves `log.level` to its program.
 LIVE_SETTINGS = (
-    "listen", "listeners", "auth", "acl", "tls", "proxy", "protocol.anonymous", "bridges", "forwards",
-    "http.token", "http.read_token", "http.trust_loopback", "log.level",
+    "listen", "listeners", "auth", "acl", "tls", "proxy", "protocol.anonymous", "protocol.strict_acl",
+    "bridges", "forwards", "http.token", "http.read_token", "http.trust_loopback", "log.level",
 )  # fmt: skip
 
 
@@ -118,19 +120,23 @@ class Reloader:
                 failures.append(str(error))
         await apply_user_changes(core)
         await core.slicer.add(recheck_sessions(core))
-        result.warnings.extend(failures)
+        result.warnings.extend([*failures, *find_useless_denials(core)])
         _log_result(result)
         return result
 
     def _prepare(self, config: Config) -> list[SettingsChange]:
         core = self._core
-        changes = [self._prepare_rules(config)]
-        changes += filter(None, (service.prepare_settings(config) for service in core.services))
-        return [*changes, SettingsChange(prepare_all((*core.services, *core.hooks.all)))]
-
-    def _prepare_rules(self, config: Config) -> SettingsChange:
-        core = self._core
         sources, apply_files = read_sources(core, config)
+        changes = [self._prepare_rules(config, sources, apply_files)]
+        changes += filter(None, (service.prepare_settings(config) for service in core.services))
+        changes.append(SettingsChange(prepare_all((*core.services, *core.hooks.all))))
+        check_access(core, config, sources.files)
+        return changes
+
+    def _prepare_rules(
+        self, config: Config, sources: RuleSources, apply_files: Callable[[], None]
+    ) -> SettingsChange:
+        core = self._core
         have_files_moved = _rule_layout(config) != _rule_layout(core.config)
 
         def apply() -> None:

@@ -23,8 +23,9 @@ class OptionalSessionState:
     """Call `Session.ensure_optional` before setting a field."""
 
     __slots__ = (
-        "allowed_topics", "disconnect_slow", "grant", "owed_feeds", "recheck", "rewritten_filters", "source",
-        "turned_away_at", "will", "will_client_info", "will_due",
+        "allowed_topics", "disconnect_slow", "grant", "owed_feeds", "owes_subscription_check", "recheck",
+        "rewritten_filters", "source", "stored_recheck", "turned_away_at", "will", "will_client_info",
+        "will_due", "withdrawn_filters",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -32,6 +33,9 @@ class OptionalSessionState:
         self.disconnect_slow = False
         self.recheck = Recheck.NONE
         self.allowed_topics: frozenset[str] | None = None  # by `can_read` before a restart, for that check
+        self.stored_recheck: tuple[int, tuple[str, ...]] | None = None  # those two, as the store has them
+        self.owes_subscription_check = False  # `on_subscribe` is asked again at the next login
+        self.withdrawn_filters: tuple[str, ...] = ()  # by that check, while their messages may still wait
         self.turned_away_at = NEVER  # when a suspected outage first prevented that check
         self.grant: object = None  # the topic rules of the latest connection, if clients have different ones
         self.owed_feeds: OwedFeeds | None = None
@@ -45,7 +49,9 @@ class OptionalSessionState:
         """True if EMPTY_SESSION_STATE can replace this object."""
         if self.recheck or self.disconnect_slow or self.source is not None:
             return False
-        if self.turned_away_at != NEVER or self.allowed_topics:
+        if self.turned_away_at != NEVER or self.allowed_topics or self.stored_recheck is not None:
+            return False
+        if self.owes_subscription_check or self.withdrawn_filters:
             return False
         if self.grant is not None or self.rewritten_filters or self.owed_feeds is not None:
             return False

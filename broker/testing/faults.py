@@ -48,7 +48,7 @@ class FaultInjector(HookBase):
         self._releases: dict[str, asyncio.Future[None]] = {}
 
     def install(self, context: ClientContext) -> None:
-        """Intercept CONNECT. An `on_connect` hook cannot be used: it would take over authentication."""
+        """Intercept CONNECT. An `on_connect` hook would lock the admin API, and protect ClientIDs."""
         dispatch = context.dispatch
 
         def refuse_or_dispatch(client: Client, packet: Packet) -> Awaitable[None] | None:

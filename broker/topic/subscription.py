@@ -12,6 +12,7 @@ from broker.topic.name import has_wildcard
 
 _ORDER: Final = attrgetter("order")
 MAX_CACHED_OPTIONS: Final = 4096
+ASSIGNED_PREFIX: Final = "#/"  # no client can request such a filter
 
 
 @dataclass(slots=True)
@@ -99,6 +100,14 @@ class Subscription:
         rewritten.options = self.options
         rewritten.original_filter = requested_filter
         return rewritten
+
+    def as_assigned(self) -> Subscription:
+        """Return a copy that remembers, also in a store, that the program has made it for the client."""
+        return self.as_requested(ASSIGNED_PREFIX + self.topic_filter)
+
+    @property
+    def is_assigned(self) -> bool:
+        return self.requested_filter.startswith(ASSIGNED_PREFIX)
 
     @property
     def own(self) -> Subscription | None:

@@ -150,20 +150,20 @@ async def test_only_its_publishers_direct_an_answer_to_the_broadcast_queue(clien
 
 
 @pytest.mark.parametrize(
-    ("verdict", "events", "response_topic", "warnings"),
+    ("verdict", "events", "response_topic", "is_answered"),
     [
-        (True, ["on_publish"], "cmd/valve", 1),
-        (True, ["on_publish"], "$queue/jobs", 1),
-        (True, ["on_publish"], "cmd/pump", 0),
-        (True, ["on_publish"], "$reply/1", 0),
-        (True, ["on_publish"], "answers", 0),
-        (True, [], "cmd/valve", 0),
-        (True, ["on_publish", "may_publish"], "cmd/valve", 0),
-        (Permissions(publish="#", subscribe="#"), ["on_publish"], "cmd/valve", 0),
+        (True, ["on_publish"], "cmd/valve", False),
+        (True, ["on_publish"], "$queue/jobs", False),
+        (True, ["on_publish"], "cmd/pump", True),
+        (True, ["on_publish"], "$reply/1", True),
+        (True, ["on_publish"], "answers", False),
+        (True, [], "cmd/valve", True),
+        (True, ["on_publish", "may_publish"], "cmd/valve", True),
+        (Permissions(publish="#", subscribe="#"), ["on_publish"], "cmd/valve", True),
     ],
 )
 @run_async
-async def test_answer_past_a_publish_hook_warns_once(verdict, events, response_topic, warnings, caplog):
+async def test_login_lets_no_answer_pass_a_publish_hook(verdict, events, response_topic, is_answered):
     broker = Broker(listen="memory:", hooks=hook(**dict.fromkeys(events, lambda *_: True)))
     broker.login(lambda: verdict)
     seen = record_response_topics(broker)
@@ -175,5 +175,4 @@ async def test_answer_past_a_publish_hook_warns_once(verdict, events, response_t
             await peer.publish("ask", qos=1, properties={"response_topic": response_topic})
         await until(lambda: len(seen) == 2)
 
-    assert seen == [response_topic] * 2
-    assert sum("may_publish" in each for each in caplog.messages) == warnings
+    assert seen == [response_topic if is_answered else None] * 2

@@ -138,3 +138,9 @@ async def paho_client(broker, client_id, user=None, password=None, *, listener=0
         async with asyncio.timeout(30):
             while client_id in broker.clients:
                 await asyncio.sleep(0.005)
+
+
+def make_open_broker(settings, *args, **options):
+    """Return a broker on which a login without permissions gets every ordinary topic."""
+    Path("open.acl").write_text("pattern readwrite #\n")
+    return make_broker(f'acl.file = "open.acl"\n{settings}', *args, **options)

@@ -12,7 +12,7 @@ import pytest
 import trustme
 
 from broker.errors import BadUserNameOrPassword
-from tests.auth.support import PASSWORDS, REFUSED, login, make_broker, problems
+from tests.auth.support import PASSWORDS, REFUSED, login, make_open_broker, problems
 from tests.support.peer import Clock, run_async
 from tests.support.waiting import until
 
@@ -68,7 +68,7 @@ def service():
 @run_async
 async def test_only_explicit_approval_admits(service, status, body, expected):
     service.answer = (status, body)
-    async with make_broker(service.settings + ("timeout = 0.1" if status == "hang" else "")) as broker:
+    async with make_open_broker(service.settings + ("timeout = 0.1" if status == "hang" else "")) as broker:
         assert await login(broker, "cy", "x") == expected
     assert len(service.requests) <= 1
 
@@ -77,7 +77,7 @@ async def test_only_explicit_approval_admits(service, status, body, expected):
 async def test_crowd_waits_for_its_turn_even_if_one_request_hangs(service, monkeypatch):
     monkeypatch.setattr("broker.auth.callback.MAX_REQUESTS", 2)
     service.seconds = 0.2
-    async with make_broker("auth.failure_delay = 0\n" + service.settings + "timeout = 2") as broker:
+    async with make_open_broker("auth.failure_delay = 0\n" + service.settings + "timeout = 2") as broker:
         hanging = asyncio.create_task(login(broker, "hang", "x"))
         await until(lambda: service.requests)
         names = [f"u{number}" for number in range(14)]
@@ -89,7 +89,7 @@ async def test_crowd_waits_for_its_turn_even_if_one_request_hangs(service, monke
 @run_async
 async def test_crowd_does_not_wait_for_a_silent_service(service, monkeypatch):
     monkeypatch.setattr("broker.auth.callback.MAX_REQUESTS", 2)
-    async with make_broker("auth.failure_delay = 0\n" + service.settings + "timeout = 0.5") as broker:
+    async with make_open_broker("auth.failure_delay = 0\n" + service.settings + "timeout = 0.5") as broker:
         assert await asyncio.gather(*(login(broker, "hang", "x") for _ in range(14))) == [UNAVAILABLE] * 14
     assert len(service.requests) < 14
 
@@ -122,7 +122,7 @@ async def test_any_answer_to_a_guess_slows_the_next(
     service, delays, caplog, status, is_slowed, is_failed_login, is_problem
 ):
     service.answer = (status, "")
-    async with make_broker(service.settings) as broker:
+    async with make_open_broker(service.settings) as broker:
         for guess in range(9):
             await login(broker, "cy", str(guess))
         assert (delays[-1:] == [2]) == is_slowed
@@ -139,7 +139,7 @@ async def test_a_login_function_that_raises_is_slowed_too(delays, error):
     def check(password):
         raise error
 
-    broker = make_broker("")
+    broker = make_open_broker("")
     broker.login(check)
     async with broker:
         for guess in range(9):
@@ -151,7 +151,7 @@ async def test_a_login_function_that_raises_is_slowed_too(delays, error):
 @run_async
 async def test_request_order_and_cache(service, forget):
     clock = Clock()
-    async with make_broker(
+    async with make_open_broker(
         PASSWORDS + service.settings + 'authorization = "Bearer k"', clock=clock
     ) as broker:
         assert await login(broker, "ann", "wrong") == REFUSED
@@ -176,7 +176,7 @@ async def test_https_verifies_the_server(service, monkeypatch):
     authority.issue_cert("127.0.0.1").configure_cert(context)
     service.get_request = lambda: (context.wrap_socket(service.socket.accept()[0], server_side=True), ("", 0))
     for expected in (UNAVAILABLE, "cy"):
-        async with make_broker(service.settings.replace("http:", "https:")) as broker:
+        async with make_open_broker(service.settings.replace("http:", "https:")) as broker:
             assert await login(broker, "cy", "x") == expected
         monkeypatch.setenv("SSL_CERT_FILE", "ca.pem")
 
@@ -197,7 +197,7 @@ async def test_https_verifies_the_server(service, monkeypatch):
 @run_async
 async def test_format_of_mosquitto_go_auth(service, mode, encoding, status, body, expected):
     service.answer = (status, body)
-    async with make_broker(
+    async with make_open_broker(
         service.settings + f'format = "go-auth-{mode}"\nencoding = "{encoding}"'
     ) as broker:
         assert await login(broker, "cy", "a&b=ü", client_id="c") == expected

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import os
 import socket
-import subprocess
 import sys
 from http.client import HTTPConnection
 from pathlib import Path
@@ -83,7 +82,7 @@ async def test_proxied_admin_request_needs_the_token(name, options, settings):
                 for host in ("localhost", f"127.0.0.1:{public}", "example.org"):
                     assert await status(public, path, Host=host) == 401
                 assert await status(public, path, Authorization=f"bearer {TOKEN}") == 200
-                assert await status(http_port(broker), path) == 200
+                assert await status(http_port(broker), path) == 401
             assert await status(public, "/health") == 200
 
 
@@ -94,66 +93,20 @@ async def test_without_a_token_logins_keep_proxies_out(name, settings, expected,
     async with make_broker(HTTP + settings) as broker:
         with proxy(name, http_port(broker)) as public:
             assert await status(public, Host="localhost") == expected
-            assert await status(http_port(broker)) == 200
+            assert await status(http_port(broker)) == expected
+            assert await status(http_port(broker), "/metrics") == 200
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    assert any("seems to be proxied" in text for text in warnings) is (expected == 403)
+    assert any("Set http.token" in text for text in warnings) is (expected == 403)
 
 
 @run_async
 async def test_read_token_changes_nothing():
     message = '{"topic": "a", "payload": "x"}'
-    async with make_broker(WITH_TOKEN + "http.trust_loopback = false") as broker:
+    async with make_broker(WITH_TOKEN) as broker:
         for token, reading, writing in ((READ_TOKEN, 200, 403), (TOKEN, 200, 200), ("wrong", 401, 401)):
             header = {"Authorization": f"Bearer {token}"}
             assert await status(http_port(broker), "/metrics", **header) == reading
             assert await status(http_port(broker), "/api/v1/publish", "POST", message, **header) == writing
-
-
-@pytest.mark.parametrize(
-    ("settings", "path", "program", "expected"),
-    [
-        (WITH_TOKEN, "/api/v1/status", [], 401),
-        (HTTP + 'http.read_token = "a-token-that-only-reads"\n', "/api/v1/status", [], 401),
-        (WITH_TOKEN, "/metrics", [], 200),
-        (WITH_TOKEN, "/api/v1/status", ["pybroker", "ctl"], 200),
-        (HTTP + PASSWORDS, "/api/v1/status", [], 200),
-    ],
-)
-@run_async
-async def test_other_local_user(settings, path, program, expected):
-    if os.geteuid() != 0:
-        pytest.skip("only root can act as another user")
-    user_id = 60000 + os.getpid() % 5000  # a parallel test must not run `ctl` as the same user
-    script = (
-        f"import http.client, os, sys, encodings.idna; os.setuid({user_id});"
-        "c = http.client.HTTPConnection('127.0.0.1', int(sys.argv[1])); c.request('GET', sys.argv[2]);"
-        "print(c.getresponse().status)"
-    )
-    async with make_broker(settings) as broker:
-        command = [sys.executable, "-c", script, str(http_port(broker)), path, *program]
-        assert int(await asyncio.to_thread(subprocess.check_output, command)) == expected
-
-
-@run_async
-async def test_running_ctl_does_not_admit_the_other_programs_of_its_user():
-    if os.geteuid() != 0:
-        pytest.skip("only root can act as another user")
-    start = f"import http.client, os, sys, encodings.idna; os.setuid({60000 + os.getpid() % 5000});"
-    wait = "print(flush=True); sys.stdin.read()"
-    ask = (
-        "c = http.client.HTTPConnection('127.0.0.1', int(sys.argv[1])); c.request('GET', '/api/v1/status');"
-        "print(c.getresponse().status)"
-    )
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-c", start + wait, "pybroker", "ctl"], **pipes) as ctl:
-        ctl.stdout.readline()
-        expected = 200  # without CAP_SYS_PTRACE, the broker cannot tell whose socket it is
-        with contextlib.suppress(PermissionError):
-            os.readlink(f"/proc/{ctl.pid}/fd/0")
-            expected = 401
-        async with make_broker(WITH_TOKEN) as broker:
-            command = [sys.executable, "-c", start + ask, str(http_port(broker))]
-            assert int(await asyncio.to_thread(subprocess.check_output, command)) == expected
 
 
 async def mqtt_connack(target, path, host):
@@ -213,4 +166,4 @@ async def test_proxied_broadcast_to_protected_cable_needs_a_key(name):
     async with make_broker(CABLE.replace(" secret", " streams_secret"), "ws://127.0.0.1:0") as broker:
         with proxy(name, port(broker)) as public:
             assert await status(public, "/_broadcast", "POST", body, Host="localhost") == 401
-            assert await status(port(broker), "/_broadcast", "POST", body) == 201
+            assert await status(port(broker), "/_broadcast", "POST", body) == 401

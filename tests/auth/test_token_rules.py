@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.auth import keys
 from broker.outgoing.websocket import ClientSocket, UpgradeRefused
-from tests.auth.support import REFUSED, connected, login, make_broker, paho_client, problems
+from tests.auth.support import REFUSED, connected, login, make_broker, make_open_broker, paho_client, problems
 from tests.auth.tokens import SECRET, SETTINGS, token
 from tests.cable.support import EXTENDED, Client, goodbye, pubsub
 from tests.support.peer import Clock, run_async
@@ -68,7 +68,7 @@ def rule(permission, action, topic, **conditions):
 async def test_keys_at_a_url_rotate_and_outlast_an_outage(service):
     clock = Clock()
     service.answer = None
-    async with make_broker(service.jwks, clock=clock) as broker:
+    async with make_open_broker(service.jwks, clock=clock) as broker:
         assert await login(broker, None, signed("old")) == UNAVAILABLE
         service.answer = key_set("old")
         assert await login(broker, None, signed("old")) == "cy"
@@ -96,7 +96,7 @@ async def test_silent_key_server_admits_nobody(service, monkeypatch):
     service.answer = key_set("old")
     service.may_answer.clear()
     async with (
-        make_broker(service.jwks + 'auth.anonymous = "loopback"') as broker,
+        make_open_broker(service.jwks + 'auth.anonymous = "loopback"') as broker,
         connected(broker) as other,
     ):
         assert await login(broker, None, signed("old")) == UNAVAILABLE
@@ -106,7 +106,7 @@ async def test_silent_key_server_admits_nobody(service, monkeypatch):
 @run_async
 async def test_unused_claims_and_keys_are_ignored():
     Path("keys").write_text(json.dumps(key_set("old")))
-    async with make_broker(
+    async with make_open_broker(
         'auth.jwt = {key_file = "keys", audience = "mqtt", user_claim = "name"}'
     ) as broker:
         odd = token(KEYS["old"], "ES256", name="di", sub=42, jti=7, iat=time.time() + 60)
@@ -117,7 +117,8 @@ async def test_unused_claims_and_keys_are_ignored():
 @pytest.mark.parametrize(
     ("acl", "file", "writes", "reads"),
     [
-        (None, None, TOPICS, TOPICS),
+        (None, "pattern readwrite c", ["c"], ["c"]),
+        ({"all": ["#"]}, "pattern deny a/#", ["b", "c"], ["b", "c"]),
         ([rule("deny", "all", "#")], None, [], []),
         ([rule("allow", "publish", "a/${username}"), rule("allow", "all", "b")], None, ["a/cy", "b"], ["b"]),
         ([rule("deny", "all", "a/${clientid}"), rule("allow", "subscribe", "eq a/#")], None, [], ["a/cy"]),
@@ -147,7 +148,7 @@ async def test_login_carries_topic_permissions(service, source, acl, file, write
 
 @run_async
 async def test_narrower_token_gets_no_waiting_message_of_a_wider_one():
-    async with make_broker(SETTINGS) as broker:
+    async with make_open_broker(SETTINGS) as broker:
         async with paho_client(broker, "dev", "cy", token(), filters=["#"]):
             pass
         for topic in TOPICS:
@@ -188,7 +189,7 @@ async def test_expiry_from_the_callback_ends_the_connection(service):
     wall = Clock(time.time())
     service.answer = {"result": "allow", "expire_at": int(wall.now) + 100}
     async with (
-        make_broker(f'auth.http.url = "{service.url}"', wall=wall) as broker,
+        make_open_broker(f'auth.http.url = "{service.url}"', wall=wall) as broker,
         connected(broker, "cy", "x") as client,
     ):
         wall.now += 101
@@ -212,7 +213,7 @@ async def cable(broker, query="", **headers):
 async def test_issuer_token_serves_cable_and_channels():
     wall = Clock(time.time())
     settings = SETTINGS + 'channels.enabled = true\ncable = {enabled = true, public_streams = "everywhere"}'
-    async with make_broker(settings, "ws://127.0.0.1:0", wall=wall) as broker:
+    async with make_open_broker(settings, "ws://127.0.0.1:0", wall=wall) as broker:
         bearer = {"Authorization": f"Bearer {token()}"}
         (await ClientSocket.connect(f"{broker.addresses[0]}/channels", bearer)).abort()
         with pytest.raises(UpgradeRefused):

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from broker import ConfigError
-from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker
+from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_open_broker
 from tests.auth.tokens import SECRET, SETTINGS, token
 from tests.support.peer import Clock, run_async
 
@@ -29,7 +29,7 @@ async def test_token_names_the_user_and_invalid_ones_are_refused():
         "nbf": [time.time() + 500],
     }
     invalid += [token(**{name: value}) for name, values in wrong_claims.items() for value in values]
-    async with make_broker(SETTINGS + PASSWORDS) as broker:
+    async with make_open_broker(SETTINGS + PASSWORDS) as broker:
         assert await login(broker, "ann", token()) == await login(broker, None, token()) == "cy"
         assert await login(broker, "ann", "ann-secret") == "ann"
         assert [await login(broker, "cy", each) for each in invalid] == [REFUSED] * len(invalid)
@@ -52,7 +52,7 @@ async def test_token_names_the_user_and_invalid_ones_are_refused():
 )
 @run_async
 async def test_audiences(setting, claims, expected):
-    async with make_broker(f'auth.jwt = {{secret = "{SECRET}", {setting}}}') as broker:
+    async with make_open_broker(f'auth.jwt = {{secret = "{SECRET}", {setting}}}') as broker:
         assert await login(broker, None, token(**claims)) == expected
 
 
@@ -60,7 +60,7 @@ async def test_audiences(setting, claims, expected):
 async def test_expiry_ends_the_connection():
     wall = Clock(time.time())
     async with (
-        make_broker(SETTINGS, wall=wall) as broker,
+        make_open_broker(SETTINGS, wall=wall) as broker,
         connected(broker, None, token(exp=wall.now + 100)) as first,
         connected(broker, None, token(exp=wall.now + 200, role="admin")) as second,
     ):
@@ -83,7 +83,7 @@ async def test_keys_rotate_from_pem_to_a_key_set():
     form = (Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     Path("keys").write_bytes(b"".join(key.public_key().public_bytes(*form) for key in keys.values()))
     tokens = {name: token(key, name) for name, key in keys.items()}
-    async with make_broker(KEY_FILE) as broker:
+    async with make_open_broker(KEY_FILE) as broker:
         assert {await login(broker, None, each) for each in tokens.values()} == {"cy"}
         assert await login(broker, None, token()) == await login(broker, "cy", "text") == REFUSED
         async with (
@@ -100,11 +100,11 @@ async def test_keys_rotate_from_pem_to_a_key_set():
 def test_broken_key_file(text):
     Path("keys").write_text(text)
     with pytest.raises(ConfigError, match=r"keys(: expected only|, line 1)"):
-        make_broker(KEY_FILE)
+        make_open_broker(KEY_FILE)
 
 
 def test_missing_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "jwt", None)
     monkeypatch.delitem(sys.modules, "broker.auth.tokens", raising=False)
     with pytest.raises(ConfigError, match="needs the `auth` extra"):
-        make_broker(SETTINGS)
+        make_open_broker(SETTINGS)

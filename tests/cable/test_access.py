@@ -118,7 +118,7 @@ async def test_tokens():
         ):
             assert (await server.connect(f"jid={bad}&{ADA}")).first == UNAUTHORIZED
         assert (await server.connect(f"jid={token(exp=1)}")).first == goodbye("token_expired", False)
-        first = await server.connect(f"jid={token(exp=2**40)}&username=admin")
+        first = await server.connect(f"jid={token(exp=2**39)}&username=admin")
         await server.connect(headers={"x-jid": token(algorithm="HS384", sub="lovelace"), **PROXIED})
         await server.connect(protocol=f"{EXTENDED}, anycable-token.{token(algorithm='HS512')}")
         assert [user_name for _, _, user_name in rules.events] == ["ada", "lovelace", "ada"]

@@ -121,7 +121,10 @@ def test_bans_are_imported(cluster, store):
 def test_removed_users_and_replayed_cursors_are_imported_without_loss(cluster, store, tmp_path):
     passwords = tmp_path / "passwords"
     passwords.touch()
-    config = load(None, {}, [f"auth.password_file={passwords}", f"auth.jwt.secret={'s' * 32}"])
+    (rules := passwords.with_name("rules")).write_text("pattern readwrite #\n")
+    config = load(
+        None, {}, [f"auth.password_file={passwords}", f"auth.jwt.secret={'s' * 32}", f"acl.file={rules}"]
+    )
 
     async def prepare():
         async with Broker(config, listen=(), store=store) as broker:

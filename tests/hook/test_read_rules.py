@@ -184,7 +184,7 @@ async def test_login_at_another_front_end_forgets_the_answers():
         core = broker._core
         for rules.readable in (["t"], []):
             client = await core.access.connect(
-                Address("memory", "memory"), Connect("c"), print, protocol="cable"
+                Address("memory", "memory"), Connect("c", password=b"x"), print, protocol="cable"
             )
             assert core.router.may_receive(client, "t") == bool(rules.readable)
             await core.access.disconnect(client)

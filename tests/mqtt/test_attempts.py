@@ -52,11 +52,12 @@ async def hold_callbacks(steps, cleanup):
     async def answer(reader, writer):
         await reader.readuntil(b"}")
         await steps.hold("callback")
-        writer.write(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
         writer.close()
 
     server = await cleanup.enter_async_context(await asyncio.start_server(answer, "127.0.0.1", 0))
-    return [f"auth.http.url=http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"]
+    url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+    return [f"auth.http.url={url}", "auth.http.format=go-auth-status"]  # which carries no permissions
 
 
 async def close_connection(peer):

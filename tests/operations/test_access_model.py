@@ -243,7 +243,8 @@ class Installation(RuleBasedStateMachine):
         (self.folder / "rules").write_text("\n".join(lines))
 
     def start(self):
-        with contextlib.chdir(self.first_folder):  # after a restore, this is another installation
+        # After a restore, the first folder is another installation, which must not seem to have this store.
+        with contextlib.chdir(self.first_folder if (self.folder / "broker.db").exists() else self.folder):
             self.broker = BackgroundBroker(self.folder / "broker.toml")
             self.broker.start()
 

@@ -165,7 +165,7 @@ async def test_older_password_file_does_not_undo_a_second_removal():
 @run_async
 async def test_removal_that_no_file_records_warns(caplog):
     async with make_broker(TOKENS, store="db") as broker:
-        await login(broker, "bob", token("bob"), **KEPT)
+        await login(broker, "bob", token("bob", acl={"all": ["a"]}), **KEPT)
         await broker.delete_user("bob")
     assert "a lost or restored store admits it again" in caplog.text
 
@@ -215,40 +215,37 @@ async def deny_by_hand(broker):
 
 
 @pytest.mark.parametrize(
-    "restrict",
+    ("restrict", "is_denial"),
     [
-        lambda broker: broker.set_rules("bob", ["read a", "deny plant/locks"]),
-        lambda broker: broker.set_rules("bob", []),
-        lambda broker: broker.set_common_rules("everyone", ["plant/#", "deny plant/locks"]),
-        lambda broker: broker.add_user("cy", "x", ["deny plant/locks"], iterations=1),
-        deny_by_hand,
+        (lambda broker: broker.set_rules("bob", ["read a", "deny plant/locks"]), True),
+        (lambda broker: broker.set_rules("bob", []), False),
+        (lambda broker: broker.set_common_rules("everyone", ["plant/#", "deny plant/locks"]), True),
+        (deny_by_hand, True),
     ],
 )
 @run_async
-async def test_restriction_names_the_logins_that_it_does_not_bind(restrict, caplog):
+async def test_only_a_denial_binds_a_login_with_permissions(restrict, is_denial, caplog):
     acl = [{"permission": "allow", "action": "all", "topic": "plant/#"}]
-    async with (
-        make_broker(ALL) as broker,
-        connected(broker, "x", token("bob", acl=acl)) as bob,
-        connected(broker, "x", token("cy", acl=acl)),
-    ):
-        await broker.set_rules("ann", ["read a"])
-        assert "does not stop" not in caplog.text
+    async with make_broker(ALL) as broker, connected(broker, "x", token("bob", acl=acl)) as bob:
         await restrict(broker)
-        assert await bob.publish("plant/locks", qos=1) == 0x10
-    assert "gets the topic from a token" in caplog.text and "pybroker ctl ban --user" in caplog.text
-    assert "connected with permissions of their own: '" in caplog.text
+        assert await bob.publish("plant/locks", qos=1) == (0x87 if is_denial else 0x10)
+    for warning in ("can still get the topic from a token", "connected with permissions of their own: 'bob'"):
+        assert (warning in caplog.text) != is_denial
 
 
 @run_async
-async def test_restriction_names_only_the_methods_that_can_apply(caplog):
+async def test_removed_grant_names_only_the_methods_that_can_apply(caplog):
+    async def grant_and_remove(user_name):
+        await broker.set_rules(user_name, ["read a"])
+        await broker.set_rules(user_name, [])
+
     async with make_broker(PASSWORDS + RULES + CALLBACK) as broker:
-        await broker.set_rules("ann", ["deny a"])
-        assert "does not stop" not in caplog.text
-        await broker.set_rules("cy", ["deny a"])
-        assert "from the HTTP callback, because" in caplog.text
+        await grant_and_remove("ann")
+        assert "can still get" not in caplog.text
+        await grant_and_remove("cy")
+        assert "from the HTTP callback;" in caplog.text
     broker = make_broker(RULES)
     broker.login(lambda user_name, password: Permissions())
     async with broker:
-        await broker.set_rules("ann", ["deny b"])
-    assert "from the login function, because" in caplog.text
+        await grant_and_remove("ann")
+    assert "from the login function;" in caplog.text

@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 import sys
 from collections import defaultdict
-from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import NamedTuple
 
+from broker.auth.acl.defects import describe_useless_denial, intended_name, is_for_one_user
 from broker.auth.acl.rules import EVERYONE, Rule, RuleSet, Section, Subject
 from broker.errors import ConfigError, TopicFilterInvalid
 from broker.runtime.diagnostics import quote
@@ -25,6 +27,14 @@ def read_rules(path: str) -> list[Rule]:
     return RuleReader(path).read().rules
 
 
+class Defect(NamedTuple):
+    """A useless denial, or else a misplaced pattern, which has no `cause`."""
+
+    line_number: int  # within its section
+    user_name: str | None
+    cause: str
+
+
 class RuleReader:
     """Reads one file again and again, and parses only the sections whose text has changed.
 
@@ -34,6 +44,7 @@ class RuleReader:
     def __init__(self, path: str) -> None:
         self._path = path
         self._sections: dict[str, Section] = {}  # by their text
+        self._defects: dict[str, list[Defect]] = {}  # of the few sections that have any
         self._latest = (b"", RuleSet(()))  # with the digest of the file
 
     def read(self) -> RuleSet:
@@ -42,34 +53,83 @@ class RuleReader:
         if lines is not None:
             text = "\n".join(lines.items)
             lines.items.clear()  # lowers the peak of memory
-            self._latest = (digest, RuleSet(self._read_sections(text)))
+            defects: list[Defect] = []
+            rule_set = RuleSet(self._read_sections(text, defects))
+            for number, user_name, cause in reversed(defects):
+                if cause:
+                    rule_set.useless_denials[user_name] = (number, cause)
+                else:
+                    rule_set.misplaced_pattern = number
+            self._latest = (digest, rule_set)
+        return self.latest
+
+    @property
+    def latest(self) -> RuleSet:
+        """The rules that were read last."""
         return self._latest[1]
 
-    def _read_sections(self, text: str) -> Iterator[tuple[int, Section]]:
+    def _read_sections(self, text: str, defects: list[Defect]) -> Iterator[tuple[int, Section]]:
+        """Also add the *defects*, with the numbers of their lines in the file."""
         sections = {}
         skipped = 0
         for piece in in_steps(text.split("\nuser ")):
             part = f"user {piece}" if skipped else piece
             section = sections[part] = self._sections.get(part) or self._parse(part, skipped)
+            for defect in self._defects.get(part, ()):
+                defects.append(defect._replace(line_number=skipped + defect.line_number))
             yield skipped, section
             skipped += part.count("\n") + 1
         self._sections = sections
+        self._defects = {part: found for part, found in self._defects.items() if part in sections}
 
     def _parse(self, text: str, skipped: int) -> Section:
         rows: defaultdict[Subject, list[tuple[int, str, str]]] = defaultdict(list)
+        defects: list[Defect] = []
         user_name = None
+        is_below_user = False
         for number, line in enumerate(in_steps(text.split("\n")), 1):
             try:
                 keyword, rest = _split_keyword(line)
                 if keyword == "user":
                     user_name = rest
                 elif keyword:
-                    rows[EVERYONE if keyword == "pattern" else user_name].append(
-                        (number, *_split_access(rest))
-                    )
+                    access, topic_filter = _split_access(rest)
+                    subject = EVERYONE if keyword == "pattern" else user_name
+                    rows[subject].append((number, access, topic_filter))
+                    if access == "deny":
+                        defects += _check_denial(number, subject, topic_filter)
+                    elif is_below_user and subject is EVERYONE and is_for_one_user(access, topic_filter):
+                        defects.append(Defect(number, user_name, ""))
             except ValueError as error:
                 raise ConfigError(f"{self._path}, line {skipped + number}: {error}") from None
+            if keyword or "#" not in line:  # a blank line sets a pattern apart, and a comment does not
+                is_below_user = keyword == "user"
+        if defects:
+            self._defects[text] = defects
         return tuple([(subject, tuple(each)) for subject, each in rows.items()])
+
+
+def _check_denial(number: int, subject: Subject, topic_filter: str) -> Iterator[Defect]:
+    """Yield a defect for each user whom the denial would miss. Raise ValueError if that is everybody."""
+    cause = describe_useless_denial(topic_filter, is_pattern=subject is EVERYONE)
+    if subject is EVERYONE:
+        if cause:
+            raise ValueError(cause)
+        return
+    if cause:
+        yield Defect(number, subject, cause)
+    if subject is not None and (meant := intended_name(subject)) not in ("", subject):
+        cause = f"this denial is for {quote(subject)}, whose name has a comment or an invisible character"
+        yield Defect(number, meant, cause)
+
+
+def check_new_rules(subject: Subject, rules: Iterable[str]) -> None:
+    """Raise ConfigError for a normalized denial that would deny nothing."""
+    for rule in rules:
+        access, _, topic_filter = rule.partition(" ")
+        is_pattern = subject is EVERYONE
+        if access == "deny" and (cause := describe_useless_denial(topic_filter, is_pattern=is_pattern)):
+            raise ConfigError(f"invalid rule {quote(rule)}: {cause}")
 
 
 def normalize_rule(rule: str) -> str:
@@ -180,7 +240,12 @@ def _rewrite(
     for number in in_steps(sorted({*obsolete, *inserted})):
         items += lines.items[copied : number - (number in obsolete)]
         copied = number
-        items += map(lines.new_line, inserted.get(number, ()))
+        added = inserted.get(number, [])
+        following = chain(added, map(lines.items.__getitem__, range(number, len(lines.items))))
+        is_last_removal = number in obsolete and (bool(added) or number + 1 not in obsolete)
+        if is_last_removal and _first_word(reversed(items)) == "user" and _first_word(following) == "pattern":
+            items.append(lines.new_line(""))  # or the pattern would seem to be for that user
+        items += map(lines.new_line, added)
         ends_block = number in obsolete and not "".join(lines.items[number : number + 1]).strip()
         if ends_block and items and not items[-1].strip():  # this line only set the deleted ones apart
             items.pop()
@@ -188,6 +253,12 @@ def _rewrite(
     for block in blocks:
         items += map(lines.new_line, ["", *block] if items and items[-1].strip() else block)
     lines.items[:] = items
+
+
+def _first_word(lines: Iterable[str]) -> str:
+    """Return the keyword of the first line that is no comment, or "" if that line is blank."""
+    words = ("".join(line.split(None, 1)[:1]) for line in lines)
+    return next((word for word in words if not word.startswith("#")), "")
 
 
 def _split_keyword(line: str) -> tuple[str, str]:

@@ -76,6 +76,8 @@ class RuleSet:
                 self._parts.append((previous, skipped, rows))
                 if previous >= 0 or len(rows) > MAX_LAZY_RULES:
                     large.add(subject)
+        self.useless_denials: dict[str | None, tuple[int, str]] = {}  # each user's first line, and the cause
+        self.misplaced_pattern = 0  # the line of the first pattern that seems to be meant for one user
         self._patterns = self.rules_of(EVERYONE)
         self._pattern_index = RuleIndex()
         for rule in self._patterns:
@@ -92,6 +94,12 @@ class RuleSet:
     def iterate(self) -> Iterator[Rule]:
         for subject in self._last_parts:
             yield from self.rules_of(subject)
+
+    def find_use_of_names(self) -> int:
+        """Return the line of a rule that depends on the User Name, or 0."""
+        by_name = [rule for rule in self._patterns if "%u" in rule.topic_filter]
+        by_name = by_name or self.rules_of(next(self.user_names(), ""))
+        return by_name[0].line_number if by_name else 0
 
     def user_names(self) -> Iterator[str]:
         """Yield the users that have rules of their own."""
@@ -146,8 +154,9 @@ class RuleSet:
 
     def _matching_patterns(self, user_name: str | None, client_id: str, topic_name: str) -> list[Rule]:
         names = client_id + (user_name or "")
-        if has_wildcard(names):
-            return []
+        if has_wildcard(names):  # it gains nothing, but a login's permissions must not pass a denial
+            denials = [rule for rule in self._patterns if rule.access == "deny"]
+            return [rule for rule in denials if _pattern_matches(rule, user_name, client_id, topic_name)]
         # The index has a `+` for each name, which matches neither several levels nor a leading `$`.
         candidates = self._patterns if "/" in names or "$" in names else self._pattern_index.find(topic_name)
         return [rule for rule in candidates if _pattern_matches(rule, user_name, client_id, topic_name)]

@@ -29,6 +29,10 @@ WHOLE_PLACEHOLDER = re.compile(r"%[uc](?![a-zA-Z0-9])")  # unlike the topic `%cp
 # In quoted text, the short forms count only by themselves, since a hash can begin with `$1$`.
 _QUOTED = r"\$\{[\w.-]+\}|(?:^|(?<=^%))\$1(?=%?$)|^(?:\$2|\?|%[uca])$"
 _EMQX_4_PLACEHOLDERS = {"%u": "${username}", "%c": "${clientid}", "%a": "${peerhost}"}
+MYSQL_JSON_NAME = "(CONVERT(%s USING utf8mb4) COLLATE utf8mb4_bin)"  # in JSON, bytes equal no string
+_MEMBER_OF = re.compile(r"\s*MEMBER\b", re.IGNORECASE)
+_JSON_FUNCTION = re.compile(r"\bJSON_(?!SEARCH)\w+\s*$", re.IGNORECASE)  # JSON_SEARCH takes text
+_SUBQUERY = re.compile(r"\s*(SELECT|WITH)\b", re.IGNORECASE)
 
 
 class Query(NamedTuple):
@@ -66,8 +70,10 @@ def parse_query(name: str, text: str, dialect: Dialect) -> Query:
             parameters.append(parameter)
         if dialect == "postgresql":
             return f"${parameters.index(parameter) + 1}"
-        if dialect == "mysql":  # as text, `ANN ` would equal `ann`
-            return "%s" if parameter == ACCESS else "CAST(%s AS BINARY)"
+        if dialect == "mysql" and parameter == ACCESS:
+            return "%s"
+        if dialect == "mysql":  # as ordinary text, `ANN ` would equal `ann`
+            return MYSQL_JSON_NAME if _becomes_json(token) else "CAST(%s AS BINARY)"
         return "?"
 
     text = tokens.sub(rewrite, text)
@@ -76,6 +82,30 @@ def parse_query(name: str, text: str, dialect: Dialect) -> Query:
             f"{setting} must look up the user name; write $1, ? or ${{username}} without quotes"
         )
     return Query(setting, text, tuple(parameters))
+
+
+def _becomes_json(placeholder: re.Match[str]) -> bool:
+    """Return True if the value, or an expression around it, goes into a JSON function or MEMBER OF."""
+    text = re.sub(_SKIPPED["mysql"], lambda found: " " * len(found[0]), placeholder.string, flags=re.DOTALL)
+    start, end = placeholder.span()
+    while not _MEMBER_OF.match(text, end):
+        start = _find_parenthesis(text, range(start - 1, -1, -1), "(", ")")
+        end = _find_parenthesis(text, range(end, len(text)), ")", "(") + 1
+        if start < 0 or not end or _SUBQUERY.match(text, start + 1):
+            return False
+        if _JSON_FUNCTION.search(text, 0, start):
+            return True
+    return True
+
+
+def _find_parenthesis(text: str, positions: range, wanted: str, opposite: str) -> int:
+    """Return the first of the *positions* with an unmatched *wanted*, or -1."""
+    depth = 0
+    for position in positions:
+        depth += (text[position] == opposite) - (text[position] == wanted)
+        if depth < 0:
+            return position
+    return -1
 
 
 def _refuse_quoted_placeholders(name: str, text: str, dialect: Dialect, has_access: bool) -> None:

@@ -40,6 +40,9 @@ class SqlLogin(Login):
     subscribed_at: float = -inf  # the latest SUBSCRIBE that has caused a recheck
     refused_at: float = -inf  # likewise for a refused message
 
+    def may_gain_rules(self) -> bool:
+        return True
+
     async def before_subscribe(self, client_id: str, topic_filter: str) -> None:
         rules = self.own_rules
         as_name = topic_filter.replace("#", "#/#")  # so that the rule `a/+` does not cover `a/#`

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from broker.core.access import check_user_name
-from broker.core.revocation import check_resumed_session, refresh_permissions, update_rights
+from broker.core.revocation import check_resumed_session, refresh_permissions, remove_withdrawn, update_rights
 from broker.errors import (
     BadAuthenticationMethod,
     NotAuthorized,
@@ -17,7 +17,7 @@ from broker.errors import (
 from broker.hook.base import AuthStep
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
-from broker.mqtt.handlers.subscribe import reauthorize_subscriptions
+from broker.mqtt.handlers.subscription_checks import reauthorize_subscriptions
 from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
 from broker.packet.packets import Auth, Connect, Properties
@@ -110,8 +110,9 @@ async def _finish_reauthentication(core: MqttState, client: Client, new_user_nam
         if new_user_name is not None:
             session.save()
             refresh_permissions(core, client.client_id)
-    if protocol.re_check_subscriptions:
-        await reauthorize_subscriptions(core, client)
+        if protocol.re_check_subscriptions:
+            await reauthorize_subscriptions(core, client, session)  # an outage fails the re-authentication
+            remove_withdrawn(core, session)
 
 
 def _reply_properties(core: MqttState, client: Client, method: str, step: AuthStep) -> dict[str, Any]:

@@ -28,6 +28,7 @@ from broker.mqtt.client import Client
 from broker.mqtt.client_state import ConnectOptions, Phase, intern_connect_options
 from broker.mqtt.handlers.auth import begin_authentication
 from broker.mqtt.handlers.publish import check_user_properties
+from broker.mqtt.handlers.subscription_checks import check_before_resuming, start_owed_check
 from broker.mqtt.refusal import encodable_properties
 from broker.mqtt.session_lifecycle import (
     check_session_owner,
@@ -195,6 +196,8 @@ async def accept_connect(
         changes = core.journal.change_count
         _check_store(core, packet)
         previous_hooks = await take_over_session(core, client, packet, attempt)
+        if core.hooks.on_subscribe.is_handled and not packet.clean_start:
+            await check_before_resuming(core, client, packet.client_id)
         resumable = await _resumable_session(core, client, packet)
         if resumable is not None and resumable.optional.source is not None:
             await directory.resume_source(resumable)
@@ -374,6 +377,7 @@ def _attach_session(
     if core.hooks.has_hooks:
         if present:
             check_resumed_session(core, session, recheck)
+            start_owed_check(core, session)  # `ask_again` may have been called during the login
         core.hooks.on_connack(client.info, 0, present)
         core.hooks.on_session(session.client_id, "resumed" if present else "created", session.queued_count)
     if client.close_reason is None:  # a hook may have had an outage
@@ -487,7 +491,7 @@ def _server_properties(core: MqttState, client: Client, packet: Connect, session
                 "(protocol.response_information)",
                 quote(information),
             )
-    has_auth_hooks = core.hooks.authenticates or "authentication_method" in packet.properties
+    has_auth_hooks = core.hooks.on_connect.is_handled or "authentication_method" in packet.properties
     if has_auth_hooks and client.info.user_properties:
         unchecked["user_property"] = list(client.info.user_properties)
     if IDENTITY_REQUEST in packet.properties.get("user_property", ()) and (answer := identify_store(core)):

@@ -50,7 +50,7 @@ def build_document(routes: RouteTable) -> Json:
         "info": {
             "title": "pybroker admin API",
             "version": VERSION,
-            "description": "Direct loopback requests need no token, unless http.trust_loopback is false.",
+            "description": "Local requests need no token while the broker has neither a token nor a login.",
         },
         "paths": paths,
         "security": [{"token": []}],

@@ -86,6 +86,7 @@ def translate_general(config: MosquittoConfig) -> Table:
     table["protocol"]["overlap"] = "per_identifier"
     # mosquitto lets any user take a ClientID over, and its saved sessions do not reliably name their users.
     table["protocol"]["takeover"] = "any"
+    table["protocol"]["strict_acl"] = False
     return dict(table)
 
 

@@ -64,7 +64,8 @@ def translate_go_auth(plugin: Plugin) -> GoAuth:
     prefix = f"{OPTION}{backend}_"
     url = _sqlite_url(plugin) if dialect == "sqlite" else _server_url(plugin, prefix, dialect)
     sql = {"url": url, **_queries(plugin, prefix, dialect)}
-    if plugin.text(f"{OPTION}disable_superuser") == "true":
+    # Without an aclquery, go-auth gives every user all topics.
+    if plugin.text(f"{OPTION}disable_superuser") == "true" or "acl_query" not in sql:
         sql.pop("superuser_query", None)
     if dialect == "mysql":
         text = "unlike with go-auth, a user name must have the same case as in the table"

@@ -158,7 +158,7 @@ def _http(config: MosquittoConfig) -> Table:
         listener.say("warning", "certfile", "the dashboard is on loopback without TLS; see http.listen")
         host = "127.0.0.1"
     address = _url("http", listener, host, port)
-    return {"listen": address, "token": secrets.token_hex(24), "trust_loopback": False}
+    return {"listen": address, "token": secrets.token_hex(24)}
 
 
 def _checked_file(scope: Scope, name: str, read: Callable[[str], object]) -> str | None:

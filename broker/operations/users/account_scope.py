@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 
+from broker.auth.acl.file import check_new_rules
 from broker.auth.acl.rules import EVERYONE, Subject
 from broker.core.state import Core
 from broker.errors import BrokerError
@@ -89,6 +90,7 @@ class AccountScope:
 
         With *is_new*, the subject is about to get a password in the chosen file.
         """
+        check_new_rules(subject, rules)
         usable = self._open_to(subject, is_new)
         missed = [each for each in usable if each.acl_path != self.chosen.acl_path]
         if not rules and old is not None and not old:

@@ -178,7 +178,7 @@ class Accounts:
                 "a token": any(each.settings.jwt.enabled for each in verifiers),
                 "the HTTP callback": any(each.settings.http.url for each in verifiers),
                 "the database": any(each.settings.sql.url for each in verifiers),
-                "a login hook": hooks.on_auth.is_handled or (hooks.authenticates and not verifiers),
+                "a login hook": hooks.on_auth.is_handled or (hooks.on_connect.is_handled and not verifiers),
                 "an unverified name": not (self._core.access.verifies_names or hooks.verifies_users),
                 "a cable login": self._core.access.protects_cable,
             }

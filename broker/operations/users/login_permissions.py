@@ -1,4 +1,4 @@
-"""Warns that a restriction in an ACL file does not bind the logins that bring permissions of their own."""
+"""Warns that removing a grant from an ACL file does not take it from a login that brings its own."""
 
 from __future__ import annotations
 
@@ -11,13 +11,12 @@ from broker.operations.users.accounts import Accounts, list_briefly
 
 
 def warn_about_login_permissions(core: Core, listener: str, subjects: Collection[Subject]) -> Iterator[str]:
-    """Yield warnings for *subjects* that have got a `deny` rule, or have lost a grant."""
+    """Yield warnings for *subjects* that have lost a grant."""
     if not subjects or not (sources := _find_sources(core, listener, subjects)):
         return
     yield (
-        f"this restriction does not stop a client that gets the topic from {' or '.join(sources)}, because "
-        "a login's own permissions come before the ACL file; take the topic out of those permissions, and "
-        "until the client has logged in with the new ones, stop it with `pybroker ctl ban --user NAME`"
+        f"a client can still get the topic from {' or '.join(sources)}; "
+        "take it out of those permissions too, or add a deny rule"
     )
     names = {
         client.user_name or client.client_id

@@ -125,7 +125,6 @@ def _compare_rules(
             result.warnings.extend(find_mistakes(path, [new[text] for text in added], None))
         if path in after.rules:
             restricted.update(_subject_of(old[text]) for text in removed)
-            restricted.update(_subject_of(new[text]) for text in added if new[text].access == "deny")
     return wider, restricted
 
 

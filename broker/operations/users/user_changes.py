@@ -22,6 +22,7 @@ from broker.core.ban_service import REMOVAL_REASON
 from broker.embedding.arguments import check_text, wrong_type
 from broker.errors import AlreadyExists, BrokerError, ConfigError, NotFound
 from broker.mqtt.state import MqttState
+from broker.operations.access_checks import check_rules_by_name
 from broker.operations.disconnection import Disconnector
 from broker.operations.users.account_scope import AccountScope
 from broker.operations.users.accounts import (
@@ -145,8 +146,6 @@ class UserChanges:
         if earlier:
             self._note(f"{quote(user_name)} keeps {_summarize(earlier)}, which the ACL file already had")
         self._warn_about_mistakes(user_name, rules)
-        if any(map(is_denial, rules)):
-            self._warn_about_logins({user_name})
         self._warn_all([*gaps, *self.scope.other_passwords(user_name, [accounts])])
         self._warn_all(accounts.warn_about_nested_names([user_name]))
         await self._readmit(user_name)
@@ -184,9 +183,7 @@ class UserChanges:
             notes=list(change.notes()),
             warnings=list(change.warnings(self._bans)),
         )
-        self._warn_about_logins(
-            {name for name, edit in change.edits.items() if edit.old or any(map(is_denial, edit.rules))}
-        )
+        self._warn_about_logins({name for name, edit in change.edits.items() if edit.old})
 
     async def set_password(self, user_name: str, password: str) -> None:
         check_user_name(user_name)
@@ -309,6 +306,8 @@ class UserChanges:
         self, subject: Subject, whom: str, rules: Sequence[str], old: Sequence[str] | None
     ) -> None:
         old = None if old is None else normalize_rules(old)
+        if rules and (isinstance(subject, str) or any("%u" in each for each in rules)):
+            check_rules_by_name(self._core, self.accounts.acl_path)
         gaps = self.scope.check_rules(subject, normalize_rules(rules), old)
         removed = await self.accounts.write_rules(subject, normalize_rules(rules), old)
         log.info("gave %s %s", whom, _summarize(self.accounts.rules_of(subject)))
@@ -316,7 +315,6 @@ class UserChanges:
         self._warn_all(gaps)
         if grants := [each for each in removed if not is_denial(each)]:
             self._note(f"removed {_summarize(grants)} of {whom}")
-        if grants or any(map(is_denial, normalize_rules(rules))):
             self._warn_about_logins({subject})
         if denials := [each for each in removed if is_denial(each)]:
             self._warn(f"removed {_summarize(denials)} of {whom}, so other rules may now grant those topics")

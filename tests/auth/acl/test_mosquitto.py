@@ -35,6 +35,8 @@ def random_rules(chance):
         levels = chance.choices([*LEVELS, "+", "+", "$x", *extra], k=chance.randint(0, 3))
         topic_filter = "/".join(levels + ["#"] * chance.randint(0, 1)) or "+"
         access = chance.choice(["read", "write", "readwrite", "deny", "read" if " " in topic_filter else ""])
+        if keyword == "topic" and access == "deny":  # such a useless denial would lock the user out
+            topic_filter = topic_filter.replace("%u", "a")
         lines.append(chance.choice([" ", "  "]).join([keyword, access, topic_filter, ""]))
     return chance.choice(["\n", "\r\n", "\n\n"]).join([*lines, "user admin", "topic #", "topic $x/#", ""])
 
@@ -109,7 +111,11 @@ async def test_random_file_gives_the_results_of_mosquitto(tmp_path, seed):
     identities = list(zip([None, "admin", *USERS], chance.sample(CLIENT_IDS, 9), strict=True))
     async with (
         serving(
-            tmp_path, random_rules(chance), "protocol.dollar_topics=$x/", listen="tcp://127.0.0.1:0"
+            tmp_path,
+            random_rules(chance),
+            "protocol.dollar_topics=$x/",
+            "protocol.strict_acl=false",
+            listen="tcp://127.0.0.1:0",
         ) as broker,
         mosquitto(tmp_path) as port,
     ):

@@ -16,8 +16,17 @@ class Site(Running):
     def http_port(self):
         return urlsplit(self.broker.http_address).port
 
-    def request(self, method, path, body=None, headers=()):
-        """Return the status and the body. A path without a leading slash is below /api/v1/."""
+    @property
+    def token(self):
+        return self.broker.config.http.token
+
+    def request(self, method, path, body=None, headers=None):
+        """Return the status and the body. A path without a leading slash is below /api/v1/.
+
+        Without *headers*, the request has the broker's token.
+        """
+        if headers is None:
+            headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
         with closing(HTTPConnection("127.0.0.1", self.http_port, WAIT)) as connection:
             target = path if path.startswith("/") else f"/api/v1/{path}"
             data = json.dumps(body) if isinstance(body, dict) else body

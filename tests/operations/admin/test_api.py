@@ -250,26 +250,26 @@ def test_pipelined_requests_are_answered_up_to_a_malformed_one(site):
     assert b'{"error":"the request line' in answer
 
 
-# Request headers, and the status without a token setting, with one, and with trust_loopback = false.
+# Request headers, and the status without a token setting and with one.
 ACCESS = [
-    ({}, (200, 200, 401)),
-    ({"Host": "localhost:1", "Origin": "http://localhost:1"}, (200, 200, 401)),
-    ({"Host": "localhost:1", "Origin": "http://localhost:2"}, (403, 403, 403)),
-    ({"Origin": "https://other.example"}, (403, 403, 403)),
-    ({"Origin": "null"}, (403, 403, 403)),
-    ({"Sec-Fetch-Site": "cross-site"}, (403, 403, 403)),
-    ({"Host": "other.example"}, (403, 401, 401)),
-    ({"Host": "other.example", "Origin": "http://other.example"}, (403, 401, 401)),
-    ({"X-Forwarded-For": "192.0.2.1"}, (403, 401, 401)),
-    ({"X-Forwarded-For": "192.0.2.1", "Authorization": "Bearer "}, (403, 401, 401)),
-    ({"X-Forwarded-For": "192.0.2.1", "Authorization": f"Bearer {TOKEN}"}, (403, 200, 200)),
-    ({"Authorization": "Bearer wrong"}, (200, 401, 401)),
+    ({}, (200, 401)),
+    ({"Host": "localhost:1", "Origin": "http://localhost:1"}, (200, 401)),
+    ({"Host": "localhost:1", "Origin": "http://localhost:2"}, (403, 403)),
+    ({"Origin": "https://other.example"}, (403, 403)),
+    ({"Origin": "null"}, (403, 403)),
+    ({"Sec-Fetch-Site": "cross-site"}, (403, 403)),
+    ({"Host": "other.example"}, (403, 401)),
+    ({"Host": "other.example", "Origin": "http://other.example"}, (403, 401)),
+    ({"X-Forwarded-For": "192.0.2.1"}, (403, 401)),
+    ({"X-Forwarded-For": "192.0.2.1", "Authorization": "Bearer "}, (403, 401)),
+    ({"X-Forwarded-For": "192.0.2.1", "Authorization": f"Bearer {TOKEN}"}, (403, 200)),
+    ({"Authorization": "Bearer wrong"}, (200, 401)),
 ]
 
 
-@pytest.mark.parametrize("mode", range(3))
+@pytest.mark.parametrize("mode", range(2))
 def test_access(start, mode):
-    sets = [f"http.token={TOKEN}", "http.trust_loopback=false"][:mode]
+    sets = [f"http.token={TOKEN}"][:mode]
     site = start("websocket.origins=https://other.example,http://other.example", *sets)
     for headers, statuses in ACCESS:
         assert site.request("GET", "/metrics", headers=headers)[0] == statuses[mode], headers
@@ -277,9 +277,12 @@ def test_access(start, mode):
 
 
 def test_only_routes_without_data_are_public(start):
-    site = start(f"http.token={TOKEN}", "http.trust_loopback=false")
+    site = start(f"http.token={TOKEN}")
     paths = site.get("openapi.json")["paths"]
     public = {
-        path for path in paths for method in paths[path] if site.request(method.upper(), path)[0] != 401
+        path
+        for path in paths
+        for method in paths[path]
+        if site.request(method.upper(), path, headers={})[0] != 401
     }
     assert public == {"/health", "/ready", "/accepting", "/api/v1/openapi.json"}

@@ -94,7 +94,7 @@ def test_https_with_a_token_and_a_renewed_certificate(start, ctl, tmp_path, caps
         return f"--cafile={tmp_path / name}"
 
     old = issue("old")
-    secure = [f"tls.certificate={tmp_path / 'pem'}", f"http.token={TOKEN}", "http.trust_loopback=false"]
+    secure = [f"tls.certificate={tmp_path / 'pem'}", f"http.token={TOKEN}"]
     url = start("http.listen=https://127.0.0.1:0", *secure).broker.http_address
     config = tmp_path / "broker.toml"
     config.write_text(f'tls.certificate = "pem"\n[http]\nlisten = "{url}"\ntoken = "{TOKEN}"\n')

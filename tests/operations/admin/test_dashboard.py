@@ -217,7 +217,7 @@ def test_a_refused_device_is_not_counted_as_offline(start, browser, tmp_path):
 def test_sign_in_and_lost_connection(start, browser):
     from playwright.sync_api import expect
 
-    site = start(f"http.token={TOKEN}", "http.trust_loopback=false")
+    site = start(f"http.token={TOKEN}")
     page = browser.new_page()
     page.goto(site.broker.http_address)
     for token, text in [("wrong", "the token is wrong"), (TOKEN, "MQTT clients")]:

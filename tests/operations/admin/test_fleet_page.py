@@ -123,7 +123,7 @@ def click_through(page, url, width):
 def test_reader_sees_present_rates_and_searches_topics(start, browser):
     from playwright.sync_api import expect
 
-    site = start(f"http.read_token={TOKEN}", "http.trust_loopback=false", "capacity.sweep_interval=0")
+    site = start(f"http.read_token={TOKEN}", "capacity.sweep_interval=0")
     site.publish_all(["home/Kitchen/light", "home/hall/light"], retain=True)
     site.connect("viewer", "news", qos=0)
     for seconds in (700, 120, 2):

@@ -120,8 +120,9 @@ def test_headings_of_other_products(site, ctl):
 def test_foreign_syntax_is_named_wherever_a_rule_is_written(ctl):
     write_sheet("read", ["a"])
     assert "'*' in 'a/*' is taken literally" in ctl(*IMPORT, "--deny=a/*", status=2)
-    assert "'*' in 'a/*' is taken literally" in ctl("rules", "ann", "--deny=a/*")
-    Path("rules").write_text("pattern deny a/${username}\n")
+    assert "'*' in 'a/*' is taken literally" in ctl("rules", "ann", "--read=a/*")
+    assert "would deny nothing" in ctl("rules", "ann", "--deny=a/*", status=1)
+    Path("rules").write_text("pattern read a/${username}\n")
     assert "'${username}' in" in ctl("reload")
 
 

@@ -35,7 +35,7 @@ def test_every_route_has_a_case(start):
 @pytest.mark.full
 @pytest.mark.parametrize("part", ["--phases=stateful", *(f"--include-path={each}" for each in find_paths())])
 def test_api_conforms_to_its_document(start, tmp_path, part):
-    site = start(f"http.token={TOKEN}", "http.trust_loopback=false")
+    site = start(f"http.token={TOKEN}")
     site.connect("0", "#", "$queue/0", user_name="ann")
     site.connect("away", "0", offline=True)
     site.publish_all(["0", "$queue/0"], b"\xff", retain=True)

@@ -228,7 +228,7 @@ def test_http_api_becomes_the_dashboard_with_a_token(convert):
         OPEN + "listener 9883\nprotocol http_api\nhttp_dir /usr/share/mosquitto/dashboard"
     )
     assert (config.addresses, config.http.listen) == (("tcp://*:1883",), "http://*:9883")
-    assert len(config.http.token) >= 32 and not config.http.trust_loopback
+    assert len(config.http.token) >= 32
     assert ":4: warning: protocol" in report and config.http.token not in report
 
 

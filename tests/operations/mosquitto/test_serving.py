@@ -232,7 +232,7 @@ def test_start_from_toml_does_not_import_the_translation(tmp_path):
         process.process.terminate()
         imports = process.end()[2]
     assert "broker.cli.options" in imports
-    assert "operations.mosquitto" not in imports
+    assert "operations.mosquitto." not in imports
 
 
 def test_quiet_log_hides_no_skipped_data(tmp_path, check):

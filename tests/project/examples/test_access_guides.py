@@ -76,12 +76,12 @@ def test_login_without_permissions_gets_only_what_the_file_grants(reader, headin
             f"pybroker pub -p {reader.ports['1883']} -u {user} -P {password} -t {topic} -m on{comment}"
         )
 
-    reader.run("touch acl")
     reader.run(reader.localize("pybroker -c broker.toml -p 1883  # keeps running"))
     publish("ann", "lamp")
     publish("bob", "devices/bob/state", "  # fails")
 
-    (reader.folder / "acl").write_text(re.search(r"pattern \w+ \S+%u/#", section(guide, heading))[0])
+    (reader.folder / "acl").write_text(re.search(r"pattern \w+ \S+%u/#", guide.read_text())[0])
+    (reader.folder / "broker.toml").write_text(f'acl.file = "acl"\n{settings}')
     reader.run("pybroker ctl reload")
     publish("bob", "devices/bob/state")
     publish("bob", "lamp", "  # fails")

@@ -75,9 +75,10 @@ def test_block_list_refuses_its_addresses_and_admits_no_stranger():
         return False
 
     [code] = blocks_under(ROOT / "docs/python/hooks.md", "Block an IP address", "python")
-    names = {}
-    exec(code, names)
-    with MqttBroker(hooks=[names["LoginWithBlockList"]()]) as mqtt:
+    [login] = blocks_under(ROOT / "docs/python/hooks.md", "Check passwords", "python")
+    names = {"__name__": "guide"}
+    exec(login + code, names)
+    with MqttBroker(hooks=[names["BlockList"](), names["Login"]()]) as mqtt:
         assert log_in("ann", "secret")
         for user_name, password in [("ann", "wrong"), ("ann", None), ("bob", None), (None, None)]:
             assert not log_in(user_name, password)
