@@ -162,7 +162,7 @@ LOG = "--set message_log.path={dir}/messages --set message_log.retention_bytes=1
 WAYS = {
     "no log, no lane": "--set capacity.fast_lane=false",
     "log": LOG,
-    "log, ack": f"{LOG} --set message_log.fsync=ack",
+    "log, interval": f"{LOG} --set message_log.fsync=interval",
 }
 
 

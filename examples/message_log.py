@@ -27,10 +27,10 @@ def lines(log: Path, kind: str) -> Iterator[dict[str, Any]]:
 
 async def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
-        hook = MessageLog(folder, fsync="ack", also=("program",))
+        hook = MessageLog(folder)
         async with Broker(listen="tcp://127.0.0.1:0", hooks=[hook]) as broker:
             for degrees in (21.5, 21.6):
-                # With fsync="ack" the message is on disk when this returns.
+                # The message is on disk when this returns.
                 await broker.publish("home/kitchen/temperature", str(degrees), qos=1)
             print("synced up to (epoch, offset)", hook.synced)
         for line in lines(Path(folder), "messages"):

@@ -1,7 +1,6 @@
 r"""Follow the message log with Spark, and publish an alarm for each high temperature.
 
-    pybroker --set message_log.path=log --set message_log.also=wills \
-        --set message_log.compress=false --set dedup.enabled=true
+    pybroker --set message_log.path=log --set message_log.compress=false --set dedup.enabled=true
     python examples/spark_alarms.py log 1883 checkpoint
     mosquitto_sub -t 'alarms/#' -v & mosquitto_pub -t plant/oven -m '{"temperature": 121.5}'
 

@@ -19,11 +19,12 @@ class MessageLog(Section):
         "broker"
     )
     """Name of this broker in file names. Brokers that share a folder need different names."""
-    fsync: Literal["none", "interval", "ack"] = "interval"
-    """When records are synced to disk: when a segment closes (`none`), every `fsync_interval`, or before the
-    message's PUBACK or PUBREC is sent (`ack`)."""
+    fsync: Literal["auto", "ack", "interval", "none"] = "auto"
+    """When records are synced to disk. `auto` and `ack` sync a message before its PUBACK or PUBREC. While the
+    log cannot be written, `auto` lets traffic go on, and `ack` refuses QoS 1 and 2. `interval` syncs every
+    `fsync_interval`, and `none` when a segment closes."""
     fsync_interval: Timeout = 0.2
-    """Time between syncs. A power loss can lose the records of this period."""
+    """Time between syncs for records that no acknowledgement waits for. A power loss can lose that much."""
     compress: bool = True
     """Compress closed segments with gzip."""
     segment_bytes: Size = 64 * MIB
@@ -31,8 +32,8 @@ class MessageLog(Section):
     segment_seconds: Timeout = 60.0
     """Close a segment after this time. Segments also close at the end of each hour."""
     overflow: Literal["drop", "block"] = "drop"
-    """What to do when the write queue is full: drop records and write a gap marker that counts them, or stop
-    reading from publishers."""
+    """What happens when the write queue is full, to a message that does not wait for a sync: drop it and
+    count it in a gap marker, or stop reading from its publisher."""
     maximum_records: Positive = 100_000
     """Maximum number of records in the write queue."""
     maximum_bytes: Size = 64 * MIB
@@ -44,7 +45,7 @@ class MessageLog(Section):
     max_payload: Annotated[Count, BYTES] = 0
     """Truncate logged payloads to this size. 0 keeps them whole."""
     also: tuple[Literal["wills", "program", "sys"], ...] = ()
-    """Also log wills, messages published by the embedding program, or `$SYS` messages."""
+    """List `sys` to log `$SYS` messages too. Wills and the program's messages are always logged."""
     deliveries: Literal["none", "dropped", "acked", "all"] = "dropped"
     """Delivery events to log. `dropped` logs drops, `acked` adds acknowledgements, and `all` adds sends."""
     sample: Positive = 1

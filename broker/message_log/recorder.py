@@ -48,7 +48,7 @@ class RecorderOptions:
     epoch: int
     format: Callable[[int, Record], bytes]
     format_run: Callable[[int, Record], list[bytes]] | None = None  # for a record of several messages
-    fsync: str = "interval"  # none, interval or ack
+    fsync: str = "interval"  # or none
     fsync_interval: float = 0.2  # seconds
     gz: bool = False
     segment_bytes: int = 64 << 20

@@ -46,13 +46,21 @@ AckSubject = list[Message] | Message | StoredRun | HeldAck | None
 class GateEntry:
     """A packet, or a run of packets, that waits for a journal batch."""
 
-    __slots__ = ("batch", "data", "run_length", "subject")
+    __slots__ = ("batch", "data", "logged", "run_length", "subject")
 
-    def __init__(self, batch: int, data: bytes, subject: AckSubject, run_length: int) -> None:
+    def __init__(
+        self,
+        batch: int,
+        data: bytes,
+        subject: AckSubject,
+        run_length: int,
+        logged: asyncio.Future[None] | None = None,
+    ) -> None:
         self.batch = batch
         self.data = data
         self.subject = subject
         self.run_length = run_length  # 0 for a packet that is not part of a run
+        self.logged = logged  # a run from the fast lane also waits for this, as a `HeldAck` does
 
 
 def _is_heavy(gate: deque[GateEntry]) -> bool:
@@ -149,7 +157,11 @@ class Gate:
             entry = entries[0]
             subject = entry.subject
             failure = None
-            if isinstance(subject, HeldAck):
+            if entry.logged is not None:
+                if not entry.logged.done():
+                    return entry.logged
+                failure = future_error(entry.logged)
+            elif isinstance(subject, HeldAck):
                 if not subject.future.done():
                     return subject.future
                 failure = future_error(subject.future)
@@ -200,7 +212,7 @@ class Gate:
         elif isinstance(subject, list):
             messages = subject
         else:
-            messages = [subject]
+            messages = [subject] * (entry.run_length or 1)
         refusals = []
         start = 0
         for message in messages:

@@ -129,9 +129,9 @@ async def test_refused_messages_are_not_logged_and_qos_2_is_logged_once(tmp_path
     assert [(line["t"], line["d"]) for line in messages(tmp_path)] == [("once", 0), ("again", 1)]
 
 
-@pytest.mark.parametrize("also", [(), ("wills",), ("program",), ("sys",), ("wills", "program", "sys")])
+@pytest.mark.parametrize("also", [(), ("sys",)])
 @run_async
-async def test_wills_the_program_and_sys_are_opt_in(tmp_path: Path, also: tuple[str, ...]) -> None:
+async def test_sys_is_opt_in(tmp_path: Path, also: tuple[str, ...]) -> None:
     async with logging_broker(tmp_path, also=also) as (broker, _):
         peer = Peer(broker)
         await peer.connect("c", will=Will("will", b"w"))
@@ -140,8 +140,7 @@ async def test_wills_the_program_and_sys_are_opt_in(tmp_path: Path, also: tuple[
         await broker.publish("program", b"p")
         broker._service(SysTopics).publish()
     found = messages(tmp_path)
-    kinds = {"wills": "will", "program": "program"}
-    assert [line["t"] for line in found if "$SYS" not in line["t"]] == [kinds[w] for w in also if w in kinds]
+    assert [line["t"] for line in found if "$SYS" not in line["t"]] == ["will", "program"]
     assert any(line["t"].startswith("$SYS/") for line in found) is ("sys" in also)
     assert all(("c" in line) is (line["t"] == "will") for line in found)
 
@@ -394,7 +393,7 @@ async def test_an_acknowledgement_comes_after_its_sync(tmp_path: Path) -> None:
         (path,) = open_folder(tmp_path, "messages").iterdir()
         assert safe == path.stat().st_size
         assert await broker.publish("program", b"", qos=1) == 0x10
-    assert offsets(tmp_path) == list(range(5))
+    assert offsets(tmp_path) == list(range(6))
 
 
 @run_async
@@ -511,7 +510,7 @@ def notes_in(store: Path) -> list[Any]:
 async def test_hanging_disk_keeps_the_folder_locked(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     disk = trouble()
     with mock.patch.object(hook_module, "STOP_TIMEOUT_SECONDS", 0.02):
-        async with logging_broker(tmp_path, disk=disk) as (broker, log):
+        async with logging_broker(tmp_path, disk=disk, fsync="interval") as (broker, log):
             disk.held.clear()
             peer = Peer(broker)
             await peer.connect("c")
@@ -529,7 +528,7 @@ async def test_hanging_disk_keeps_the_folder_locked(tmp_path: Path, caplog: pyte
 @run_async
 async def test_log_overflow_marks_gap_in_a_broker(tmp_path: Path) -> None:
     disk = trouble()
-    async with logging_broker(tmp_path, disk=disk, maximum_records=10) as (broker, log):
+    async with logging_broker(tmp_path, disk=disk, maximum_records=10, fsync="interval") as (broker, log):
         peer = Peer(broker)
         await peer.connect("c")
         disk.held.clear()
@@ -545,28 +544,6 @@ async def test_log_overflow_marks_gap_in_a_broker(tmp_path: Path) -> None:
     (gap,) = [line["gap"] for line in found if "gap" in line]
     assert gap + sum("t" in line for line in found) == 102
     assert offsets(tmp_path) == list(range(len(found)))
-
-
-@run_async
-async def test_ack_mode_refuses_on_overflow_and_leaves_no_gap(tmp_path: Path) -> None:
-    disk = trouble()
-    async with logging_broker(tmp_path, disk=disk, maximum_records=10, fsync="ack") as (broker, _):
-        peer = Peer(broker)
-        await peer.connect("c")
-        disk.held.clear()
-        peer.send(*[Publish(f"t/{n}", b"", 1, packet_id=n + 1) for n in range(100)])
-        await until(lambda: peer_answers(broker) == 100)
-        disk.held.set()
-        codes = [(await peer.expect(Puback)).reason_code for _ in range(100)]
-        assert set(codes) == {0x10, ReasonCode.QUOTA_EXCEEDED}
-    logged = [line["t"] for line in messages(tmp_path)]
-    assert logged == [f"t/{n}" for n, code in enumerate(codes) if code == 0x10]
-
-
-def peer_answers(broker: Broker) -> int:
-    """Acknowledgements in the gate of the one client."""
-    gate = broker.clients["c"].output.gate
-    return len(gate.entries) if gate else 0
 
 
 @pytest.mark.parametrize("fsync", ["interval", "ack"])
@@ -613,7 +590,7 @@ def test_trouble_has_no_effect_on_others() -> None:
     assert Trouble.write_error == 0
 
 
-@pytest.mark.parametrize("fsync", ["none", "interval", "ack"])
+@pytest.mark.parametrize("fsync", ["none", "interval", "ack", "auto"])
 @run_async
 async def test_the_opening_event_names_fsync(tmp_path: Path, fsync: str) -> None:
     async with logging_broker(tmp_path, fsync=fsync):

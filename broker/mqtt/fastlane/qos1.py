@@ -2,7 +2,7 @@
 
 Packets are collected for each list of recipients. Every recipient then gets the whole run with consecutive
 Packet Identifiers of its own, or queues it if it is offline or has a backlog. If a durable session receives
-the run, the publisher's PUBACKs wait for the journal.
+the run, the publisher's PUBACKs wait for the journal. They also wait for the message log's sync.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ class Qos1Path:
     ) -> None:
         self._clock = core.clock
         self._journal = core.journal
+        self._run_holder = core.hooks.run_holder
         self._stats = core.stats
         self._session_context = core.sessions.context
         self._route_cache = route_cache
@@ -40,9 +41,11 @@ class Qos1Path:
         self._blocks = blocks
 
     def accepts_from(self, client: Client) -> bool:
-        """Return False if a packet might be refused: its identifier may be held, or the store has failed."""
+        """Return False if a packet might be refused or slowed, as when its identifier may be held."""
         session = client.session
         if session is None or self._journal.failure is not None:
+            return False
+        if self._run_holder is not None and not self._run_holder._has_room_for_run():
             return False
         return not session.inflight.held
 
@@ -194,7 +197,12 @@ class Qos1Path:
     def send_pubacks(self, client: Client, pubacks: bytes, stored_run: StoredRun | None) -> None:
         """Queue *pubacks* behind earlier acknowledgements, to leave once *stored_run* is committed."""
         batch = 0 if stored_run is None else self._journal.require_commit(-1)
-        client.output.put_ack(pubacks, batch, stored_run, len(pubacks) // ACK_BYTES)
+        count = len(pubacks) // ACK_BYTES
+        logged = None if self._run_holder is None else self._run_holder._hold_run()
+        if logged is None:
+            client.output.put_ack(pubacks, batch, stored_run, count)
+        else:
+            client.output.put_after_commit(batch, pubacks, stored_run, count, logged)
 
     def forward(self, recipients: AckedRecipients, run: MixedRun | UniformRun) -> StoredRun | None:
         """Send or queue *run* for recipients that have room. Return the copy that durable sessions share."""
