@@ -365,7 +365,13 @@ def make_journal(config: Config, clock: Callable[[], float]) -> Journal:
 
         risks = Risks(not fsync_policy.syncs_always, config.store.delay_retained)
         store = SqliteStore(config.store.path, fsync_policy.lowest, f"pybroker {VERSION}", risks)
-    return Journal(store, fsync_policy, clock, may_postpone=config.limits.queue_full != "refuse")
+    return Journal(
+        store,
+        fsync_policy,
+        clock,
+        may_postpone=config.limits.queue_full != "refuse",
+        refuses_unstored=config.store.on_failure == "refuse",
+    )
 
 
 async def open_store(core: Core) -> list[Session]:

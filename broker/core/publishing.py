@@ -36,7 +36,7 @@ from broker.hook.hooks import Hooks
 from broker.hook.validation import combine_futures, combine_holds, future_error
 from broker.packet.message import NEVER_ROUTED, Message
 from broker.session.manager import SessionManager
-from broker.session.room import check_room, needs_check
+from broker.session.room import check_room, is_owed_offline, needs_check
 from broker.session.session import Session
 from broker.store.journal import Journal
 from broker.store.waiters import FutureWaiter
@@ -115,9 +115,10 @@ class PublishPipeline:
         if qos:
             try:
                 message = receipt.message
-                # An ordinary message may wait in memory for a stalled disk, but a queue promises storage.
-                ends_at_stall = message is not None and not self._sinks.promise_storage(message.topic_name)
-                await self._journal.wait_committed(receipt.batch, message, ends_at_stall=ends_at_stall)
+                is_job = message is None or self._sinks.promise_storage(message.topic_name)
+                await self._journal.wait_committed(receipt.batch, message, ends_at_stall=not is_job)
+                if self._journal.is_stalled and message is not None and self._needs_disk(message):
+                    await self._journal.wait_committed(receipt.batch, message)
                 if hold.acknowledgement is not None:
                     # Other publishers may share these futures, so a cancelled caller must not cancel them.
                     await asyncio.shield(hold.acknowledgement)
@@ -271,6 +272,8 @@ class PublishPipeline:
             if self._journal.failure is not None and not was_held and self._may_skip_commit(message):
                 # Waiting for a failing disk would stop the live traffic too.
                 batch = 0
+                if self._journal.is_stalled and self._needs_disk(message):
+                    hold = combine_holds(hold, Hold(self._journal.caught_up()))
         if batch or sinks or hold is not None:
             hold = receipt.hold if hold is None else combine_holds(hold, receipt.hold)
             receipt = Receipt(receipt.matched, batch, hold, receipt.properties, routed or message)
@@ -280,6 +283,20 @@ class PublishPipeline:
 
     def _may_skip_commit(self, message: Message) -> bool:
         return self._journal.answers_from_memory and not self._sinks.promise_storage(message.topic_name)
+
+    def _needs_disk(self, message: Message) -> bool:
+        """Return True if only memory would hold the message now, and `store.on_failure` forbids that."""
+        if not self._journal.refuses_unstored:
+            return False
+        is_retained = message.retain and bool(message.payload) and not self._hook_retains
+        if is_retained and not self._router.retained.can_store(message):
+            return True
+        route = self._router.recipients(message.topic_name)
+        return is_owed_offline(route, message, is_failing=self._journal.failure is not None)
+
+    def promises_storage(self, message: Message) -> bool:
+        """Return True if the message's acknowledgement must go on waiting for a stalled disk."""
+        return self._sinks.promise_storage(message.topic_name) or self._needs_disk(message)
 
     def _tell_hooks(self, source: Source, message: Message, dup: bool) -> Hold | None:
         if not self._hooks.on_taken.is_handled:
@@ -358,7 +375,8 @@ class PublishPipeline:
         """Give a message to one session without routing it. Pass the receipt to `wait_for`."""
         self._journal.check_open()
         self._admission.start_expiry(message)
-        if message.qos and session.state_recorder is not None and not self._may_postpone(message):
+        may_wait = self._may_postpone(message) and (session.connected or not self._journal.refuses_unstored)
+        if message.qos and session.state_recorder is not None and not may_wait:
             self._journal.check_writable()
             if not self._journal.has_room(message.size):
                 raise self._journal.full_error()
@@ -402,6 +420,8 @@ class PublishPipeline:
         may_postpone = self._may_postpone(message)
         is_retained = message.retain and not self._hook_retains
         if cannot_store and (is_stored or (is_retained and not self._journal.may_postpone)):
+            return True
+        if not self._journal.is_stalled and self._needs_disk(message):
             return True
         route = self._router.recipients(message.topic_name)
         subscribers = [subscription.subscriber for subscription in route.direct]

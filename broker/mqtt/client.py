@@ -96,7 +96,7 @@ class ClientContext(OutputContext):
     fast_lane_first_bytes: tuple[int, ...] = ()  # of the packets that it is offered even if they arrive alone
     # Revokes a message that could not be stored, and returns the negative acknowledgement.
     reject_unstored: Callable[[Client, bytes, Message | None, Exception], bytes | None]
-    promise_storage: Callable[[str], bool] = lambda topic_name: False  # see `SinkRegistry.promise_storage`
+    promises_storage: Callable[[Message], bool] = lambda message: False  # as in `PublishPipeline`
     hasten_cleanup: Callable[[Client], bool] = lambda client: False  # see `MqttServer.hasten_cleanup`
     on_delivered: Callable[[str, Message, int], None] | None = None
     warnings: LogLimiter = field(default_factory=lambda: LogLimiter(log))
@@ -608,7 +608,7 @@ class Client:
         self.abort_on_internal_error(error, "write loop")
 
     def promises_storage(self, message: Message) -> bool:
-        return self.context.promise_storage(message.topic_name)
+        return self.context.promises_storage(message)
 
     def build_negative_ack(self, ack: bytes, message: Message | None, failure: Exception) -> bytes | None:
         return self.context.reject_unstored(self, ack, message, failure)

@@ -177,16 +177,25 @@ class Gate:
                 entries.extendleft(reversed(self._refuse_entry(entry, failure)))
         return None
 
-    def waive_commits(self) -> None:
-        """Let QoS 1 packets leave without their commit, except the acknowledgements of jobs."""
-        for entry in self.entries:
-            is_qos_1 = entry.data[0] & TYPE_AND_QOS_MASK == PUBLISH_QOS_1
-            subject = entry.subject.message if isinstance(entry.subject, HeldAck) else entry.subject
-            is_job = isinstance(subject, list) or (
-                isinstance(subject, Message) and self._owner.promises_storage(subject)
-            )
-            if is_qos_1 or (entry.data[0] == PUBACK and not is_job):
+    def waive_commits(self, send: Callable[[GateEntry], None]) -> None:
+        """Send the QoS 1 messages, and let each PUBACK that promises no storage leave without its commit."""
+        remaining: deque[GateEntry] = deque()
+        for entry in tuple(self.entries):
+            if entry.data[0] & TYPE_AND_QOS_MASK == PUBLISH_QOS_1 and not self._is_closed:
+                self._adjust_size(-len(entry.data))
+                send(entry)
+                continue
+            if entry.data[0] == PUBACK and not self._promises_storage(entry.subject):
                 entry.batch = 0
+            remaining.append(entry)
+        self.entries = remaining
+
+    def _promises_storage(self, subject: AckSubject) -> bool:
+        if isinstance(subject, HeldAck):
+            subject = subject.message
+        if isinstance(subject, StoredRun):
+            return any(self._owner.promises_storage(message) for message in subject.decode())
+        return isinstance(subject, list) or (subject is not None and self._owner.promises_storage(subject))
 
     def fail(self, batch: int, failure: Exception, send: Callable[[GateEntry], None]) -> None:
         """Turn the acknowledgements of the batches up to *batch* into refusals, and send QoS 1 messages."""

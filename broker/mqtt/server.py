@@ -506,6 +506,6 @@ def build_client_context(
         fast_lane=fast_lane.consume if fast_lane.enabled and use_fast_lane else no_fast_lane,
         fast_lane_first_bytes=fast_lane.uniform_first_bytes if fast_lane.enabled and use_fast_lane else (),
         on_delivered=core.hooks.on_delivered if core.hooks.on_delivered.is_handled else None,
-        promise_storage=core.sinks.promise_storage,
+        promises_storage=core.publishing.promises_storage,
         reject_unstored=partial(reject_unstored_publish, core),
     )

@@ -8,6 +8,7 @@ from typing import Any
 from broker.packet.message import Message
 from broker.session.context import SessionContext
 from broker.session.flow_control import FlowControl, PacedPublisher, queue_full_error
+from broker.session.queue_limits import exceeds, fits_disk, maximum_bytes
 from broker.session.session import Session
 from broker.store.budget import MIN_SHARED_BYTES, SMALL_MESSAGE_BYTES
 from broker.topic.subscription import Subscription
@@ -20,6 +21,27 @@ def needs_check(context: SessionContext, size: int) -> bool:
         return context.queue_full == "refuse"
     is_pressed = bool(context.flow.congested) or context.budget.used > context.budget.pressure_from
     return is_pressed or size > SMALL_MESSAGE_BYTES
+
+
+def is_owed_offline(route: Route[Any], message: Message, is_failing: bool) -> bool:
+    """Return True if an offline session whose own queue has room could not put the message on the disk."""
+    subscriptions = list(route.direct)
+    for group in route.groups:
+        members = [subscription for _, subscription in group]
+        if all(_is_offline(member) for member in members):
+            subscriptions += members
+    for subscription in subscriptions:
+        session = subscription.subscriber
+        if subscription.qos and isinstance(session, Session) and not session.connected:
+            cost = message.size + session.context.overhead
+            is_stored = not (is_failing or session.postponed_bytes) and fits_disk(session, message)
+            if not (is_stored or exceeds(session, maximum_bytes(session), 1, cost)):
+                return True
+    return False
+
+
+def _is_offline(subscription: Subscription) -> bool:
+    return isinstance(subscription.subscriber, Session) and not subscription.subscriber.connected
 
 
 def check_room(

@@ -33,7 +33,7 @@ from broker.store.pacing import DELIVERY_TABLES, PACED_TABLES, CommitPacer
 from broker.store.postponed import Postponed
 from broker.store.rows import encode_changes, message_row
 from broker.store.stall import STALL_CHECK_SECONDS, StallDetector
-from broker.store.waiters import FUTURE_WAITERS, CommitOrStallWaiter, FutureWaiter
+from broker.store.waiters import FUTURE_WAITERS, CatchUpWaiter, CommitOrStallWaiter, FutureWaiter
 from broker.store.writer import WriterThread
 
 log = logging.getLogger("broker.store")
@@ -84,16 +84,19 @@ class Journal:
     journal only in the event loop's thread. Without a store, callers make no changes.
 
     While the disk is full, failing or stalled, callers keep new messages out of the batches if the journal
-    `may_postpone` them. See postponed.py.
+    `may_postpone` them. See postponed.py. If it `refuses_unstored`, callers do not acknowledge a postponed
+    message that is retained or owed to an offline session.
     """
 
     def __init__(
         self, store: DurableStore | None, fsync_policy: FsyncPolicy, clock: Callable[[], float],
-        may_postpone: bool = False,
+        may_postpone: bool = False, refuses_unstored: bool = False,
     ) -> None:  # fmt: skip
         self.store = store
         self.may_postpone = may_postpone and store is not None
+        self.refuses_unstored = refuses_unstored and store is not None
         self.postponed = Postponed()
+        self._catch_up: CatchUpWaiter | None = None
         self.revoke_retained: Callable[[Message], None] = lambda message: None  # set by the retained store
         self.fsync_policy = fsync_policy
         self._clock = clock
@@ -388,6 +391,18 @@ class Journal:
     def answers_from_memory(self) -> bool:
         """True while changes to sessions and retained messages are confirmed without waiting for the disk."""
         return self.failure is not None and self.may_postpone
+
+    @property
+    def is_stalled(self) -> bool:
+        """True if the `failure` is only a commit that has not ended yet."""
+        return self.failure is not None and self.failure is self._stall.error
+
+    def caught_up(self) -> asyncio.Future[None]:
+        """Return a shared future that completes when a stalled disk has taken the postponed messages."""
+        if self._catch_up is None or self._catch_up.is_closed:
+            self._catch_up = CatchUpWaiter(self.postponed, lambda: self.pending_batch)
+            self.add_waiter(self._catch_up)
+        return self._catch_up.future
 
     def add_waiter(self, waiter: CommitWaiter, batch: int = 0, may_await_subscribers: bool = False) -> None:
         """Notify *waiter* of each failure, and of each commit from *batch* on, until it returns False.
@@ -709,6 +724,7 @@ class Journal:
         if self._stall.error is not None:
             if self.failure is self._stall.error:
                 self.failure = None
+                self.postponed.is_blocked = False
             log.warning("the commit ended after %.0f s", self._stall.end_stall())
         (changes, fsync), self._in_progress = self._in_progress, ({}, Fsync.NEVER)
         if failure is not None:
@@ -775,7 +791,9 @@ class Journal:
         self._reported_failure = failure
         if is_news:
             effect = "requests that need the store are refused"
-            if self.may_postpone:
+            if self.may_postpone and self.refuses_unstored:
+                effect = "live traffic goes on, but messages that need the disk are not acknowledged"
+            elif self.may_postpone:
                 effect = "messages and sessions are kept in memory, and queues refuse jobs"
             log.error("%s; until it can be written again, %s", failure, effect)
             self.on_status_change(failure)

@@ -221,6 +221,10 @@ class MemoryRetainedStore:
             if growth + (self._overhead if entry is None else 0) > self._shortage.live_room(on_disk):
                 raise self._shortage.limit_error(on_disk)
 
+    def can_store(self, message: Message) -> bool:
+        """Return False if the disk cannot take the message now."""
+        return self.rows is None or self.rows.can_write(message.topic_name, retained_size(message))
+
     def free_slots(self, size: int) -> int:
         """Return how many messages that total *size* bytes `put_encoded` may store. If 0, use `put`."""
         shortage = self._shortage

@@ -83,7 +83,7 @@ class RetainedRows:
             self._write(topic_name, message, retained_size(message))
 
     def _write_or_postpone(self, topic_name: str, message: Retained, size: int, may_postpone: bool) -> bool:
-        if self._can_write(topic_name, size) or not may_postpone:
+        if self.can_write(topic_name, size) or not may_postpone:
             self._write(topic_name, message, size)
             return True
         self._postponed[topic_name] = message
@@ -124,7 +124,7 @@ class RetainedRows:
     def write_next(self) -> bool:
         topic_name, message = next(iter(self._postponed.items()))
         size = retained_size(message)
-        if not self._can_write(topic_name, size):
+        if not self.can_write(topic_name, size):
             self._postponed.move_to_end(topic_name)  # the next may be smaller
             return False
         self._forget_waiting(topic_name)
@@ -134,7 +134,8 @@ class RetainedRows:
             self._journal.require_fsync(self._journal.fsync_policy.level_for(topic_name))
         return True
 
-    def _can_write(self, topic_name: str, size: int) -> bool:
+    def can_write(self, topic_name: str, size: int) -> bool:
+        """Return False if a message of this size has to wait in memory."""
         journal = self._journal
         if journal.failure is not None or not journal.has_room(size):
             return False

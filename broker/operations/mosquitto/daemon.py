@@ -60,6 +60,7 @@ def _store(config: MosquittoConfig, log_file: str | None) -> Table:
     local_ids = {scope.heading.word: scope.text("local_clientid") for scope in config.bridges}
     return {
         "path": os.path.join(folder, "pybroker.db" if name == DEFAULT_DATABASE else f"pybroker-{name}"),
+        "on_failure": "memory",
         "import_from": source,
         "import_bridges": [
             f"{re.sub(r'[^A-Za-z0-9_.-]', '_', name)}={each}" for name, each in local_ids.items() if each
