@@ -138,10 +138,10 @@ class Stats:
         self.payload_received += size
         self.payload_sent += size * copies
 
-    def drop(self, reason: str) -> None:
-        """Count one dropped message."""
-        self.dropped[reason] += 1
-        self.drops += 1
+    def drop(self, reason: str, count: int = 1) -> None:
+        """Count dropped messages."""
+        self.dropped[reason] += count
+        self.drops += count
 
     def refuse(self, now: float, address: str, client_id: str, error: Exception) -> None:
         """Count one refused connection."""

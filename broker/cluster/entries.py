@@ -23,6 +23,7 @@ QOS_MASK = 3
 RETAIN = 4
 DIRECT = 8  # the entry is for ordinary subscriptions too
 KEEP = 16  # the entry replaces or deletes the retained message of its topic
+WILL = 32  # see late_wills.py
 
 # A position is a batch's sequence and an entry's index in one number.
 INDEX_BITS = 16

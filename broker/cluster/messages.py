@@ -1,7 +1,8 @@
 """Takes messages from the publish pipeline and sends them to all nodes.
 
 QoS 1 and 2 go through the log, even to subscribers on this node. QoS 0 is delivered here at once, and sent to
-the other nodes without being stored. To retain it, the log gets a second entry, which is not routed.
+the other nodes without being stored. To retain it, the log gets a second entry, which is not routed
+unless it follows a will; see late_wills.py.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Sequence
 
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import NatsConnection
-from broker.cluster.entries import DIRECT, KEEP, Addressee, Codec, encode_properties
+from broker.cluster.entries import DIRECT, KEEP, WILL, Addressee, Codec, encode_properties
 from broker.cluster.errors import Fenced
 from broker.cluster.groups import Groups
 from broker.cluster.outbox import Batch, Outbox
@@ -98,7 +99,7 @@ class ClusterDistributor:
         is_event = source is SYS and message.topic_name.startswith(EVENT_PREFIX)
         if not is_event and (source.origin == "sys" or message.topic_name.startswith(LOCAL_PREFIX)):
             return self._local.distribute(source, message, retain)
-        hold = self._submit(message, retain, append_id)
+        hold = self._submit(message, retain, append_id, is_will=source.origin == "will")
         return MATCHED if hold is None else Receipt(hold=hold, message=message)
 
     async def resume(self) -> None:
@@ -107,7 +108,7 @@ class ClusterDistributor:
     def has_subscribers(self, topic_name: str) -> bool:
         return True  # other nodes may have some
 
-    def _submit(self, message: Message, retain: bool, append_id: str) -> Hold | None:
+    def _submit(self, message: Message, retain: bool, append_id: str, is_will: bool) -> Hold | None:
         if self._overflowed:
             self._overflowed.clear()
         if not (self.has_joined and self._lease.is_held()):
@@ -115,6 +116,8 @@ class ClusterDistributor:
         members = self._groups.choose(message) if self._groups.members else ()
         is_live = not (message.qos or append_id)
         flags = DIRECT | KEEP if retain and not is_live else DIRECT
+        if is_will:
+            flags |= WILL
         entry = self._codec.encode(message, flags, members)
         if retain:
             self._quota.count_retained(message)
@@ -174,6 +177,8 @@ class ClusterDistributor:
             room = self.live.room or (self._log.outbox.room if retain else None)
         else:
             self.dropped += 1
+        if retain:
+            self._log.late_wills.note_live(message.topic_name)
         self._router.route(message, to_groups=False)
         for _, members in parts:
             for addressee in members:

@@ -156,7 +156,7 @@ class Quota:
 
     async def _poll(self) -> None:
         capacity = self._capacity
-        is_short = self._excess_bytes() > 0
+        is_short = self._current().excess_bytes(on_disk=True) > 0
         if monotonic() - self._measured_at > (SHORT_MEASURE_SECONDS if is_short else MEASURE_SECONDS):
             with suppress(NoAnswer):  # the servers may be electing a leader
                 await capacity.measure()
@@ -184,13 +184,8 @@ class Quota:
         for stream in capacity.streams:
             stream.must_free_room = used > total // 4
         self._report()
-        if (excess := self._excess_bytes()) > 0:
+        if (excess := self._current().excess_bytes(on_disk=True)) > 0:
             self.on_excess(excess)
-
-    def _excess_bytes(self) -> int:
-        """Return by how much the data exceeds three quarters of its room. It is negative otherwise."""
-        used, ceiling = self._current().usage(on_disk=True)
-        return used - ceiling * 3 // 4
 
     def _report(self) -> None:
         was_full = self.is_full

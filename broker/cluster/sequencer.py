@@ -11,9 +11,10 @@ from itertools import takewhile
 from broker.cluster.batch_format import EMPTY_BATCH, PLAIN, kept_entries, read_index
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import Stored
-from broker.cluster.entries import INDEX_BITS, Addressee, Codec, Entry, end_of
+from broker.cluster.entries import FLAGS_OFFSET, INDEX_BITS, Addressee, Codec, Entry, end_of
 from broker.cluster.errors import ClusterError, Fenced
 from broker.cluster.follower import RECORD_OVERHEAD_BYTES, Follower
+from broker.cluster.late_wills import LateWills
 from broker.cluster.members import Members
 from broker.cluster.outbox import Batch, Outbox
 from broker.cluster.retained import RetainedMessages
@@ -63,6 +64,7 @@ class Sequencer:
         self.outbox = Outbox(stream.nats, core.budget, self._append, tick)
         self.follower = Follower(stream, self._apply)
         self.retained = RetainedMessages(core)
+        self.late_wills = LateWills(self._lease, self._flush_and_catch_up)
         log_bytes = core.config.cluster.log_bytes
         self.trimmer = Trimmer(stream, log_bytes, self.follower, members, self.retained, snapshots)
         self.sieve = Sieve(lambda key: False)
@@ -79,6 +81,7 @@ class Sequencer:
         self.outbox.reset()
         self.follower.reset()
         self.retained.reset()
+        self.late_wills.reset()
         self.trimmer.reset()
         self._routing = asyncio.Lock()
 
@@ -109,6 +112,10 @@ class Sequencer:
     async def catch_up(self) -> None:
         """Wait until everything that was stored before this call has been routed."""
         await self.follower.catch_up()
+
+    async def _flush_and_catch_up(self) -> None:
+        await self.flush()
+        await self.catch_up()
 
     async def reach(self, position: int) -> None:
         """Wait until a saved position is routed here, or a write proves that NATS has lost it."""
@@ -197,6 +204,7 @@ class Sequencer:
         tree = self._core.tree
         overflowed = self._core.flow.overflowed
         decode = self._codec.decode
+        late_wills = self.late_wills
         yield_at = monotonic() + self._slice_seconds
         index = read_index(data)
         if sequence:
@@ -207,6 +215,12 @@ class Sequencer:
         while (number := next(numbers, None)) is not None:
             position = sequence << INDEX_BITS | number
             message, is_direct, members = decode(data, start + offsets[number])
+            if not sequence:
+                if is_direct and message.retain:
+                    late_wills.note_live(message.topic_name)
+            elif late_wills.ahead:
+                flags = data[start + offsets[number] + FLAGS_OFFSET]
+                is_direct |= late_wills.must_repeat(message.topic_name, flags)
             if is_direct:
                 router.route(message, to_groups=False)
                 if overflowed:

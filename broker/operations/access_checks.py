@@ -43,7 +43,7 @@ def _find_mistakes(
             yield f"{text}, but {_describe_claimed_names(listener)}"
 
 
-def check_rules_by_name(core: Core, path: str) -> None:
+def check_rules_by_name(core: Core, path: str | None) -> None:
     """Raise ConfigError if the ACL file at *path* must not get a rule that depends on the User Name."""
     config = core.config
     for listener, acl in zip(config.listener_settings, config.listener_acls, strict=True):

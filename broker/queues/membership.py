@@ -45,6 +45,7 @@ class Membership(ABC):
         self._context = context
         self._logs = context.logs
         self._policies = policies
+        context.logs.clients.is_expected_back = self.is_expected_back
         self._consumers: dict[Cursor, BaseConsumer] = {}
         self._feeds: dict[str, dict[Member, Feed]] = {}  # of the connected members, by log name
         self._waiting: dict[Member, Feed] = {}  # connected members without a consumer
@@ -239,6 +240,23 @@ class Membership(ABC):
         if log_name not in self._logs:
             undo.callback(self._logs.delete, log_name)
         return self._logs.open(log_name)
+
+    def is_expected_back(self, name: str) -> bool:
+        """Return True if a full queue must keep this client's unread messages.
+
+        Being connected is not enough, or one viewer that hangs could stop the queue's publishers.
+        """
+        client = self._logs.clients.get(name)
+        if client is None:
+            return False
+        if client.persistent and client.user_name == PROGRAM:
+            return True
+        session = self._context.core.sessions.get(name)
+        return self._has_remote_session(client) if session is None else session.expiry_interval > 0
+
+    def _has_remote_session(self, client: QueueClient) -> bool:
+        """Return True if another node has a persistent session for this client."""
+        return False
 
     def _registration(self, feed: Feed, target: Target) -> tuple[bool | None, str | None]:
         """Return `persistent` and the User Name for the client that reads *target*."""

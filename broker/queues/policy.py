@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from broker.config.queues import Queues, RetentionRule, Streams, parse_retention_rule
+from broker.config.schema import Default
 from broker.queues.names import MAX_IN_FLIGHT, QUEUE
 from broker.queues.storage import LogPolicy, Retention
 from broker.topic.match import match
@@ -36,10 +37,12 @@ def queue_limits(settings: Queues, policies: Mapping[str, QueuePolicy]) -> LogPo
         if policies.get(log_name, DEFAULT_POLICY).keep_all:
             return Retention()
         _, messages, size, age = _first_match(rules, log_name.removeprefix(QUEUE)) or default
+        is_default = isinstance(age, Default)
         return Retention(
             messages,
             size,
-            age,
+            0 if is_default else age,
+            spare_age=age if is_default else 0,
             reject=settings.overflow == "reject",
             keeps_jobs=settings.overflow == "keep_jobs",
             reports_unread=True,

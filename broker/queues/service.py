@@ -137,8 +137,7 @@ class QueueService(Service):
 
     def _report_unread(self, log: Log, count: int, client_name: str) -> None:
         stats = self.core.stats
-        stats.dropped["queue_trimmed"] += count
-        stats.drops += count
+        stats.drop("queue_trimmed", count)
         unread = f"{quote(client_name)} had not acknowledged" if client_name else "no consumer had read"
         text = (
             f"deleted {count} messages of {log.name} that {unread}: the queue was trimmed, or reached a "

@@ -204,6 +204,7 @@ class SessionContext:
     maximum_stored_bytes: int = 1 << 26  # the same, for a session whose queue continues on disk
     pager: SessionPager | None = None  # None without a store or a cluster
     numbering: SessionNumbering | None = None  # None without a store
+    may_follow_will: Callable[[Message], bool] = lambda message: False  # as in `SessionManager`
     may_postpone: bool = False  # as in the journal
     # In a cluster: called with a session's recorder, whether it is connected, and a new message or None.
     # Returns the largest backlog that the cluster's store allows.

@@ -59,8 +59,8 @@ class SessionDirectory:
         """Bring the session, if there is one, to this node. Hold the ClientID's lock. Raise MqttError."""
         return NO_CLAIM
 
-    async def has_session(self, client_id: str) -> bool:
-        """Return True if the cluster has a session with this ClientID that has not expired."""
+    async def has_persistent_session(self, client_id: str) -> bool:
+        """Return True if the cluster has a persistent session with this ClientID that has not expired."""
         return False
 
     def attach_recorder(self, session: Session) -> None:

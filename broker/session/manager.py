@@ -11,7 +11,7 @@ import string
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
-from broker.packet.message import text_size
+from broker.packet.message import Message, text_size
 from broker.session.context import NEVER, SessionContext
 from broker.session.directory import SessionDirectory
 from broker.session.session import Session
@@ -61,6 +61,7 @@ class SessionManager:
 
     def __init__(self, context: SessionContext, directory: SessionDirectory | None = None) -> None:
         self.context = context
+        context.may_follow_will = self.may_follow_will
         self.directory = directory or SessionDirectory()  # a cluster replaces it
         self._sessions: dict[str, Session] = {}
         self._session_deadlines = DeadlineHeap(lambda session: session.expires_at)
@@ -95,6 +96,13 @@ class SessionManager:
     def empty_session_bytes(client_id: str, user_name: str | None) -> int:
         """Return the size of an empty session in the memory budget."""
         return text_size(client_id) + text_size(user_name or "") + SESSION_OVERHEAD_BYTES
+
+    def may_follow_will(self, message: Message) -> bool:
+        """Return True if the message is on the topic of its sender's will, or if only another node knows."""
+        sender = self._sessions.get(message.client_id)
+        if sender is None:
+            return self.directory.is_shared
+        return sender.will is not None and sender.will.message.topic_name == message.topic_name
 
     def delete(self, session: Session) -> bool:
         """Remove the session without clearing it. Return False if it was already removed or replaced."""

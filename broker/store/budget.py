@@ -195,6 +195,11 @@ class Shortage:
         self.disk = disk
         self.history: History | None = None  # it is on the disk if there is one
 
+    def excess_bytes(self, on_disk: bool) -> int:
+        """Return by how much the data exceeds three quarters of its room. It is negative otherwise."""
+        used, ceiling = self.usage(on_disk)
+        return used - ceiling * 3 // 4
+
     def usage(self, on_disk: bool) -> tuple[int, int]:
         """Return the bytes in use, and the level up to which stored data may grow."""
         disk = self.disk

@@ -222,7 +222,7 @@ class MemoryRetainedStore:
                 raise self._shortage.limit_error(on_disk)
 
     def can_store(self, message: Message) -> bool:
-        """Return False if the disk cannot take the message now."""
+        """See RetainedStore."""
         return self.rows is None or self.rows.can_write(message.topic_name, retained_size(message))
 
     def free_slots(self, size: int) -> int:

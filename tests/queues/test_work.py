@@ -112,7 +112,12 @@ async def test_total_limit_deletes_finished_jobs(tmp_path):
 
 @pytest.mark.parametrize(
     ("options", "group", "cause"),
-    [({}, "", "size"), ({"overflow": "drop_oldest"}, "g", "size"), ({}, "g", "age"), ({}, "g", "trim")],
+    [
+        ({}, "", "size"),
+        ({"overflow": "drop_oldest"}, "g", "size"),
+        ({"maximum_age": 7 * DAY}, "g", "age"),
+        ({}, "g", "trim"),
+    ],
 )
 @run_async
 async def test_unread_deletion_is_logged_and_counted(tmp_path, caplog, options, group, cause):

@@ -48,6 +48,7 @@ class SharedMembership(Membership):
         self._clients.on_lost = self._lease_lost
         self._reserved: set[str] = set()  # the clients that may have reservations
         self._resuming: set[Member] = set()
+        self._has_session: dict[str, bool] = {}  # for the clients that `expire_transient` has seen
         node.on_command(SAVE_COMMAND, self._answer_save)
 
     def has_workers(self, log_name: str) -> bool:
@@ -112,13 +113,19 @@ class SharedMembership(Membership):
             if has_expired(name, record):
                 record.defined_at = None
 
-        directory = core.sessions.directory
+        has_session: dict[str, bool] = {}
         with suppress(MqttError), store_errors():
             for count, name in enumerate(self._clients.names(), 1):
-                if has_expired(name, self._clients.record(name)) and not await directory.has_session(name):
-                    await self._clients.update(name, partial(delete, name))
+                if not name.startswith(GROUP):
+                    has_session[name] = await core.sessions.directory.has_persistent_session(name)
+                    if not has_session[name] and has_expired(name, self._clients.record(name)):
+                        await self._clients.update(name, partial(delete, name))
                 if count % LOGS_PER_STEP == 0:
                     await sleep(0)
+            self._has_session = has_session
+
+    def _has_remote_session(self, client: QueueClient) -> bool:
+        return self._has_session.get(client.name, client.persistent)
 
     # ---- taking leases
 

@@ -45,6 +45,11 @@ class SharedStorage(LogStorage):
         return self._node.is_available
 
     @property
+    def is_short(self) -> bool:
+        shortage = self._node.quota.shortage
+        return shortage is not None and shortage.excess_bytes(on_disk=True) > 0
+
+    @property
     def clock_offset(self) -> float:
         """Stored expiry times are on the wall clock, which the nodes have in common."""
         return self.time.now() - self._node.core.clock()

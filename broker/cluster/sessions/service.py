@@ -137,8 +137,8 @@ class ClusterSessions(Service, SessionDirectory):
             if client_id in writer.owned:
                 writer.save_now(writer.owned[client_id])
 
-    async def has_session(self, client_id: str) -> bool:
-        return await self._claims.has_session(client_id)
+    async def has_persistent_session(self, client_id: str) -> bool:
+        return await self._claims.has_persistent_session(client_id)
 
     def attach_recorder(self, session: Session) -> None:
         recorder = self._writer.owned.get(session.client_id)

@@ -40,6 +40,8 @@ class RetainedPath:
         read = self._read
         allowed_topics = read.allowed_topics
         routes = self._route_cache.retained[is_v5]
+        will = None if client.session is None else client.session.will
+        will_topic = "" if will is None else will.message.topic_name
         size = len(data)
         free_slots = self._core.retained.free_slots(size - offset)
         collecting: list[Recipient] = []
@@ -58,7 +60,7 @@ class RetainedPath:
                 read.unchecked_topic = topic
                 break
             topic_name = self._decode_simple_topic(topic[2:])
-            if not topic_name:
+            if not topic_name or topic_name == will_topic:  # the will may still be queued for a subscriber
                 break
             recipients = routes.get(topic) or self._route_cache.find_retained(topic, topic_name, is_v5)
             if not isinstance(recipients, Qos0Recipients):

@@ -68,6 +68,7 @@ class QueueClients:
         self._moved: set[Cursor] = set()
         self._flush_timer: asyncio.TimerHandle | None = None
         self.notes: NoteStore | None = None  # for the cursors' generations; a cluster keeps them in NATS
+        self.is_expected_back: Callable[[str], bool] = lambda name: False  # as in `Membership`
         leases.on_release = self.flush
         # Takes a log, the number of its deleted records that a client had not acknowledged, and that client.
         self.on_unread_deleted: Callable[[Log, int, str], None] = lambda log, count, client_name: None
@@ -221,13 +222,14 @@ class QueueClients:
 
     # ---- finished and unread records
 
-    def first_unread(self, log: Log, only_groups: bool = False) -> Unread | None:
+    def first_unread(self, log: Log, only_protected: bool = False) -> Unread | None:
         """Return the position of the slowest cursor in *log*, or None if it has no cursor."""
-        cursors = self.cursors_on([log.name])
         positions = (
             cursor.first_unread()
-            for cursor in cursors
-            if not only_groups or cursor.client_name.startswith(GROUP_PREFIX)
+            for cursor in self.cursors_on([log.name])
+            if not only_protected
+            or cursor.client_name.startswith(GROUP_PREFIX)
+            or self.is_expected_back(cursor.client_name)
         )
         return min(positions, default=None)
 

@@ -545,10 +545,24 @@ class Log:
         point = await self._find(self._size_point())
         if point.offset > self.oldest and (protected := self._first_protected().offset) < point.offset:
             point = await self._find(LogPoint(protected, 0, 0))
-        by_age = await self._find(self._age_point())
+        by_age = await self._find(self._age_point(self.retention.maximum_age))
         if by_age.offset == self.oldest <= self.newest:
             self._oldest_ms = max(self._oldest_ms, by_age.timestamp_ms)  # or it would go on looking overfull
         await self._drop_in_steps(max(point, by_age), self._drop_seen_before)
+        if self.retention.spare_age:
+            await self._drop_spare()
+
+    async def _drop_spare(self) -> None:
+        """Delete old records that every cursor has finished. A short store keeps only the protected ones."""
+        unread = self._first_protected() if self.storage.is_short else None
+        finished = self.storage.first_unread(self, False)
+        end = max((each.offset for each in (unread, finished) if each is not None), default=0)
+        if end <= self.oldest:
+            return
+        point = await self._find(self._age_point(self.retention.spare_age))
+        if end < point.offset:
+            point = await self._find(LogPoint(end, 0, 0))
+        await self._drop_in_steps(point, self._drop_seen_before)
 
     def _drop_seen_before(self, point: LogPoint) -> None:
         self._drop_and_report(min([point, *self._unseen]))
@@ -568,8 +582,7 @@ class Log:
             position = max(0, self._end_position - retention.maximum_bytes)
         return LogPoint(offset, position, 0)
 
-    def _age_point(self) -> LogPoint:
-        maximum_age = self.retention.maximum_age
+    def _age_point(self, maximum_age: float) -> LogPoint:
         timestamp_ms = int(max(0, self.storage.time.now() - maximum_age) * 1000) if maximum_age else 0
         return LogPoint(self.oldest, 0, timestamp_ms)
 
@@ -587,7 +600,7 @@ class Log:
         protected = self._first_protected().offset
         if point is not None and protected < point.offset:
             point = self._find_in_memory(LogPoint(protected, 0, 0))
-        by_age = self._find_in_memory(self._age_point())
+        by_age = self._find_in_memory(self._age_point(self.retention.maximum_age))
         return None if point is None or by_age is None else max(point, by_age)
 
     def _trim_if_overfull(self) -> None:

@@ -16,9 +16,10 @@ class Retention:
     maximum_messages: int = 0
     maximum_bytes: int = 0
     maximum_age: float = 0
+    spare_age: float = 0  # like `maximum_age`, but only for records that no consumer waits for
     # At the message and byte limits, old records are dropped. These two refuse appends rather than drop:
     reject: bool = False  # a record that any cursor needs, or any record if there is no cursor
-    keeps_jobs: bool = False  # a record that a group needs
+    keeps_jobs: bool = False  # a record that a group or a persistent consumer needs
     reports_unread: bool = False  # deleting a record that a cursor needs is a loss
     expiry: float = 0  # delete the log after this long without records, readers or cursors
     is_always_recorded: bool = False  # the settings ask for this stream, so it does not depend on readers

@@ -80,7 +80,7 @@ class LogStorage:
         self.tails: OrderedDict[CachedTail, None] = OrderedDict()  # least recently appended first
         self.on_full: Callable[[], None] = lambda: None  # may free memory to avoid a refusal
         # These three take a queue's log; see the methods of the same names in `QueueClients`.
-        self.first_unread: Callable[[Any, bool], Unread | None] = lambda log, only_groups: None
+        self.first_unread: Callable[[Any, bool], Unread | None] = lambda log, only_protected: None
         self.is_finished: Callable[[Any], bool] = lambda log: False
         self.report_unread: Callable[[Any, int], None] = lambda log, end: None
         # Called with a stream's log when its records or readers change, and whether that is a use of it.
@@ -108,6 +108,12 @@ class LogStorage:
                 self.on_full()
                 shortage.check_room(needed, self.is_durable)
         self.check_memory(memory)
+
+    @property
+    @replaceable
+    def is_short(self) -> bool:
+        """True if the room for stored data is three quarters full."""
+        return self._shortage is not None and self._shortage.excess_bytes(self.is_durable) > 0
 
     def has_live_room(self, size: int) -> bool:
         """Return True if a record of *size* bytes can be written, even in the room of live traffic."""
