@@ -65,9 +65,9 @@ class FailureLog:
         if isinstance(error, DestinationRefused):
             self._report_refusal(lane, error, "%s has a dead letter on %s%s")
         elif isinstance(error, InvalidValue):
-            self.report_unfit(
-                lane, error, "the message on %s does not fit handler %s, and is a dead letter: %s"
-            )
+            self.notify(lane, error)
+            text = "the message on %s does not fit handler %s, and is a dead letter: %s"
+            self._warnings.log(logging.WARNING, text, (topic, error.path), text, topic, self._name, error)
         elif isinstance(error, Reject):
             text = "handler %s rejected the message on %s, which is a dead letter%s"
             self._warnings.log(logging.WARNING, "rejected", topic, text, self._name, topic, _as_suffix(error))
@@ -100,12 +100,6 @@ class FailureLog:
         else:
             cause = None if isinstance(error, InvalidValue) else error
             self._warnings.log(logging.ERROR, "failing", type(error).__name__, "%s", problem, error=cause)
-
-    def report_unfit(self, lane: Lane, error: InvalidValue, text: str) -> None:
-        """*text* has places for the topic, the handler and the error."""
-        topic = quote_topic(lane)
-        self.notify(lane, error)
-        self._warnings.log(logging.WARNING, text, (topic, error.path), text, topic, self._name, error)
 
     def _report_refusal(
         self, lane: Lane, error: BaseException, text: str = "%s keeps the message on %s%s"

@@ -44,9 +44,8 @@ class LocalDelivery(Delivery):
     def ack(self) -> None:
         self._consumer.ack(self._assignment)
 
-    def reject(self, error: str, is_malformed: bool) -> None:
+    def reject(self, error: str) -> None:
         self._assignment.error = error
-        self._assignment.is_malformed = is_malformed
         self._consumer.reject(self._assignment, requeue=False)
 
     def give_back(self) -> None:

@@ -78,16 +78,11 @@ class FailurePolicy(LaneObserver, ABC):
     def give_up(self, lane: Lane, error: BaseException) -> None:
         """Make the lane's first message a dead letter."""
         self._log.report_dead_letter(lane, error, self._handler.options.attempts)
-        self._schedule.reject_first(lane, describe_error(error), is_malformed=isinstance(error, InvalidValue))
+        self._schedule.reject_first(lane, describe_error(error))
 
     def find_holdup(self) -> Holdup | None:
         """Return the entry for the problem list, if messages wait for a dependency or for a fix."""
         return Holdup(self._problem) if self._schedule.outage.is_confirmed else None
-
-    @property
-    def is_deciding(self) -> bool:
-        """True if a decision is about to come without a further message or retry."""
-        return False
 
     # ---- for subclasses
 

@@ -89,7 +89,7 @@ class Runner:
     @property
     def is_busy(self) -> bool:
         """False if every message that has been read is finished, or waits for a retry."""
-        return bool(self._running) or self.schedule.has_ready or self._policy.is_deciding
+        return bool(self._running) or self.schedule.has_ready
 
     def resume(self) -> None:
         self._is_paused = False

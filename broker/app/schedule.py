@@ -206,6 +206,6 @@ class Schedule:
         if isinstance(error, Unavailable) and error.stops_all:
             self.outage.suspend(error.retry_after)
 
-    def reject_first(self, lane: Lane, error: str, is_malformed: bool) -> None:
-        lane.deliveries[0].reject(error, is_malformed)
+    def reject_first(self, lane: Lane, error: str) -> None:
+        lane.deliveries[0].reject(error)
         self.remove_first(lane)

@@ -11,9 +11,9 @@ from typing import Protocol
 
 from broker.embedding.program import AddedProperty
 from broker.packet.message import Arrival, Message
-from broker.queues.handlers.reports import RECALL, WorkerReport
+from broker.queues.handlers.reports import CROWDING, RECALL, WorkerReport
 
-PRIVATE_FIELDS = frozenset({"sender-qos", "sender-retain", "may-share", "microseconds"})
+PRIVATE_FIELDS = frozenset({"sender-qos", "sender-retain", "may-share", "microseconds", CROWDING})
 
 
 def _as_published(message: Message, fields: Mapping[str, str]) -> Message:
@@ -53,6 +53,7 @@ class Delivery(ABC):
         self.incident = fields.get("suspect", "")  # names the end of a worker that it may have caused
         self.crashes = int(fields.get("crashes", 0))
         self.is_last_chance = self.crashes > 0 and "may-share" not in fields  # so it needs a call of its own
+        self.is_crowding = CROWDING in fields
         self.was_announced = False  # as a suspect, in a batch
         self.is_recall = RECALL in fields  # only asks the worker to reject the message with this offset
         self.is_recalled = False
@@ -63,11 +64,6 @@ class Delivery(ABC):
         message.client_id = fields.get("sender", "")
         message.mark = Arrival(identity, _read_arrival(fields), fields.get("sender-user"))
         self.failed_at = inf  # when it last failed, in real time
-
-    @property
-    def has_predecessors(self) -> bool:
-        """True if the handler has had earlier messages, possibly before its start."""
-        return self.offset > 1
 
     @property
     def endangers_queues(self) -> bool:
@@ -86,14 +82,14 @@ class Delivery(ABC):
     def discard_if_unwanted(self) -> bool:
         """Return True, and settle the message, if it is recalled or outdated."""
         if self.is_recalled:
-            self.reject(self.error or "rejected by an operator", is_malformed=False)
+            self.reject(self.error or "rejected by an operator")
         return self.is_recalled or self.discard_if_outdated()
 
     @abstractmethod
     def ack(self) -> None: ...
 
     @abstractmethod
-    def reject(self, error: str, is_malformed: bool) -> None:
+    def reject(self, error: str) -> None:
         """Make the message a dead letter."""
 
     @abstractmethod

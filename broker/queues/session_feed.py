@@ -127,6 +127,7 @@ class SessionFeed(Feed):
             member = SessionMember(
                 target, self.client_id, self.wake, subscription.qos, subscription=subscription
             )
+            member.measure_use = self._measure_use
             if target.group:
                 member.progress = Progress()
             permissions = self._context.core.router.read_permissions
@@ -220,6 +221,10 @@ class SessionFeed(Feed):
         if self._ready:
             self._scheduler.add(self)
 
+    def _measure_use(self, size: int) -> float:
+        """Leave half of the session's memory to ordinary messages, which cannot wait in a log."""
+        return 2 * (self.session.message_bytes + size) / self.session.context.maximum_queued_bytes
+
     def send_one(self) -> int:
         session = self.session
         client = session.client
@@ -227,11 +232,7 @@ class SessionFeed(Feed):
             self._is_blocked = True
             return 0
         limits = session.context
-        # Leave half of the session's memory to ordinary messages, which cannot wait in a log.
-        if self.in_flight and (
-            2 * session.message_bytes > limits.maximum_queued_bytes
-            or not limits.budget.allows(Action.SEND_AHEAD)
-        ):
+        if self.in_flight and (self._measure_use(0) > 1 or not limits.budget.allows(Action.SEND_AHEAD)):
             self._is_blocked = True
             return 0
         if len(self._ready) == 1 and (cost := self._send_run(client)):
@@ -357,7 +358,6 @@ class SessionFeed(Feed):
             self._retry(assignment, properties)
         elif reason_code != ReasonCode.PACKET_TOO_LARGE:
             assignment.error = printable(properties.get("reason_string", ""))
-            assignment.is_malformed = reason_code == ReasonCode.PAYLOAD_FORMAT_INVALID
             assignment.consumer.reject(assignment, False)
         elif assignment.is_current:
             assignment.consumer.dead_letter(assignment, "packet_too_large")

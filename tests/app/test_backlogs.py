@@ -90,29 +90,6 @@ async def test_only_unfinished_messages_fill_the_queue(overflow, tmp_path):
     assert seen["fine"] == list(range(50))
 
 
-@FORMS
-@run_async
-async def test_malformed_messages_displace_no_other_dead_letter(form):
-    seen = []
-    async with application(form, config=Config(queues=Queues(retention_for=("+/save/t.dead=10:0:0",)))) as (
-        broker,
-        app,
-    ):
-
-        @app.on("t", attempts=1)
-        async def save(number: int):
-            seen.append(1 / number)
-
-        await start_application(app)
-        for payload in (0, *"x" * 30, 1):
-            await broker.publish("t", payload, qos=1)
-        await until(lambda: seen)
-        if app is not broker:
-            await app.stop()
-        letters = await broker.queues.dead_letters((await broker.queues.list())[0].name)
-    assert [each.message.text for each in letters] == ["0", "x", "x", "x", "x"]
-
-
 @run_async
 async def test_qos_0_message_is_written_only_if_it_is_not_handled_promptly(tmp_path):
     broker = Broker(listen=[], store=tmp_path / "db")

@@ -1,14 +1,18 @@
 """Whether a failure is the message's or the handler's, with the default delays on the test kit's clock."""
 
 import asyncio
+import json
 import sqlite3
 from collections import defaultdict
 
 import pytest
 
-from broker import Broker, RemoteBroker, Router, Unavailable
+from broker import Broker, Capacity, Config, Queues, RemoteBroker, Router, Unavailable
+from broker.runtime.backoff import Backoff
 from broker.testing import MqttBroker
-from tests.app.support import problems
+from tests.app.support import application, problems, start_application
+from tests.support.peer import run_async
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -55,7 +59,7 @@ def deploy(app, stored, mistake=None):
 
 
 @pytest.mark.parametrize("app", ["embedded", "remote"], indirect=True)
-@pytest.mark.parametrize("mistake", [AttributeError, TimeoutError, "model"])
+@pytest.mark.parametrize("mistake", [NameError, TimeoutError])
 def test_bad_deploy_is_reported_and_costs_no_message(app, mqtt, mistake):
     stored = defaultdict(list)
     good = deploy(app, stored)
@@ -73,6 +77,73 @@ def test_bad_deploy_is_reported_and_costs_no_message(app, mqtt, mistake):
     assert dead_letters(mqtt) == []
     assert stored == {device: [0, 1, 2] for device in "abcd"}
     assert "fails" not in problems(mqtt.broker)
+
+
+@pytest.mark.parametrize("app", ["embedded", "remote"], indirect=True)
+@pytest.mark.parametrize("mistake", [AttributeError, "model"])
+def test_deploy_that_fails_as_bad_data_does_makes_dead_letters_for_a_retry(app, mqtt, mistake):
+    stored = defaultdict(list)
+    bad = deploy(app, stored, mistake)
+    publish(mqtt, [(device, {"n": number}) for number in range(20) for device in "abcd"])
+    mqtt.clock.advance(95)
+    assert len(dead_letters(mqtt)) == 80
+    app.exclude(bad)
+    deploy(app, stored)
+    assert asyncio.run(mqtt.broker.queues.retry_dead_letters(handler="save")) == 80
+    mqtt.wait_for_handlers()
+    assert stored == {device: list(range(20)) for device in "abcd"}
+
+
+class InvalidOrder(Exception):
+    pass
+
+
+@pytest.mark.parametrize("form", ["embedded", "remote"])
+@pytest.mark.parametrize("error", ["unfit", KeyError, InvalidOrder])
+@pytest.mark.parametrize(
+    ("count", "size"),  # each is more than a worker can hold
+    [(45, 2 << 20), pytest.param(10_500, 0, marks=pytest.mark.full)],
+)
+@run_async
+async def test_bad_messages_on_separate_topics_do_not_stop_the_good_ones(
+    monkeypatch, form, error, count, size
+):
+    monkeypatch.setattr("broker.app.schedule.RETRY_DELAYS", Backoff(0.001, 0.002))
+    handled = []
+    async with application(form, config=Config(capacity=Capacity(grace_time=0))) as (broker, app):
+
+        @app.on("d/{name}")
+        async def order(name: str, body: dict):
+            if "total" not in body:
+                raise error
+            handled.append(name)
+
+        await start_application(app)
+        bad = json.dumps([] if error == "unfit" else {}).ljust(size)
+        await broker.publish("d/first", json={"total": 1}, qos=1)
+        await until(lambda: handled)
+        for number in range(count):
+            await broker.publish(f"d/{number}", bad, qos=1)
+        await broker.publish("d/last", json={"total": 1}, qos=1)
+        await until(lambda: handled == ["first", "last"])
+
+
+@pytest.mark.parametrize("overflow", ["keep_jobs", "reject"])
+@pytest.mark.parametrize("bad", ["text", {}])
+def test_dead_letters_use_all_their_room_and_then_stop_no_good_message(overflow, bad, caplog):
+    app = Broker()
+    config = Config(queues=Queues(maximum_messages=100, overflow=overflow))
+    stored = defaultdict(list)
+    deploy(app, stored)
+    with MqttBroker(config=config, app=app, allow_hook_errors=True, timeout=30) as mqtt:
+        for number in range(5):
+            publish(mqtt, [("a", bad)] * 50 + [("a", {"n": number})])
+            mqtt.clock.advance(95)
+            kept = len(dead_letters(mqtt))
+            assert stored["a"] == list(range(number + 1))
+            assert kept >= min(100, 50 * (number + 1))
+            assert kept + mqtt.broker.stats.drops == 50 * (number + 1)
+    assert "[queue_trimmed" in caplog.text
 
 
 @pytest.mark.parametrize(("devices", "stagger"), [(1, 0), (4, 0), (4, 3)])

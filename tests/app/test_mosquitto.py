@@ -16,7 +16,6 @@ from pydantic import BeforeValidator
 
 from broker import Message, RemoteBroker
 from broker.app import schedule
-from broker.app.automatic import unfit
 from broker.runtime.backoff import Backoff
 from tests.support.mosquitto import stop_mosquitto
 from tests.support.peer import run_async
@@ -208,7 +207,6 @@ async def test_backlog_outlasts_a_handler_that_never_succeeds(
     mosquitto, monkeypatch, caplog, topics, mistake, policy
 ):
     monkeypatch.setattr(schedule, "RETRY_DELAYS", Backoff(0.001, 0.002))
-    monkeypatch.setattr(unfit, "DEPLOY_SECONDS", 0.001)
     failures = []
 
     def fail(value):

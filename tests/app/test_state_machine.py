@@ -7,10 +7,8 @@ A fixed tour comes first, because the states that random steps meet depend on ti
 import asyncio
 import random
 from collections import Counter, defaultdict
-from typing import Annotated
 
 import pytest
-from pydantic import BeforeValidator
 
 from broker import Broker, Capacity, Config, Message, Reject, RemoteBroker, Router, Unavailable
 from broker.app import schedule
@@ -26,7 +24,7 @@ DEVICES = "abcde"
 TOPICS = ["site/{device}/+", "site/{device}/#", "+/{device}/+"]
 BAD = {"fails": "KeyError", "rejected": "Reject", "malformed": "invalid message"}
 OUTAGES = [ConnectionError, Unavailable]
-MISTAKES = [AttributeError, KeyError, RuntimeError, TimeoutError, ConnectionError, "model"]
+MISTAKES = [NameError, RuntimeError, TimeoutError, ConnectionError]  # none is typical of bad data
 LANE_PLACES = 4
 STATES = [  # to meet with single messages, and again with batches
     *(f"{error.__name__} outlasts the attempts" for error in OUTAGES),
@@ -89,16 +87,10 @@ class Machine:
         self.states.meet("success during an outage", self.outage)
 
     async def start(self):
-        def refuse(value):
-            self.mistaken_calls += 1
-            raise ValueError("a field is missing")
-
-        model = Annotated[int, BeforeValidator(refuse)] if self.mistake == "model" else int
-
-        async def one(device: str, number: model, message: Message):
+        async def one(device: str, number: int, message: Message):
             await self.insert([(device, number, message)])
 
-        async def many(device: list[str], numbers: list[model], messages: list[Message]):
+        async def many(device: list[str], numbers: list[int], messages: list[Message]):
             await self.insert(list(zip(device, numbers, messages, strict=True)))
 
         self.outage_calls.clear()

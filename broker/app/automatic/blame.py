@@ -1,7 +1,7 @@
 """Decide from the other calls of a handler whether a message is to blame for its failure.
 
-A misspelt attribute and a reading without a key can raise the same exception. Only the other messages tell
-them apart: if those succeed, the message is bad, and if several lanes fail and none succeeds, the handler is.
+An error that is typical of bad data is the message's fault, and that of a dependency is not. For any other,
+only the other messages can tell: if several lanes fail and none succeeds, the handler is at fault.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
-from broker.app.automatic.shared_errors import SharedErrors
+from broker.app.automatic.shared_errors import SharedErrors, is_unrecognized, may_be_shared
 from broker.app.conversion import InvalidValue
 from broker.app.turns import Lane
 from broker.errors import DestinationSuspected, Reject
@@ -83,13 +83,15 @@ class Blame:
         self._worked_at = self._clock()
         self._failing.clear()
 
-    def find_excuse(self, error: BaseException) -> Verdict | None:
-        """Return why the messages of a failed call should wait, or None if one of them may be bad."""
+    def find_excuse(self, lane: Lane, error: BaseException) -> Verdict | None:
+        """Return why a failed call that began with *lane* should wait, or None if a message may be bad."""
         if isinstance(error, Reject):
             return None
         if is_from_dependency(error):
             return Verdict.OUTAGE
-        return Verdict.UNPROVEN if self.is_handler_failing or isinstance(error, TimeoutError) else None
+        may_wait = may_be_shared(lane, error) or not lane.deliveries[0].can_be_dead_letter
+        is_unproven = (may_wait and self.is_handler_failing) or isinstance(error, TimeoutError)
+        return Verdict.UNPROVEN if is_unproven else None
 
     def judge(self, lane: Lane, error: BaseException) -> Verdict:
         """Judge a failed call that had only the lane's first message."""
@@ -101,7 +103,7 @@ class Blame:
         is_recurring = self._is_recurring(lane, error)
         may_be_outage = isinstance(error, TimeoutError | DestinationSuspected)
         have_others_worked = (is_recurring and not may_be_outage) or self.record_failure(lane)
-        excuse = self.find_excuse(error)
+        excuse = self.find_excuse(lane, error)
         if isinstance(error, DestinationSuspected):
             excuse = Verdict.UNPROVEN
         if excuse is Verdict.OUTAGE or (excuse and not have_others_worked):
@@ -116,15 +118,15 @@ class Blame:
             return Verdict.RETRY
         return Verdict.UNPROVEN if self.must_keep(lane) else Verdict.GIVE_UP
 
-    def judge_unfit(self, lane: Lane, error: BaseException, may_wait: bool) -> Verdict:
-        """Judge a payload that does not fit the annotations. A retry cannot help, but evidence may come."""
-        if self._is_recurring(lane, error) or self.record_failure(lane):
+    def judge_unfit(self, lane: Lane, error: BaseException) -> Verdict:
+        """Judge a payload that does not fit the annotations. It waits only if giving up would destroy it."""
+        if (
+            lane.deliveries[0].can_be_dead_letter
+            or self._is_recurring(lane, error)
+            or self.record_failure(lane)
+        ):
             return Verdict.GIVE_UP
-        return (
-            Verdict.UNPROVEN
-            if may_wait or self.is_handler_failing or self.must_keep(lane)
-            else Verdict.GIVE_UP
-        )
+        return Verdict.UNPROVEN if self.is_handler_failing or self.must_keep(lane) else Verdict.GIVE_UP
 
     def record_failure(self, lane: Lane) -> bool:
         """Return True if a call has succeeded since the previous failure of the lane's first message."""
@@ -153,9 +155,11 @@ class Blame:
             self._broken.pop(oldest[0], None)
 
     def _is_recurring(self, lane: Lane, error: BaseException) -> bool:
-        """Return True if the lane has had such a dead letter recently, and the handler works otherwise."""
+        """Return True if the lane has had such a dead letter recently, and this is no outage."""
         known = self._dead_errors.get(_dead_error_key(lane, error))
-        if known is None or known.successes == self.successes or is_from_dependency(error):
-            return False
         now = self._clock()
-        return now - known.seen_at < RECURRING_SECONDS and now - self._worked_at < WORKING_SECONDS
+        if known is None or now - known.seen_at >= RECURRING_SECONDS or is_from_dependency(error):
+            return False
+        if lane.deliveries[0].can_be_dead_letter and not is_unrecognized(error):
+            return True
+        return known.successes < self.successes and now - self._worked_at < WORKING_SECONDS

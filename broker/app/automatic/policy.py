@@ -3,28 +3,24 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from math import inf
 
 from broker.app.automatic.blame import BRIEF_ATTEMPTS, Blame, Verdict
 from broker.app.automatic.shared_errors import SharedErrors
-from broker.app.automatic.unfit import UnfitLanes
 from broker.app.conversion import InvalidValue
 from broker.app.failures import FailureLog, describe_error
 from broker.app.handler import Handler
 from broker.app.middleware import SKIPPED
-from broker.app.policy import Caller, Failure, FailurePolicy, Holdup
+from broker.app.policy import Caller, Failure, FailurePolicy
 from broker.app.schedule import Schedule
 from broker.app.turns import Lane
 from broker.queues.handlers.reports import printable
-from broker.runtime.backoff import MAX_GROWTH_STEPS
 from broker.runtime.outages import is_from_dependency
 from broker.runtime.timing import monotonic
 
 FAILING = "fails on several topics and succeeds on none, so it keeps its messages until it works again"
-NONE_FITS = "the message on %s is kept for now, because none has fitted handler %s since its start: %s"
 BRIEF_DELAY_SHARE = 0.25  # of the usual delays, so that the brief retries take less than a second
 LOOK_AHEAD_PROBES = 5  # half a minute
 LOOK_AHEAD_MESSAGES = 10
@@ -37,31 +33,19 @@ class AutomaticPolicy(FailurePolicy):
         self._outage = schedule.outage
         self._shared = SharedErrors()
         self._blame = Blame(handler.options.attempts, self._shared, self._timers.clock)
-        self._unfit = UnfitLanes(self._blame, self._timers, handler.has_one_lane)
         self._verdicts: dict[Lane, Verdict] = {}  # the latest about each lane's first message
         self._unproven: OrderedDict[Lane, None] = OrderedDict()  # some may have left the outage since
-
-    @property
-    def is_deciding(self) -> bool:
-        return self._unfit.is_deciding
-
-    def find_holdup(self) -> Holdup | None:
-        if self._unfit.lanes and self._blame.is_handler_failing:
-            return Holdup(self._problem)
-        return super().find_holdup()
 
     # ---- events of the schedule
 
     def record_arrival(self, lane: Lane, is_new: bool) -> None:
         if is_new and self._blame.is_broken(lane.name):
             lane.isolate(1)
-        self._unfit.record_arrival(lane)
         if len(lane.deliveries) == 2 and self._verdicts.get(lane) is Verdict.UNPROVEN:
             lane.tried_alone_at = -inf  # it probes next, because the new message may succeed
 
     def record_success(self, lanes: list[Lane]) -> None:
         self._blame.record_success(lanes)
-        self._unfit.record_success()
         unproven = self._unproven
         while unproven and next(iter(unproven)) not in self._outage:
             unproven.popitem(last=False)
@@ -72,7 +56,7 @@ class AutomaticPolicy(FailurePolicy):
         verdict = self._verdicts.get(lane)
         self._unproven.pop(lane, None)
         if lane.is_resting:
-            seconds = self._schedule.retry_delay(lane.attempts or MAX_GROWTH_STEPS)  # an unfit one uses none
+            seconds = self._schedule.retry_delay(lane.attempts)
             if verdict is Verdict.BRIEF_RETRY:
                 seconds *= BRIEF_DELAY_SHARE
             self._timers.start(lane, seconds, partial(self._schedule.wake, lane))
@@ -81,14 +65,13 @@ class AutomaticPolicy(FailurePolicy):
 
     def forget(self, lane: Lane) -> None:
         self._blame.forget(lane)
-        self._unfit.lanes.pop(lane, None)
         self._verdicts.pop(lane, None)
 
     # ---- failures
 
     async def handle_failure(self, calls: Caller, failure: Failure) -> None:
         lanes, count, error, started_at = failure
-        excuse = self._blame.find_excuse(error)
+        excuse = self._blame.find_excuse(lanes[0], error)
         self._schedule.regroup(lanes, count, is_outage=excuse is not None)
         if count == 1:
             self._carry_out(calls, lanes[0], self._blame.judge(lanes[0], error), error)
@@ -107,18 +90,8 @@ class AutomaticPolicy(FailurePolicy):
         if not isinstance(error, InvalidValue):
             self._carry_out(calls, lane, self._blame.judge(lane, error), error)
             return
-        verdict = self._unfit.judge(lane, error)
-        must_keep = self._blame.must_keep(lane)
-        if verdict is Verdict.GIVE_UP or (not must_keep and self._has_later_fit(lane)):
-            self.give_up(lane, error)
-            return
-        if self._blame.is_handler_failing:
-            self._report_failing(lane, error)
-        elif self._unfit.is_patient or must_keep:
-            self._log.report_unfit(lane, error, NONE_FITS)
-        else:
-            self._log.notify(lane, error)
-        if must_keep and self._has_later_fit(lane):
+        self._carry_out(calls, lane, self._blame.judge_unfit(lane, error), error)
+        if lane.is_stalled and self._blame.must_keep(lane):
             await self._look_ahead(calls, lane, error, monotonic())
 
     def give_up(self, lane: Lane, error: BaseException) -> None:
@@ -129,7 +102,6 @@ class AutomaticPolicy(FailurePolicy):
         if verdict is Verdict.GIVE_UP:
             self.give_up(lane, error)
             return
-        self._unfit.lanes.pop(lane, None)
         self._verdicts[lane] = verdict
         if verdict in (Verdict.RETRY, Verdict.BRIEF_RETRY):
             self._schedule.rest(lane)
@@ -155,20 +127,12 @@ class AutomaticPolicy(FailurePolicy):
             delivery.failed_at = monotonic()
             return False
         reason = "it kept failing while many later messages succeeded, and the queues are half full"
-        self._schedule.reject_first(lane, printable(f"{reason}: {describe_error(error)}"), is_malformed=False)
+        self._schedule.reject_first(lane, printable(f"{reason}: {describe_error(error)}"))
         if lane.deliveries:  # or a topic that always fails would advance by only one message for each probe
             lane.deliveries[0].failed_at = delivery.failed_at
         return True
 
     # ---- later messages as evidence
-
-    def _has_later_fit(self, lane: Lane) -> bool:
-        """Return True if the lane's next or newest payload shows that the annotations can be met."""
-        for index in {1, len(lane.deliveries) - 1} - {0, len(lane.deliveries)}:
-            with suppress(Exception):
-                self._handler.arguments(lane.deliveries[index].message)
-                return True
-        return False
 
     def _should_look_ahead(self, lane: Lane) -> bool:
         """Return True if the messages behind a failed probe should be tried too.

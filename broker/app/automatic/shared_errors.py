@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 
 from broker.app.turns import Lane
+from broker.errors import DestinationSuspected
 from broker.queues.handlers.reports import WINDOW_PLACES
 from broker.runtime.outages import MESSAGE_NAMES, is_from_dependency, is_named
 
@@ -19,6 +20,17 @@ def is_unrecognized(error: BaseException) -> bool:
     """Return True if *error* hints neither at bad data nor at a dependency."""
     is_from_data = isinstance(error, MESSAGE_TYPES) or is_named(error, MESSAGE_NAMES)
     return not (is_from_data or is_from_dependency(error))
+
+
+def may_be_shared(lane: Lane, error: BaseException) -> bool:
+    """Return True if the failures of other lanes can make *error* an outage.
+
+    Messages that wait on this guess must leave room for later ones, since only those can prove it wrong.
+    """
+    is_crowding = lane.deliveries[0].is_crowding and not isinstance(
+        error, TimeoutError | DestinationSuspected
+    )
+    return is_unrecognized(error) and not is_crowding
 
 
 class SharedErrors:
@@ -36,7 +48,7 @@ class SharedErrors:
         return self._counts[kind] > max(1, len(self._working))
 
     def record_failure(self, lane: Lane, error: BaseException) -> None:
-        kind = type(error) if is_unrecognized(error) else None
+        kind = type(error) if may_be_shared(lane, error) else None
         if kind is self._errors.get(lane):
             return
         self.forget(lane)

@@ -14,18 +14,22 @@ import logging
 import os
 from collections import OrderedDict, defaultdict
 
+from broker.errors import QuotaExceeded
 from broker.packet.message import Message
 from broker.queues.consumer import MAX_SKIPS_PER_TAKE, Assignment, BaseConsumer, ConsumerContext, Member
 from broker.queues.handlers.held_room import count_held_bytes, holds_much
 from broker.queues.handlers.lane_window import Lane, LaneWindow
-from broker.queues.handlers.reports import LANE_PLACES, RECALL, HandlerCounts, WorkerReport
+from broker.queues.handlers.reports import CROWDING, LANE_PLACES, RECALL, HandlerCounts, WorkerReport
 from broker.queues.messages import handler_message, with_stamp
-from broker.queues.names import QUEUE, dead_log_name
+from broker.queues.names import QUEUE
 from broker.queues.policy import QueuePolicy
 from broker.queues.storage import Cursor, Lease, Record
 from broker.queues.storage.copies import without_expiry
 from broker.queues.storage.handler_cursor import HandlerCursor
 from broker.runtime.diagnostics import quote
+
+CROWDED_SHARE = 0.9  # of the window, or of a remote worker's session
+DEAD_FIELDS_BYTES = 4096  # more than a dead letter adds to its message
 
 
 class HandlerConsumer(BaseConsumer):
@@ -172,6 +176,8 @@ class HandlerConsumer(BaseConsumer):
             pairs.append(("crashes", str(crashes)))
             if not 0 < self._settings.maximum_deliveries <= crashes + 2:  # it would outlast another crash
                 pairs.append(("may-share", "true"))
+        if member.report and max(self._backlog.used_share, member.measure_use(record.size)) > CROWDED_SHARE:
+            pairs.append((CROWDING, "true"))
         if record.message.expires_at is not None and member.report and member.report.keeps_expired:
             record = record._replace(message=without_expiry(record.message))
         return handler_message(self.log, record, member.qos, pairs)
@@ -222,19 +228,25 @@ class HandlerConsumer(BaseConsumer):
     # ---- settling
 
     def dead_letter(self, assignment: Assignment, reason: str) -> None:
-        """Malformed messages get only half of the room, so they displace none that is worth a retry."""
         if not self._context.attempts.get(self.cursor, assignment.record.offset).dead_reason:
             self._counts.dead_letters += 1
         record = assignment.record
-        dead_name = dead_log_name(self.log.name.removeprefix(QUEUE))
-        if assignment.is_malformed and self._context.logs.would_exceed_half(dead_name, record.size):
-            self._core.dropped(assignment.member.client_id, record.message, "queue_full")
-            text = f"{dead_name} is half full, so further malformed messages are discarded"
-            self._context.report("malformed", dead_name, text)
-            self.ack(assignment)
-            return
         assignment.record = record._replace(message=with_stamp(self.log, record))
         super().dead_letter(assignment, reason)
+
+    def _handle_failed_move(
+        self, assignment: Assignment, log_name: str, error: BaseException, retry_delay: float
+    ) -> None:
+        """Drop the message if the dead letters are full and may not be deleted, so that others go on."""
+        record = assignment.record
+        is_full = self._context.logs.would_exceed(log_name, record.size + DEAD_FIELDS_BYTES, share=1)
+        if not (is_full and isinstance(error, QuotaExceeded)):
+            super()._handle_failed_move(assignment, log_name, error, retry_delay)
+            return
+        self._context.logs.clients.on_unread_deleted(self.log, 1, self.cursor.client_name)
+        self._context.report("full", log_name, f"{log_name} is full, so new dead letters are discarded")
+        self._context.attempts.forget(self.cursor, record.offset)
+        self.ack(assignment)
 
     def _report_dead_letter(self, dead_log: str, text: str) -> None:
         """Leave the problem list to `WaitingDeadLetters`, whose entry ends with a retry."""

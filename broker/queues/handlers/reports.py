@@ -8,6 +8,7 @@ from typing import Any
 
 REPORT_OPTION = "handler"
 RECALL = "recall"  # marks a delivery that asks the worker to reject a message which it holds
+CROWDING = "crowding"  # marks a delivery that leaves hardly any room for the messages of further lanes
 WINDOW_PLACES = 10_000  # the messages of one handler that are in memory
 LANE_PLACES = 64  # those of one lane, unless batches need more
 MAX_TEXT_CHARACTERS = 500

@@ -111,8 +111,8 @@ class Logs:
         """Wait until no other caller, on any node, is moving this queue's records or dead letters."""
         return self._claims.lock(name)
 
-    def would_exceed_half(self, name: str, size: int) -> bool:
-        """Return True if another record of this size would fill more than half of a log that is in use."""
+    def would_exceed(self, name: str, size: int, share: float) -> bool:
+        """Return True if another record of this size would fill more than *share* of a log that is in use."""
         count, total = self.measure_waiting(name)
         if (log := self._logs.get(name)) is not None:
             count += log.staged_newest + 1 - log.oldest
@@ -120,7 +120,7 @@ class Logs:
         elif not count:
             return False
         retention = self._policy_for(name).retention_for(name) if log is None else log.retention
-        return bool(retention.exceeded_limit(2 * (count + 1), 2 * (total + size)))
+        return bool(retention.exceeded_limit(int((count + 1) / share), int((total + size) / share)))
 
     @replaceable
     def measure_waiting(self, name: str) -> tuple[int, int]:
