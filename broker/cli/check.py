@@ -46,7 +46,6 @@ from broker.mqtt.listeners import Listeners
 from broker.operations.access_checks import check_access, find_useless_denials
 from broker.operations.certificate_watch import CertificateWatch, read_certificates
 from broker.operations.installation.locations import default_store_path
-from broker.queues.service import QueueService
 from broker.runtime.diagnostics import quote
 
 DESCRIBED_TABLES = ("listeners", "bridges", "forwards")
@@ -72,7 +71,6 @@ def run(args: argparse.Namespace) -> int:
     problems = check_environment(config, is_log_required=is_log_required)
     warn_about_unused_tls(config)
     log_warnings(broker, args.config)
-    broker._service(QueueService).warn_about_settings()
     certificates = broker._service(CertificateWatch)
     certificates.use(read_certificates(config))
     listeners = [describe_listener(each.address, broker, each) for each in config.listener_settings]

@@ -9,7 +9,7 @@ from broker.embedding.program import build_message
 from broker.errors import ClientIdentifierNotValid, TopicNameInvalid
 from broker.packet.message import Message
 from broker.packet.packets import Properties
-from broker.queues.names import DELAY_PROPERTY, QUEUE, format_seconds, queue_log_name
+from broker.queues.names import DELAY_PROPERTY, QUEUE, format_seconds, usable_log_name
 from broker.topic.name import MAXIMUM_LENGTH
 
 
@@ -20,7 +20,7 @@ def queue_log_names(queues: object) -> list[str]:
     names = [queues] if isinstance(queues, str) else list(queues)
     for name in names:
         check_text("a queue name", name)
-    return [queue_log_name(name) for name in dict.fromkeys(names)]
+    return [usable_log_name(name) for name in dict.fromkeys(names)]
 
 
 def build_job(

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from broker.config.queues import QUEUE_NAME, QUEUE_NAME_RULE
+from broker.config.queues import QUEUE_NAME, QUEUE_NAME_RULE, describe_prefixed_name
 from broker.errors import (
     MqttError,
     QuotaExceeded,
@@ -104,6 +104,14 @@ def queue_log_name(name: str, error: type[MqttError] = TopicNameInvalid) -> str:
     return QUEUE + name
 
 
+def usable_log_name(name: str) -> str:
+    """Like `queue_log_name`, but also refuse a name that only the stored queue of an earlier release has."""
+    log_name = queue_log_name(name)
+    if problem := describe_prefixed_name(name):
+        raise refusal(TopicNameInvalid, problem)
+    return log_name
+
+
 def dead_log_name(queue: str) -> str:
     """Return the log of the dead-letter queue. A long name is cut so that the result stays valid."""
     return f"{QUEUE}{queue[:250]}.dead"
@@ -119,7 +127,7 @@ def parse_queue_topic(topic_name: str) -> tuple[str, ...]:
     names = topic_name.removeprefix(QUEUE).split(",", MAX_QUEUES_PER_PUBLISH)
     if len(names) > MAX_QUEUES_PER_PUBLISH:
         raise refusal(QuotaExceeded, f"more than {MAX_QUEUES_PER_PUBLISH} queues in one publish")
-    log_names = tuple(queue_log_name(name) for name in dict.fromkeys(names))
+    log_names = tuple(usable_log_name(name) for name in dict.fromkeys(names))
     if any(name.startswith(HANDLER_PREFIXES) for name in log_names):
         raise refusal(
             TopicNameInvalid, "the queue of a handler takes no jobs; publish to the handler's topic"

@@ -19,7 +19,6 @@ from broker.queues.handlers.queues import HandlerQueues
 from broker.queues.membership import Membership
 from broker.queues.names import DELAYS, QUEUE, STREAM
 from broker.queues.policy import QueuePolicy, delay_limits, queue_limits, stream_limits
-from broker.queues.prefixed_names import PrefixedNames
 from broker.queues.provider import QueueProvider
 from broker.queues.sink import LogSink, ProgramAppend
 from broker.queues.standalone_membership import StandaloneMembership
@@ -51,7 +50,6 @@ class QueueService(Service):
         settings = core.config.queues
         self.core = core
         self.policies: dict[str, QueuePolicy] = {}  # by log name
-        self._prefixed_names = PrefixedNames()
         self.logs = self.make_logs()
         self.logs.set_policy(QUEUE, queue_limits(settings, self.policies))
         self.logs.set_policy(DELAYS, delay_limits(settings))
@@ -114,7 +112,6 @@ class QueueService(Service):
     # ---- running
 
     def _log_changed(self, log_name: str) -> None:
-        self._prefixed_names.check_log(log_name)
         self._sink.log_changed(log_name)
         if self.handler_queues.log_changed(log_name):
             self._apply_handler_rules()
@@ -122,9 +119,9 @@ class QueueService(Service):
                 self.handler_counts.pop(log_name, None)
         self.membership.log_changed(log_name)
 
-    def warn_about_settings(self) -> None:
-        if self.has_queues:
-            self._prefixed_names.check_settings(self.core.config.queues)
+    def close_handler_queues(self) -> None:
+        """Refuse the clients' further QoS 1 and 2 messages for handlers, which a stop would lose."""
+        self._sink.are_handlers_stopping = True
 
     def feed_handler(self, log_name: str) -> None:
         """Feed the queue of one of this program's handlers from now on. Raise BrokerError."""
@@ -153,7 +150,7 @@ class QueueService(Service):
 
     async def load(self) -> None:
         self.loop = asyncio.get_running_loop()
-        self.warn_about_settings()
+        self._sink.are_handlers_stopping = False
         await self.logs.start()
         await self._provider.load()
         if not self.has_streams:

@@ -1,9 +1,11 @@
-"""A queue name that begins with `$queue/` works, and gets one warning."""
+"""A queue name that begins with `$queue/` would mean a second queue, and is refused."""
 
+import aiomqtt
 import pytest
 
-from broker import Broker, Config, Queues, RemoteQueues
-from broker.cli.main import main
+from broker import Broker, ConfigError, Queues, RemoteBroker, RemoteQueues
+from broker.errors import TopicNameInvalid
+from tests.app.support import device, receive
 from tests.support.peer import run_async
 
 ADVICE = "write 'emails'"
@@ -11,36 +13,38 @@ ADVICE = "write 'emails'"
 
 @pytest.mark.parametrize("is_remote", [False, True])
 @run_async
-async def test_name_works_and_is_reported_once_in_each_run(tmp_path, caplog, is_remote):
-    for run in (1, 2):
-        async with Broker(port=0, store=tmp_path / "db") as broker, RemoteQueues(broker.addresses[0]) as far:
-            queues = far if is_remote else broker.queues
-            for name in ("$queue/emails", "$queue/emails", "orders", "a/$queue/b"):
-                await queues.publish("shop", name, b"job")
-            async with queues.subscribe("mailer", "$queue/emails") as jobs:
-                assert (await anext(jobs)).message.payload == b"job"
-        assert caplog.text.count(ADVICE) == caplog.text.count("without $queue/") == run
+async def test_name_is_refused_in_calls(is_remote):
+    async with Broker(port=0) as broker, RemoteQueues(broker.addresses[0]) as far:
+        queues = far if is_remote else broker.queues
+        with pytest.raises(TopicNameInvalid, match=ADVICE):
+            await queues.publish("shop", ["orders", "$queue/emails"], b"job")
+        with pytest.raises(TopicNameInvalid, match=ADVICE):
+            async with queues.subscribe("mailer", "$queue/emails"):
+                pass
+        await queues.publish("shop", "a/$queue/b", b"job")
+        assert [each.name for each in await broker.queues.list()] == ["a/$queue/b"]
+
+
+def test_name_is_refused_in_a_rule():
+    with pytest.raises(ConfigError, match=ADVICE):
+        Queues(rules=("a=$queue/emails",))
 
 
 @run_async
-async def test_rule_is_reported_at_the_start_and_not_again(caplog):
-    config = Config(queues=Queues(rules=("a=$queue/emails", "b=$queue/emails")))
-    async with Broker(config, port=0) as broker:
-        assert caplog.text.count(ADVICE) == 1
-        await broker.publish("a", b"job", qos=1)
-        assert await broker.queues.publish("shop", "$queue/emails", b"job") == {"$queue/emails": 2}
-    assert caplog.text.count(ADVICE) == 1
+async def test_name_is_refused_in_the_topic_of_a_job():
+    async with Broker(port=0) as broker, RemoteBroker(broker.addresses[0]) as client:
+        with pytest.raises(TopicNameInvalid, match=ADVICE):
+            await client.publish("$queue/orders,$queue/emails", b"job", qos=1)
 
 
-@pytest.mark.parametrize(
-    ("setting", "warnings"),
-    [
-        ('rules = ["a=$queue/emails", "b=$queue/emails"]', 1),
-        ('rules = ["a=emails"]', 0),
-    ],
-)
-def test_check_warns_and_accepts(tmp_path, capsys, caplog, setting, warnings):
-    path = tmp_path / "broker.toml"
-    path.write_text(f'listen = ["127.0.0.1:0"]\nstore.path = ":memory:"\n[queues]\n{setting}\n')
-    assert main(["check", str(path)]) == 0
-    assert (capsys.readouterr().err or caplog.text).count(ADVICE) == warnings
+@run_async
+async def test_jobs_of_an_earlier_release_can_be_read_and_deleted(tmp_path, monkeypatch):
+    with monkeypatch.context() as earlier:
+        earlier.setattr("broker.queues.names.describe_prefixed_name", lambda name: "")
+        async with Broker(listen=[], store=tmp_path / "db") as broker:
+            await broker.queues.publish("shop", "$queue/emails", b"job")
+    async with Broker(port=0, store=tmp_path / "db") as broker:
+        async with device(broker, aiomqtt.ProtocolVersion.V311, identifier="reader") as reader:
+            await reader.subscribe("$queue/$queue/emails", qos=1)
+            assert (await receive(reader)).payload == b"job"
+        await broker.queues.delete("$queue/emails")
