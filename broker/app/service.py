@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from itertools import starmap
+from math import inf
 from typing import TYPE_CHECKING
 
 from broker.app.application import Application
 from broker.core.service import Service, SettingsChange
-from broker.errors import NotFound
+from broker.errors import BrokerError, NotFound
 from broker.queues.handlers.names import EMBEDDED, SHARED, forward_name, handler_log_name
 from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
@@ -28,6 +30,10 @@ log = logging.getLogger("broker.handlers")
 
 REPORT_SECONDS = 1.0
 DRAIN_POLL_SECONDS = 0.01
+LOST = (
+    "the handlers have not finished %d messages, and there is no store for them; "
+    'to keep them through a stop, pass store="broker.db" or set store.path'
+)
 SUBSCRIBE_SECONDS = 5.0  # a reload waits this long for a new handler to take over its backlog
 
 
@@ -51,14 +57,18 @@ class HandlerService(Service):
         self._publish = publish
         self._runners: Runners | None = None
         self._removed: set[str] = set()  # the logs of the handlers that were excluded during this run
+        self._is_hurried = False
+        self._lost_count = 0  # at the latest stop
+        self.waits_for_retries = True  # at a stop without a store
 
     def log_name(self, handler: Handler) -> str:
         prefix = SHARED if self._core.config.cluster.enabled else EMBEDDED  # every node must feed the queue
         return handler_log_name(prefix, handler.name, handler.topic_filter)
 
     async def load(self) -> None:
-        log_names = map(self.log_name, self._application.handlers.values())
-        self._queues.handler_queues.keep_embedded(log_names)  # some may have left since the previous run
+        self._queues.handler_queues.keep_embedded(
+            self._log_names()
+        )  # some may have left since the previous run
         adopt = self._queues.handler_queues.adopt
         for handler in self._application.handlers.values():  # before a new message can overtake the backlog
             await adopt(self.log_name(handler), self._describe(handler), lambda log_name: True)
@@ -72,6 +82,8 @@ class HandlerService(Service):
         return handler.describe(self._application.filters_of(handler.name))
 
     async def start(self) -> None:
+        self._is_hurried = False
+        self._lost_count = 0
         self._application.on_added = self._add
         self._application.on_removed = lambda handler: call_in_loop(self._queues.loop, self._remove, handler)
         if self._application.handlers:
@@ -165,29 +177,57 @@ class HandlerService(Service):
         for observer in self._core.hooks.caller.failure_observers:
             observer(name, error)
 
+    def hurry(self) -> None:
+        self._is_hurried = True
+
     async def stop(self) -> None:
-        """Without a store, the waiting messages would be lost, so they get the grace time too."""
         self._application.on_added = None
         runners = self._runners
         self._runners = None
         if runners is None:
             return
         core = self._core
-        is_stored = core.journal.has_store or core.config.cluster.enabled
-        deadline = monotonic() + core.config.capacity.grace_time
+        if core.journal.has_store or core.config.cluster.enabled:
+            await runners.stop(core.config.capacity.grace_time)
+            return
+        self._queues.close_handler_queues()
         try:
-            while not is_stored and self._count_waiting() and monotonic() < deadline:
-                await sleep(DRAIN_POLL_SECONDS)
-                for runner in runners:
-                    runner.end_collecting()
-                if all(
-                    self.is_idle(each, self.log_name(each.handler)) for each in runners
-                ):  # the rest wait for a retry
-                    break
+            await self._finish_backlog(runners)
         finally:
-            await runners.stop(deadline - monotonic())
-        if not is_stored and (count := self._count_waiting()):
-            log.warning("the handlers have not finished %d messages, and there is no store for them", count)
+            await runners.stop(0)
+            self._lost_count = self._count_waiting()
+            if self._lost_count:
+                log.error(LOST, self._lost_count)
+
+    async def _finish_backlog(self, runners: Runners) -> None:
+        """Wait until no message is left, or there has been no progress for the grace time.
+
+        The program may go on publishing, so only two things are progress: a message from before the stop is
+        finished, or fewer wait than at any time since.
+        """
+        grace_time = self._core.config.capacity.grace_time
+        ends = {name: self._queues.handler_queues.find_end(name) for name in self._log_names()}
+        least = (inf, inf)
+        deadline = inf
+        while (waiting := self._count_waiting()) and not self._is_hurried:
+            earlier = sum(starmap(self._queues.handler_queues.count_waiting, ends.items()))
+            if (earlier, waiting) < least:
+                least = (earlier, waiting)
+                deadline = monotonic() + grace_time
+            if monotonic() >= deadline:
+                return
+            await sleep(DRAIN_POLL_SECONDS)
+            for runner in runners:
+                runner.end_collecting()
+            if not self.waits_for_retries and all(
+                self.is_idle(each, self.log_name(each.handler)) for each in runners
+            ):
+                return
+
+    def check_nothing_lost(self) -> None:
+        """Raise BrokerError if the latest stop has left messages unfinished, without a store."""
+        if self._lost_count:
+            raise BrokerError(LOST % self._lost_count)
 
     def is_idle(self, runner: Runner, log_name: str) -> bool:
         """Return True if the queue has nothing more for a runner in this event loop, except for retries."""
@@ -199,6 +239,8 @@ class HandlerService(Service):
                 return not runner.is_busy and window.is_settled and window.size == runner.schedule.size
         return not (runner.is_busy or self._queues.handler_queues.count_waiting(log_name))
 
+    def _log_names(self) -> list[str]:
+        return [self.log_name(handler) for handler in self._application.handlers.values()]
+
     def _count_waiting(self) -> int:
-        names = map(self.log_name, self._application.handlers.values())
-        return sum(map(self._queues.handler_queues.count_waiting, names))
+        return sum(map(self._queues.handler_queues.count_waiting, self._log_names()))

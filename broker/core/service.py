@@ -41,6 +41,9 @@ class Service:
         After a failed start this is called for every service whose `load` was called.
         """
 
+    def hurry(self) -> None:
+        """Make the stop in progress give up the work that has no time limit. Any thread may call this."""
+
     def prepare_settings(self, config: Config) -> SettingsChange | None:
         """Read and check what a reload to *config* needs, in a worker thread. Raise ConfigError."""
         return None

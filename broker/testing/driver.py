@@ -147,6 +147,7 @@ class Driver:
         for client in server:
             _abort(client, ServerShuttingDown("the broker was stopped by the test"))
         self.injector.release_all()
+        self.broker._service(HandlerService).waits_for_retries = False
         await self.broker._lifecycle.stop_now()
 
     async def _start_again(self, keep_state: bool) -> None:

@@ -113,15 +113,21 @@ class HandlerQueues:
         self._left_over = self._existing.keys() - self._embedded
         await self.dead_letters.refresh(tuple(self._existing))
 
-    def count_waiting(self, log_name: str) -> int:
-        """Return the number of messages that the handler has not settled."""
+    def find_end(self, log_name: str) -> int:
+        """Return the offset behind the newest message."""
+        log = self._logs.get(log_name)
+        return 1 if log is None else log.newest + 1
+
+    def count_waiting(self, log_name: str, end: int = 0) -> int:
+        """Return the number of messages that the handler has not settled, or of those below offset *end*."""
         log = self._logs.get(log_name)
         if log is None:
             return 0
+        end = end or log.newest + 1
         cursor = self._logs.clients.get_cursor(GROUP + HANDLER_GROUP, log_name)
         if cursor is None or cursor.log is not log:
-            return log.newest + 1 - log.oldest
-        return cursor.count_unread(log.newest + 1)
+            return max(0, end - log.oldest)
+        return cursor.count_unread(end)
 
     def forward_logs(self, names: Container[str]) -> set[str]:
         return {log_name for log_name in self._embedded if forward_name(log_name) in names}
