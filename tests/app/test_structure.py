@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from contextlib import nullcontext
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import partial
@@ -232,7 +233,7 @@ async def test_batch_waits_as_long_as_it_is_told_but_not_beyond_a_stop():
 
 
 @pytest.mark.parametrize(
-    ("parameters", "bound", "warns"),
+    ("parameters", "bound", "is_refused"),
     [
         ("message, limit: float = 30.0", {}, True),
         ("table: str = 'readings'", {}, True),
@@ -246,8 +247,8 @@ async def test_batch_waits_as_long_as_it_is_told_but_not_beyond_a_stop():
         ("message, limit: float = 30.0", {"limit": 40.0}, False),
     ],
 )
-def test_default_that_the_payload_replaces_gets_a_warning(parameters, bound, warns, caplog):
+def test_default_that_the_payload_would_replace_is_refused(parameters, bound, is_refused):
     names = {}
     exec(f"def alarm({parameters}): ...", names)
-    Router().on("ovens/{oven}")(partial(names["alarm"], **bound))
-    assert ["its default is never used" in text for text in caplog.messages] == [True] * warns
+    with pytest.raises(TypeError, match="its default would never be used") if is_refused else nullcontext():
+        Router().on("ovens/{oven}")(partial(names["alarm"], **bound))
