@@ -23,6 +23,7 @@ class Outbox:
     def __init__(self, context: BridgeContext, backlog: BridgeBacklog, set_aside: SetAside) -> None:
         self._context = context
         self._set_aside = set_aside
+        self._may_drop = context.settings.queue_full == "drop_newest"
         self.backlog = backlog
         self.progress = backlog.progress
         self.pace = Pace(context)
@@ -41,11 +42,12 @@ class Outbox:
         if self.retries.fail(flight, failure, reason, now, is_short):
             message = flight.record.message
             is_kept = self._set_aside.add(message, reason)
-            if is_kept or is_short or failure is not Failure.QUOTA:
+            if is_kept or (self._may_drop and (is_short or failure is not Failure.QUOTA)):
                 self._report_refused(message, reason, is_kept)
                 self.retries.record_verdict(flight, now)
                 self.abandon(flight)
                 return
+            self.retries.block_topic(flight)
         context.warn("retry", f"retrying a message on {quote(flight.topic_name)}: {reason}")
         flight.sent_at = None
         self.retries.add_waiting(flight)
@@ -67,6 +69,9 @@ class Outbox:
         """Give up a message that must not be sent."""
         if isinstance(error, Obsolete):
             self._context.drop(message, str(error))
+        elif flight is not None:
+            self.fail(flight, Failure.FINAL, str(error))
+            return
         else:
             is_kept = message.qos > 0 and self._set_aside.add(message, str(error))
             self._report_refused(message, str(error), is_kept)

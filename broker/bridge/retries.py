@@ -125,10 +125,7 @@ class Retries:
         history.count += 1
         if failure is Failure.FINAL:
             return True
-        blocker = self._blockers.get(topic_name)
-        if not history.is_overtaken and (blocker is None or flight.record.offset < blocker.record.offset):
-            blocker = self._blockers[topic_name] = flight
-            self.has_changed = True
+        self.block_topic(flight)
         is_lossy = self._pace.is_lossy(now)
         verdict = self.verdicts.get(topic_name)
         has_verdict = verdict is not None and verdict.reason == reason
@@ -141,11 +138,19 @@ class Retries:
         is_passed = self.last_accepted > flight.number
         if is_lasting and not may_wait and is_passed and self._accepts_others(topic_name):
             return True
-        if blocker is flight and (is_lasting or failure is Failure.SILENCE):
+        if self._blockers.get(topic_name) is flight and (is_lasting or failure is Failure.SILENCE):
             # A probe must go soon: after the remote broker has recovered, it would only break the order.
             self._probes[topic_name] = now + MAX_DELAY_SECONDS / 2
             self.has_changed = True
         return False
+
+    def block_topic(self, flight: Flight) -> None:
+        """Make the later messages of a topic wait for one that has failed, unless one has overtaken it."""
+        blocker = self._blockers.get(flight.topic_name)
+        is_first = blocker is None or flight.record.offset < blocker.record.offset
+        if is_first and not self.histories[flight].is_overtaken:
+            self._blockers[flight.topic_name] = flight
+            self.has_changed = True
 
     def _accepts_others(self, topic_name: str) -> bool:
         """Return False if another topic has begun to fail since the latest accepted message."""

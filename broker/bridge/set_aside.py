@@ -13,8 +13,7 @@ from broker.packet.message import Message
 from broker.queues.storage import Logs, Record
 from broker.queues.storage.copies import without_expiry
 
-MAX_MESSAGES: Final = 10_000
-MAX_BYTES: Final = 64 << 20
+TRIM_STEP_MESSAGES: Final = 1000
 MAX_REASON_LENGTH: Final = 400
 LOG_SUFFIX: Final = "/set-aside"
 
@@ -32,6 +31,7 @@ class SetAside:
     def __init__(self, context: BridgeContext, logs: Logs, backlog: BridgeBacklog) -> None:
         self._notes = context.core.notes
         self._logs = logs
+        self._maximum_bytes = context.settings.maximum_bytes
         self._backlog = backlog
         self._key = context.note_key + LOG_SUFFIX
         self._log_name = backlog.name + LOG_SUFFIX
@@ -51,10 +51,8 @@ class SetAside:
     def add(self, message: Message, reason: str) -> bool:
         """Keep a message of the backlog. Return False if there is no room."""
         log = self._logs.get(self._log_name)
-        if log is not None:
-            count = log.staged_newest + 1 - log.oldest - len(self._removed)
-            if count >= MAX_MESSAGES or log.staged_size >= MAX_BYTES:
-                return False
+        if log is not None and log.staged_size >= self._maximum_bytes:
+            return False
         labelled = message.with_(client_id=f"{message.client_id}:{reason[:MAX_REASON_LENGTH]}")
         try:
             self._logs.append((self._log_name,), labelled).owned = True
@@ -86,6 +84,8 @@ class SetAside:
                     self._backlog.add_again(without_expiry(entry.message))
                 self._removed.add(entry.offset)
                 count += 1
+                if count % TRIM_STEP_MESSAGES == 0:
+                    await self._trim()
         finally:
             if count:
                 await self._trim()

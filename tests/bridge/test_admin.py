@@ -12,14 +12,14 @@ from tests.bridge.conftest import free_port, gauge, topic
 from tests.operations.admin.chromium import MARKUP
 from tests.operations.admin.chromium import browser as browser
 from tests.operations.admin.support import Site
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_count, wait_until
 
 
 @pytest.fixture
 def start(site, tmp_path):
-    def start(port, *others):
+    def start(port, *others, **settings):
         rules = (topic("a/#", remote_prefix="r/"), topic("in/#", "in"))
-        bridge = Bridge(name="up", address=f"127.0.0.1:{port}", topics=rules, retry_delay=0.05)
+        bridge = Bridge(name="up", address=f"127.0.0.1:{port}", topics=rules, retry_delay=0.05, **settings)
         store = Store(path=tmp_path / "db")
         config = Config(listen=(), store=store, http=Http(listen="0"), bridges=(bridge, *others))
         edge = Site(site.thread, config, ())
@@ -159,13 +159,44 @@ def test_a_retried_message_loses_its_expiry(site, start, ctl):
     assert "message_expiry_interval" not in packets[-1].properties
 
 
-def test_the_room_for_messages_that_are_set_aside_is_limited(site, start, monkeypatch, caplog):
-    monkeypatch.setattr("broker.bridge.set_aside.MAX_MESSAGES", 3)
-    edge = start(site.scripted(lambda packet: 0x87).port)
-    edge.publish_all([f"a/{number}" for number in range(5)], qos=1)
-    wait_until(lambda: not gauge(edge, "queued") and gauge(edge, "set_aside") == 3)
-    assert "dropped a message on 'r/a/4'" in caplog.text
+def test_all_messages_that_a_wrong_permission_refuses_can_be_retried(site, start, ctl):
+    remote = site.scripted(lambda packet: 0x87)
+    edge = start(remote.port)
+    edge.publish_all([f"a/{number % 7}" for number in range(10_100)], qos=1)
+    wait_for_count(lambda: gauge(edge, "set_aside"), 10_100)
+    remote.judge = lambda packet: 0
+    assert "moved 10100 " in ctl(edge, "set-aside", "up", "--retry", "all").replace(",", "")
+    wait_for_count(lambda: len(remote.accepted), 10_100)
+    assert gauge(edge, "set_aside") == 0
+
+
+def fill_set_aside(edge):
+    for number in range(3):
+        edge.publish_all(["a/denied"], str(number) * 1000, qos=1)
+        wait_until(
+            lambda number=number: gauge(edge, "set_aside") > number and not gauge(edge, "queued_bytes")
+        )
+
+
+@pytest.mark.parametrize("is_too_large", [False, True])
+def test_refused_message_stays_in_the_backlog_if_no_more_can_be_set_aside(site, start, is_too_large):
+    attempts = []
+    remote = site.scripted(lambda packet: attempts.append(1) or 0x87 * (packet.topic_name == "r/a/denied"))
+    edge = start(remote.port, maximum_bytes=3000, maximum_packet_size=1500)
+    fill_set_aside(edge)
+    edge.publish_all(["a/denied"], "x" * (1600 if is_too_large else 10), qos=1)
+    edge.publish_all(["a/other"], "passes", qos=1)
+    wait_until(lambda: remote.accepted == [b"passes"] and gauge(edge, "retrying") == 1)
+    assert gauge(edge, "queued") == 1 and len(attempts) < 30
     assert edge.request("DELETE", "bridge-messages/up") == (200, {"deleted": 3})
+    wait_until(lambda: not gauge(edge, "queued") and gauge(edge, "set_aside") == 1)
+
+
+def test_bridge_that_may_drop_does_so_if_no_more_can_be_set_aside(site, start, caplog):
+    edge = start(site.scripted(lambda packet: 0x87).port, maximum_bytes=3000, queue_full="drop_newest")
+    fill_set_aside(edge)
+    edge.publish_all(["a/last"], qos=1)
+    wait_until(lambda: "dropped a message on 'r/a/last'" in caplog.text and not gauge(edge, "queued"))
 
 
 @pytest.mark.full
