@@ -103,8 +103,8 @@ class BroadcastQueue:
         start: Start = "oldest",
         count: int | None = None,
         wait: float = 0.0,
-        on_error: OnError = "skip",
-        maximum_attempts: int = 5,
+        on_error: OnError = "retry",
+        maximum_attempts: int | None = None,
         on_gap: Callable[[int, int], object] | None = None,
         on_reset: Callable[[int, int], object] | None = None,
     ) -> None:
@@ -113,17 +113,19 @@ class BroadcastQueue:
         Run until cancelled, until the broker stops, or for *count* messages. *start* applies to a node
         without a mark. Raise ReceiverActive if the node's lock is still taken after *wait* seconds.
 
-        If the handler raises, *on_error* skips the message, retries it up to *maximum_attempts* calls and
-        then skips it, or stops by re-raising. `on_gap(first, last)` reports unread numbers that are gone,
-        and `on_reset(mark, counter)` a queue that is behind the mark. Callbacks may be async.
+        If the handler raises, *on_error* retries the message, skips it, or stops by re-raising. With
+        *maximum_attempts*, a retried message is skipped after that many calls. `on_gap(first, last)` reports
+        unread numbers that are gone, and `on_reset(mark, counter)` a queue that is behind the mark.
+        Callbacks may be async.
         """
-        if not callable(handler):  # every message would be skipped
+        if not callable(handler):  # every call would fail
             raise TypeError(f"handler must be callable, got {handler!r}")
         _check_choice("start", start, get_args(Start))
         _check_choice("on_error", on_error, get_args(OnError))
         _check_minimum("count", count or 0, 0)
         _check_minimum("wait", wait, 0)
-        _check_minimum("maximum_attempts", maximum_attempts, 1)
+        if maximum_attempts is not None:
+            _check_minimum("maximum_attempts", maximum_attempts, 1)
         receiver = Receiver(
             feed=self._backend.feed(node),
             node=node,

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import itertools
 import logging
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, TypeVar
 
 from broker.broadcast.backend import BrokerStopped, Feed, FeedBacklog, LockLost, ReceiverActive, Start
 from broker.broadcast.retry import make_backoff, retry
+from broker.runtime.diagnostics import LogLimiter
 from broker.runtime.threads import wait_despite_cancellation
 from broker.runtime.timing import monotonic, sleep
 
@@ -29,12 +31,13 @@ class Receiver:
     node: str
     handler: Callable[[int, bytes], object]
     on_error: OnError
-    maximum_attempts: int
+    maximum_attempts: int | None
     on_gap: Callable[[int, int], object] | None
     on_reset: Callable[[int, int], object] | None
     on_skip: Callable[[], None]
     wait: float
     remaining: int | None
+    warnings: LogLimiter = field(default_factory=lambda: LogLimiter(log))
 
     async def run(self, start: Start) -> None:
         try:
@@ -90,7 +93,7 @@ class Receiver:
         """Call the handler as `on_error` directs. Return False if the message has been deleted."""
         attempts = self.maximum_attempts if self.on_error == "retry" else 1
         backoff = make_backoff()
-        for attempt in range(1, attempts + 1):
+        for attempt in itertools.count(1):
             data = await retry(lambda: self.feed.read(number))  # each attempt needs the lock
             if data is None:
                 return False
@@ -103,9 +106,10 @@ class Receiver:
                 if attempt == attempts:
                     log.exception("node %r skipped message %d because its handler failed", self.node, number)
                     self.on_skip()
-                else:
-                    log.warning("the handler of node %r failed on message %d: %r", self.node, number, error)
-                    await sleep(backoff.next_delay())
+                    break
+                text = "the handler of node %r failed on message %d, which is tried again"
+                self.warnings.log(logging.WARNING, "failed", number, text, self.node, number, error=error)
+                await sleep(backoff.next_delay())
         return True
 
     async def _write_mark(self, number: int) -> bool:

@@ -92,6 +92,24 @@ async def test_handler_errors(opened, caplog, on_error, failures, expected_calls
         assert queue.skipped == caplog.text.count("skipped message 2") == skipped
 
 
+@run_async
+async def test_message_is_retried_until_its_handler_works(opened, monkeypatch, caplog):
+    monkeypatch.setattr("broker.broadcast.retry.MAX_DELAY_SECONDS", 0.1)
+    outage = [ConnectionError("the cache is down")] * 7
+    applied = []
+
+    def handler(number, data):
+        if outage:
+            raise outage.pop()
+        applied.append(number)
+
+    async with opened as queue:
+        await queue.publish_many([1, 2, 3])
+        await queue.follow("a", handler, count=3)
+    assert applied == [1, 2, 3]
+    assert caplog.text.count("failed on message 1") == 1 and "the cache is down" in caplog.text
+
+
 @pytest.mark.parametrize(("finishes", "next_number"), [(True, 2), (False, 1)])
 @run_async
 async def test_cancellation_repeats_only_an_unfinished_message(opened, finishes, next_number):
