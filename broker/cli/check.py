@@ -95,7 +95,7 @@ def run(args: argparse.Namespace) -> int:
             status = 2
     if config.forwards:
         problems += _check_forwards(broker)
-    if config.cluster.enabled and config.cluster.replicas > 1:
+    if config.cluster.enabled and config.cluster.initial_replicas > 1:
         from broker.cluster.server_versions import inspect_servers
 
         problems += inspect_servers(config.cluster)

@@ -31,14 +31,18 @@ Json = dict[str, Any]
 class Capacity:
     """The room in one copy of the streams, apart from the log, which has reserved its whole size."""
 
-    def __init__(self, streams: NatsStreams, replicas: int) -> None:
+    def __init__(self, streams: NatsStreams) -> None:
         self._nats = streams.log.nats
         self._log = streams.log
         self.streams = (streams.shared, streams.state, streams.logs)  # which share the room
-        self._replicas = replicas
+        self._all = streams
         self._reservable = inf  # the latest result of the probes
         self.total_bytes = inf
         self.foreign_bytes = 0  # the part that other streams of the account use
+
+    @property
+    def _replicas(self) -> int:
+        return self._all.replicas
 
     async def measure(self) -> None:
         """Update the figures. Raise NoAnswer."""

@@ -47,7 +47,7 @@ class Quota:
     ) -> None:
         self._core = core
         self._lease = streams.log.nats.lease
-        self._capacity = Capacity(streams, core.config.cluster.replicas)
+        self._capacity = Capacity(streams)
         self._snapshots = snapshots
         self._count_nodes = count_nodes
         self._space = DiskSpace()

@@ -50,13 +50,13 @@ def inspect_servers(settings: Cluster) -> list[str]:
     for url in settings.servers:
         try:
             version = _read_version(url)
-            check_version(version, url, settings.replicas)
+            check_version(version, url, settings.initial_replicas)
         except ClusterError as error:
             problems.append(str(error))
         except (OSError, ValueError) as error:
             problems.append(f"the version of NATS at {url} is unknown: {error}")
         else:
-            if warning := describe_unreliable(version, url, settings.replicas):
+            if warning := describe_unreliable(version, url, settings.initial_replicas):
                 problems.append(warning)
     return problems
 

@@ -17,6 +17,7 @@ from broker.cluster.copies import Copies, is_from_leader
 from broker.cluster.errors import ClusterError, Fenced, NoAnswer, NoResponders, WriteConflict
 from broker.cluster.server_versions import check_version
 from broker.config.cluster import Cluster
+from broker.config.schema import Default
 from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
@@ -413,6 +414,8 @@ class NatsStreams:
     def __init__(self, nats: NatsConnection, settings: Cluster) -> None:
         self._nats = nats
         self._settings = settings
+        self.replicas = settings.initial_replicas
+        self._may_adopt_replicas = isinstance(settings.replicas, Default)
         self.log = self._define("LOG", "log", max_bytes=settings.log_bytes, discard="new")  # batches
         self.shared = self._define("SHARED", "k.>", max_msgs_per_subject=1)  # copied to every node
         self.state = self._define("STATE", "s.>", max_msgs_per_subject=1, republish=None)  # read on demand
@@ -425,7 +428,7 @@ class NatsStreams:
             "storage": "file",
             "retention": "limits",
             "discard": "old",
-            "num_replicas": self._settings.replicas,
+            "num_replicas": self.replicas,
             "max_age": 0,
             "max_bytes": -1,
             "max_msgs": -1,
@@ -441,7 +444,7 @@ class NatsStreams:
         await self.check_server()
         await self.check_ownership()
         await self.check_finished()
-        if self._settings.replicas == 1 and len(self._settings.servers) > 1:
+        if self.replicas == 1 and len(self._settings.servers) > 1:
             log.warning(
                 "each stream is stored on only one of the %d NATS servers, and the cluster stops if that one "
                 "fails (cluster.replicas = 1)",
@@ -479,13 +482,30 @@ class NatsStreams:
             )
 
     async def check_server(self) -> None:
-        """Raise ClusterError if the server is too old or has no JetStream."""
-        check_version(self._nats.server_version, self._nats.url, self._settings.replicas)
+        """Settle `replicas`. Raise ClusterError if the server is too old for them, or has no JetStream."""
+        check_version(
+            self._nats.server_version, self._nats.url, 1 if self._may_adopt_replicas else self.replicas
+        )
         if not await self._has_jetstream():
             raise ClusterError(
                 f"JetStream is not enabled at {self._nats.url}: start nats-server with -js, "
                 "and enable it for the account if you use accounts"
             )
+        if self._may_adopt_replicas:
+            await self._adopt_replicas()
+            check_version(self._nats.server_version, self._nats.url, self.replicas)
+
+    async def _adopt_replicas(self) -> None:
+        """Take the number of copies of an existing cluster, and keep it even if NATS loses the streams."""
+        for stream in self.all:
+            if description := await stream.describe():
+                self.replicas = description["config"]["num_replicas"]
+                break
+        self._settings.check_lease(self.replicas)
+        for stream in self.all:
+            stream.config["num_replicas"] = self.replicas
+            stream.copies = Copies(stream.name, self.replicas)
+        self._may_adopt_replicas = False
 
     async def _has_jetstream(self) -> bool:
         for _ in range(5):

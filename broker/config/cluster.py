@@ -11,6 +11,7 @@ from broker.config.schema import (
     SECONDS,
     BadSetting,
     Between,
+    Default,
     FilePath,
     Like,
     Resolver,
@@ -20,6 +21,7 @@ from broker.config.schema import (
 
 DEFAULT_NATS_PORT = 4222
 MIN_REPLICATED_LEASE_SECONDS = 15
+DEFAULT_REPLICAS = Default(3)
 
 
 def _resolve_server(text: str, folder: str) -> str:
@@ -63,8 +65,9 @@ class Cluster(Section):
     """Name of this node, and the default of `message_log.node`. If empty, the host name and first port."""
     prefix: Annotated[str, Like("[a-z0-9_-]{1,32}", "1 to 32 of a-z, 0-9, underscores and hyphens")] = "mq"
     """Prefix of the NATS subjects and streams. The nodes with the same prefix form one cluster."""
-    replicas: Annotated[int, Between(1, 5)] = 1
-    """Number of NATS servers that keep a copy of each stream. Must be the same on all nodes."""
+    replicas: Annotated[int, Between(1, 5)] = DEFAULT_REPLICAS
+    """Number of NATS servers that keep a copy of each stream. Must be the same on all nodes. With `auto`, an
+    existing cluster keeps its number, and a new one gets 3 if `servers` has three or more, or else 1."""
     log_bytes: Annotated[int, Between(MIB), BYTES] = 1024 * MIB
     """Size of the log of QoS 1 and 2 messages. Half of it must hold several minutes of traffic, from which
     the sessions of a dead node are rebuilt. Must be the same on all nodes."""
@@ -82,11 +85,21 @@ class Cluster(Section):
     def enabled(self) -> bool:
         return self.engine != "local"
 
+    @property
+    def initial_replicas(self) -> int:
+        """The number of copies that a new cluster gets."""
+        has_too_few = isinstance(self.replicas, Default) and len(set(self.servers)) < self.replicas
+        return 1 if has_too_few else int(self.replicas)
+
     def validate(self) -> None:
         if self.enabled and not self.servers:
             raise BadSetting("cluster.engine", self.engine, '"local", or cluster.servers must be set')
         if self.tls_key and not self.tls_certificate:
             raise BadSetting("cluster.tls_certificate", "", "the certificate that belongs to cluster.tls_key")
-        if self.replicas > 1 and self.lease < MIN_REPLICATED_LEASE_SECONDS:
+        if not isinstance(self.replicas, Default):
+            self.check_lease(self.replicas)
+
+    def check_lease(self, replicas: int) -> None:
+        if replicas > 1 and self.lease < MIN_REPLICATED_LEASE_SECONDS:
             allowed = f"at least {MIN_REPLICATED_LEASE_SECONDS} when cluster.replicas is more than 1"
             raise BadSetting("cluster.lease", self.lease, allowed)

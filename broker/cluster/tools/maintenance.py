@@ -113,7 +113,7 @@ class Maintenance:
 
     async def wait_for_replicas(self, stream: Stream) -> None:
         """Wait until the stream has `cluster.replicas` complete copies."""
-        wanted = self.settings.replicas - 1
+        wanted = self.streams.replicas - 1
         reported_at = monotonic()
         while True:
             self.lease.check(self.id)

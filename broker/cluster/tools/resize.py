@@ -22,7 +22,7 @@ async def resize(settings: Cluster, progress: Progress) -> str:
         await streams.check_finished()
         await cluster.require_stopped_nodes()
         is_clustered = (await cluster.describe(streams.log)).get("cluster", {}).get("name")
-        if settings.replicas > 1 and not is_clustered:  # 2.10 would accept the update and never finish it
+        if streams.replicas > 1 and not is_clustered:  # 2.10 would accept the update and never finish it
             raise ClusterError(
                 f"NATS at {cluster.nats.url} is a single server; set cluster.replicas to 1, "
                 "or restore a backup on a NATS cluster"
@@ -37,7 +37,7 @@ async def resize(settings: Cluster, progress: Progress) -> str:
                 await cluster.manage("update", stream, wanted)
             await cluster.wait_for_replicas(stream)
     size = format_size(settings.log_bytes)
-    return f"the streams have cluster.replicas = {settings.replicas} and a log of {size}"
+    return f"the streams have cluster.replicas = {streams.replicas} and a log of {size}"
 
 
 async def _make_room(cluster: Maintenance) -> None:

@@ -100,8 +100,8 @@ async def _create_streams(cluster: Maintenance, filling: Filling) -> None:
 async def _check_account(cluster: Maintenance, size: int) -> None:
     settings = cluster.settings
     account = await cluster.nats.call("$JS.API.INFO", b"")
-    limit = account.get("tiers", {}).get(f"R{settings.replicas}", account)["limits"]["max_storage"]
-    needed = settings.replicas * (settings.log_bytes + size / USABLE_SHARE)
+    limit = account.get("tiers", {}).get(f"R{cluster.streams.replicas}", account)["limits"]["max_storage"]
+    needed = cluster.streams.replicas * (settings.log_bytes + size / USABLE_SHARE)
     if 0 < limit < needed:
         raise ClusterError(
             f"the data and the log need {format_size(needed)} for all replicas, but the NATS account allows "
@@ -111,7 +111,7 @@ async def _check_account(cluster: Maintenance, size: int) -> None:
 
 async def _check_servers(cluster: Maintenance, size: int) -> None:
     """A server reveals its limit only once the streams exist."""
-    capacity = Capacity(cluster.streams, cluster.settings.replicas)
+    capacity = Capacity(cluster.streams)
     with contextlib.suppress(NoAnswer):
         await capacity.measure()
     room = capacity.total_bytes - capacity.foreign_bytes
