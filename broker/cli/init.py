@@ -63,9 +63,6 @@ file = "rules.acl"
 # Small clients fail if they are sent more at once. Raise it for a consumer that acknowledges in batches.
 default_receive_maximum = {window}
 
-[protocol]
-overlap = "per_identifier"   # Node-RED on MQTT 5 needs this where its filters overlap
-
 [store]
 path = "{store}"
 

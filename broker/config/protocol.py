@@ -56,9 +56,9 @@ class Protocol(Section):
     deliver nothing, or close the connection."""
     shared_subscriptions_3x: bool = True
     """Let 3.x clients use `$share/` subscriptions."""
-    overlap: Literal["merge", "per_subscription", "per_identifier"] = "merge"
+    overlap: Literal["merge", "per_subscription", "per_identifier"] = "per_identifier"
     """Whether a client with overlapping subscriptions gets one copy of a message, one per subscription, or
-    one per Subscription Identifier. Node-RED on MQTT 5 needs `per_identifier`."""
+    one per Subscription Identifier. Node-RED ignores a copy with several identifiers."""
     validate_payload_format: bool = False
     """Check that payloads marked as UTF-8 are valid UTF-8."""
     refused_publish_3x: Literal["acknowledge", "close"] = "acknowledge"

@@ -6,12 +6,13 @@ import pytest
 
 from tests.conformance.deliveries import subscription_ids
 from tests.conformance.marks import both_versions
-from tests.conformance.server import Server
+from tests.conformance.server import Serve, Server
 
 
 @both_versions
-def test_b13__one_copy_at_the_highest_qos(server: Server, version: int) -> None:
+def test_b13__one_copy_at_the_highest_qos(serve: Serve, version: int) -> None:
     """QoS is the lower of the published and the highest granted; identifiers of all, repeats included."""
+    server = serve(overlap="merge")
     client, publisher = server.connect("s", version), server.connect("p")
     for topic_filter, qos, identifier in (("t/#", 0, 3), ("t/a", 1, 5), ("+/a", 1, 3)):
         named = {"subscription_identifier": identifier} if version == 5 else {}
@@ -35,8 +36,9 @@ def test_b13__retain_as_published_of_any(server: Server, with_rap: str) -> None:
         client.expect_nothing()
 
 
-def test_b13__no_local_takes_its_subscription_out(server: Server) -> None:
+def test_b13__no_local_takes_its_subscription_out(serve: Serve) -> None:
     """QoS, RETAIN and identifiers come from what No Local leaves; if it leaves nothing, nothing comes."""
+    server = serve(overlap="merge")
     client = server.connect("s")
     client.subscribe("t/#", qos=2, no_local=True, retain_as_published=True, subscription_identifier=1)
     client.subscribe("t/a", qos=1, subscription_identifier=2)
@@ -57,8 +59,8 @@ def test_b13__shared_matches_are_separate(server: Server, version: int) -> None:
         named = {"subscription_identifier": at} if version == 5 else {}
         client.subscribe(topic_filter, **named)
     server.connect("p").publish("t/a", b"x")
-    found = client.expect_messages(*["x"] * 4)
-    wanted = [[1, 2], [3], [4], [5]] if version == 5 else [[]] * 4
+    found = client.expect_messages(*["x"] * (5 if version == 5 else 4))
+    wanted = [[1], [2], [3], [4], [5]] if version == 5 else [[]] * 4
     assert sorted(sorted(subscription_ids(packet)) for packet in found) == wanted
 
 

@@ -215,7 +215,8 @@ def test_mqtt5_3_3_4_3__identifiers_of_all(server: Server) -> None:
     subscriber.expect_nothing()
 
 
-def test_mqtt5_3_3_4_4__one_copy_with_all_identifiers(server: Server) -> None:
+def test_mqtt5_3_3_4_4__one_copy_with_all_identifiers(serve: Serve) -> None:
+    server = serve(overlap="merge")
     subscriber = server.connect("s")
     for topic_filter, identifier in (("t/#", 1), ("t/+", 0), ("+/a", 3), ("t/a", 3)):
         named = {"subscription_identifier": identifier} if identifier else {}
@@ -235,14 +236,15 @@ def subscribe_twice(server: Server) -> Raw:
     return subscriber
 
 
-def test_mqtt5_3_3_4_5__several_copies_with_one_identifier_each(serve: Serve) -> None:
-    found = subscribe_twice(serve(overlap="per_subscription")).expect_messages(b"x", b"x", b"x")
+@pytest.mark.parametrize("settings", [{}, {"overlap": "per_subscription"}])
+def test_mqtt5_3_3_4_5__several_copies_with_one_identifier_each(serve: Serve, settings: dict) -> None:
+    found = subscribe_twice(serve(**settings)).expect_messages(b"x", b"x", b"x")
     got = sorted((packet.qos, packet.properties.get("subscription_identifier")) for packet in found)
     assert got == [(0, None), (1, [1]), (2, [2])]
 
 
-def test_mqtt5_3_3_4_5__void_for_a_single_copy(server: Server) -> None:
-    subscribe_twice(server).expect_messages(b"x", qos=2)
+def test_mqtt5_3_3_4_5__void_for_a_single_copy(serve: Serve) -> None:
+    subscribe_twice(serve(overlap="merge")).expect_messages(b"x", qos=2)
 
 
 @pytest.mark.parametrize("identifier", [0, 1, 268_435_455])

@@ -83,7 +83,6 @@ def translate_general(config: MosquittoConfig) -> Table:
     _add_listener_limits(table, config)
     table["protocol"] |= _protocol_versions(config.listeners)
     table["protocol"]["sys_format"] = "mosquitto"
-    table["protocol"]["overlap"] = "per_identifier"
     # mosquitto lets any user take a ClientID over, and its saved sessions do not reliably name their users.
     table["protocol"]["takeover"] = "any"
     table["protocol"]["strict_acl"] = False
