@@ -15,6 +15,7 @@ from broker.packet.message import Message
 from broker.runtime.timing import monotonic
 from broker.web.json_text import dump, is_json
 
+UNCLEAR_STATUSES = (302, 303)  # from login pages, but also from some receivers that have stored the message
 MAX_302_SECONDS = 24 * 3600.0  # ends the repeats if a receiver has begun to store and then redirect
 REJECTION_STATUSES = (400, 422)  # by which a receiver says that it will never accept the message
 # All requests have the same URL and headers, so these statuses say nothing against a message.
@@ -36,7 +37,7 @@ class Webhook(Destination):
         body = Body(forward, secret)
         self._encode = body.encode if forward.body else encode_message
         self._has_succeeded = False
-        self._redirected_at: float | None = None  # the first 302 since the latest success
+        self._redirected_at: float | None = None  # the first 302 or 303 since the latest success
         self.skip_empty_calls(body.sources.read)
         self.add_handler(self._send, concurrency=forward.concurrency)
 
@@ -72,8 +73,7 @@ class Webhook(Destination):
         self._redirected_at = None
 
     def _is_done(self, status: int) -> bool:
-        """A 303 points to the result of a request that has been processed [RFC 9110 15.4.4]."""
-        return 200 <= status < 300 or status == 303 or (status == 302 and self.forward.on_302 == "done")
+        return 200 <= status < 300 or (status in UNCLEAR_STATUSES and self.forward.on_302 == "done")
 
     def _failure(self, answer: Answer) -> Exception:
         status = answer.status
@@ -86,19 +86,16 @@ class Webhook(Destination):
             return Reject(text if self.forward.body else f"{text} (if it needs other JSON, set `body`)")
         if self._is_done(status):  # but the body denies it
             return DestinationSuspected(text)
-        if status == 302:
-            return self._judge_302(text)
+        if status in UNCLEAR_STATUSES:
+            return self._judge_redirect(text)
         if 400 <= status < 500 and status not in OUTAGE_STATUSES:
             return DestinationSuspected(text)
         if 300 <= status < 400:
             text += "; redirects are not followed, so set `to` to the final URL"
         return Unavailable(text, stops_all=status in PAUSE_STATUSES)
 
-    def _judge_302(self, text: str) -> Exception:
-        """A login page answers 302, but so do some receivers that have stored the message.
-
-        Unless the settings say which it is, repeat only for a receiver that has confirmed in another way.
-        """
+    def _judge_redirect(self, text: str) -> Exception:
+        """Unless the settings say what it means, repeat only for a receiver that has confirmed before."""
         if self.forward.on_302 == "retry":
             return DestinationSuspected(text)
         text += '; set on_302 = "done" if it has stored the message, or "retry" if that is a login page'

@@ -26,10 +26,10 @@ def test_request(webhook, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "status", [301, 302, 307, 402, 401, 403, 404, 408, 429, 500, 503, 400, 409, 413, 422]
+    "status", [301, 302, 303, 307, 402, 401, 403, 404, 408, 429, 500, 503, 400, 409, 413, 422]
 )
 def test_status_is_an_outage_or_a_dead_letter(webhook, status, caplog):
-    is_refusal = status in (302, 400, 422)
+    is_refusal = status in (302, 303, 400, 422)
     webhook.answer = lambda request: (status, {"Location": f"{webhook.url}/elsewhere"})
     with Plant(forward(webhook.url.replace("//", "//me:hush1@") + "/hush2?key=hush3")) as plant:
         plant.send(b"1")
@@ -164,7 +164,8 @@ def test_outage_makes_no_dead_letter_however_full_the_queues_are(webhook):
 
 
 @pytest.mark.parametrize(
-    ("answer", "settings"), [(303, {}), (302, {"on_302": "done"}), ((200, {"Cookie": "x" * 9000}), {})]
+    ("answer", "settings"),
+    [(303, {"on_302": "done"}), (302, {"on_302": "done"}), ((200, {"Cookie": "x" * 9000}), {})],
 )
 def test_completed_request_is_not_repeated(webhook, answer, settings):
     webhook.answer = lambda request: answer
@@ -222,17 +223,20 @@ def test_proxy_is_left_out(webhook, monkeypatch, caplog, scheme, host):
     assert ("connects directly" in caplog.text) == (scheme == "socks5") and "hush" not in caplog.text
 
 
+@pytest.mark.parametrize("status", [302, 303])
 @pytest.mark.parametrize(("hours", "dead_letters"), [(3, 0), (25, 2)])
-def test_302_of_a_receiver_that_has_worked_is_an_outage_for_a_day(webhook, monkeypatch, hours, dead_letters):
+def test_redirect_of_a_receiver_that_has_worked_is_an_outage_for_a_day(
+    webhook, monkeypatch, status, hours, dead_letters
+):
     monkeypatch.setattr("broker.forwards.webhook.monotonic", lambda: 0)
     with Plant(forward(webhook.url)) as plant:
         plant.send(b"1")
-        webhook.answer = lambda request: 302
+        webhook.answer = lambda request: status
         plant.send(b"2", b"3")
         plant.use_up_retries(2)
         monkeypatch.setattr("broker.forwards.webhook.monotonic", lambda: hours * 3600)
         plant.wait()
-        plant.expect_problem("answered 302")
+        plant.expect_problem(f"answered {status}")
         webhook.requests.clear()
         webhook.answer = lambda request: 200
         plant.use_up_retries()
@@ -240,8 +244,9 @@ def test_302_of_a_receiver_that_has_worked_is_an_outage_for_a_day(webhook, monke
     assert webhook.payloads == ([] if dead_letters else [2, 3])
 
 
-def test_302_can_be_stated_to_be_an_outage(webhook):
-    webhook.answer = lambda request: 302
+@pytest.mark.parametrize("status", [302, 303])
+def test_redirect_can_be_stated_to_be_an_outage(webhook, status):
+    webhook.answer = lambda request: status
     with Plant(forward(webhook.url, on_302="retry")) as plant:
         plant.send(b"1")
         plant.use_up_retries(2)
