@@ -104,14 +104,14 @@ class Forward(Section):
     missing: Literal["dead_letter", "skip"] = "dead_letter"
     """Whether a message that has none of the `$.` fields makes a dead letter, or is skipped and counted."""
     time_zone: str = ""
-    """The zone of dates, and of times without an offset, such as `Europe/Berlin` or `+01:00`. Empty means
-    UTC, and reports a time without an offset as a problem."""
+    """The zone of dates, and of times without an offset, such as `Europe/Berlin` or `+01:00`. If empty,
+    dates are in UTC, and a time without an offset makes a dead letter."""
     body: Mapping[str, Any] = field(default_factory=Document, repr=False)
     """The webhook's JSON body, such as `{ text = "{machine} reports {$.code}" }`. Empty sends the whole
     message."""
     on_302: Literal["auto", "done", "retry"] = "auto"
-    """What a webhook's 302 means: `done` as from Google Apps Script, or `retry` as from a login page. `auto`
-    retries only if the webhook has accepted a message since the start."""
+    """What a webhook's 302 or 303 means: `done` as from Google Apps Script, or `retry` as from a login page.
+    `auto` retries only if the webhook has accepted a message since the start."""
     headers: Mapping[str, str] = field(default_factory=Pairs, repr=False)
     """HTTP headers for the webhook or InfluxDB."""
     options: Mapping[str, Any] = field(default_factory=Document, repr=False)

@@ -141,10 +141,9 @@ class CellWriter:
     def _add_zone(self, value: Any, values: Values) -> Any:
         if (local := read_local_time(value)) is None:
             return value
-        if self._zone is not None:
-            return place_in_zone(local, self._zone, values[TIME])
-        self._doubt(describe_missing_zone(local))
-        return value
+        if self._zone is None:
+            raise Reject(f"the column {self.name} {describe_missing_zone(local)}")
+        return place_in_zone(local, self._zone, values[TIME])
 
     def _compare(self, value: Any) -> None:
         """Look for a value that fits the column, but suggests another type."""

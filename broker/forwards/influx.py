@@ -52,7 +52,7 @@ class Influx(Destination):
         for name, value in parse_qsl(split_url(url).query):
             if name == "precision" and value not in NANOSECONDS:
                 raise ConfigError("times are sent in nanoseconds, so remove `precision` from the URL")
-        self._points = PointMaker(forward, self.record_doubt)
+        self._points = PointMaker(forward)
         self._latest_points: dict[str, Point] = {}  # by series
         self._remembered_characters = 0
         self._window = UploadWindow(forward.timeout)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -61,11 +61,10 @@ class Point(NamedTuple):
 
 
 class PointMaker:
-    """The constructor raises ConfigError. *on_doubt* gets a name, and a text for the problem list."""
+    """The constructor raises ConfigError."""
 
-    def __init__(self, forward: Forward, on_doubt: Callable[[str, str], None]) -> None:
+    def __init__(self, forward: Forward) -> None:
         self._forward = forward
-        self._on_doubt = on_doubt
         self._zone = find_zone(forward.time_zone)
         self.measurement = forward.measurement or forward.name
         tags = {"topic": "topic", **forward.tags}
@@ -150,11 +149,11 @@ class PointMaker:
         return fields
 
     def _flatten(self, value: Any, name: str, path: Path) -> Iterator[Field]:
-        """Yield the numbers and the values that `types` names, except the tags and the time."""
+        """Yield the numbers, the booleans and the values that `types` names, except the tags and the time."""
         if path in self._used_paths:
             return
         field_name = f"{name}_" if name in self._taken_names else name
-        if type(value) in NUMBER_TYPES or field_name in self._forward.types:
+        if type(value) in (*NUMBER_TYPES, bool) or field_name in self._forward.types:
             yield field_name, value
         elif type(value) in (dict, list):
             if len(path) >= MAX_DEPTH:
@@ -214,7 +213,7 @@ class PointMaker:
             if (local := read_local_time(value)) and self._zone:
                 return format_time(place_in_zone(local, self._zone, values[TIME]))
             if local:
-                self._on_doubt("time", f"`time` {describe_missing_zone(local)}")
+                raise Reject(f"`time` {describe_missing_zone(local)}")
             return format_time(to_moment(value))
         except SCALAR_ERRORS:
             raise Reject(f"{self._time} must be {Kind.TIME.value}, got {show_value(value)}") from None

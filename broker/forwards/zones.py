@@ -39,6 +39,6 @@ def find_zone(name: str) -> tzinfo | None:
 
 def describe_missing_zone(local: datetime) -> str:
     return (
-        f"gets times without an offset, such as {local.isoformat()}, and takes them for UTC; "
+        f"gets a time without an offset, {local.isoformat()}; "
         'state the zone of the devices, as in time_zone = "Europe/Berlin" or "UTC"'
     )

@@ -69,7 +69,10 @@ def test_readings_arrive_and_lamps_are_skipped(influx, ctl):
     [
         ({}, b"21.5\n", {"value": 21.5}),
         ({}, b"[1, 2e30]", {"value_0": 1, "value_1": 2e30}),
-        ({}, {"a": {"b": 1, "c": [2]}, "on": True, "id": "7", "x": None}, {"a_b": 1, "a_c_0": 2}),
+        ({}, {"a": {"b": 1, "c": [2]}, "on": True, "id": "7", "x": None}, {"a_b": 1, "a_c_0": 2, "on": 1}),
+        ({}, {"contact": False, "battery": 97}, {"contact": 0, "battery": 97}),
+        ({"missing": "skip"}, {"water_leak": True}, {"water_leak": 1}),
+        ({}, b"true", {"value": 1}),
         ({}, b'{"a": nan, "b": 1}', {"b": 1}),
         ({}, {"time": 5, "topic": 6}, {"time_": 5, "topic_": 6}),
         ({"tags": {"id": "$.id"}, "time": "$.at"}, {"id": 7, "at": 1.7e9, "v": 1}, {"id": "7", "v": 1}),
@@ -93,6 +96,7 @@ def test_readings_arrive_and_lamps_are_skipped(influx, ctl):
         ({}, {"a" * 300: {"": 1}}, "1 to 256 characters"),
         ({}, b"[" * 33 + b"]" * 33, "more than 32 levels"),
         ({"time": "$.at"}, {"v": 1}, "has no $.at"),
+        ({"time": "$.at", "unfit": "null"}, {"v": 1, "at": "2030-01-01T00:00:00"}, "state the zone"),
         ({"time": "$.at"}, {"v": 1, "at": 3600}, "must be an ISO 8601 time"),
         ({"time": "$.at"}, {"v": 1, "at": "9999-01-01T00:00Z"}, "must be an ISO 8601 time"),
     ],
@@ -111,14 +115,13 @@ def test_payload_becomes_a_point_or_a_dead_letter(influx, options, payload, expe
         (1893456000.25, ""),
         (1893456000250, ""),
         ("2030-01-01T01:00:00.25", "+01:00"),
-        ("2030-01-01T00:00:00.25", ""),
+        ("2030-01-01T00:00:00.25", "UTC"),
     ],
 )
 def test_repeat_adds_no_point_and_devices_stay_apart(influx, at, zone):
     with Plant(to_influx(f"{influx.url}&precision=ns", time="$.at", time_zone=zone)) as plant:
         for machine in ("press", "lathe", "press"):
             plant.send({"at": at, "v": 1}, machine=machine)
-        assert ("state the zone" in plant.problems()) == (isinstance(at, str) and not zone)
     assert [each["time"] for each in influx.query("SELECT v FROM history")] == [1893456000250000000] * 2
 
 

@@ -1,5 +1,6 @@
 """Stated and guessed types, time zones, and the columns that a forward adds."""
 
+import asyncio
 from datetime import UTC, datetime
 from itertools import permutations
 
@@ -120,16 +121,17 @@ def test_advice_repairs_a_text_column(postgresql):
     assert postgresql.query("SELECT max(celsius), count(*) FROM states") == [(1800, 3)]
 
 
-def test_time_without_an_offset_is_named_until_a_zone_is_stated(database):
+def test_time_without_an_offset_is_a_dead_letter_until_a_zone_is_stated(database):
     plugs = forward(database.url, columns={"at": "$.Time"}, types={"at": "time"})
     with Plant(plugs) as plant:
         plant.send({"Time": "2026-12-29T13:29:57"})
-        assert "time_zone" in plant.problems()
+        assert ["time_zone" in each for each in plant.errors()] == [True]
         plant.reload(plugs | {"time_zone": "America/Los_Angeles"})
-        plant.send({"Time": "2026-12-29T13:29:57"}, {"Time": "2027-07-01T13:00:00"})
+        asyncio.run(plant.broker.queues.retry_dead_letters(handler="forward.history"))
+        plant.send({"Time": "2027-07-01T13:00:00"})
         assert not plant.problems()
     times = [datetime.fromisoformat(str(at)) for (at,) in database.query("SELECT at FROM states ORDER BY at")]
-    assert [each.astimezone(UTC).hour for each in times] == [13, 21, 20]
+    assert [each.astimezone(UTC).hour for each in times] == [21, 20]
 
 
 @with_mariadb
