@@ -135,6 +135,7 @@ class DeadLetterRetry:
         self._unnamed = consumer or (next(iter(self._cursors)) if len(self._cursors) == 1 else "")
         self._deleted_consumer = ""
         self._unread: Unread | None = None  # of the slowest consumer that gets a job back
+        self._measured: set[str] = set()  # a consumer only advances, and finding its place scans its window
         self.count = 0
 
     async def run(self) -> None:
@@ -166,8 +167,10 @@ class DeadLetterRetry:
         if name not in self._cursors:  # every other consumer would skip the copy
             self._deleted_consumer = name
             return None
-        unread = Unread(self._cursors[name].ack_floor + 1, name)
-        self._unread = min(unread, self._unread or unread)
+        if name not in self._measured:
+            self._measured.add(name)
+            unread = Unread(self._cursors[name].ack_floor + 1, name)
+            self._unread = min(unread, self._unread or unread)
         stamped, _ = read_dead_letter(record.message)
         origin = _origin(letter, self._cursors[name])
         return retry_copy(stamped.with_(topic_name=letter.message.topic_name), name, 0, origin)

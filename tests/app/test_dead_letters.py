@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from broker import Broker, Config, Conflict, Http, NotFound, Reject
+from broker.queues.storage.handler_cursor import HandlerCursor
 from tests.app.support import embedded_prefix, problems
 from tests.support.peer import run_async
 from tests.support.waiting import until
@@ -84,3 +85,26 @@ async def test_handler_argument_spares_a_queue_of_the_same_name(tmp_path):
             await (await anext(session)).reject(requeue=False)
         assert await queues.delete_dead_letters(handler="save") == 3
         assert [each.message.text for each in await queues.dead_letters("save")] == ["job"]
+
+
+@run_async
+async def test_retry_does_not_scan_the_window_for_each_dead_letter(monkeypatch):
+    broker = Broker(listen=[])
+    calls = []
+    scans = []
+
+    @broker.on("orders/{number}")
+    async def save(number: int):
+        calls.append(number)
+        if len(calls) <= 500:
+            raise Reject("unknown order")
+
+    async with broker:
+        for number in range(500):
+            await broker.publish(f"orders/{number}", qos=1)
+        await until(lambda: "has 500 dead letters" in problems(broker))
+        scan = HandlerCursor.ack_floor.fget
+        monkeypatch.setattr(HandlerCursor, "ack_floor", property(lambda self: scans.append(1) or scan(self)))
+        assert await broker.queues.retry_dead_letters(handler="save") == 500
+        assert len(scans) < 100
+    assert sorted(calls[500:]) == list(range(500))
