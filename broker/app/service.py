@@ -66,9 +66,8 @@ class HandlerService(Service):
         return handler_log_name(prefix, handler.name, handler.topic_filter)
 
     async def load(self) -> None:
-        self._queues.handler_queues.keep_embedded(
-            self._log_names()
-        )  # some may have left since the previous run
+        log_names = self._log_names()
+        self._queues.handler_queues.keep_embedded(log_names)  # some may have left since the previous run
         adopt = self._queues.handler_queues.adopt
         for handler in self._application.handlers.values():  # before a new message can overtake the backlog
             await adopt(self.log_name(handler), self._describe(handler), lambda log_name: True)

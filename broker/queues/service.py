@@ -120,7 +120,7 @@ class QueueService(Service):
         self.membership.log_changed(log_name)
 
     def close_handler_queues(self) -> None:
-        """Refuse the clients' further QoS 1 and 2 messages for handlers, which a stop would lose."""
+        """Queue no further message of a client for a handler, because the stop would lose it."""
         self._sink.are_handlers_stopping = True
 
     def feed_handler(self, log_name: str) -> None:

@@ -75,6 +75,31 @@ async def test_device_that_goes_on_publishing_has_each_acknowledged_message_hand
 
 
 @run_async
+async def test_device_that_outpaces_the_handler_at_qos_0_does_not_fail_the_stop(caplog):
+    broker = make_broker(grace_time=1)
+    handled = []
+
+    @broker.on("t")
+    async def save():
+        await asyncio.sleep(0.02)
+        handled.append(1)
+
+    async def publish():
+        with suppress(aiomqtt.MqttError):
+            async with device(broker) as client:
+                for _ in range(5000):
+                    await client.publish("t")
+                    await asyncio.sleep(0.005)
+
+    async with broker:
+        publishing = asyncio.create_task(publish())
+        await until(lambda: len(handled) >= 5)
+    publishing.cancel()
+    await asyncio.wait([publishing])
+    assert "have not finished" not in caplog.text
+
+
+@run_async
 async def test_handler_that_feeds_itself_does_not_prevent_the_stop(caplog):
     broker = make_broker(grace_time=0.3)
 
