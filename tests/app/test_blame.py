@@ -135,7 +135,7 @@ def test_dead_letters_use_all_their_room_and_then_stop_no_good_message(overflow,
     config = Config(queues=Queues(maximum_messages=100, overflow=overflow))
     stored = defaultdict(list)
     deploy(app, stored)
-    with MqttBroker(config=config, app=app, allow_hook_errors=True, timeout=30) as mqtt:
+    with MqttBroker(config, app=app, allow_hook_errors=True, timeout=30) as mqtt:
         for number in range(5):
             publish(mqtt, [("a", bad)] * 50 + [("a", {"n": number})])
             mqtt.clock.advance(95)

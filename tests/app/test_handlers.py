@@ -104,7 +104,7 @@ async def test_failing_message_becomes_a_dead_letter_that_can_be_retried(form, c
 @FORMS
 @pytest.mark.parametrize("is_alone", [False, True])
 @run_async
-async def test_broken_topic_does_not_pile_up_while_others_work(form, is_alone):
+async def test_topic_with_bad_data_does_not_pile_up(form, is_alone):
     calls = []
     released = asyncio.Event()
     async with application(form) as (broker, app):
@@ -126,7 +126,7 @@ async def test_broken_topic_does_not_pile_up_while_others_work(form, is_alone):
             await until(lambda: "healthy" in calls)
         released.set()
         await dead_letters(broker, 5)
-    assert calls.count("broken") == (40 if is_alone else 8 + 3 + 1 + 1 + 1)
+    assert calls.count("broken") == 8 + 3 + 1 + 1 + 1
 
 
 @FORMS

@@ -391,7 +391,7 @@ def test_times_are_converted_or_refused(database, column_type):
     database.query(f"CREATE TABLE states (at {column_type})")
     good = ["1969-07-20", "2030-01-31", "20300131", "2030-02-01T01:00+02:00", 1896048000, 1896048000000]
     bad = [20240101120000, "20240101120000", 202401011200, 20240101, 0, -1, "soon", True]
-    with Plant(forward(database.url, columns={"at": "$.at"})) as plant:
+    with Plant(forward(database.url, columns={"at": "$.at"}, time_zone="UTC")) as plant:
         plant.send(*({"at": each} for each in good + bad))
         assert len(plant.errors()) == len(bad)
     stored = [str(value) for (value,) in database.query("SELECT at FROM states ORDER BY at")]

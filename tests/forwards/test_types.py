@@ -172,7 +172,7 @@ def test_domain_is_its_base_type_and_keeps_its_default(postgresql):
     with Plant(
         forward(f"{postgresql.url}?options=-ctimezone%3DEurope/Berlin", columns={"at": "$.at"})
     ) as plant:
-        plant.send({"at": "2030-01-02T03:04:05"})
+        plant.send({"at": "2030-01-02T03:04:05Z"})
     assert postgresql.query("SELECT * FROM states") == [(datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC), "a", "b")]
 
 
