@@ -159,10 +159,12 @@ def test_a_retried_message_loses_its_expiry(site, start, ctl):
     assert "message_expiry_interval" not in packets[-1].properties
 
 
+@pytest.mark.full
 def test_all_messages_that_a_wrong_permission_refuses_can_be_retried(site, start, ctl):
     remote = site.scripted(lambda packet: 0x87)
     edge = start(remote.port)
-    edge.publish_all([f"a/{number % 7}" for number in range(10_100)], qos=1)
+    for _ in range(101):
+        edge.publish_all([f"a/{number % 7}" for number in range(100)], qos=1)
     wait_for_count(lambda: gauge(edge, "set_aside"), 10_100)
     remote.judge = lambda packet: 0
     assert "moved 10100 " in ctl(edge, "set-aside", "up", "--retry", "all").replace(",", "")

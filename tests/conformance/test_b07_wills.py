@@ -164,7 +164,8 @@ def test_b07__will_on_a_forbidden_topic(serve: Serve) -> None:
     assert server.retained() == []
 
 
-def test_b07__retained_rules_and_overlap(server: Server) -> None:
+def test_b07__retained_rules_and_overlap(serve: Serve) -> None:
+    server = serve(overlap="merge")
     client = server.connect("s")
     client.subscribe("w/#", "w/+", "#", qos=2, subscription_identifier=3)
     client.subscribe(("w/a", wire.options(1, retain_as_published=True)), subscription_identifier=4)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from tests.conformance.conftest import Serve
 from tests.conformance.deliveries import subscription_ids
 from tests.conformance.marks import both_versions
-from tests.conformance.server import Serve, Server
+from tests.conformance.server import Server
 
 
 @both_versions

@@ -42,8 +42,8 @@ def test_b15__each_group_gets_a_copy(server: Server) -> None:
     for number, topic_filter in enumerate(filters, 1):
         client.subscribe(topic_filter, qos=1, subscription_identifier=number)
     publish(server, b"x")
-    found = [packet.properties["subscription_identifier"] for packet in client.expect_messages(*[b"x"] * 6)]
-    assert sorted(sorted(one) for one in found) == [[1], [2], [3], [4], [5], [6, 7]]
+    found = [packet.properties["subscription_identifier"] for packet in client.expect_messages(*[b"x"] * 7)]
+    assert sorted(found) == [[1], [2], [3], [4], [5], [6], [7]]
 
 
 def test_b15__groups_are_independent_of_each_other(server: Server) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.conformance.conftest import Serve
 from tests.conformance.deliveries import subscription_ids
 from tests.conformance.server import Server
 from tests.conformance.sessions import resume
@@ -33,8 +34,9 @@ def test_b18__in_retained_copies(server: Server) -> None:
 
 
 @pytest.mark.parametrize("how", ["window", "offline"])
-def test_b18__a_queued_copy_never_mixes(server: Server, how: str) -> None:
+def test_b18__a_queued_copy_never_mixes(serve: Serve, how: str) -> None:
     """It has the identifiers of the time it was queued, or of the time it is sent."""
+    server = serve(overlap="merge")
     client = server.connect("s", receive_maximum=1, session_expiry_interval=60)
     client.subscribe("t", qos=1, subscription_identifier=1)
     client.subscribe("#", qos=1, subscription_identifier=2)
@@ -89,7 +91,8 @@ def test_b18__encoded_in_the_fewest_bytes(server: Server, value: int, raw: str) 
     assert packet.raw == b"\x30" + bytes([4 + len(body)]) + b"\0\x01t" + bytes([len(body)]) + body
 
 
-def test_b18__in_the_order_of_subscription(server: Server) -> None:
+def test_b18__in_the_order_of_subscription(serve: Serve) -> None:
+    server = serve(overlap="merge")
     client = server.connect("s")
     for identifier, topic_filter in ((9, "+/a"), (3, "t/a"), (7, "#"), (3, "t/+")):
         client.subscribe(topic_filter, subscription_identifier=identifier)

@@ -205,7 +205,7 @@ def test_b21__too_many_levels_in_3_1_1(server: Server) -> None:
 
 def test_b21__matching_time_does_not_explode(serve: Serve) -> None:
     """Of the processor, for the broker and its clients together: the machine may be busy."""
-    server = serve(maximum_topic_levels=65535)
+    server = serve(maximum_topic_levels=65535, overlap="merge")
     client, publisher = server.connect("c"), server.connect("p")
     client.subscribe(deep(32768, "+"), subscription_identifier=1)
     client.subscribe(deep(30000, "+") + "/#", subscription_identifier=2)

@@ -94,7 +94,8 @@ def test_x5_39__validation_off(server: Server) -> None:
 # --------------------------------------------------------------------------- Subscription Identifiers
 
 
-def test_x5_33__the_same_identifier_twice(server: Server) -> None:
+def test_x5_33__the_same_identifier_twice(serve: Serve) -> None:
+    server = serve(overlap="merge")
     client = server.connect("s")
     client.subscribe("t/+", "t/a", "#", subscription_identifier=7)
     client.subscribe("+/a", subscription_identifier=8)
