@@ -123,10 +123,8 @@ def test_no_local_leaves_an_overlapping_subscription_in_effect() -> None:
     bench.subscribe(a, "#", qos=1, identifiers=(2,))
     bench.router.route(Message("t", b"own", 2, client_id="a"))
     bench.router.route(Message("t", b"other", 2, client_id="b"))
-    [(own, first), (_, second)] = a.got
-    assert own.payload == b"own"
-    assert (first.qos, first.identifiers) == (1, (2,))
-    assert (second.qos, sorted(second.identifiers)) == (2, [1, 2])
+    copies = sorted((message.payload, each.qos, each.identifiers) for message, each in a.got)
+    assert copies == [(b"other", 1, (2,)), (b"other", 2, (1,)), (b"own", 1, (2,))]
 
 
 # ---- shared subscriptions

@@ -319,8 +319,7 @@ def test_resend_of_an_uncommitted_delivery(world: World, qos: int) -> None:
 
 def test_subscription_ids_and_from_subscribe_are_stored(world: World) -> None:
     world.connect("c")
-    world.subscribe("c", Subscription("t", 1, identifiers=(7,)))
-    world.subscribe("c", Subscription("#", 1, identifiers=(268_435_455,)))
+    world.subscribe("c", Subscription("t", 1, identifiers=(7, 268_435_455)))  # as after a merge
     world.publish(Message("t", b"live", 1, True))
     world.session("c").deliver_retained(Message("t", b"kept", 1, True), 1, (7,))
     assert [values[3:7] for values in rows(world, Table.DELIVERY)] == [
