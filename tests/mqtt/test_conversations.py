@@ -27,7 +27,7 @@ from tests.support.wire import turns
 V3, V5 = Version.MQTT_3_1_1, Version.MQTT_5
 TOPICS = ["a", "b", "a/b", "a/b/c", "/", "ü/ñ"]
 FILTERS = [*TOPICS, "#", "+", "a/#", "+/b", "$SYS/#", "$share/g/a", "$share/g/a/#", "$share/h/#"]
-FOR_EVER = 1_000_000.0  # seconds, longer than any session is kept
+FOR_EVER = 10_000_000.0  # seconds, longer than any session is kept
 
 
 FIRST, _, END = os.environ.get("CONVERSATION_SEEDS", "0-60").partition("-")

@@ -20,6 +20,7 @@ START = 1_700_000_000
 
 steps = pytest.mark.parametrize("step", [30 * DAY, -30 * DAY])
 endings = pytest.mark.parametrize("ending", ["none", "stop", "kill", "no store"])
+A_WEEK = settings(Config(), maximum_age=7 * DAY)
 
 
 class MachineWithoutStore(Machine):
@@ -63,7 +64,7 @@ async def expect_jobs(machine, seconds, **expected):
 @endings
 @run_async
 async def test_jobs_and_idle_clients_keep_their_age(tmp_path, step, ending):
-    async with machine_for(tmp_path, ending) as machine:
+    async with machine_for(tmp_path, ending, A_WEEK) as machine:
         async with machine.broker.queues.subscribe("idle", "j"):
             pass
         await machine.broker.queues.publish("p", "j", "job")
@@ -129,7 +130,7 @@ async def test_dates_in_python_are_unix_time(tmp_path, step):
 @run_async
 async def test_store_with_unix_times_opens_with_their_ages(tmp_path, behind, time_at_start):
     """Releases up to 0.3.0 wrote Unix time, also when the store's own clock was *behind* it."""
-    async with machine_for(tmp_path, "stop") as machine:
+    async with machine_for(tmp_path, "stop", A_WEEK) as machine:
         await machine.broker.queues.publish("p", "j", "job")
         await machine.broker.queues.publish("p", "later", "job", delay=3 * DAY)
         await machine.broker.stop()

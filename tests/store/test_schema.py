@@ -130,7 +130,7 @@ def test_format_document_lists_the_meta_keys() -> None:
     keys = {key for row in tables_in(TABLES_DOCUMENT)["meta"] for key in re.findall(r"`(\w+)`", row[0])}
     folder = Path(schema.__file__).parent
     program = "".join((folder / name).read_text() for name in ("sqlite.py", "statements.py", "reopening.py"))
-    program += (folder.parent / "operations/migration" / "stored_data.py").read_text()
+    program += (folder.parent / "operations/mosquitto" / "stored_data.py").read_text()
     assert keys == {
         *("created", "program", "clean", "time", "wall", "probe", "imported"),
         *("boot", "risks", "copy", "rewind"),

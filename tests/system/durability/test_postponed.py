@@ -3,10 +3,12 @@
 import asyncio
 import contextlib
 import random
+from dataclasses import replace
 
 import pytest
 
 from broker import Message
+from broker.config import Store
 from broker.packet import packets as mqtt
 from broker.store.budget import DiskSpace
 from broker.store.repair import verify
@@ -79,7 +81,7 @@ class Weather:
 @run_async
 async def test_nothing_is_lost_while_the_broker_lives(tmp_path, seed):
     dice = random.Random(seed)
-    async with Machine(tmp_path, config()) as machine:
+    async with Machine(tmp_path, replace(config(), store=Store(on_failure="memory"))) as machine:
         readers = [Reader(machine, f"reader-{number}", 1 + number % 2) for number in range(3)]
         for reader in readers:
             await reader.connect()

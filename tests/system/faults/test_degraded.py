@@ -1,4 +1,4 @@
-"""With default settings, a daemon on a full, failing or hanging disk serves from memory and catches up."""
+"""With `store.on_failure = "memory"`, a daemon whose disk is in trouble serves from memory and catches up."""
 
 import errno
 import json
@@ -16,6 +16,7 @@ from tests.system.faults.scene import WAIT, Scene, Sender, rest, text
 from tests.system.faults.shim import HELD, Disk
 
 REFUSALS = (0x83, 0x97)
+MEMORY = "store.on_failure=memory"
 TROUBLES = ("full", "failing", "hanging")
 
 
@@ -49,7 +50,7 @@ class House(Scene):
             self.disk.write_error = errno.EIO
         else:
             self.disk.sync_delay = HELD
-        Sender(self.client("first"), "first").send(retain=True)
+        self.client("first").send(wire.publish("first", b"first", qos=1, retain=True, packet_id=1))
         wait_until(lambda: self.gauge("store/state") != "ok", "the store notices")
 
     def mend_disk(self):
@@ -84,7 +85,7 @@ class House(Scene):
 @pytest.fixture
 def new_house(tmp_path):
     with ExitStack() as stack:
-        yield lambda trouble, *settings: House(stack, tmp_path / "disk", trouble, *settings)
+        yield lambda trouble, *settings: House(stack, tmp_path / "disk", trouble, MEMORY, *settings)
 
 
 @pytest.mark.parametrize("trouble", TROUBLES)

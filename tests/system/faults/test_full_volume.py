@@ -171,11 +171,12 @@ def test_volume_that_another_program_fills_is_reported_once(new_scene: NewScene)
 
 @pytest.mark.parametrize("volume", [64 * MIB], indirect=True)
 @pytest.mark.parametrize(("stored_bytes", "least_kept"), [(0, 100), (850_000, 100), (1_850_000, 0)])
+@pytest.mark.parametrize("on_failure", ["refuse", "memory"])
 def test_offline_session_shares_the_headroom_with_connected_clients(
-    new_scene: NewScene, stored_bytes: int, least_kept: int
+    new_scene: NewScene, stored_bytes: int, least_kept: int, on_failure: str
 ) -> None:
     """The largest store is close to a size at which it would need more headroom."""
-    scene = new_scene("limits.queue_full=slow_publishers")
+    scene = new_scene("limits.queue_full=slow_publishers", f"store.on_failure={on_failure}")
     scene.start()
     if stored_bytes:
         Sender(scene.client("shelf"), "shelf", stored_bytes).until(0, retain=True)
@@ -189,8 +190,12 @@ def test_offline_session_shares_the_headroom_with_connected_clients(
     wait_until(lambda: scene.gauge("store/disk/free_bytes") == "0", "the store notices")
 
     sender = Sender(scene.client("sender"), "t", 1000)
-    assert [sender.send() for _ in range(500)] == [0] * 500
-    wait_until(lambda: "only in memory" in scene.broker.log(), "the backlog stops growing on disk")
+    codes = [sender.send() for _ in range(500)]
+    if on_failure == "memory":
+        assert codes == [0] * 500
+        wait_until(lambda: "only in memory" in scene.broker.log(), "the backlog stops growing on disk")
+    else:
+        assert codes[:least_kept] == [0] * least_kept and codes[-1] == 0x97
     to_resident = Sender(scene.client("other"), "resident", 150_000)
     assert to_resident.send() == 0
     assert rest(resident) == to_resident.taken
@@ -198,6 +203,7 @@ def test_offline_session_shares_the_headroom_with_connected_clients(
     scene.crash()
     kept = scene.holder()
     assert kept[:least_kept] == sender.taken[:least_kept]
+    assert on_failure == "memory" or kept == sender.taken
 
 
 @pytest.mark.parametrize("volume", [64 * MIB], indirect=True)

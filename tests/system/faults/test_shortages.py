@@ -171,6 +171,19 @@ def fill_volume_then(site, create):
         resident.send(wire.puback(packet.packet_id))
 
 
+def send_until_refused(site):
+    """An offline session's messages and retained ones are refused once the headroom is used."""
+    site.leave_sessions(1, "meter")
+    publisher = site.client("publisher")
+    for number in range(50):
+        codes = (
+            publish(publisher, "meter", PAYLOAD),
+            publish(publisher, f"state/{number}", PAYLOAD, retain=True),
+        )
+    assert codes == (0x97, 0x97)
+    assert site.gauge("store/unsynced/messages") == 0
+
+
 def fill_memory_for_the_disk(site):
     """An offline session's messages and retained ones wait in memory."""
     site.leave_sessions(1, "meter")
@@ -429,8 +442,9 @@ class Shortage:
     link: Callable | None = None  # makes a proxy to NATS
 
 
-def on_full_volume(create):
-    return Shortage(partial(fill_volume_then, create=create), lambda site: site.volume.free(), place="volume")
+def on_full_volume(create, *settings):
+    fill = partial(fill_volume_then, create=create)
+    return Shortage(fill, lambda site: site.volume.free(), settings, place="volume")
 
 
 def in_cluster(fill, free=do_nothing, *settings, quick=False, **options):
@@ -461,7 +475,10 @@ SHORTAGES = {
     "number of streams": Shortage(create_streams, settings=(RECORD, "streams.maximum_streams=100")),
     "message log": Shortage(fill_message_log, settings=("message_log.path={folder}/log",), place="volume"),
     "another program": on_full_volume(partial(create_sessions, user_name="u" * 400)),
-    "another program, messages": on_full_volume(fill_memory_for_the_disk),
+    "another program, messages": on_full_volume(send_until_refused),
+    "another program, messages in memory": on_full_volume(
+        fill_memory_for_the_disk, "store.on_failure=memory"
+    ),
     "another program, sessions at once": on_full_volume(create_sessions_at_once),
     "another program, subscriptions": on_full_volume(create_subscriptions),
     "slow readers": Shortage(send_to_slow_readers, settings=(SMALL_MEMORY,), place="none"),

@@ -1,14 +1,20 @@
 """With default settings, a message that only memory would hold is not acknowledged. Live traffic goes on."""
 
+from contextlib import ExitStack
+
 import pytest
 
 from tests.conformance import wire
 from tests.support.waiting import wait_until
 from tests.system.faults.scene import WAIT, Sender
 from tests.system.faults.shim import HELD
-from tests.system.faults.test_degraded import REFUSALS, new_house
+from tests.system.faults.test_degraded import REFUSALS, House
 
-__all__ = ["new_house"]
+
+@pytest.fixture
+def new_house(tmp_path):
+    with ExitStack() as stack:
+        yield lambda trouble: House(stack, tmp_path / "disk", trouble)
 
 
 def check_live_traffic(house, hub):

@@ -34,7 +34,7 @@ from tests.system.fuzz.rogue import FILTERS, TOPICS, Rogue
 from tests.system.fuzz.target import Target
 
 MOST = 40  # moves of one conversation
-FOR_EVER = 1_000_000.0  # seconds, longer than any session is kept
+FOR_EVER = 10_000_000.0  # seconds, longer than any session is kept
 BYSTANDERS = "bystander/one", "bystander/two"
 THEIR_TOPIC = "bystander/topic"
 METHOD = "method"
