@@ -37,7 +37,8 @@ def describe_listener(url: str, broker: Broker, settings: ListenerSettings | Non
     elif address.websocket and config.cable.is_protected and policy.trusts_loopback_by_default:
         clients = "cable, and no anonymous MQTT clients (auth.anonymous admits them)"
     else:
-        clients = _anonymous_clients(address, policy, proxy.protocol)
+        has_hook = broker._core.hooks.on_connect.is_handled
+        clients = _anonymous_clients(address, policy, is_proxied=proxy.protocol, has_hook=has_hook)
     if certificates == "required":
         clients += " with a client certificate" if certificate_is_enough else ", with a client certificate"
     elif certificates == "optional" and certificate_is_enough:
@@ -48,7 +49,9 @@ def describe_listener(url: str, broker: Broker, settings: ListenerSettings | Non
     elif address.encrypted and not tls.certificate:
         clients += f"; only with a key in {tls.psk_file}"
     if broker._core.hooks.on_connect.is_handled and (has_logins or not has_login_hooks):
-        clients += ", if the on_connect hooks accept them"
+        admitted, semicolon, refused = clients.partition(";")
+        if not admitted.startswith("nobody"):
+            clients = f"{admitted}, if the on_connect hooks accept them{semicolon}{refused}"
     if proxy.protocol:
         clients += f"; only through proxies in {', '.join(proxy.networks)}"
     return f"{url} for {clients}"
@@ -66,10 +69,12 @@ def _login_clients(auth: Auth, user_file: str) -> str:
     return " and ".join(text for text, applies in groups.items() if applies)
 
 
-def _anonymous_clients(address: Address, policy: ListenerPolicy, is_proxied: bool) -> str:
+def _anonymous_clients(address: Address, policy: ListenerPolicy, *, is_proxied: bool, has_hook: bool) -> str:
     anonymous = policy.anonymous
     local = "clients of this machine, without authentication"
     advice = f"(--set {policy.anonymous_setting}=everywhere admits them)"
+    if has_hook:
+        advice = "(on_connect can only refuse, so check credentials in a LoginHook)"
     if anonymous == "never":
         return f"nobody: {policy.anonymous_setting} is never, and there is no login"
     if anonymous == "everywhere":

@@ -78,11 +78,19 @@ def run(args: argparse.Namespace) -> int:
         print("would listen on", line)
     for line in (*describe_front_ends(config.addresses, config), *describe_permissions(broker)):
         print(line)
+    if any(each.auth.brings_rights for each in config.listener_settings):
+        print("a client is refused if neither its login, nor an ACL file, nor a hook gives it any topic")
     for line in describe_bridges(config):
         print(line)
     problems += [each.text for each in certificates.problems()[:1]]
     if _admits_nobody(config, listeners):
         problems.append("nobody can connect")
+    if (
+        config.http.listen
+        and broker._core.access.has_logins
+        and not (config.http.token or config.http.read_token)
+    ):
+        problems.append("the dashboard and the admin API are closed until http.token is set")
     useless_denials = find_useless_denials(broker._core)
     problems += useless_denials
     status = 2 if useless_denials else 0

@@ -51,7 +51,7 @@ class Http(Section):
     read_token: Token = field(default="", repr=False)
     """A bearer token for monitoring. It can read everything, including payloads, and change nothing."""
     trust_loopback: bool = True
-    """With `false`, the broker does not start without a token. A token always applies to this machine too."""
+    """With `false`, the broker needs `token` or `read_token` to start. Tokens apply to this machine too."""
 
     @property
     def encrypted(self) -> bool:

@@ -91,7 +91,7 @@ class AsgiApplication:
             loop = self._broker_loop()
             subprotocol = check_handshake(scope, self._options)
         except HttpError as error:
-            level = logging.WARNING if error.status == 503 else logging.INFO
+            level = logging.WARNING if error.status in (403, 503) else logging.INFO
             self._report(level, error.status, peer.address, f"{error} ({error.detail})")
             await refuse(scope, send, error)
             return

@@ -32,7 +32,7 @@ def _find_mistakes(
     if listener.auth.brings_rights and not may_get_rights and (clients := _describe_rightless(listener)):
         yield (
             f"the logins of {place} bring their own permissions, but {clients} would have none; "
-            "set acl.file, and grant their topics there"
+            "set acl.file, and grant their topics there, and also those of any login that brings none"
         )
     if not config.protocol.strict_acl:
         return

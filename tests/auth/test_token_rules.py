@@ -16,6 +16,7 @@ from broker.outgoing.websocket import ClientSocket, UpgradeRefused
 from tests.auth.support import REFUSED, connected, login, make_broker, make_open_broker, paho_client, problems
 from tests.auth.tokens import SECRET, SETTINGS, token
 from tests.cable.support import EXTENDED, Client, goodbye, pubsub
+from tests.support.made import hook
 from tests.support.peer import Clock, run_async
 
 UNAVAILABLE = 0x88
@@ -244,3 +245,21 @@ async def test_anycable_token_keeps_its_rules_in_a_restored_session(setting):
             with await cable(broker, f"sid={client.sid}", **proxied) as restored:
                 assert restored.first["restored"]
                 assert not await restored.subscribe(pubsub("t"))
+
+
+@run_async
+async def test_a_token_without_rights_is_refused_until_the_acl_file_grants_it_a_topic(caplog):
+    Path("rules.acl").write_text("user ann\ntopic ann/#\n\nuser cy\ntopic deny locks/#\n")
+    async with make_broker(SETTINGS + 'acl.file = "rules.acl"') as broker:
+        assert await login(broker, "cy", token()) == REFUSED
+        assert await login(broker, "ann", token(sub="ann")) == "ann"
+    assert "the login of 'cy' grants no topics" in caplog.text
+
+
+@run_async
+async def test_a_name_that_only_on_connect_could_verify_is_refused(caplog):
+    settings = f'listen = 0\n[[listeners]]\naddress = "127.0.0.1:0"\n{SETTINGS}'
+    async with make_broker(settings, hooks=[hook(on_connect=lambda client, packet: True)]) as broker:
+        assert await login(broker, "svc", "secret") == REFUSED
+        assert await login(broker) is None
+    assert "check credentials in a LoginHook" in caplog.text

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from enum import Enum
+from itertools import chain
 from typing import Final, Literal, NamedTuple
 
 from broker.hook.login import Action
@@ -100,6 +101,10 @@ class RuleSet:
         by_name = [rule for rule in self._patterns if "%u" in rule.topic_filter]
         by_name = by_name or self.rules_of(next(self.user_names(), ""))
         return by_name[0].line_number if by_name else 0
+
+    def grants_anything(self, user_name: str | None) -> bool:
+        """Return False if this user has no rule but denials, and neither has everybody."""
+        return any(rule.access != "deny" for rule in chain(self._patterns, self.rules_of(user_name)))
 
     def user_names(self) -> Iterator[str]:
         """Yield the users that have rules of their own."""

@@ -17,6 +17,7 @@ from broker.core.will_permissions import save_will_permission
 from broker.errors import (
     ClientIdentifierNotValid,
     ImplementationSpecificError,
+    NotAuthorized,
     ProtocolError,
     QosNotSupported,
     QuotaExceeded,
@@ -144,6 +145,12 @@ def _set_identity(core: MqttState, client: Client, packet: Connect) -> None:
     claimed_name = packet.user_name  # an unverified name protects no ClientID, so it may still become one
     if core.access.verifies_names:
         core.access.apply_certificate_name(client.peer, packet)
+        if claimed_name and packet.user_name is None and core.hooks.on_connect.is_handled:
+            # The hook may be meant to verify the name. As an anonymous client, this one could lose messages.
+            raise NotAuthorized(
+                f"nothing on this listener verifies the User Name {quote(claimed_name)}; "
+                "on_connect can only refuse, so check credentials in a LoginHook, or connect without a name"
+            )
     if core.access.replaces_client_ids:
         user_name = packet.user_name or claimed_name
         packet.client_id = core.access.choose_client_id(client.peer, packet.client_id, user_name)

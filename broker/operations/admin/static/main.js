@@ -60,7 +60,7 @@ async function refresh() {
       showState("Signed out", "muted", "");
       showPage();
     } else {
-      showState("Unavailable", "problem", error.message);
+      showState(error.status === 403 ? "Locked" : "Unavailable", "problem", error.message);
     }
   }
 }
