@@ -2,6 +2,7 @@
 
     python -m benchmarks.message_log [rounds] [records]     # the log alone, in one process
     python -m benchmarks.message_log --broker [--secs 3]    # the daemon under load, with a log and without
+    python -m benchmarks.message_log --release FOLDER [--sync 10]   # QoS 1 with a log, beside a release
 
 Each row has its baseline from the same run, the best of the rounds: CPU time of the process in microseconds a
 record, or what the row says. The baseline of the lines is `json.dumps` of a dictionary with the payload in
@@ -20,6 +21,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -213,8 +215,32 @@ def broker(rounds: int, secs: float, loads: list[str]) -> list[Row]:
                     continue
                 before, after = (statistics.median(map(figure, answers[t])) for t in ("", title))
                 ratio = after / before if figure is rate else before / after
-                bar = 0.8 if figure is rate and "--rate" in load and title in ("log", "log, ack") else None
+                bar = (
+                    0.8 if figure is rate and "--rate" in load and title in ("log", "log, interval") else None
+                )
                 rows.append(Row(f"{load}: {title}: {what}", before, after, ratio, bar))
+    return rows
+
+
+WAITING_LOADS = {
+    "one publisher that waits": "throughput --qos 1 --size 81 --window 1",
+    "twenty in flight": "throughput --qos 1 --size 81 --window 20",
+    "100 publishers that wait": "fanin --pubs 100 --qos 1 --window 1 --size 81",
+    "1,000 in flight": "throughput --qos 1 --topics 50 --size 81 --window 1000",
+}
+
+
+def beside_release(rounds: int, secs: float, release: Path, sync_ms: float) -> list[Row]:
+    """Return the QoS 1 rates with the log's default settings, whose syncs take *sync_ms* longer."""
+    peers.check_source_tree(release)
+    own = peers.from_source("pybroker", LOG)
+    own = replace(own, env=own.env | peers.slow_disk(sync_ms))
+    earlier = replace(own, title="release", env=own.env | {"PYTHONPATH": str(release.resolve())})
+    rows = []
+    for name, load in WAITING_LOADS.items():
+        rates = [[rate(run_load(each, load, secs)) for each in (earlier, own)] for _ in range(rounds)]
+        before, after = map(statistics.median, zip(*rates, strict=True))
+        rows.append(Row(f"{name}: messages a second", before, after, after / before, None))
     return rows
 
 
@@ -227,8 +253,12 @@ def main() -> None:
     parser.add_argument("--broker", action="store_true")
     parser.add_argument("--secs", type=float, default=3.0)
     parser.add_argument("--load", action="append", help="of mqttload; may be given several times")
+    parser.add_argument("--release", type=Path, metavar="FOLDER", help="the source of an earlier release")
+    parser.add_argument("--sync", type=float, default=0, help="ms added to each sync, with --release")
     given = parser.parse_args()
-    if given.broker:
+    if given.release:
+        rows = beside_release(given.rounds, given.secs, given.release, given.sync)
+    elif given.broker:
         rows = broker(given.rounds, given.secs, given.load or list(LOADS))
     else:
         rows = log_alone(given.rounds, given.records)

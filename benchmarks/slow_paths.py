@@ -20,7 +20,6 @@ import re
 import shlex
 import statistics
 import struct
-import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -240,10 +239,7 @@ LOADS = {
 
 
 def choose_daemons(options: argparse.Namespace) -> list[peers.Daemon]:
-    peers.CACHE.mkdir(exist_ok=True)
-    library = peers.CACHE / "slow_sync.so"
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, peers.HERE / "slow_sync.c"], check=True)
-    disk = {"LD_PRELOAD": str(library), "SYNC_MICROSECONDS": str(round(options.sync * 1000))}
+    disk = peers.slow_disk(options.sync)
     daemons = [] if options.no_mosquitto else peers.mosquitto(options.mosquitto)[:1]
     command = shlex.quote(sys.executable) + " -m broker -c {conf}"
     trees = {"older release": options.older, RELEASE: options.release, SOURCE: peers.HERE.parent}
