@@ -261,7 +261,16 @@ def build_core(
         HookRetainedStore(hooks, clock, wall, context.budget) if hooks.replaces_retained_store else None
     )
     router = MessageRouter(
-        tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow, hook_store, budget
+        tree,
+        retained,
+        hooks,
+        clock,
+        dropped,
+        config.protocol.shared_choice,
+        flow,
+        hook_store,
+        budget,
+        context,
     )
     flush_pending = PendingMessages()
     sinks = SinkRegistry(tree.advance_generation)

@@ -174,7 +174,7 @@ class Management:
         session = self._find_session(client_id)
         if session is None or not core.router.may_receive(session, message.topic_name):
             return False
-        was_dropped = False
+        was_dropped = not (session.connected or message.qos or core.config.limits.queue_qos_0)
 
         def notice_drop(_client_id: str, dropped: Message | None, _reason: str) -> None:
             nonlocal was_dropped

@@ -17,6 +17,7 @@ D = TypeVar("D")
 _Node = tuple[str, ...] | dict[str | None, "_Node"]
 
 MAX_LEAF_NAMES: Final = 16
+SKIPPED_NAMES_PER_STEP: Final = 16  # a search rules out so many together for the price of matching one
 
 
 class TopicIndex(Generic[V]):
@@ -96,6 +97,7 @@ class TopicIndex(Generic[V]):
             yield 1, (topic_filter,)
             return
         levels = topic_filter.split("/")
+        ending = "" if levels[-1] == "#" else topic_filter.rpartition("+")[2]  # rules out most names cheaply
         # Each entry holds a snapshot of unvisited children and their depth.
         stack: list[tuple[Iterator[_Node], int]] = [(iter((self._root,)), 0)]
         lengths = [] if held is None else held  # one for each entry of the stack
@@ -108,8 +110,11 @@ class TopicIndex(Generic[V]):
                 part = names[at : at + limit]
                 if wanted == "#" and depth > 0:
                     yield len(part), part
+                elif ending in "\0".join(part):
+                    likely = [name for name in part if name.endswith(ending)]
+                    yield len(part), [name for name in likely if match(topic_filter, name)]
                 else:
-                    yield len(part), [name for name in part if match(topic_filter, name)]
+                    yield len(part) // SKIPPED_NAMES_PER_STEP + 1, ()
             if branch is not None:
                 yield 1, ()
                 children = _matching_children(branch, depth, wanted)

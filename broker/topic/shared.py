@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from typing import Any, Final, Generic, Literal, TypeVar
 from zlib import crc32
@@ -25,6 +26,7 @@ class MemberReadiness(IntEnum):
 
 # Looking up an enum member is slow on Python 3.11.
 READY: Final = MemberReadiness.READY
+OFFLINE: Final = MemberReadiness.OFFLINE
 REFUSES: Final = MemberReadiness.REFUSES
 
 
@@ -35,7 +37,7 @@ class SharedGroup(Generic[S]):
     grows or gains holes. At worst, a race between two threads chooses the same member twice.
     """
 
-    __slots__ = ("_parent", "_places", "_ring", "next_place", "share_name", "topic_filter")
+    __slots__ = ("_parent", "_places", "_present", "_ring", "next_place", "share_name", "topic_filter")
 
     def __init__(self, share_name: str, topic_filter: str) -> None:
         self.share_name = share_name
@@ -44,6 +46,7 @@ class SharedGroup(Generic[S]):
         self._places: dict[S, int] = {}
         self.next_place = 0  # in the ring; the search for the next member starts here
         self._parent: SharedGroup[S] | None = None  # the group of which this is a subset
+        self._present: tuple[int, list[int]] | None = None  # see `note_absent`
 
     def __len__(self) -> int:
         return len(self._places)
@@ -59,6 +62,7 @@ class SharedGroup(Generic[S]):
 
     def join(self, subscriber: S, subscription: Subscription) -> bool:
         """Append a member, or replace an existing member's subscription and return True."""
+        self._present = None
         place = self._places.get(subscriber)
         if place is not None:
             self._ring[place] = (subscriber, subscription)
@@ -72,44 +76,50 @@ class SharedGroup(Generic[S]):
         place = self._places.pop(subscriber, None)
         if place is None:
             return False
+        self._present = None
         self._ring[place] = None
         if len(self._ring) > 2 * len(self._places):
             self._close_holes()
         return True
 
+    def note_absent(self, generation: int, is_absent: Callable[[Subscription], bool]) -> None:
+        """Find the members that are connected, unless that is known for this *generation* of connections."""
+        if self._present is None or self._present[0] != generation:
+            ring = enumerate(self._ring)
+            self._present = generation, [at for at, member in ring if member and not is_absent(member[1])]
+
     def choose(
-        self, message: Any, excluding: S | None = None, choice: Choice = "round_robin", key: str = ""
+        self,
+        message: Any,
+        excluding: S | None = None,
+        choice: Choice = "round_robin",
+        key: str = "",
+        generation: int = -1,
     ) -> tuple[S, Subscription] | None:
         """Return the member that receives *message*, or None if all refuse it.
 
         Members of the best readiness take turns: no member is chosen twice while another stays READY. The
         search ends at the first READY member. `sticky` starts it at the previous choice, and `hash` at a
-        place derived from *key*. *excluding* skips a member that is handing the message back.
+        place derived from *key*. *excluding* skips a member that is handing the message back. With the
+        *generation* of `note_absent`, absent members are asked only if no other is READY or FULL.
         """
         ring = self._ring
-        start = place = self.next_place if choice == "round_robin" else self._start(choice, key)
-        chosen = None
-        best: int = REFUSES
-        size = len(ring)
-        if start >= size:  # also after a racing leave has shrunk it
-            start = 0
-        for step in range(size):
-            at = (start + step) % size
-            member = ring[at]
-            if member is None or member[0] is excluding:
-                continue
-            readiness = member[0].turn(message, member[1])
-            if readiness < best:
-                chosen = member
-                best = readiness
-                place = at
-                if readiness == READY:
-                    break
-        if chosen is not None:
-            self.next_place = place + 1
-            if self._parent is not None:  # a subset may be used only once, and the next must continue here
-                self._parent.next_place = place + 1
-        return chosen
+        start = self.next_place if choice == "round_robin" else self._start(choice, key)
+        present = self._present
+        place = -1
+        best_possible: int = READY
+        if present is not None and present[0] == generation:
+            places = present[1]
+            place = _search(ring, places, bisect_left(places, start), message, excluding, READY, OFFLINE)
+            best_possible = OFFLINE
+        if place < 0:
+            place = _search(ring, range(len(ring)), start, message, excluding, best_possible, REFUSES)
+            if place < 0:
+                return None
+        self.next_place = place + 1
+        if self._parent is not None:  # a subset may be used only once, and the next must continue here
+            self._parent.next_place = place + 1
+        return ring[place]
 
     def rotation(self) -> list[tuple[Subscription, int]]:
         """For each value of `next_place`, return the round-robin choice and the value that follows it.
@@ -152,3 +162,31 @@ class SharedGroup(Generic[S]):
         self._ring = [member for member in self._ring if member is not None]
         self._places = {member[0]: place for place, member in enumerate(self)}
         self.next_place = before
+
+
+def _search(
+    ring: list[tuple[S, Subscription] | None],
+    places: Sequence[int],
+    start: int,
+    message: Any,
+    excluding: S | None,
+    best_possible: int,
+    best: int,
+) -> int:
+    """Return the first of the readiest *places*, going round from *start*, or -1 if none beats *best*."""
+    chosen = -1
+    size = len(places)
+    if start >= size:  # also after a racing leave has shrunk the ring
+        start = 0
+    for step in range(size):
+        at = places[(start + step) % size]
+        member = ring[at]
+        if member is None or member[0] is excluding:
+            continue
+        readiness = member[0].turn(message, member[1])
+        if readiness < best:
+            chosen = at
+            best = readiness
+            if readiness <= best_possible:
+                break
+    return chosen

@@ -6,7 +6,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable
 from itertools import chain
 from threading import Lock
-from typing import Final, Generic, Literal, TypeVar
+from typing import Final, Generic, Literal, NamedTuple, TypeVar
 
 from broker.topic.name import has_wildcard, split_share
 from broker.topic.shared import SharedGroup
@@ -19,13 +19,20 @@ MAX_CACHED_NAME_LENGTH: Final = 1024  # characters; longer names are matched eac
 MAX_CACHED_SUBSCRIPTIONS = 1 << 18  # in all cached Routes together
 MAX_INSERTED_NAMES: Final = 512  # with more new names, sorting all of them is faster
 MAX_COMMON_ROUTES: Final = 1024
-MAX_COMMON_ROUTE_SIZE: Final = 256  # subscriptions; matching is a small part of the cost of a larger Route
+
+
+class Present(NamedTuple):
+    """The direct subscriptions of a Route, without those of offline sessions that would get nothing."""
+
+    connection_generation: int
+    at_qos_0: tuple[Subscription, ...]
+    above_qos_0: tuple[Subscription, ...]
 
 
 class Route(Generic[S]):
     """A read-only snapshot of the recipients of one Topic Name. It holds until `generation` changes."""
 
-    __slots__ = ("direct", "groups", "is_common", "permitted", "size")
+    __slots__ = ("direct", "groups", "is_common", "permitted", "present", "size")
 
     def __init__(
         self, direct: tuple[Subscription, ...], groups: tuple[SharedGroup[S], ...], size: int
@@ -35,6 +42,7 @@ class Route(Generic[S]):
         self.size = size  # the number of subscriptions and groups, before merging
         self.is_common = False  # it serves every name that matches the same wildcard filters
         self.permitted: Route[S] | None = None  # cached by `ReadPermissions.restrict`
+        self.present: Present | None = None  # cached by the router
 
 
 class SubscriptionTree(Generic[S]):
@@ -79,6 +87,7 @@ class SubscriptionTree(Generic[S]):
         self._wildcards = WildcardFilters()
         self._common_routes: dict[tuple[str, ...], Route[S]] = {}  # by the matching wildcard filters
         self._common_filters: set[str] = set()  # all filters in those keys
+        self._common_subscriptions = 0  # in all of those Routes
 
     def __len__(self) -> int:
         return self.count
@@ -274,6 +283,7 @@ class SubscriptionTree(Generic[S]):
     def _forget_common(self) -> None:
         self._common_routes.clear()
         self._common_filters.clear()
+        self._common_subscriptions = 0
 
     def _route(self, topic_name: str) -> Route[S]:
         """Match a name. A fleet has many names but few wildcard filters, so its names share a Route."""
@@ -283,12 +293,13 @@ class SubscriptionTree(Generic[S]):
         route = self._common_routes.get(filters)
         if route is None:
             route = self._build_route(filters)
-            if route.size <= MAX_COMMON_ROUTE_SIZE:
-                if len(self._common_routes) >= MAX_COMMON_ROUTES:
-                    self._forget_common()
-                route.is_common = True
-                self._common_filters.update(filters)
-                self._common_routes[filters] = route
+            is_full = self._common_subscriptions >= MAX_CACHED_SUBSCRIPTIONS
+            if is_full or len(self._common_routes) >= MAX_COMMON_ROUTES:
+                self._forget_common()
+            route.is_common = True
+            self._common_subscriptions += route.size
+            self._common_filters.update(filters)
+            self._common_routes[filters] = route
         return route
 
     def _build_route(self, filters: tuple[str, ...]) -> Route[S]:

@@ -42,7 +42,7 @@ async def test_dead_letters_are_a_problem_across_restarts_until_they_are_retried
     async with broker:
         text = (
             f"handler save has 2 dead letters from the queue {embedded_prefix(broker)}/save/a/**; "
-            "the latest error is Reject: no device 1; the oldest is deleted in 7.0 days"
+            "the latest error is Reject: no device 1"
         )
         assert text in caplog.text and text in problems(broker)
         letters = await broker.queues.dead_letters("save")

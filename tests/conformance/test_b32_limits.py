@@ -321,7 +321,7 @@ def test_b32__everything_counted_is_in_the_metrics(serve: Serve) -> None:
         publisher.publish(topic, payload, qos, retain=topic == "t", reason=(0, 0x10, 0x87))
     for name, value in {
         "dropped/refused": "1", "dropped/queue_full": "1", "dropped/packet_too_large": "1",
-        "dropped/offline": "1", "publish/messages/dropped": "4", "retained messages/count": "1",
+        "publish/messages/dropped": "3", "retained messages/count": "1",
         "connections/refused": "1", "clients/disconnected": "1", "publish/messages/received": "5",
     }.items():  # fmt: skip
         assert server.sys_value(name) == value, name

@@ -120,8 +120,8 @@ async def test_on_dropped_once_with_a_reason() -> None:
         await settle(broker, "c")
         await broker.publish("t", qos=0)
         await broker.publish("t", qos=1, properties={"message_expiry_interval": 0})
-        assert broker.stats.dropped == {"packet_too_large": 1, "offline": 1, "expired": 1}
-    assert drops == [("c", "t", reason) for reason in ("packet_too_large", "offline", "expired")]
+        assert broker.stats.dropped == {"packet_too_large": 1, "expired": 1}
+    assert drops == [("c", "t", reason) for reason in ("packet_too_large", "expired")]
 
 
 def test_every_reason_is_in_the_table() -> None:

@@ -69,10 +69,10 @@ def test_qos_0_overtakes_queued_messages() -> None:
     assert bench.queued() == [b"2"]
 
 
-def test_qos_0_without_a_connection_is_dropped() -> None:
+def test_qos_0_without_a_connection_is_not_kept() -> None:
     bench = Bench()
     bench.deliver(b"x", qos=0)
-    assert (bench.drops, bench.queued(), bench.budget.used) == ([(b"x", "offline")], [], 0)
+    assert (bench.drops, bench.queued(), bench.budget.used) == ([], [], 0)
     bench.session.deliver_retained(message(b"y", 0), 2, ())
     assert (bench.queued(), bench.budget.used) == ([], 0)
 

@@ -174,9 +174,13 @@ def find_eligible_sessions(
     for subscription in subscriptions:
         session = subscription.subscriber
         options = subscription.options
-        if not isinstance(session, Session) or options.identifiers or options.no_local:
+        if not isinstance(session, Session):
             return None
         client = session.client
+        if client is None and not (qos and options.qos) and not session.context.queue_qos_0:
+            continue
+        if options.identifiers or options.no_local:
+            return None
         if isinstance(client, Client) and not client.needs_own_encoding:
             eligible.append((session, client, options.qos))
         elif client is None and qos == 1 and options.qos and offline_count < MAX_OFFLINE_AT_ONCE:

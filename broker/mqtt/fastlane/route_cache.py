@@ -240,7 +240,7 @@ class RouteCache:
         turns: list[tuple[T, int]] = []
         for subscription, next_place in order:
             grants = self._find_grants([subscription], qos)
-            if grants is None:
+            if not grants:
                 return None
             member = grants[0][0]
             # Queued and stored runs do not record the group, which must take back a leaver's messages.

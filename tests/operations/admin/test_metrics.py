@@ -25,6 +25,7 @@ def site(start, tmp_path):
     site.connect("away", "a", "$queue/jobs", offline=True)
     peer = site.connect("sensor")
     site.run(peer.publish("a", b"x", retain=True))
+    site.run(site.broker.publish("a", b"x", qos=1, properties={"message_expiry_interval": 0}))
     site.run(peer.publish("$queue/jobs", b"x", qos=1))
     return site
 
@@ -38,8 +39,8 @@ def test_metrics_agree_with_sys_topics(site):
     assert samples.keys() >= {name for name, _ in METRICS.values()}
     for topic, value in {"publish/messages/received": "2", "retained messages/count": "1"}.items():
         assert samples[METRICS[topic][0]] == site.run(read(topic)) == value
-    assert samples['messages_dropped_total{reason="offline"}'] == site.run(read("dropped/offline")) == "1"
-    assert samples['messages_dropped_total{reason="expired"}'] == "0"
+    assert samples['messages_dropped_total{reason="expired"}'] == site.run(read("dropped/expired")) == "1"
+    assert samples['messages_dropped_total{reason="memory"}'] == "0"
     assert samples['queue_lag_messages{queue="jobs"}'] == "1"
     assert samples['bridge_messages_sent_total{bridge="cloud"}'] == "3"
     assert samples[r'sys_value{topic="a \"b\"\\\nü"}'] == "1.5"

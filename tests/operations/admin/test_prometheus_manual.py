@@ -23,7 +23,7 @@ NO_LOSS = {
     "the publisher is told, or repeats the message": {"refused", "cut_off"},
     "a rule or a hook has decided": {"will_refused", "not_authorized", "not_routed", "bridge_loop"},
     "the client or the settings ask for it": {"expired", "packet_too_large", "bridge_offline"},
-    "QoS 0 promises nothing": {"offline", "outbound_full"},
+    "QoS 0 promises nothing": {"outbound_full"},
     "the message is set aside": {"bridge_refused"},
 }
 

@@ -172,7 +172,7 @@ def test_fastapi(tmp_path):
         client.on_connect = lambda _, __, ___, reason, ____: events.append(reason.value)
         client.on_message = lambda _, __, message: events.append(message.payload)
         client.connect("127.0.0.1", port)
-        client.subscribe("house/#")
+        client.subscribe("ann/#")
         while len(events) < 2 and client.loop() == 0:
             pass
         client.disconnect()
@@ -181,7 +181,7 @@ def test_fastapi(tmp_path):
     mqtt_port = free_port()
     save(FASTAPI, tmp_path / "app.py", mqtt_port)
     with web_server("-m uvicorn app:app --reload --port {port}", tmp_path) as port:
-        assert [put(port, topic) for topic in ("house/lamp", "house/+")] == [204, 400]
+        assert [put(port, topic) for topic in ("house/lamp", "ann/lamp", "house/+")] == [204, 204, 400]
         assert retained(mqtt_port) == b"on"
         for path in ("/mqtt", "/mqtt/"):
             assert over_websocket(path, "example-session") == [0, b"on"]
