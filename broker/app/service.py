@@ -208,6 +208,7 @@ class HandlerService(Service):
         ends = {name: self._queues.handler_queues.find_end(name) for name in self._log_names()}
         least = (inf, inf)
         deadline = inf
+        report_at = monotonic() + grace_time
         while (waiting := self._count_waiting()) and not self._is_hurried:
             earlier = sum(starmap(self._queues.handler_queues.count_waiting, ends.items()))
             if (earlier, waiting) < least:
@@ -215,6 +216,11 @@ class HandlerService(Service):
                 deadline = monotonic() + grace_time
             if monotonic() >= deadline:
                 return
+            if monotonic() >= report_at:
+                report_at = inf
+                log.warning(
+                    "the stop waits for handlers to finish %d messages; a second signal ends it", waiting
+                )
             await sleep(DRAIN_POLL_SECONDS)
             for runner in runners:
                 runner.end_collecting()

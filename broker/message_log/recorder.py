@@ -160,6 +160,10 @@ class Recorder:
         if not self.lost and (now := self.terms.clock()) >= self._next_drop_warning_at:
             self._next_drop_warning_at = now + DROP_WARNING_SECONDS
             log.warning("%s: records are dropped, because its queue is full", self._name)
+        self.count_lost(count)
+
+    def count_lost(self, count: int = 1) -> None:
+        """Like `drop`, for a caller that reports the cause itself."""
         self.lost += count
         self.dropped += count
 

@@ -252,9 +252,10 @@ class Membership(ABC):
         if client.persistent and client.user_name == PROGRAM:
             return True
         session = self._context.core.sessions.get(name)
-        return self._has_remote_session(client) if session is None else session.expiry_interval > 0
+        return self.has_remote_session(client) if session is None else session.expiry_interval > 0
 
-    def _has_remote_session(self, client: QueueClient) -> bool:
+    @replaceable
+    def has_remote_session(self, client: QueueClient) -> bool:
         """Return True if another node has a persistent session for this client."""
         return False
 

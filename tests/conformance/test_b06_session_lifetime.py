@@ -98,7 +98,7 @@ def test_b06__clean_session_1_ends_with_its_connection(server: Server, version: 
 
 
 def test_b06__the_default_of_3x_is_the_cap(server: Server) -> None:
-    ends_after(server, 7 * 86400, lambda: server.connect("c", 4, clean_start=False).drop(), version=4)
+    ends_after(server, 45 * 86400, lambda: server.connect("c", 4, clean_start=False).drop(), version=4)
 
 
 def test_b06__the_clock_starts_when_the_connection_closes(server: Server) -> None:

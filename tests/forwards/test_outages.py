@@ -65,7 +65,7 @@ def test_dead_letters_of_each_forward_stay_listed(webhook):
     with Plant(forward(webhook.url), forward(webhook.url, name="chat")) as plant:
         plant.send(1, 2)
         plant.wait(3600)
-        plant.wait_until(lambda: plant.problems().count("the oldest is deleted in") == 2)
+        plant.wait_until(lambda: plant.problems().count("has 2 dead letters") == 2)
         assert "the forward chat has 2 dead letters" in plant.problems()
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import json
 from contextlib import asynccontextmanager
 
 import pytest
@@ -137,3 +138,16 @@ async def test_wills_and_the_programs_messages_are_logged(tmp_path, also):
         await settle(broker, "lost")
         await broker.publish("program", b"p")
     assert logged(tmp_path) == ["will", "program"]
+
+
+@run_async
+async def test_a_redact_function_for_the_devices_does_not_stop_the_programs_messages(tmp_path, caplog):
+    def redact(record):
+        json.loads(record.payload)
+        return record
+
+    async with site(tmp_path, redact=redact) as (broker, _, _, peer):
+        assert await broker.publish("t/pump", b"ON", qos=1) == 0
+        assert await peer.publish("t/sensor", b"{}", qos=1) == 0
+    assert logged(tmp_path) == [1, "t/sensor"]
+    assert "redact has failed on 't/pump'" in caplog.text

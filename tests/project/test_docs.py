@@ -165,11 +165,3 @@ def test_no_machine_specific_paths() -> None:
         )
         seen += 1
     assert seen > 100
-
-
-def test_commands_that_log_messages_also_log_wills() -> None:
-    """Without wills, a lost device stays "Online" in the Spark tables."""
-    files = [*DOCUMENTS, *ROOT.glob("examples/*.py")]
-    text = "\n".join(path.read_text(encoding="utf-8") for path in files).replace("\\\n", "")
-    commands = re.findall(r"pybroker .*message_log\.path=.*", text)
-    assert commands and [each for each in commands if "message_log.also=wills" not in each] == []

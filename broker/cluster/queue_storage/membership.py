@@ -124,7 +124,7 @@ class SharedMembership(Membership):
                     await sleep(0)
             self._has_session = has_session
 
-    def _has_remote_session(self, client: QueueClient) -> bool:
+    def has_remote_session(self, client: QueueClient) -> bool:
         return self._has_session.get(client.name, client.persistent)
 
     # ---- taking leases

@@ -45,7 +45,7 @@ class Qos1Path:
         session = client.session
         if session is None or self._journal.failure is not None:
             return False
-        if self._run_holder is not None and not self._run_holder._has_room_for_run():
+        if self._run_holder is not None and not self._run_holder.has_room():
             return False
         return not session.inflight.held
 
@@ -198,7 +198,7 @@ class Qos1Path:
         """Queue *pubacks* behind earlier acknowledgements, to leave once *stored_run* is committed."""
         batch = 0 if stored_run is None else self._journal.require_commit(-1)
         count = len(pubacks) // ACK_BYTES
-        logged = None if self._run_holder is None else self._run_holder._hold_run()
+        logged = None if self._run_holder is None else self._run_holder.hold()
         if logged is None:
             client.output.put_ack(pubacks, batch, stored_run, count)
         else:

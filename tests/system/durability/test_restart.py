@@ -82,9 +82,12 @@ async def test_the_options_of_subscriptions_are_kept(tmp_path: Path, kill: bool)
         peer = await resume(machine)
         await machine.broker.publish("a/b", b"both", qos=2, retain=True)
         await machine.broker.publish("a/c", b"first", qos=2, retain=True)
-        found = [await peer.expect(Publish) for _ in range(2)]
-        assert sorted(found[0].properties["subscription_identifier"]) == [7, 9]
-        assert [(packet.qos, packet.retain) for packet in found] == [(2, True), (1, False)]
+        packets = [await peer.expect(Publish) for _ in range(3)]
+        found = {
+            (*each.properties["subscription_identifier"], each.payload, each.qos, each.retain)
+            for each in packets
+        }
+        assert found == {(7, b"both", 1, False), (9, b"both", 2, True), (7, b"first", 1, False)}
         peer.send(Publish("a/c", b"own", 0))
         await peer.expect_nothing()
 

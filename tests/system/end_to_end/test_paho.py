@@ -290,9 +290,8 @@ def test_subscription_identifiers(broker: Running) -> None:
             me.subscribe(topic_filter, options=SubscribeOptions(2), **props)
         me.publish("a/b", b"1", 2)
         me.publish("b", b"2", 1)
-        first, second = me.take(2)
-        assert sorted(first.properties.SubscriptionIdentifier) == [1, 268_435_455]
-        assert not hasattr(second.properties, "SubscriptionIdentifier")
+        found = [(each.topic, getattr(each.properties, "SubscriptionIdentifier", [])) for each in me.take(4)]
+        assert sorted(found) == [("a/b", []), ("a/b", [1]), ("a/b", [268_435_455]), ("b", [])]
 
 
 def test_topic_aliases_both_ways(broker: Running) -> None:
