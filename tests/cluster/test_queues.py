@@ -172,6 +172,19 @@ def test_subscription_over_the_limit_defines_no_queue(cluster):
     assert node.run(node.broker.queues.list()) == []
 
 
+@pytest.mark.parametrize("is_persistent", [True, False])
+def test_full_queue_waits_for_a_persistent_reader_of_another_node(cluster, is_persistent):
+    cluster.settings["queues.maximum_messages"] = 5
+    a, b = cluster.node(), cluster.node()
+    reader = a.connect("billing", version=4, clean_start=not is_persistent)
+    reader.subscribe("$queue/q", qos=1)
+    reader.close()
+    wait_until(lambda: b.run(b.broker.queues.describe_client("billing")), "the other node knows the reader")
+    publisher = b.connect("shop")
+    for number in range(10):
+        publisher.publish("$queue/q", "order", 1, reason=0x97 if is_persistent and number >= 5 else 0)
+
+
 def test_will_is_appended_to_a_queue(cluster):
     a, b = cluster.node(), cluster.node()
     a.connect("c", will=wire.Will("$queue/q", b"gone"), **KEPT).close()
