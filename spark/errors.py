@@ -7,6 +7,7 @@ DONE, LOSS, USAGE, UNREADABLE = range(4)
 # Messages name an argument of the Python API in backticks. The commands show its flag instead.
 FLAGS = {
     **{name: f"--{name}" for name in ("out", "database", "since", "until", "before", "after", "series")},
+    "zone": "--zone",
     "consumer": "--consumer",
     "max_records": "--max-records",
     "output": "--output",

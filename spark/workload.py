@@ -4,14 +4,30 @@ from __future__ import annotations
 
 import math
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 from spark.gold.sensors import sensor_progress
 from spark.log.listing import Log, LogUnreadable, Positions, Segment
+from spark.progress import Progress
+from spark.silver.provenance import is_settled
+from spark.silver.rules import Rule
+from spark.silver.tables import PROGRESS_FOLDER
 from spark.storage import Location
 
 # The traffic tables of an hour are computed again from all its records, which is cheaper than decoding.
 SAME_HOUR_WEIGHT = 0.1
+
+
+def has_other_rules(out: Location | None, rules: Sequence[Rule]) -> bool:
+    """Return True if the tables in the local folder *out* may have to be decoded again."""
+    if not isinstance(out, Path):
+        return False
+    try:
+        progress = Progress(out / PROGRESS_FOLDER)
+    except OSError:  # the jobs report the cause
+        return False
+    return bool(progress.position) and not is_settled(progress.notes, rules)
 
 
 def estimate_work(log: Location, out: Location | None) -> float:

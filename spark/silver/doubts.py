@@ -88,8 +88,6 @@ def rule_doubts(
         similar = [name for name in fields if name.lower().endswith(f".{path.lower()}")]
         similar = similar or get_close_matches(path, fields)
         hint = f" (similar: {', '.join(map(quoted, similar[:3]))})" if similar else ""
-        if path in fields:
-            hint = " (if the rule has changed, run --redo once)"
         sentences.append(f"{quoted(path)} in {setting} matched nothing{hint}.")
     if sentences:
         yield Doubt(

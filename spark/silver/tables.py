@@ -34,12 +34,13 @@ QUARANTINE_TABLE = Definition(
 )
 UNMATCHED_TABLE = Definition("quarantine/unmatched", f"{PLACE}, topic string, size int, {HOUR}")
 EMPTY_TABLE = Definition("quarantine/empty", f"{PLACE}, topic string, rule string, {HOUR}")
+PROGRESS_FOLDER = "silver/_decoded"
 FORMAT_FILE = "silver/_format"  # absent from the tables of 0.1.0
 
 
 def decode_progress(lake: Lake) -> Progress:
     """It lies inside silver, so that removing silver decodes everything again."""
-    return Progress(lake.root / "silver" / "_decoded")
+    return Progress(lake.root / PROGRESS_FOLDER)
 
 
 class Silver:

@@ -38,7 +38,7 @@ def travel(lake):
 
     # A wider type, and a rule for a topic that had none.
     lake.publish(("plant/fridge", {"t": 4.5}), at=NOON + HOUR)
-    pipeline = lake.decode(PLANT, EDGE, METER, adopts_rules=True)
+    pipeline = lake.decode(PLANT, EDGE, METER)
     pipeline.compact("0s")
     results = lake.results()
     assert results.pop(1)["p"] == 1

@@ -73,11 +73,11 @@ class Lake:
             settings["rules"] = self.folder / "rules.toml"
         return Pipeline(self.spark, json_lines=True, **self.settings | settings)
 
-    def decode(self, *rules, adopts_rules=False, **settings):
+    def decode(self, *rules, **settings):
         """Ingest and decode what is new."""
         pipeline = self.pipeline(*rules, **settings)
         pipeline.ingest(self.source, kinds=["messages"])
-        pipeline.decode(adopts_rules=adopts_rules)
+        pipeline.decode()
         return pipeline
 
     def rows(self, name):

@@ -59,13 +59,13 @@ def test_read_wide_refuses_deletion_vectors(lake):
 @FULL
 def test_added_columns_and_comments_survive(lake):
     lake.publish(("a", {"v": 1}), ("b", {"v": 2}))
-    lake.decode(RULE | {"filter": "a"}, AUTO, adopts_rules=True)
+    lake.decode(RULE | {"filter": "a"}, AUTO)
     for name in ("points", "r"):
         delta(lake, name).alter.add_columns([Field("site", "string")])
         delta(lake, name).alter.set_column_metadata("topic", {"comment": "where"})
         delta(lake, name).update({"site": "'north'"})
     lake.publish(("a", {"v": 1.5}))
-    lake.decode(RULE | {"filter": ["a", "b"]}, AUTO, adopts_rules=True)
+    lake.decode(RULE | {"filter": ["a", "b"]}, AUTO)
     for name in ("points", "r"):
         assert [row["site"] for row in lake.rows(name)] == ["north", None, None]
         assert '"comment":"where"' in delta(lake, name).schema().to_json()
@@ -108,12 +108,15 @@ def test_an_append_only_table_keeps_its_type_and_goes_on(lake):
 @FULL
 def test_a_new_rule_does_not_stop_append_only_tables(lake, capsys):
     lake.publish(("t", "1"))
-    lake.decode(AUTO, adopts_rules=True)
+    lake.decode(AUTO)
     delta(lake, "points").alter.set_table_properties({"delta.appendOnly": "true"})
     lake.publish(("t", "2"))
-    lake.decode(RULE, AUTO, adopts_rules=True)
+    lake.decode(RULE, AUTO)
     assert "The new rules apply to new messages" in capsys.readouterr().err
     assert (lake.values("auto"), lake.values("r")) == (["1"], [2])
+    delta(lake, "points").alter.set_table_properties({"delta.appendOnly": "false"})
+    lake.decode(RULE, AUTO)
+    assert (lake.values("auto"), lake.values("r")) == ([], [1, 2])
 
 
 @FULL

@@ -101,7 +101,7 @@ def test_a_fleet_equals_pandas_or_is_named_whatever_the_batches(spark, tmp_path,
             each.publish(*messages[start:end], at=NOON + batch // 2 * DAY)
         lake.decode().update_sensors()
     with jvm.as_if_large(spark) if seed else nullcontext():
-        result = whole.decode(adopts_rules=True).update_sensors()
+        result = whole.decode().update_sensors()
     assert facts(lake) == facts(whole)
     assert wrong_topics(lake, sent) == doubts_by_topic(result).keys()
     assert not [topic for topic in doubts_by_topic(result) if topic.startswith(("device", "serial"))]
@@ -109,7 +109,7 @@ def test_a_fleet_equals_pandas_or_is_named_whatever_the_batches(spark, tmp_path,
         sizes[1], rel=0.15 * seed
     )
     if seed:
-        result = whole.decode(rules=paste(whole, result), adopts_rules=True).update_sensors()
+        result = whole.decode(rules=paste(whole, result)).update_sensors()
         assert (
             wrong_topics(whole, sent)
             == doubts_by_topic(result).keys()
@@ -148,8 +148,8 @@ def test_a_pasted_rule_silences_no_further_doubt(spark, tmp_path):
     }
     lake = Lake(spark, tmp_path)
     lake.publish(*((name, each) for name, make in cases.items() for each in run(make)))
-    rules = paste(lake, lake.decode(adopts_rules=True).update_sensors())
-    found = doubts_by_topic(lake.decode(rules=rules, adopts_rules=True).update_sensors())
+    rules = paste(lake, lake.decode().update_sensors())
+    found = doubts_by_topic(lake.decode(rules=rules).update_sensors())
     for name in cases:
         [doubt] = found[name]
         assert name in tomllib.loads(doubt["rule"] or doubt["possible_rule"])["rule"][0]["payload_tags"]
@@ -242,7 +242,7 @@ def test_earlier_tables_keep_their_sparkplug_series_until_the_user_asks(spark, t
     del progress.notes["sparkplug_by_topic"]  # as 0.5.0 left it
     progress.save()
     lake.publish(sparkplug("NDATA", "quality"))
-    pipeline = lake.decode(adopts_rules=True)
+    pipeline = lake.decode()
     pipeline.redo()
     [doubt] = (each for each in pipeline.update_sensors()["doubts"] if each["kind"] == "split")
     assert series() == {"spBv1.0/g/NBIRTH/e", "spBv1.0/g/NDATA/e"}

@@ -386,11 +386,11 @@ def test_the_rule_for_a_quality_in_flat_json_leaves_out_the_bad_readings(spark, 
     for topic, (key, good, bad, bad_count) in (qualities | others).items():
         payloads = [{"t": 999, key: bad}] * bad_count + [{"t": 30, key: good}] * (5 - bad_count)
         lake.publish(*((topic, {"ts": NOW - n - 1} | each) for n, each in enumerate(payloads)))
-    doubts = lake.decode(adopts_rules=True).update_sensors()["doubts"]
+    doubts = lake.decode().update_sensors()["doubts"]
     assert sorted(topic for each in doubts for topic in each["topics"]) == sorted(qualities)
     rules = [each["rule"] or each["possible_rule"] for each in doubts]
     (tmp_path / "rules.toml").write_text("\n".join(["builtin = true", *rules]))
-    assert lake.decode(rules=tmp_path / "rules.toml", adopts_rules=True).update_sensors()["doubts"] == []
+    assert lake.decode(rules=tmp_path / "rules.toml").update_sensors()["doubts"] == []
     means = {row["series"]: row["mean"] for row in lake.rows("gold/intervals") if row["field"] == "t"}
     assert [means[topic] for topic in qualities] == [30] * len(qualities)
 
@@ -476,7 +476,7 @@ def test_the_run_names_doubtful_topics_and_its_rules_settle_them(spark, tmp_path
     }
     lake = Lake(spark, tmp_path)
     lake.publish(*payloads.items(), ("fine", {"ts": NOW - 5000, "t": 1}), at=NOON + SECOND)
-    report = lake.decode(adopts_rules=True).report()
+    report = lake.decode().report()
     assert {topic for each in report["doubts"] for topic in each["topics"]} == {*payloads}
     printed = "#" + capsys.readouterr().err.partition("# Check these topics")[2]
     assert "steadily 9 h behind" in printed and tomllib.loads(printed)

@@ -18,7 +18,9 @@ from tests.spark.lake import Lake, is_killed
 pytestmark = pytest.mark.filterwarnings("ignore:The pyarrow engine:DeprecationWarning")
 
 FULL = pytest.mark.full
-NEW_RESULTS = {5: {"temperature": 22, "humidity": 40}, 6: "not JSON", 7: {"speed": -3, "level": -4}}
+# The points of 0.1.0 had `mode_2` in the place of `mode`.
+NEW_RESULTS = {0: {"temperature": 21, "Mode": 1, "mode": 2}, 4: {"temperature": 21.5, "mode": "eco"}}
+NEW_RESULTS |= {5: {"temperature": 22, "humidity": 40}, 6: "not JSON", 7: {"speed": -3, "level": -4}}
 RELEASES = [
     pytest.param(version, layout, marks=() if (version, layout) == ("0.3.0", "delta") else FULL)
     for version in ("0.1.0", "0.2.0", "0.3.0", "0.4.0")
@@ -51,7 +53,7 @@ def check_continued(lake, before):
 def test_tables_continue_with_every_row_once(spark, tmp_path, version, layout):
     lake = unpack(spark, tmp_path, version, layout)
     before = lake.results()
-    lake.decode(adopts_rules=True)
+    lake.decode()
     check_continued(lake, before)
     if layout == "delta":
         check_filters(lake.out / "silver" / "points", 20)
@@ -117,7 +119,7 @@ def test_a_delta_table_that_was_killed_before_its_first_commit_is_recognized(spa
     lake = unpack(spark, tmp_path, "0.3.0", "delta")
     before = lake.results()
     shutil.rmtree(lake.out / "quarantine" / "payloads" / "_delta_log")
-    lake.decode(adopts_rules=True)
+    lake.decode()
     check_continued(lake, before)
 
 
@@ -154,11 +156,9 @@ def test_totals_are_corrected_and_checksums_leave_the_tags(spark, tmp_path, layo
     assert total("energy", "increase") == 54
     events = (("line", {"ts": NOON // SECOND, "pieces": 1, "seq": seq}) for seq in (1, 2, 3))
     lake.publish(*events, at=NOON + 900 * SECOND, node="n2")
-    pipeline = lake.decode(adopts_rules=True)
+    pipeline = lake.decode()
     pipeline.update_sensors()
     assert (total("energy", "increase"), total("pieces", "sum")) == (3, 3)
-    assert sum("_record" in each for each in tags()) == 1
-    pipeline.redo()
     assert tags() == ["None"] * 4
 
 
@@ -170,7 +170,7 @@ def test_totals_with_a_rate_gain_their_unexplained_steps_without_a_new_message(s
     released = {
         name: set(lake.rows(name)[0]) for name in ("gold/intervals", "gold/sensor_days", "gold/latest")
     }
-    [doubt] = lake.decode(adopts_rules=True).update_sensors()["doubts"]
+    [doubt] = lake.decode().update_sensors()["doubts"]
     assert doubt["figures"] == ['"kwh" of dipped: counted 310, but the meter moved by 10']
     for name, columns in released.items():
         rows = lake.rows(name)
