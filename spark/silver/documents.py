@@ -18,11 +18,12 @@ from spark.silver.marks import BAD, MARK_TAGS
 from spark.silver.paths import Path, lookup, without
 from spark.silver.points import MAX_NAME_CHARACTERS, Points, Tags
 from spark.silver.rules import Rule
-from spark.silver.times import MAX_TIME_CHARACTERS, has_zone, parse_time
+from spark.silver.times import MAX_AGE_SECONDS, MAX_TIME_CHARACTERS, parse_time
 from spark.silver.values import BOOLEANS, NUMBER, to_text
 
 ROW_FORMATS = ("csv", "jsonl", "regex")
 DATE_LIKE = re.compile(r"\d[-./: ]\w+[-./:, ]+\d|^20\d{12}$")  # unlike a duration called `time`
+MAX_GUESSED_AGE_SECONDS = 7 * 86_400
 TIMESTAMP_KEYS = ("ts", "timestamp", "Timestamp")  # never a duration, so 0 is a clock that was not set
 
 
@@ -176,6 +177,8 @@ class DocumentReader(JsonReader):
 class AutoReader(DocumentReader):
     """Reads JSON, JSON Lines, Influx lines, numbers, switch states and text. The value stays text."""
 
+    _is_one_record = False  # of the current message
+
     def read(self, points: Points, topic: str, payload: bytes, received_at: int) -> Reading:
         reading = self._read(points, payload, received_at)
         points.read_switches()
@@ -184,6 +187,8 @@ class AutoReader(DocumentReader):
     def _read(self, points: Points, payload: bytes, received_at: int) -> Reading:
         text = decode_text(payload, self.rule.encoding).strip(PADDING)
         document, layout = self.parse(text)
+        # Lists are uploads of history, and the known layouts define their times.
+        self._is_one_record = isinstance(document, dict) and layout.records is None and layout.value is None
         if isinstance(document, list) and senml.is_pack(document):
             return text, self._add_array(points, document, received_at), None
         if layout.time or layout.tags or layout.records is not None:
@@ -225,19 +230,31 @@ class AutoReader(DocumentReader):
             return self._parse_lines(text)
 
     def _is_meant_as_time(self, path: Path, value: Any) -> bool:
-        if self.rule.event_time or self.layout.time:
+        if self.rule.event_time:
+            return super()._is_meant_as_time(path, value)
+        if self.layout.time:
             return value is not None
         if not isinstance(value, str | int | float):
             return False
-        return path[-1] in TIMESTAMP_KEYS or bool(DATE_LIKE.search(str(value)[:MAX_TIME_CHARACTERS]))
+        text = str(value)[:MAX_TIME_CHARACTERS]
+        is_unix_time = NUMBER.fullmatch(text) and parse_time(text, "iso", self.zone) is not None
+        return path[-1] in TIMESTAMP_KEYS or bool(is_unix_time or DATE_LIKE.search(text))
 
     def _time(self, value: Any, received_at: int) -> int | None:
         """A time that was only guessed at is no error. Without a zone it needs --zone."""
         if self.rule.event_time is not None:
             return super()._time(value, received_at)
-        if self.rule.zone is None and isinstance(value, str) and not has_zone(value):
-            return None
-        return parse_time(value, "iso", self.zone, received_at)
+        time = None if self._lacks_zone(value) else parse_time(value, "iso", self.zone, received_at)
+        if time is None or self.layout.time or not self._is_one_record:
+            return time
+        is_doubtful = self._is_in_other_zone(value, time, received_at)
+        return None if is_doubtful or self._may_be_uptime(value, time, received_at) else time
+
+    def _may_be_uptime(self, value: Any, time: int, received_at: int) -> bool:
+        """After three weeks, the milliseconds since a device's start pass for the seconds of last year."""
+        is_number = not isinstance(value, str) or NUMBER.fullmatch(value)
+        is_old = MAX_GUESSED_AGE_SECONDS < (received_at - time) / 1e6 <= MAX_AGE_SECONDS
+        return bool(is_number and is_old and self.rule.clock != "device")
 
 
 class ScalarOrJsonReader(ScalarReader):

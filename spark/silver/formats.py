@@ -14,7 +14,14 @@ from spark.silver.marks import UNREAD_TIME_TAG
 from spark.silver.paths import Path, lookup, spell_path
 from spark.silver.points import Points, Tags
 from spark.silver.rules import Rule
-from spark.silver.times import MAX_TIME_CHARACTERS, parse_time, parse_zone
+from spark.silver.times import (
+    LOCAL_ZONE,
+    MAX_TIME_CHARACTERS,
+    has_zone,
+    is_zone_shift,
+    parse_time,
+    parse_zone,
+)
 from spark.silver.values import BOOLEANS, NUMBER, Converter, to_text
 
 SCALAR_TYPES: dict[str, Type] = {"number": "DOUBLE", "boolean": "BOOLEAN", "text": "STRING", "raw": "BINARY"}
@@ -113,7 +120,9 @@ class ScalarReader(PayloadReader):
 class JsonReader(PayloadReader):
     def __init__(self, rule: Rule, kind: Type) -> None:
         super().__init__(rule, kind)
-        self.zone = parse_zone(rule.event_time.zone if rule.event_time else rule.zone or "UTC")
+        zone = rule.event_time.zone if rule.event_time else LOCAL_ZONE
+        self.is_local = zone == LOCAL_ZONE
+        self.zone = parse_zone((rule.zone or "UTC") if self.is_local else zone)
         self.time_path = rule.event_time.path if rule.event_time else None
         self.converter = Converter(coerce=True, zone=self.zone)
         needs_all_digits = rule.schema is not None and "DECIMAL(" in write_type(kind).upper()
@@ -152,7 +161,19 @@ class JsonReader(PayloadReader):
         return marks
 
     def _is_meant_as_time(self, path: Path, value: Any) -> bool:
-        return value is not None
+        return value is not None and not self._lacks_zone(value)
+
+    def _is_local_time(self, value: Any) -> bool:
+        return self.is_local and isinstance(value, str) and not has_zone(value)
+
+    def _lacks_zone(self, value: Any) -> bool:
+        return self.rule.zone is None and self._is_local_time(value)
+
+    def _is_in_other_zone(self, value: Any, time: int, received_at: int) -> bool:
+        """A device need not be set to the zone of --zone: many never leave their factory's."""
+        return (
+            self._is_local_time(value) and self.rule.clock != "device" and is_zone_shift(received_at - time)
+        )
 
     def _declared(self, document: Any) -> Any:
         value = self.converter.convert(document, self.kind)
@@ -194,9 +215,13 @@ class JsonReader(PayloadReader):
         if value is None:
             self.missing_times += 1
             return None
+        if self._lacks_zone(value):
+            return None
         unit = self.rule.event_time.unit if self.rule.event_time else "iso"
         pattern = self.rule.event_time.pattern if self.rule.event_time else ""
         time = parse_time(value, unit, self.zone, received_at, pattern)
         if time is None:
             self.unreadable_times += 1
+        elif self._is_in_other_zone(value, time, received_at):
+            return None
         return time

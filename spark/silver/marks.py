@@ -9,6 +9,7 @@ import re
 import sys
 from collections.abc import Iterator, Mapping
 from datetime import UTC
+from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
 
 from spark.silver.paths import Path, lookup, parse_path
@@ -99,9 +100,20 @@ def by_field(setting: Any) -> dict[str | None, Any]:
 
 
 def declared(table: Mapping[str | None, T], field: str) -> T | None:
-    """Return the entry of *table* that applies to *field*. The name `Total` also covers `Total[0]`."""
-    name = field.rpartition("[")[0] if field.endswith("]") and field not in table else field
-    return table.get(name) or table.get(None)
+    """Return the entry of *table* that applies to *field*."""
+    for name in _covering_names(field):
+        if name in table:
+            return table[name]
+    return None
+
+
+@lru_cache(maxsize=4096)
+def _covering_names(field: str) -> tuple[str | None, ...]:
+    """Return the closest first. `Total` also covers `Total[0]`, and `*.Total` that key at any depth."""
+    name = field.rpartition("[")[0] if field.endswith("]") else field
+    keys = name.split(".")
+    endings = (".".join(["*", *keys[start:]]) for start in range(len(keys)))
+    return (*dict.fromkeys((field, name)), *endings, None)
 
 
 def _rates(setting: object, kinds: Mapping[str | None, str]) -> Rates:

@@ -45,9 +45,9 @@ def add_pack(points: Points, records: list[dict[str, Any]], received_at: int) ->
                 seconds + received_at / 1e6 if seconds < FIRST_ABSOLUTE_SECOND else seconds, "s"
             )
             times.append(time)
-        points.begin_group(time, (("unit", unit),) if unit else ())
-        if "v" in record:
-            points.add(name, base.get("bv", 0) + record["v"])
+        number = base.get("bv", 0) + record["v"] if "v" in record else None
+        points.begin_group(time, (("unit", unit),) if unit else (), (name, number))
+        points.add(name, number)
         if "s" in record:
             points.add(f"{name}.sum", base.get("bs", 0) + record["s"])
         for label in ("vs", "vb", "vd"):

@@ -49,8 +49,9 @@ class SparkplugReader(PayloadReader):
         for metric in flattened(message.metrics):
             row = self._metric_row(metric)
             rows.append(row)
-            points.begin_group(row["timestamp"] or time, marks(levels[2], row))
             name = f"{device}/{metric.name}" if device else f"{metric.name}"
+            record = (name, row["number"], row["text"])
+            points.begin_group(row["timestamp"] or time, marks(levels[2], row), record)
             points.add(name, row["text"] if isinstance(metric.value, dict) else metric.value)
         value = {
             "type": levels[2],

@@ -20,6 +20,9 @@ MAX_TIME_CHARACTERS = 100
 MAX_AHEAD_SECONDS = 300
 MAX_AGE_SECONDS = 366 * 86_400
 MAX_ZONE_SECONDS = 14 * 3600
+ZONE_STEP_SECONDS = 1800
+ZONE_TOLERANCE_SECONDS = 120
+LOCAL_ZONE = "local"  # in a rule: that of --zone, and unknown without that option
 
 NUMBER = re.compile(r"-?[0-9]+(\.[0-9]+)?")
 OFFSET = re.compile(r"(?:UTC|GMT|UT)?([+-])(\d\d?)(?::?([0-5]\d))?")
@@ -131,6 +134,13 @@ def has_zone(text: str) -> bool:
     return len(text) <= MAX_TIME_CHARACTERS and bool(
         NUMBER.fullmatch(text) or NAMED_ZONE.search(text.strip())
     )
+
+
+def is_zone_shift(microseconds: int) -> bool:
+    """Return True if two times are as far apart as the clocks of two time zones."""
+    seconds = abs(microseconds) / 1e6
+    shift = round(seconds / ZONE_STEP_SECONDS) * ZONE_STEP_SECONDS
+    return 3600 <= shift <= MAX_ZONE_SECONDS and abs(seconds - shift) <= ZONE_TOLERANCE_SECONDS
 
 
 def from_number(number: int | float | Decimal, unit: str) -> int | None:

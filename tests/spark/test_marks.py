@@ -62,31 +62,62 @@ def test_the_zone_option_yields_to_the_zone_of_a_users_rule(tmp_path):
     rule = '[[rule]]\nname="{0}"\nfilter="{0}"\nformat="json"\nevent_time={{path="t"{1}}}\n'.format
     (tmp_path / "r.toml").write_text("builtin=true\n" + rule("a", ',zone="Asia/Tokyo"') + rule("b", ""))
     rules = {each.name: each for each in load_rules(tmp_path / "r.toml", "+03:00")}
-    zones = [rules[name].event_time.zone for name in ("a", "b", "tasmota_sensor")]
-    assert zones == ["Asia/Tokyo", "+03:00", "+03:00"]
+    zones = [rules[name].event_time.zone for name in ("a", "b")]
+    assert zones == ["Asia/Tokyo", "+03:00"]
 
 
-TASMOTA_STATE_OF_0_15 = """
-[[rule]]
-name = "tasmota_state"
-filter = "tele/+/STATE"
-format = "json"
-switches = true
-event_time = { path = "Time", unit = "iso", zone = "+01:00" }
-tags = ["", "device"]
-meters = { UptimeSec = "counter", "Wifi.Channel" = "gauge", "Wifi.SSId" = "gauge", "Wifi.BSSId" = "gauge" }
-"""
+@pytest.mark.parametrize("topic", ["tele/plug/SENSOR", "tele/plug/STATE", "unknown"])
+@pytest.mark.parametrize(
+    ("zone", "stated", "age"),
+    [
+        (None, "06:59:58", None),
+        (None, "12:59:58", None),
+        (None, "06:59:58-05:00", 2),
+        ("America/New_York", "06:59:58", 2),
+        ("America/New_York", "04:50:00", 7800),  # sent late
+        ("America/New_York", "12:59:58", None),  # a device that is still on +01:00
+        ("Europe/Athens", "12:59:58", None),
+        ("Asia/Kolkata", "12:59:58", None),
+        ("Europe/Athens", "11:00:00Z", 3600),
+    ],
+)
+def test_a_local_time_counts_only_in_a_zone_that_fits(topic, zone, stated, age):
+    points = decoded({"Time": f"2026-11-27T{stated}", "t": 1}, *load_rules(DEFAULT, zone), topic=topic)
+    assert points[-1] == (topic, "t", 1, age and NOW - age)
+
+
+def test_a_copy_of_a_built_in_rule_guesses_no_zone(tmp_path):
+    (tmp_path / "r.toml").write_text(DEFAULT.read_text().replace("tasmota", "mine"))
+    for zone, time in ((None, None), ("-05:00", NOW)):
+        rules = load_rules(tmp_path / "r.toml", zone)
+        assert decoded({"Time": "2026-11-27T07:00:00"}, *rules, topic="tele/a/SENSOR")[0][-1] == time
 
 
 @pytest.mark.parametrize(
-    ("text", "expected"),
-    [(TASMOTA_STATE_OF_0_15, "+03:00"), (TASMOTA_STATE_OF_0_15.partition("meters")[0], "+01:00")],
-    ids=["exact", "changed"],
+    ("payload", "keys", "time"),
+    [
+        ({"timestamp": 1_780_000_000, "t": 1}, {}, None),
+        ({"time": "1780000000", "t": 1}, {}, None),
+        ({"ts": NOW - 7 * 86_400, "t": 1}, {}, NOW - 7 * 86_400),
+        ({"ts": "2026-05-28T20:26:40Z", "t": 1}, {}, 1_780_000_000),
+        ([{"ts": 1_780_000_000, "t": 1}], {}, 1_780_000_000),
+        ({"ts": 1_780_000_000_000, "values": {"t": 1}}, {}, 1_780_000_000),
+        ({"ts": 1_780_000_000, "t": 1}, {"clock": "device"}, 1_780_000_000),
+        ({"ts": 1_780_000_000, "t": 1}, {"event_time": {"path": "ts"}}, 1_780_000_000),
+    ],
 )
-def test_the_zone_option_overrides_only_an_exact_copy_of_a_built_in_rule(tmp_path, text, expected):
-    (tmp_path / "r.toml").write_text(text)
-    [rule] = load_rules(tmp_path / "r.toml", "+03:00")
-    assert rule.event_time.zone == expected
+def test_a_number_that_may_be_an_uptime_is_no_date(payload, keys, time):
+    [row] = decode([("t", payload)], RULE | {"format": "auto"} | keys)
+    point = points_of(row)[-1]
+    assert (point["event_time"] and point["event_time"].timestamp()) == time
+    assert ("_unread_time" in point["tags"]) == (time is None)
+
+
+@pytest.mark.parametrize("ts", [NOW, "2026-11-27T12:00:00Z"])
+def test_a_position_of_a_fleet_keeps_all_fields(ts):
+    fields = {"lat": 52.5, "lon": 13.4, "speed": 51, "fuel": 63.2}
+    points = decoded({"ts": ts} | fields, topic="fleet/eu/truck1/position")
+    assert [point[1:] for point in points] == [(*each, NOW) for each in fields.items()]
 
 
 @pytest.mark.parametrize("zone", ["BST", "AST", "IST"])
@@ -120,6 +151,23 @@ def test_records_in_a_list_of_lists(records, payload):
 def test_known_devices_declare_their_meters():
     [row] = decode([("tele/a/SENSOR", {"ENERGY": {"Total": 3, "Today": [1, 2], "Power": 9}})])
     assert [each["tags"].get("_meter") for each in points_of(row)] == ["total", "counter", "counter", None]
+
+
+@pytest.mark.parametrize(
+    ("topic", "payload", "kinds"),
+    [
+        ("shellies/shellyplug-s-1/relay/0/energy", "600", ["counter"]),
+        ("shellies/shellyplug-s-1/relay/0/power", "60", [None]),
+        ("shellies/shellyem3-1/emeter/2/total_returned", "5.3", ["total"]),
+        ("plug/status/switch:0", {"apower": 9, "aenergy": {"total": 1}}, [None, "counter"]),
+        ("home/pm/status/pm1:0", {"ret_aenergy": {"total": 1, "by_minute": [2]}}, ["counter", "gauge"]),
+        ("em/status/emdata:0", {"id": 0, "b_total_act_energy": 1, "total_act": 2}, [None, "total", "total"]),
+        ("pro/events/rpc", {"params": {"ts": NOW, "switch:3": {"aenergy": {"total": 1}}}}, [None, "counter"]),
+    ],
+)
+def test_shelly_declares_its_energy(topic, payload, kinds):
+    [row] = decode([(topic, payload)])
+    assert [each["tags"].get("_meter") for each in points_of(row)] == kinds
 
 
 @pytest.mark.parametrize(("rates", "of_b"), [(3, "3.0"), ({"a": 3}, None)])

@@ -10,7 +10,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spark.silver.messages import points_of
-from spark.silver.rules import DEFAULT, load_rules
 from tests.project.manual import blocks_under, section
 from tests.spark.decoding import NOT_UTF_8, RULE, SPARKPLUG, decode, results, sparkplug
 
@@ -175,12 +174,6 @@ def test_event_times(unit):
     found = [row["event_time"] and row["event_time"].timestamp() for row in rows]
     assert found == [noon] * len(readable) + [None] * (len(unreadable) + 1)
     assert sum(row["unreadable_times"] or 0 for row in rows) == len(unreadable)
-
-
-@pytest.mark.parametrize(("zone", "expected"), [(None, "11:00:00"), ("America/New_York", "16:00:00")])
-def test_zone_option_sets_the_zone_of_tasmota(zone, expected):
-    rows = decode([("tele/plug/SENSOR", '{"Time":"2026-07-01T12:00:00"}')], *load_rules(DEFAULT, zone))
-    assert clock_times(all_points(rows)) == [expected]
 
 
 def test_records_in_an_array_have_their_own_times():

@@ -17,6 +17,7 @@ from spark.frames import decode, read_log, readings, summarize
 from spark.gold.quality import add_doubts
 from spark.page.text import warnings
 from spark.silver.doubts import advice
+from spark.silver.sparkplug import CODES, Metric, Payload, encode
 from tests.spark import jvm
 from tests.spark.decoding import NOON, RULE, SECOND, sparkplug
 from tests.spark.lake import Lake, is_killed
@@ -497,6 +498,19 @@ def test_the_run_names_doubtful_topics_and_its_rules_settle_them(spark, tmp_path
         "influx measurement=oven quality=192": NOW + 1,
         "fine": NOW - 5000,
     }
+
+
+def test_a_message_is_not_its_own_retry(spark, tmp_path):
+    piece = {"ts": NOW, "pieces": 1}
+    wrapped = {"ts": NOW, "values": {"pieces": 1}}
+    metrics = [Metric("pieces", None, NOW * 1000, CODES["Int32"], 1)] * 2
+    lake = Lake(spark, tmp_path)
+    twice = [("list", [piece] * 2), ("senml", [{"n": "pieces", "t": NOW, "v": 1}] * 2)]
+    twice.append(("spBv1.0/g/NDATA/e", encode(Payload(NOW * 1000, 1, metrics))))
+    lake.publish(*twice, *twice, ("list", [piece]), ("gw", {"A": [wrapped], "B": [wrapped]}))
+    lake.publish(("gw", {"B": [wrapped]}))
+    sums = summarize(decode(read_log(spark, lake.log)).points).select("series", "sum").collect()
+    assert dict(sums) == {"list": 2, "senml": 2, "group=g edge=e": 2, "gw device=A": 1, "gw device=B": 1}
 
 
 def test_users_tags_are_not_mistaken_for_marks(spark, tmp_path):
