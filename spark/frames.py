@@ -113,7 +113,7 @@ def summarize(
 
     *points* may also be the result of `readings`. `event_time` is the start of the interval, and `first` and
     `last` are the times of its values. A batch also has `first_value`, `last_value`, `increase`,
-    `assumed_resets`, `ignored_readings`, `mean_by_time` and `unexplained`.
+    `assumed_resets`, `ignored_readings`, `mean_by_time`, `unexplained` and `doubtful_step`.
 
     In a stream, *watermark* says how long to wait for late values. Pass a stream through `readings` to count
     repeats once; that adds state, so Spark needs a new checkpoint for it.
@@ -142,7 +142,7 @@ def summarize(
     result = intervals.with_increase(intervals.by_interval(rows))
     statistics = ("count", "sum", "min", "max", "first", "last", "event_time", "mean")
     of_meters = ("first_value", "last_value", "increase", "assumed_resets", "ignored_readings")
-    return result.select(*SERIES, *statistics, *of_meters, "mean_by_time", "unexplained")
+    return result.select(*SERIES, *statistics, *of_meters, "mean_by_time", "unexplained", "doubtful_step")
 
 
 def _classified(points: DataFrame, clock: str | None, watermark: str | None) -> DataFrame:

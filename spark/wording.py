@@ -7,7 +7,7 @@ from typing import Any
 
 DEFAULT_NODE = "broker"  # of message_log.node
 MIN_RATE_ROWS = 1000  # the time of a smaller batch is mostly fixed cost
-DOUBTFUL_STEP = "has a step that may distort its increase"
+DOUBTFUL_STEP = "has a step that may be no consumption"
 MISMATCH_ADVICE = (
     "The second figure is right, unless the meter was exchanged, was reset or rolled over,"
     " its first or last reading is false, or several meters share the series."

@@ -13,7 +13,6 @@ from spark.gold.traffic import DEAD_AFTER, MIN_SILENCE_SECONDS
 from spark.gold.values import IS_MEASUREMENT
 
 OF_SERIES = f"PARTITION BY {', '.join(SERIES)}"
-PREVIOUS_VALUE = f"lag(last_value) IGNORE NULLS OVER ({OF_SERIES} ORDER BY last)"
 LONE_READING_SECONDS = 86_400  # until a sensor with one reading counts as silent
 PAUSES_PER_DAY = 12  # the newest are kept
 RECENT_DAYS = 14  # on which a series has readings; their pauses give its usual gap
@@ -29,34 +28,33 @@ CARRIED = {
     "unexplained": "carried_unexplained",
 }  # each amount's part from deleted days
 STORED = f"""struct(
-    numbers, meter, max_per_hour, {", ".join(CARRIED.values())},
+    numbers, last_nonzero, meter, max_per_hour, {", ".join(CARRIED.values())},
     {LINKS} AS links, struct({STORED_STEPS}) AS steps)"""
 # Aggregates that give the evidence about a meter: of a day from its intervals, and of a series from its days.
-RESULTS = ("increase", "unexplained", "assumed_resets", "ignored_readings")
-SUMS = (*RESULTS, "steady_increase", "small_falls", "excess_rise")
-MAXIMA = ("assumed", "partial_reset", "unexpected_fall", "largest_excess", "usual_step")
-TYPICAL_STEPS = "sort_array(collect_list(typical_step))"
+RESULTS = ("increase", "unexplained", "assumed_resets", "ignored_readings", "steady_increase")
+SUMS = ("unexplained", "assumed_resets", "ignored_readings", "steady_increase", "small_falls", "excess_rise")
+MAXIMA = ("doubtful", "unexpected_fall", "largest_excess", "usual_step")
 EVIDENCE = (
     *(f"sum({name}) AS {name}" for name in SUMS),
     *(f"max({name}) AS {name}" for name in MAXIMA),
-    f"get({TYPICAL_STEPS}, int((count(typical_step) - 1) / 2)) AS typical_step",
+    "if(count(doubtful.step) = 0, sum(increase), NULL) AS increase",
 )
 UNEXPLAINED_SHARE = 0.01
 ROUNDING_ERROR = 1e-6  # the steps of an idle meter's spikes may not cancel exactly
 IS_MISMATCH = f"abs(unexplained) > {UNEXPLAINED_SHARE} * abs(increase) + {ROUNDING_ERROR}"
 # The step that puts the increase of a series in doubt. A series that also has many small falls is no meter.
-# If a partial reset was a dip, the jump back is the largest increase, so the typical step is the yardstick.
-# Other assumed steps must dwarf the largest increase: a kettle's daily counter often leaps from near zero.
 DOUBT = f"""CASE
     WHEN {IS_GAUGE} THEN NULL
     WHEN {IS_MISMATCH} THEN largest_excess
     WHEN unexpected_fall.step > 0 THEN unexpected_fall
-    WHEN small_falls >= {RESET_FRACTION} * steady_increase THEN NULL
-    WHEN usual_step < {RESET_FRACTION} * assumed.step THEN assumed
-    WHEN typical_step < {RESET_FRACTION} * partial_reset.step THEN partial_reset END"""
+    WHEN meter IS NOT NULL OR small_falls < {RESET_FRACTION} * steady_increase THEN doubtful END"""
 # `area` is the integral from the first number to the end of the interval. `lead_seconds` precede that number.
 MEAN_BY_TIME = """coalesce(
     (area + previous_value * lead_seconds) / (area_seconds + lead_seconds), area / area_seconds)"""
+
+
+def _previous(column: str) -> str:
+    return f"lag({column}) IGNORE NULLS OVER ({OF_SERIES} ORDER BY last)"
 
 
 def _pause(partition: str) -> str:
@@ -98,6 +96,7 @@ def by_interval(readings: DataFrame) -> DataFrame:
         event_time="_start",
         first_value="get(_timed, 0).number",
         last_value="try_element_at(_timed, -1).number",
+        last_nonzero="try_element_at(array_remove(_timed.number, 0D), -1)",
         area=f"aggregate({areas}, 0D, (total, each) -> total + each)",
         area_seconds="(unix_micros(_end) - get(_timed, 0).micros) / 1e6",
         lead_seconds="(get(_timed, 0).micros - unix_micros(_start)) / 1e6",
@@ -112,7 +111,11 @@ def _without_helpers(rows: DataFrame) -> DataFrame:
 
 
 def _with_neighbours(rows: DataFrame) -> DataFrame:
-    """Give intervals or days the numbers `_before` and `_after` them, and a hash of each that matters."""
+    """Give intervals or days the numbers `_before` and `_after` them, and a hash of each that matters.
+
+    `_level` is the number at which a meter stood before, if all of `_before` are zeros.
+    """
+    rows = with_sql(rows, previous_value=_previous("last_value"), _level=_previous("last_nonzero"))
     in_order = f"{OF_SERIES}, size(numbers) > 0 ORDER BY last"
     earlier = f"OVER ({in_order} ROWS BETWEEN {CONTEXT} PRECEDING AND 1 PRECEDING)"
     later = f"OVER ({in_order} ROWS BETWEEN 1 FOLLOWING AND {CONTEXT} FOLLOWING)"
@@ -121,10 +124,14 @@ def _with_neighbours(rows: DataFrame) -> DataFrame:
         _before=tail(f"flatten(collect_list({tail('numbers')}) {earlier})"),
         _after=head(f"flatten(collect_list({head('numbers')}) {later})"),
     )
-    rows = with_sql(rows, _end=f"concat({tail('concat(_before, numbers)')}, _after)")
+    rows = with_sql(
+        rows,
+        _end=f"concat({tail('concat(_before, numbers)')}, _after)",
+        _level="if(size(array_remove(_before.number, 0D)) = 0, _level, NULL)",
+    )
     return with_sql(
         rows,
-        hash_before="if(size(numbers) > 0, xxhash64(_before), NULL)",
+        hash_before="if(size(numbers) > 0, xxhash64(_before, _level), NULL)",
         hash_after=f"if(size(numbers) > 0 AND NOT {is_calm('_end')}, xxhash64(_after), NULL)",
     )
 
@@ -136,8 +143,10 @@ def with_increase(intervals: DataFrame, other_days: DataFrame | None = None) -> 
 
 def _with_context(intervals: DataFrame, other_days: DataFrame | None) -> DataFrame:
     if other_days is not None:
-        intervals = intervals.unionByName(other_days.select(*SERIES, "last", "last_value", "numbers"), True)
-    rows = _with_neighbours(with_sql(intervals, previous_value=PREVIOUS_VALUE))
+        intervals = intervals.unionByName(
+            other_days.select(*SERIES, "last", "last_value", "last_nonzero", "numbers"), True
+        )
+    rows = _with_neighbours(intervals)
     return rows.where("event_time IS NOT NULL")
 
 
@@ -183,8 +192,8 @@ def updated(
     has_same_rule = "_old.meter <=> meter AND _old.max_per_hour <=> max_per_hour"
     is_same = f"count > 0 AND _old.numbers <=> numbers AND {has_same_rule} AND {is_linked}"
     is_plain = " AND ".join(f"_old.{part} IS NULL" for part in CARRIED.values())
-    # `excess_rise` is null up to 0.6.0, and `unexplained` up to 0.7.0.
-    is_current = "if(max_per_hour IS NULL, _old.steps.excess_rise, _old.steps.unexplained) IS NOT NULL"
+    # Releases up to 0.15.0 judged steps in another way, and stored no `last_nonzero`.
+    is_current = "_old.last_nonzero <=> last_nonzero AND _old.steps.excess_rise IS NOT NULL"
     rows = with_sql(rows, _is_known=f"{is_same} AND {is_plain} AND {is_current}")
     rows = rows.withColumn("_steps", steps_column("NOT _is_known"))
     rows = with_sql(rows, _steps="if(_is_known, _old.steps, _steps)")
@@ -208,7 +217,10 @@ def by_day(intervals: DataFrame) -> DataFrame:
         "min(first) AS first",
         "max(last) AS last",
         "min_by(previous_value, last) AS previous_value",
-        "max_by(last_value, if(last_value IS NULL, NULL, last)) AS last_value",
+        *(
+            f"max_by({name}, if({name} IS NULL, NULL, last)) AS {name}"
+            for name in ("last_value", "last_nonzero")
+        ),
         f"flatten(sort_array(collect_list(struct(last, {ends('numbers')} AS ends))).ends) AS numbers",
         "min_by(hash_before, if(count > 0, last, NULL)) AS hash_before",
         "max_by(hash_after, if(count > 0, last, NULL)) AS hash_after",
@@ -220,8 +232,7 @@ def by_day(intervals: DataFrame) -> DataFrame:
     rows = with_sql(
         intervals,
         pause=_pause(f"{OF_SERIES}, date"),
-        assumed=_dated("assumed_step", is_fall=False),
-        partial_reset=_dated("partial_reset", is_fall=False),
+        doubtful=_dated("doubtful_step", is_fall=False),
         unexpected_fall=_dated("unexpected_fall", is_fall=True),
         largest_excess=_dated("abs(unexplained)", is_fall=False),
         usual_step="steady_increase",
@@ -232,8 +243,7 @@ def by_day(intervals: DataFrame) -> DataFrame:
 
 def unlinked_days(days: DataFrame) -> DataFrame:
     """Return the days whose increases were computed beside other numbers than the present ones."""
-    rows = with_sql(with_sql(days, _old=LINKS), previous_value=PREVIOUS_VALUE)
-    rows = _with_neighbours(rows).where(f"NOT _old <=> {LINKS}")
+    rows = _with_neighbours(with_sql(days, _old=LINKS)).where(f"NOT _old <=> {LINKS}")
     return rows.selectExpr("string(day)").distinct()
 
 
@@ -267,5 +277,5 @@ def latest(days: DataFrame) -> DataFrame:
         doubtful_step=f"({DOUBT}).step",
         doubtful_at=f"({DOUBT}).time",
     )
-    evidence = {*SUMS, *MAXIMA, "typical_step"} - {*RESULTS, "usual_step"}
+    evidence = {*SUMS, *MAXIMA} - {*RESULTS, "usual_step"}
     return sensors.drop("span", "pauses", *evidence)

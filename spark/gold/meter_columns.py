@@ -32,6 +32,7 @@ def steps_column(is_needed: str = "true") -> Column:
         f"if({is_needed}, size(numbers), 0)",
         "coalesce(meter, '')",  # pandas could turn a null into NaN
         "coalesce(max_per_hour, 0D)",
+        "coalesce(_level, 0D)",
     )
     function = pandas_udf(_steps_of_batch, STEPS_TYPE)  # type: ignore[call-overload]  # the stubs lack this form
     column: Column = function(*map(F.expr, arguments))
@@ -41,8 +42,8 @@ def steps_column(is_needed: str = "true") -> Column:
 def _steps_of_batch(*columns: pd.Series) -> pd.DataFrame:
     settle_in()
     intervals = [
-        Interval(numbers, seconds, range(start, start + count), kind, max_per_hour)
-        for numbers, seconds, start, count, kind, max_per_hour in zip(*columns, strict=True)
+        Interval(numbers, seconds, range(start, start + count), kind, max_per_hour, level)
+        for numbers, seconds, start, count, kind, max_per_hour, level in zip(*columns, strict=True)
     ]
     return pd.DataFrame(steps(intervals), columns=Steps._fields, dtype=float)
 
@@ -61,9 +62,8 @@ def ends(numbers: str) -> str:
 
 
 def is_calm(numbers: str) -> str:
-    """Return SQL for a quick test that *numbers* have no glitch, far fall or rise from near zero."""
+    """Return SQL for a quick test that *numbers* have no far step, and so no glitch."""
     numbers = f"({numbers}).number"
     least, most = f"array_min({numbers})", f"array_max({numbers})"
     is_level = f"{most} - {least} <= {RESET_FRACTION} * least(abs({least}), abs({most}))"
-    is_rising = f"{least} >= {RESET_FRACTION} * {most} AND {numbers} = sort_array({numbers})"
-    return f"({IS_GAUGE} OR {is_level} OR {is_rising})"
+    return f"({IS_GAUGE} OR {is_level})"

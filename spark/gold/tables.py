@@ -83,18 +83,19 @@ _SENSORS_DAILY = {
     "intervals": f"{_INTERVAL}, "
     + _typed("double", "mean first_value last_value increase previous_value carried")
     + f", readings bigint, {_VALUE}, {_NUMBERS}, {_SOURCE}, {_EVIDENCE}, zeros bigint, "
-    + _typed("double", "assumed_step mean_by_time area area_seconds lead_seconds")
-    + f", {_typed('double', 'max_per_hour typical_step partial_reset unexpected_fall excess_rise')}"
+    + _typed("double", "doubtful_step last_nonzero mean_by_time area area_seconds lead_seconds")
+    + f", {_typed('double', 'max_per_hour unexpected_fall excess_rise')}"
     + ", unexplained double, carried_unexplained double",
     "sensor_days": f"{_SERIES}, day date, readings bigint, first timestamp, last timestamp, "
     f"previous_value double, last_value double, {_VALUE}, pauses array<double>, {_NUMBERS}, "
-    f"{_SOURCE}, {_EVIDENCE}, assumed {_STEP}, usual_step double, typical_step double, excess_rise double, "
-    + _typed(_STEP, "partial_reset unexpected_fall largest_excess")
+    f"{_SOURCE}, {_EVIDENCE}, last_nonzero double, usual_step double, excess_rise double, "
+    + _typed(_STEP, "doubtful unexpected_fall largest_excess")
     + f", {_AMOUNTS}",
 }
 _LATEST = (
     f"{_SERIES}, time timestamp, {_VALUE}, readings bigint, usual_gap double, silent_after timestamp, "
-    f"{_SOURCE}, {_GUESSES}, doubtful_step double, doubtful_at timestamp, usual_step double, {_AMOUNTS}"
+    f"{_SOURCE}, {_GUESSES}, doubtful_step double, doubtful_at timestamp, usual_step double, {_AMOUNTS}, "
+    "steady_increase double"
 )
 _MERGED_BY = {"values": "event_time", "intervals": "event_time", "sensor_days": "day"}
 

@@ -15,7 +15,7 @@ from spark.tables.base import MARK_PROPERTY, Table, struct_type
 
 _OF_SERIES = {"topic", "tags", "meter", "assumed_resets", "ignored_readings", "unexplained"}
 _OF_METERS = _OF_SERIES | {"numbers", "hash_before", "hash_after", "steady_increase", "small_falls"}
-_OF_METERS |= {"typical_step", "partial_reset", "unexpected_fall", "excess_rise", "max_per_hour"}
+_OF_METERS |= {"last_nonzero", "unexpected_fall", "excess_rise", "max_per_hour"}
 # Columns that an unmarked table may lack, by the start of its name. List here each column that a table gains.
 LATER_COLUMNS = {
     "silver/": {"extra", "record_checksum"},
@@ -25,10 +25,10 @@ LATER_COLUMNS = {
     "gold/quality": {"least_lag", "most_lag", "candidates"},
     "gold/intervals": _OF_METERS
     | {"carried", "carried_unexplained"}
-    | {"zeros", "assumed_step", "mean_by_time", "area", "area_seconds", "lead_seconds"},
-    "gold/sensor_days": _OF_METERS | {"pauses", "assumed", "usual_step", "largest_excess", "increase"},
+    | {"zeros", "doubtful_step", "mean_by_time", "area", "area_seconds", "lead_seconds"},
+    "gold/sensor_days": _OF_METERS | {"pauses", "doubtful", "usual_step", "largest_excess", "increase"},
     "gold/field_": {"recent"},
-    "gold/latest": _OF_SERIES | {"doubtful_step", "doubtful_at", "usual_step", "increase"},
+    "gold/latest": _OF_SERIES | {"doubtful_step", "doubtful_at", "usual_step", "increase", "steady_increase"},
 }
 # Up to 0.3.0, a killed job could leave the first files of a Delta table without a log.
 UNCOMMITTED_FILE = re.compile(r"data/[0-9a-f]{8}-\d+-[0-9a-f-]{36}/")

@@ -66,8 +66,8 @@ def test_added_columns_and_comments_survive(lake):
         delta(lake, name).update({"site": "'north'"})
     lake.publish(("a", {"v": 1.5}))
     lake.decode(RULE | {"filter": ["a", "b"]}, AUTO)
-    for name in ("points", "r"):
-        assert [row["site"] for row in lake.rows(name)] == ["north", None, None]
+    for name, of_moved in (("points", "north"), ("r", None)):
+        assert [row["site"] for row in lake.rows(name)] == ["north", of_moved, None]
         assert '"comment":"where"' in delta(lake, name).schema().to_json()
 
 

@@ -51,21 +51,27 @@ def results(readings, kind=None, max_per_hour=None, cuts=(), seconds=None):
         indexes = np.array([*before, *range(start, stop), *[n for n in usable if n >= stop][:CONTEXT]])
         own = range(len(before), len(before) + stop - start)
         times = np.array(seconds)[indexes] if seconds else indexes * GAP_SECONDS
-        parts.append(Interval(np.array(readings, float)[indexes], times, own, kind, max_per_hour))
+        level = next(filter(None, reversed(readings[:start])), 0)
+        parts.append(Interval(np.array(readings, float)[indexes], times, own, kind, max_per_hour, level))
     return steps(parts)
 
 
+def total_of(parts):
+    amounts = [each.increase for each in parts]
+    return None if None in amounts else sum(amounts)
+
+
 def increase(*arguments):
-    return sum(each.increase for each in results(*arguments))
+    return total_of(results(*arguments))
 
 
 @EACH_AND_ALL
-def test_increases_add_up_between_true_readings_or_the_total_is_named(faults):
+def test_increases_add_up_between_true_readings_or_are_null(faults):
     silent = 0
     for seed in SEEDS:
         levels, readings, marks = meter(seed, faults)
         parts = results(readings, "total", cuts=[mark + 1 for mark in marks[1:-1]])
-        if not any(each.unexpected_fall for each in parts):
+        if total_of(parts) is not None:
             silent += 1
             assert [each.increase for each in parts] == [levels[b] - levels[a] for a, b in pairwise(marks)]
     is_harmless = faults in (["flicker"], ["shallow dip"], ["night"])
@@ -91,7 +97,7 @@ def test_faults_without_a_true_reading_between_them_never_spoil_a_total_silently
         for n in range(5, rng.randint(7, 15)):
             readings[n] = rng.choice([*FAULTS.values()])(levels[n], levels[0], n)
         [result] = results(readings, "total")
-        assert result.increase == readings[-1] - readings[0] or result.unexpected_fall, readings
+        assert result.increase in (readings[-1] - readings[0], None), readings
 
 
 @pytest.mark.parametrize("rule", [(None, None), ("counter", None), ("total", None), ("total", MAX_PER_HOUR)])
@@ -100,9 +106,21 @@ def test_any_cuts_give_the_result_of_the_whole_series(rule):
         _, readings, _ = meter(seed, list(FAULTS))
         [whole] = results(readings, *rule)
         parts = results(readings, *rule, sorted(random.Random(seed).sample(range(1, len(readings)), 15)))
-        for name in ("increase", "assumed_resets", "ignored_readings"):
+        assert total_of(parts) == whole.increase
+        for name in ("assumed_resets", "ignored_readings"):
             assert sum(getattr(each, name) for each in parts) == getattr(whole, name)
-        assert max(each.unexpected_fall or 0 for each in parts) == (whole.unexpected_fall or 0)
+        for name in ("doubtful_step", "unexpected_fall"):
+            assert max(getattr(each, name) or 0 for each in parts) == (getattr(whole, name) or 0)
+
+
+@EACH_AND_ALL
+@pytest.mark.parametrize("kind", [None, "total"])
+def test_a_lifetime_total_is_right_or_null(faults, kind):
+    """A small meter is left out, because its deep dip is just what a daily counter does."""
+    for seed in SEEDS:
+        levels, readings, marks = meter(seed, faults)
+        if levels[0] >= 900:
+            assert increase(readings, kind) in (levels[marks[-1]] - levels[0], None), readings
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -130,9 +148,17 @@ def test_increase_and_unexplained_add_up_to_the_difference_of_the_readings_in_an
     assert signs == {-1, 0, 1}
 
 
-@pytest.mark.parametrize("max_per_hour", [None, MAX_PER_HOUR])
-def test_an_exchanged_meter_goes_on_counting(max_per_hour):
-    assert increase([5000, 5001, *range(3, 50)], "total", max_per_hour) == 47
+@pytest.mark.parametrize(("max_per_hour", "at_exchange"), [(None, None), (MAX_PER_HOUR, 0)])
+def test_an_exchanged_meter_goes_on_counting(max_per_hour, at_exchange):
+    parts = results([5000, 5001, *range(3, 50)], "total", max_per_hour, cuts=[2, 3])
+    assert [each.increase for each in parts] == [1, at_exchange, 46]
+
+
+def test_a_young_total_counts_its_step_after_a_silence():
+    seconds = [0, 60, 120, 86_400, 86_460]
+    assert increase([100, 100.001, 100.002, 400, 400.001], "total", None, (), seconds) == pytest.approx(
+        300.001
+    )
 
 
 @pytest.mark.parametrize("kind", [None, "total"])

@@ -19,36 +19,46 @@ NIGHT = (8000, 8001, *[0] * 6, 8001, 8002)
 BOOT = (0, 5000.1, 5000.2)
 SAVED = (10.9, 11.0, 9.2, 9.3)
 DIP = (900, 901, *[601] * 15, 902, 903)
+MORNINGS = (8000.1, 8000.6, *[0] * 80, 8000.6, 8001.1, *[0] * 200, 8001.2, 8001.7)
 CASES = [  # the kind and the readings; the increase, assumed resets, ignored readings, and the doubtful step
     ("total", NIGHT, 2, 0, 6, None),
     ("total", (8000, 8001, *[0] * 80, 8003), 3, 0, 80, None),
     ("total", BOOT, 0.1, 0, 1, None),
-    ("total", SAVED, 0.2, 0, 0, 1.8),
+    ("total", SAVED, None, 0, 0, 1.8),
     ("total", (0, 0), 0, 0, 2, None),
     ("total", (5000, 5001, 0.42, 5002), 2, 0, 1, None),
     ("total", (18, 19, 550, 20), 2, 0, 1, None),
-    ("total", (5000, 5001, 3, 4, 5), 3, 0, 0, 4998),
+    ("total", (5000, 5001, 3, 4, 5), None, 0, 0, 4998),
     ("total", (5000, 5001, 3, 4, 5002), 2, 0, 2, None),
     ("total", (900, 901, 850, 850, 902, 903), 3, 0, 0, None),
-    ("total", (0.42, 5000, 5001), 5000.58, 0, 0, 4999.58),
-    ("total", DIP, 303, 0, 0, 300),
+    ("total", (0.42, 5000, 5001), None, 0, 0, 4999.58),
+    ("total", (12.05, 12.07, 1208, 1209, 1211), None, 0, 0, 1195.93),  # it has changed its unit
+    ("total", (12.07, 12.07, 1207, 1207), None, 0, 0, 1194.93),
+    ("total", (0.01, 0.01, 0.25, 0.5, 0.5, 0.61), 0.6, 0, 0, None),  # a new plug
+    ("total", DIP, None, 0, 0, 301),
     ("rated", DIP, 2, 0, 2, 301),
     ("rated", (5000, 5001, 0, *range(3, 11), 9), 7, 0, 2, 4998),
-    ("unknown", DIP, 904, 1, 0, 601),
-    ("unknown", (*DIP, 903, 903, *(4 + each for each in DIP)), 1813, 2, 0, 605),
-    ("counter", (0.5, 0.4, 0.3, 0.2, 0.1), 1, 0, 0, 0.1),
+    ("unknown", DIP, None, 0, 0, 301),
+    ("counter", (0.5, 0.4, 0.3, 0.2, 0.1), None, 0, 0, 0.1),
     ("counter", (0, 1, 2, 3, 4, 100, 101, 200, 0), 200, 0, 0, None),  # a kettle
     ("counter", (18, 20, 0, 20, 22, 3), 27, 0, 0, None),
     ("counter", (500, 503, 502, 504), 4, 0, 0, None),
+    ("counter", (3151, 3152, 1597, 1598), None, 0, 0, 1555),
+    ("counter", (5000, 5001, 0, *range(5001, 5010)), 9, 0, 0, None),  # a device that starts
+    ("counter", NIGHT, None, 0, 0, 8001),
+    ("counter", (0, 113.5, *[0] * 30, 113.5, 113.5), 227, 0, 0, None),
     ("gauge", NIGHT, None, 0, 0, None),
-    ("unknown", NIGHT, 8003, 1, 0, 8001),
-    ("unknown", BOOT, 5000.2, 0, 0, 5000.1),
-    ("unknown", SAVED, 9.4, 1, 0, 9.2),
-    ("unknown", (8000, 8001, *[1] * 6, 8002), 8003, 1, 0, 8001),
+    ("unknown", NIGHT, 2, 0, 0, None),
+    ("unknown", MORNINGS, 1.6, 0, 0, None),
+    ("unknown", (20, 20.5, *[0] * 20, 20.5, 21), None, 0, 0, 20.5),
+    ("unknown", (0, 5, 10, *[0] * 20, 5, 10, *[0] * 20, 12, 14), 34, 2, 0, None),  # a daily counter
+    ("unknown", BOOT, None, 0, 0, 5000.1),
+    ("unknown", SAVED, None, 0, 0, 1.8),
+    ("unknown", (8000, 8001, *[1] * 6, 8002), None, 1, 0, 8001),
     ("unknown", (1008, 1009, 0, 1010), 2, 0, 1, None),
     ("unknown", (123, 128, 0, 5), 10, 1, 0, None),
-    ("unknown", (0, 2000, 2004, 1999, 2003, 0), 2003, 1, 0, None),  # a heater, which is no meter
-    ("unknown", (0, 1, 1, 0), 1, 1, 0, None),
+    ("unknown", (0, 2000, 2004, 1999, 2003, 0), None, 0, 0, None),  # a heater, which is no meter
+    ("unknown", (0, 1, 1, 0), 1, 0, 0, None),
 ]
 GAPS = (60, 600, 86_400)
 SILENCE = (None,) * 720
@@ -114,15 +124,19 @@ def gaps_of(levels):
     return GAPS if len(levels) <= 10 else GAPS[:2]
 
 
-def test_each_kind_follows_its_rule_and_large_guesses_are_named(lake):
-    intervals = pd.DataFrame(lake.rows("gold/intervals")).query("field == 'v'").groupby("series")
+def test_each_kind_follows_its_rule_and_a_doubtful_increase_is_null(lake):
+    rows = pd.DataFrame(lake.rows("gold/intervals")).query("field == 'v'")
+    assert (rows.increase.isna() == (rows.doubtful_step.notna() | (rows.meter == "gauge"))).all()
+    intervals = rows.groupby("series")
     sums = intervals[["increase", "assumed_resets", "ignored_readings"]].sum(min_count=1)
+    sums["increase"] = sums.increase.mask(intervals.doubtful_step.count() > 0)
     latest = {row["series"]: row for row in lake.rows("gold/latest") if row["field"] == "v"}
     for number, (kind, levels, *expected) in enumerate(CASES):
         for name in (f"{kind}/{number}/{gap}" for gap in gaps_of(levels)):
             found = [None if pd.isna(each) else each for each in sums.loc[name]]
             assert [*found, latest[name]["doubtful_step"]] == pytest.approx(expected), (name, levels)
-            assert [latest[name]["assumed_resets"], latest[name]["ignored_readings"]] == found[1:]
+            names = ("increase", "assumed_resets", "ignored_readings")
+            assert [latest[name][each] for each in names] == pytest.approx(found)
     assert intervals["mean"].min()["total/0/60"] == 8001
 
 
@@ -202,13 +216,13 @@ def test_mixed_meters_draw_a_warning_whichever_reported_last(spark, tmp_path):
             (f"last/{last}", {"ts": NOW - 60_000 + 100 * n, "kwh": level + n / 12, "gas": gas})
             for last in levels
             for n, level in enumerate([*turns, last])
-            for gas in [0 if 100 < n < 200 else 8000 + n / 100 - (n == len(turns)) / 50]
+            for gas in [1 if 100 < n < 200 else 8000 + n / 100 - (n == len(turns)) / 50]
         )
     )
     doubts = doubts_by_topic(lake.decode().update_sensors())
     for last in levels:
         assert '"kwh" has a step' in warnings(doubts[f"last/{last}"]), last
-    # The warning does not displace the note on a total that has slept, and is just below its peak.
+    # The warning does not displace the note on a total that has dipped, and is just below its peak.
     assert any('"gas" has a step' in each["message"] for each in doubts["last/300"])
 
 
