@@ -12,6 +12,8 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.bronze import deletions, ends_of, ingest_table
+from spark.errors import Refused
+from spark.gold.readings import SERIES_NAME
 from spark.gold.refresh import writers
 from spark.gold.sensors import sensor_progress
 from spark.gold.tables import GOLD_TABLES
@@ -21,12 +23,12 @@ from spark.schema import KINDS
 from spark.session import crash_point, temporary_settings
 from spark.silver import births
 from spark.silver.frame import matches
-from spark.silver.layout import SERIES_TAG
 from spark.silver.tables import Silver
 from spark.tables import LINES_TABLE
 from spark.tables.base import IDENTITY, Partition, Table
 from spark.tables.lake import BRONZE, DERIVED, Lake
 
+MAX_NAMED_SERIES = 10
 # These jobs read payloads of any size, and the vectorized reader holds thousands of rows at once.
 ROW_BY_ROW = {
     "spark.sql.parquet.enableVectorizedReader": "false",
@@ -147,10 +149,12 @@ def delete_device(
         is_client = F.col("client_id").isin(clients)
         found = [bronze["messages"].read().where(matches(topics) | is_client)]
         if series:
-            name = F.expr(f"coalesce(try_element_at(tags, '{SERIES_TAG}'), topic)")
-            found.append(silver.points.read().where(name.isin(series)))
+            found.append(silver.points.read().where(F.expr(SERIES_NAME).isin(series)))
         chosen = {"messages": _places(*found), "events": _places(bronze["events"].read().where(is_client))}
         hours = {kind: _count_by_hour(places) for kind, places in chosen.items()}
+        if series:
+            _check_unshared(silver.points.read(hours["messages"]), chosen["messages"], series)
+        births.check_deletable(lake, chosen["messages"], hours["messages"])
         tables = [(table, "messages") for table in silver.all_tables()]
         tables += [(table, kind) for kind, table in bronze.items()]
         if series:  # the table that the selection reads changes last, so that a second run finds the rest
@@ -172,6 +176,19 @@ def delete_device(
             progress = deletions(lake, kind)
             progress.finish(progress.position, hours[kind])
     return {kind: sum(counts.values()) for kind, counts in hours.items()}
+
+
+def _check_unshared(points: DataFrame, places: DataFrame, series: list[str]) -> None:
+    """Raise Refused if the messages at *places* also have points of other series."""
+    names = points.join(places, IDENTITY, "semi").selectExpr(f"{SERIES_NAME} AS name").distinct()
+    others = names.where(~F.col("name").isin(series)).orderBy("name").limit(MAX_NAMED_SERIES + 1).collect()
+    if others:
+        listed = ", ".join(repr(name) for (name,) in others[:MAX_NAMED_SERIES])
+        more = " and others" if len(others) > MAX_NAMED_SERIES else ""
+        raise Refused(
+            f"nothing was deleted, because the same messages also hold {listed}{more}, and only whole messages"
+            " can be deleted. Name those in `series` too, or use `topics`"
+        )
 
 
 def _places(*parts: DataFrame) -> DataFrame:

@@ -51,6 +51,7 @@ def _tag(name: str) -> str:
     return f"try_element_at(tags, '{name}')"
 
 
+SERIES_NAME = f"coalesce({_tag(SERIES_TAG)}, topic)"  # of a point
 # A code in a user's tag `quality` is passed on and used: 0 is good in OPC UA, and bad in OPC DA.
 QUALITY = f"""CASE
     WHEN {_tag("command")} = 'true' AND {IS_SPARKPLUG} THEN 'command'
@@ -78,7 +79,7 @@ def classify(points: DataFrame, clock: str | None = None) -> DataFrame:
     checksum = "hex(record_checksum)" if "record_checksum" in points.columns else "NULL"
     rows = with_sql(
         points,
-        series=f"coalesce({_tag(SERIES_TAG)}, topic)",
+        series=SERIES_NAME,
         quality=QUALITY,
         clock=f"coalesce({_tag(CLOCK_TAG)}, '{clock}')" if clock else _tag(CLOCK_TAG),
         unread_time=_tag(UNREAD_TIME_TAG),

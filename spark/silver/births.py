@@ -6,13 +6,14 @@ progress of `spark.delete` has the declarations that held at the start of the re
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.bronze import deletions, ingest_table
+from spark.errors import Refused
 from spark.progress import before
 from spark.silver.frame import Decoded, declared_kinds, is_sparkplug
 from spark.silver.rules import Rule, rules_of
@@ -69,6 +70,32 @@ def without_replaced(lake: Lake, edges: Mapping[str, str], messages: DataFrame) 
         if len(levels) in (4, 5) and (edge := nodes.get(edge_key(topic))):
             edge.forget(levels[2], "".join(levels[4:]))
     return {key: edge.to_json() for key, edge in nodes.items()}
+
+
+def check_deletable(lake: Lake, places: DataFrame, hours: Collection[str]) -> None:
+    """Raise Refused if deleting the messages at *places*, in *hours*, would put an older BIRTH in force."""
+    rules = _sparkplug_rules(lake)
+    bronze = ingest_table(lake, "messages")
+    columns = (
+        "topic",
+        "struct(levels[0] AS namespace, levels[1] AS group, get(levels, 3) AS edge) AS edge",
+        "get(levels, 4) AS device",
+        "struct(received_at, epoch, offset) AS at",
+    )
+    deleted = _births(bronze.read(hours), rules).join(places, IDENTITY, "semi").selectExpr(*columns)
+    if deleted.isEmpty():
+        return
+    kept = _births(bronze.read(), rules).where("levels[2] != 'DDEATH'").join(places, IDENTITY, "anti")
+    is_replaced = (
+        "old.edge = new.edge AND old.at < new.at AND (new.device IS NULL OR new.device = old.device)"
+    )
+    older = kept.selectExpr(*columns).alias("old").join(deleted.alias("new"), F.expr(is_replaced), "semi")
+    if row := older.select("edge").first():
+        namespace, group, edge = row.edge
+        raise Refused(
+            "nothing was deleted, because an older Sparkplug BIRTH would remain, and give later values the wrong"
+            f" names. Delete the whole edge node with `topics` {f'{namespace}/{group}/+/{edge}/#'!r}"
+        )
 
 
 def _unreplaced(lake: Lake, edges: Mapping[str, str]) -> Edges:
