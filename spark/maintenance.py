@@ -186,8 +186,8 @@ def _check_unshared(points: DataFrame, places: DataFrame, series: list[str]) -> 
         listed = ", ".join(repr(name) for (name,) in others[:MAX_NAMED_SERIES])
         more = " and others" if len(others) > MAX_NAMED_SERIES else ""
         raise Refused(
-            f"nothing was deleted, because the same messages also hold {listed}{more}, and only whole messages"
-            " can be deleted. Name those in `series` too, or use `topics`"
+            f"nothing was deleted, because the same messages also hold {listed}{more}, and only whole"
+            " messages can be deleted. Name those in `series` too, or use `topics`"
         )
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.gold.glitches import RESET_FRACTION
 from spark.gold.meter_columns import IS_GAUGE, ends, head, is_calm, steps_column, tail
 from spark.gold.meters import CONTEXT, Steps
 from spark.gold.readings import INTERVAL_KEY, MAY_BE_LATEST, SERIES, arrival_order, with_sql
@@ -31,7 +30,7 @@ STORED = f"""struct(
     numbers, last_nonzero, meter, max_per_hour, {", ".join(CARRIED.values())},
     {LINKS} AS links, struct({STORED_STEPS}) AS steps)"""
 # Aggregates that give the evidence about a meter: of a day from its intervals, and of a series from its days.
-RESULTS = ("increase", "unexplained", "assumed_resets", "ignored_readings", "steady_increase")
+RESULTS = ("increase", "unexplained", "assumed_resets", "ignored_readings", "steady_increase", "small_falls")
 SUMS = ("unexplained", "assumed_resets", "ignored_readings", "steady_increase", "small_falls", "excess_rise")
 MAXIMA = ("doubtful", "unexpected_fall", "largest_excess", "usual_step")
 EVIDENCE = (
@@ -42,12 +41,12 @@ EVIDENCE = (
 UNEXPLAINED_SHARE = 0.01
 ROUNDING_ERROR = 1e-6  # the steps of an idle meter's spikes may not cancel exactly
 IS_MISMATCH = f"abs(unexplained) > {UNEXPLAINED_SHARE} * abs(increase) + {ROUNDING_ERROR}"
-# The step that puts the increase of a series in doubt. A series that also has many small falls is no meter.
+# The step that puts the increase of a series in doubt.
 DOUBT = f"""CASE
     WHEN {IS_GAUGE} THEN NULL
     WHEN {IS_MISMATCH} THEN largest_excess
     WHEN unexpected_fall.step > 0 THEN unexpected_fall
-    WHEN meter IS NOT NULL OR small_falls < {RESET_FRACTION} * steady_increase THEN doubtful END"""
+    ELSE doubtful END"""
 # `area` is the integral from the first number to the end of the interval. `lead_seconds` precede that number.
 MEAN_BY_TIME = """coalesce(
     (area + previous_value * lead_seconds) / (area_seconds + lead_seconds), area / area_seconds)"""

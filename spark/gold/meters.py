@@ -2,7 +2,7 @@
 
 | Declared as | Ignored            | A fall to near zero      | Another far fall         |
 | ----------- | ------------------ | ------------------------ | ------------------------ |
-| nothing     | glitches           | a reset, unless it leaps | doubtful                 |
+| nothing     | glitches           | a reset, unless it leaps | a reset, unless it leaps |
 | total       | zeros and glitches | doubtful                 | doubtful                 |
 | counter     | nothing            | a reset                  | a reset, unless it leaps |
 
@@ -18,9 +18,10 @@ The faster steps add up to `unexplained`, so `increase + unexplained` is the dif
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from decimal import Decimal
 from itertools import pairwise
+from statistics import median_low
 from typing import NamedTuple
 
 import numpy as np
@@ -136,12 +137,11 @@ def _guessed_steps(interval: Interval, is_glitch: Flags) -> Steps:
                 resets += new > 0  # a zero may still prove to be a sleep
             else:
                 doubtful.append(old - new)
+        elif new > 0 and falls_far(-old, -new) and course.is_doubtful_rise(earlier, later):
+            doubtful.append(new - old)
         else:
             (from_zero if _is_near_zero(old, new) else steady).append(new - old)
-            if new > 0 and falls_far(-old, -new) and course.is_doubtful_rise(earlier, later):
-                doubtful.append(new - old)
-            elif old == 0 and new > 0 and course.level_before(later) > 0:
-                resets += 1
+            resets += old == 0 and new > 0 and course.level_before(later) > 0
     return Steps(
         increase=None if doubtful else sum(steady) + sum(from_zero),
         assumed_resets=0 if interval.kind else resets,
@@ -182,9 +182,10 @@ class Course:
             return False
         if _is_near_zero(new, old):
             return bool(self._kind) or not new or not self._leaps(new, earlier, later, HUGE_STEPS)
-        if self._kind != "counter" or (earlier > 0 and falls_far(self.numbers[earlier - 1], old)):
+        if earlier > 0 and falls_far(self.numbers[earlier - 1], old):
             return False  # several meters may share the series, or a counter runs backwards
-        return not self._leaps(new, earlier, later, LARGE_STEPS)
+        is_counting = bool(self._kind or self._rises(later))
+        return is_counting and not self._leaps(new, earlier, later, LARGE_STEPS, median_low)
 
     def is_doubtful_rise(self, earlier: int, later: int) -> bool:
         old = self.numbers[earlier]
@@ -206,11 +207,13 @@ class Course:
                 return self._elapsed(at + 1, later) <= BRIEF_SECONDS
         return False
 
-    def _leaps(self, step: float, earlier: int, later: int, factor: int) -> bool:
+    def _leaps(
+        self, step: float, earlier: int, later: int, factor: int, usual: Callable[[list[float]], float] = max
+    ) -> bool:
         if not (rises := self._rises(later)):
             return step > HUGE_DIGITS * min(_last_digit(self.numbers[at]) for at in (earlier, later))
         gaps = max(self._elapsed(earlier, later) / self._usual_gap(earlier, later), 1)
-        return step > factor * gaps * max(rises)
+        return step > factor * gaps * usual(rises)
 
     def _largest_rise(self, later: int) -> float:
         return max(self._rises(later), default=_last_digit(self.numbers[later]))

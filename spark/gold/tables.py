@@ -95,7 +95,7 @@ _SENSORS_DAILY = {
 _LATEST = (
     f"{_SERIES}, time timestamp, {_VALUE}, readings bigint, usual_gap double, silent_after timestamp, "
     f"{_SOURCE}, {_GUESSES}, doubtful_step double, doubtful_at timestamp, usual_step double, {_AMOUNTS}, "
-    "steady_increase double"
+    "steady_increase double, small_falls double"
 )
 _MERGED_BY = {"values": "event_time", "intervals": "event_time", "sensor_days": "day"}
 

@@ -93,8 +93,8 @@ def check_deletable(lake: Lake, places: DataFrame, hours: Collection[str]) -> No
     if row := older.select("edge").first():
         namespace, group, edge = row.edge
         raise Refused(
-            "nothing was deleted, because an older Sparkplug BIRTH would remain, and give later values the wrong"
-            f" names. Delete the whole edge node with `topics` {f'{namespace}/{group}/+/{edge}/#'!r}"
+            "nothing was deleted, because an older Sparkplug BIRTH would remain, and give later values"
+            f" the wrong names. Delete the edge node with `topics` {f'{namespace}/{group}/+/{edge}/#'!r}"
         )
 
 

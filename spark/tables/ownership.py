@@ -28,7 +28,8 @@ LATER_COLUMNS = {
     | {"zeros", "doubtful_step", "mean_by_time", "area", "area_seconds", "lead_seconds"},
     "gold/sensor_days": _OF_METERS | {"pauses", "doubtful", "usual_step", "largest_excess", "increase"},
     "gold/field_": {"recent"},
-    "gold/latest": _OF_SERIES | {"doubtful_step", "doubtful_at", "usual_step", "increase", "steady_increase"},
+    "gold/latest": _OF_SERIES
+    | {"doubtful_step", "doubtful_at", "usual_step", "increase", "steady_increase", "small_falls"},
 }
 # Up to 0.3.0, a killed job could leave the first files of a Delta table without a log.
 UNCOMMITTED_FILE = re.compile(r"data/[0-9a-f]{8}-\d+-[0-9a-f-]{36}/")

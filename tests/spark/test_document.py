@@ -229,7 +229,7 @@ def test_the_queries_for_dashboards(spark, tmp_path):
     quiet = {(row.series, row.field) for row in silent.collect() if row.series != "meter"}
     assert quiet == {("plant/oven", "temperature")}
     assert [row[:2] for row in faulty.collect()] == [("gateway", "probe")]
-    assert [row[2:] for row in consumed.collect()] == [(123, 5, 10, None, 1)]
+    assert [row[2:] for row in consumed.collect()] == [(10,)]
     assert wide.where("series = 'plant/oven'").select("temperature", "humidity").collect() == [(21.5, None)]
     assert dict(hourly.select("series", "value").collect()) == {
         "plant/oven": 21.5,

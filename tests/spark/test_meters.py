@@ -57,7 +57,7 @@ CASES = [  # the kind and the readings; the increase, assumed resets, ignored re
     ("unknown", (8000, 8001, *[1] * 6, 8002), None, 1, 0, 8001),
     ("unknown", (1008, 1009, 0, 1010), 2, 0, 1, None),
     ("unknown", (123, 128, 0, 5), 10, 1, 0, None),
-    ("unknown", (0, 2000, 2004, 1999, 2003, 0), None, 0, 0, None),  # a heater, which is no meter
+    ("unknown", (0, 2000, 2004, 1999, 2003, 0), None, 0, 0, 2000),  # a heater, which is no meter
     ("unknown", (0, 1, 1, 0), 1, 0, 0, None),
 ]
 GAPS = (60, 600, 86_400)
@@ -97,7 +97,6 @@ def lake(shared_session, tmp_path_factory):
         *(("kettle", {"ts": NOW - 3600 + n, "power": 2000 * (n < 180)}) for n in range(0, 185, 5)),
         *(("numbered", {"ts": NOW, "pieces": 1, "seq": seq}) for seq in (1, 2, 3, 2)),
         *((topic, {"ts": NOW, "pieces": 1}) for topic in ("kept", "equal") * 3),
-        *(("total/house", {"ts": NOW - n * 86_400, "energy": 900 - n * n}) for n in range(3)),
         *(
             (topic, {"ts": NOW - 30 * 86_400 + 60 * n, "energy": 50 + n})
             for topic in WITHOUT_RATE
@@ -237,8 +236,7 @@ def test_the_manual_gives_consumption_and_the_mean_by_time(lake):
         query = query.replace("current_timestamp()", f"timestamp_seconds({NOW - 1})")
         return lake.spark.sql(query, rows=lake.pipeline().table("gold/intervals")).collect()
 
-    yesterday, billing, hourly = map(run, blocks(GUIDE, "sql"))
-    assert yesterday == [("total/house", 3, "total", 0)]
+    billing, hourly = map(run, blocks(GUIDE, "sql"))
     assert [row.series for row in billing if row.meter is None] == ["undeclared/water"]
     assert {row.series: round(row.consumption, 9) for row in billing} == {
         f"rated/fleet device={name}": moved for name, (_, _, moved, _) in RATED.items()

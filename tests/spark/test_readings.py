@@ -14,6 +14,7 @@ import pytest
 
 from broker.message_log.line import MessageRecord, Publisher
 from spark.frames import decode, read_log, readings, summarize
+from spark.gold.meters import Interval, steps
 from spark.gold.quality import add_doubts
 from spark.page.text import warnings
 from spark.silver.doubts import advice
@@ -125,20 +126,14 @@ def is_glitch(levels, times, index):
     return False
 
 
-def steps(kind, levels, times):
-    """Yield each number's step, whether that is an assumed reset, and whether the number is ignored."""
-    previous = None
-    for index, level in enumerate(levels):
-        if kind == "gauge":
-            yield float("nan"), False, False
-        elif kind != "counter" and is_glitch(levels, times, index):
-            yield 0, False, True
-        else:
-            previous = level if previous is None else previous
-            is_reset = falls_far(previous, level) and level >= 0
-            restart = 0 if kind == "total" else level
-            yield restart if is_reset else level - previous, is_reset and kind not in KINDS, False
-            previous = level
+def steps_of(kind, levels, times, own):
+    """Return the increase, resets and ignored readings of the indexes *own*, with the whole series in view."""
+    if kind == "gauge":
+        return None, 0, 0
+    whole = Interval(np.array(levels, float), np.array(times), own, kind if kind in KINDS else None)
+    [result] = steps([whole])
+    glitches = sum(kind != "counter" and is_glitch(levels, times, index) for index in own)
+    return result.increase, result.assumed_resets, glitches
 
 
 def rounded(number):
@@ -151,13 +146,12 @@ def intervals_of(numbers):
     zeros = numbers[is_night].groupby(["series", "start"]).size().to_dict()
     numbers = numbers[~is_night]
     series = {name: (list(rows.number), list(rows.time)) for name, rows in numbers.groupby("series")}
-    step, reset, ignored = zip(*(each for name in series for each in steps(name, *series[name])), strict=True)
-    groups = numbers.assign(step=step, reset=reset, ignored=ignored).groupby(["series", "start"])
+    groups = numbers.groupby(["series", "start"])
     table = groups.number.agg(["count", "sum", "min", "max", "first", "last"])
-    table = table.join(groups[["step", "reset", "ignored"]].sum(min_count=1))
     found = []
     for (name, start), *figures in table.itertuples():
         levels, times = series[name]
+        figures += steps_of(name, levels, times, range(*np.searchsorted(times, [start, start + 600])))
         each_second = np.searchsorted(times, np.arange(max(start, times[0]), start + 600), "right") - 1
         figures[-1] += zeros.get((name, start), 0)
         found.append((name, start, *map(rounded, (*figures, np.take(levels, each_second).mean()))))
@@ -359,7 +353,7 @@ def test_neither_an_outage_nor_a_burst_changes_the_usual_gap(spark, tmp_path):
         "one": ([3600], None),
     }
     lake = Lake(spark, tmp_path)
-    lake.publish(*((name, {"ts": NOW - age, "v": 1}) for name, (ages, _) in cases.items() for age in ages))
+    lake.publish(*((name, [{"ts": NOW - age, "v": 1}]) for name, (ages, _) in cases.items() for age in ages))
     lake.publish(("broken", {"values": [{"id": "v", "v": 0, "q": False, "t": NOW}]}))
     pipeline = lake.decode()
     pipeline.update_sensors()
