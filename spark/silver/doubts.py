@@ -17,7 +17,7 @@ from spark.silver.suggestions import Settings, printable, quoted, shortened, tom
 from spark.silver.trials import DECIMAL_OR_COLUMNS, Example, apply
 
 # In the order shown. Advice on a meter is wrong while its series mixes sensors.
-KINDS = ("rule", "mixed", "split", "meter", "time", "quality", "text", "unclear", "words")
+KINDS = ("rule", "mixed", "split", "meter", "time", "quality", "text", "unclear")
 SPARKPLUG = 'format = "sparkplug"'
 MAX_ADVICE_PER_KIND = 12
 MAX_QUIET_ADVICE_PER_KIND = 100

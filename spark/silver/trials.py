@@ -101,15 +101,18 @@ def _rule(settings: Settings) -> Rule:
 
 
 def advise_on_text(payloads: Sequence[str]) -> tuple[str, str, str, Settings | None] | None:
-    """Return the kind of doubt about payloads that stayed text, a message, a sample and a rule's keys."""
+    """Return the kind of doubt about payloads that stayed text, a message, a sample and a rule's keys.
+
+    A text that no rule can read may be anything, even a secret, so it gets no sample.
+    """
     texts = [text for payload in payloads if (text := payload.removeprefix("\ufeff").strip(PADDING))]
     with_digits = [text for text in texts if re.search(r"\d", text)]
     if not with_digits:
-        return ("words", NO_NUMBER, texts[-1], None) if texts else None
+        return None
     first = Trial(with_digits, AUTO)
     message, better = _check_text(first)
     if better is first:
-        return ("text", message, with_digits[-1], None) if message else None
+        return ("text", message, "", None) if message else None
     if all(map(TWO_INTEGERS.fullmatch, with_digits)):
         message = f"{message} {DECIMAL_OR_COLUMNS}"
     return "text", message, with_digits[_newest_improved(first, better)], better.settings

@@ -128,7 +128,7 @@ def total(device, n):
 
 
 def with_outage(n):
-    return 0 if 10 < n < 20 else 8000.5 + n
+    return 0.5 if 10 < n < 20 else 8000.5 + n
 
 
 def three_phases(n):
@@ -153,7 +153,7 @@ SHAPES = {
     "gzip": Shape([gzip.compress(b'{"a":1}', mtime=0)], "a", points=[("t", "a", 1, None)]),
     "signed number": Shape([" +21.5\n"], "value", points=[("t", "value", 21.5, None)]),
     "off": Shape(["OFF"], "value", points=[("t", "value", 0, None)]),
-    "sentence": Shape(["a = b"], "value", "words note", points=[("t", "value", "a = b", None)]),
+    "sentence": Shape(["a = b"], "value", points=[("t", "value", "a = b", None)]),
     "list of numbers": Shape([[4, 5]], "[0], [1]", points=[("t", "[0]", 4, None), ("t", "[1]", 5, None)]),
     "values as a number": Shape(
         [{"ts": T_MS, "values": 1, "a": 2}], "values@, a@", points=[("t", "values", 1, T), ("t", "a", 2, T)]
@@ -417,7 +417,8 @@ SHAPES = {
     # No rule is safe without the user's knowledge.
     "keys": Shape(run(lambda n: {str(T + n): 6.9}), "40 fields", "split note", says="new key"),
     "words": Shape(
-        run(lambda n: pick(n, "online", "offline")), "value", "words note", says="No message gave"
+        run(lambda n: pick(n, "online", "offline")),
+        "value",
     ),
     "thousands": Shape(run(lambda n: f"1,{200 + n} W"), "value", "text note", says="No message gave"),
     "units": Shape(run(lambda n: pick(n, "900 W", "1.2 kW")), "value", "text note", says="No message gave"),
@@ -446,11 +447,12 @@ SHAPES = {
         run(lambda n: {"ts": T, "v": 20 + n % 2}), "v@", "time note, comment", says="stands still"
     ),
     "inverter": Shape(
-        run(lambda n: 0 if 10 < n < 20 else 8000 + n),
+        run(lambda n: 1 if 10 < n < 20 else 8000 + n),
         "value",
         "meter warning, comment",
         says='value = "KIND"',
     ),
+    "sleeping inverter": Shape(run(lambda n: 0 if 10 < n < 20 else 8000 + n), "value"),
     "stuck later": Shape(
         run(lambda n: {"ts": T + min(n, 9), "v": 20 + n % 2}), "v@", "time note, comment", says="stands still"
     ),
@@ -468,7 +470,7 @@ SHAPES = {
         says='payload_tags = ["hive"]',
     ),
     "one inverter": Shape(
-        run(lambda n: among_thermometers(n, [8000, 8001, *[0] * 6, 8002, 8003])),
+        run(lambda n: among_thermometers(n, [8000, 8001, *[1] * 6, 8002, 8003])),
         "4 by device: v@",
         "meter warning, comment",
         says='v = "KIND"',
@@ -876,7 +878,7 @@ SHAPES = {
         "mixed warning, comment; meter warning, comment",
         arrival=slowly,
     ),
-    "home/door": Shape(run(lambda n: ("open", "closed")[n % 2]), "value", "words note", arrival=slowly),
+    "home/door": Shape(run(lambda n: ("open", "closed")[n % 2]), "value", arrival=slowly),
     "home/dimmer": Shape(
         run(lambda n: {"brightness": (0, 254, 128, 30)[n // 5 % 4]}), "brightness", arrival=slowly
     ),
