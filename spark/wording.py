@@ -45,9 +45,9 @@ def describe_batch(batch: Mapping[str, Any], *notes: str) -> str:
 
 
 def mismatch(increase: float, unexplained: float) -> str:
-    return f"counted {_amount(increase)}, but the meter moved by {_amount(increase + unexplained)}"
+    return f"counted {amount(increase)}, but the meter moved by {amount(increase + unexplained)}"
 
 
-def _amount(value: float) -> str:
+def amount(value: float) -> str:
     """Return a meter's consumption with all its whole digits: 35.8, 1,234,567."""
     return f"{value:,.0f}" if 1e4 <= abs(value) < 1e15 else f"{round(value, 6) or 0:,.5g}"

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import math
-import re
 from collections import Counter
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import tzinfo
 from functools import reduce
 from itertools import pairwise
 from operator import and_
@@ -15,14 +13,15 @@ from typing import Any, NamedTuple
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from spark.gold.intervals import IS_MISMATCH
+from spark.gold.consumption import Consumption
+from spark.gold.quantities import AMOUNT, ENERGY, HOUSEKEEPING, OTHER, QUANTITY
 from spark.gold.readings import SERIES, SERIES_HASH
 from spark.gold.values import INTERVAL_SECONDS, IS_MEASUREMENT, SPAN_MERGES
-from spark.silver.times import CURRENT_SECONDS, EPOCH
+from spark.silver.secrets import SECRET_PATTERN
+from spark.silver.times import CURRENT_SECONDS
 from spark.silver.values import MAX_EXACT_INTEGER
 from spark.tables.base import Table
 from spark.tables.guest import checkpointed
-from spark.wording import MISMATCH_ADVICE, mismatch
 
 SECOND = 1_000_000
 FEATURED_SERIES = 6
@@ -30,16 +29,12 @@ CANDIDATES_PER_RULE = 200
 MAX_SERIES = 5000  # of one page
 PAGE_BUCKETS = 150_000  # shared by its series
 MAX_SERIES_BUCKETS = 1000
-MAX_METERS = 200  # whose consumption is plotted
-MAX_HOURLY_BARS = 8 * 24
 MAX_AXIS_BUCKETS = 120
 MAX_NAME_CHARACTERS = 200
 DETAILED_POINTS = 4_000_000  # with more, plots come from the intervals of gold/values
 GAP_FACTOR = 5  # a pause this many times the usual one interrupts a line
 TIME_FIELD = r"(?i)(^|[./])(ts[it]?|time|timestamp|last_seen)$"  # not listed if its values are times
-CLOCK_FIELD = re.compile(
-    r"(^|[./])(ts[it]?|time|timestamp|last_seen|uptime\w*|bdseq|seq|(message_?)?id)$", re.IGNORECASE
-)
+IS_SECRET = f"concat_ws(' ', series, field) RLIKE r'{SECRET_PATTERN}'"
 
 Row = dict[str, Any]
 
@@ -78,18 +73,24 @@ class Bucket(NamedTuple):
 
 
 def choose_featured(candidates: list[Row]) -> list[Row]:
-    """Prefer values that change and are not clocks, then longer ones, then variety, then frequency."""
+    """Prefer values that change and are no housekeeping, then longer ones, then what people measure.
+
+    Among those, prefer variety, and then frequency.
+    """
     ranked = []
-    fields: Counter[tuple[str, str]] = Counter()
-    ranks: Counter[tuple[str, bool, bool, int]] = Counter()
+    kinds: Counter[object] = Counter()
+    ranks: Counter[tuple[object, ...]] = Counter()
     for row in candidates:
         rule = row["rule"]
         varies = 0 < row["max"] - row["min"] < MAX_EXACT_INTEGER  # beyond that: an outlier or an ID
-        is_dull = not varies or CLOCK_FIELD.search(row["field"]) is not None
+        is_unix_time = CURRENT_SECONDS[0] <= row["min"] and abs(row["max"] - row["last"] / SECOND) < 86_400
+        is_dull = not varies or is_unix_time or row["quantity"] == HOUSEKEEPING
         is_brief = row["last"] - row["first"] < INTERVAL_SECONDS * SECOND
-        tier = (is_dull, is_brief, fields[rule, row["field"]])
+        quantity = OTHER if (row["min"], row["max"]) == (0, 1) else row["quantity"]  # a switch named POWER
+        kind = (rule, row["field"]) if quantity >= OTHER else quantity
+        tier = (is_dull, is_brief, quantity >= OTHER, kinds[kind], quantity)
         ranked.append(((tier, ranks[rule, *tier], -row["count"], rule), row))
-        fields[rule, row["field"]] += not is_dull
+        kinds[kind] += not is_dull
         ranks[rule, *tier] += 1
     ranked.sort(key=lambda each: each[0])
     return [row for _, row in ranked[:FEATURED_SERIES]]
@@ -113,7 +114,7 @@ def find_gaps(buckets: list[Bucket]) -> list[int]:
 
 
 class Plots:
-    """Up to *limit* of the series in *values* whose names contain each word of *search*."""
+    """Up to *limit* of the series in *values* whose names contain each word of *search*, and no secret's."""
 
     def __init__(
         self, values: DataFrame | None, points: Callable[[], DataFrame | None], search: str, limit: int
@@ -121,14 +122,17 @@ class Plots:
         """*values* is of gold/values. *points* returns the same period of gold/readings, if it is small."""
         self.total = 0
         self.series: list[Row] = []  # the featured ones first
+        self._span = (0, 0)  # of all matching series, in microseconds
+        self._amounts: list[int] = []  # the hashes of the series that are named like a meter
         if values is None:
             return
         names = F.lower(F.concat_ws("\0", *SERIES))
-        self._is_match = reduce(and_, map(names.contains, search.lower().split()), F.lit(True))
+        self._is_match = reduce(and_, map(names.contains, search.lower().split()), ~F.expr(IS_SECRET))
         values = values.withColumns({name: F.unix_micros(name) for name in ("first", "last")})
         totals = values.groupBy(*SERIES).agg(*map(F.expr, (*SPAN_MERGES, "min(topic) AS topic")))
         is_clock = F.col("field").rlike(TIME_FIELD) & (F.col("max") >= CURRENT_SECONDS[0])
-        with checkpointed(totals.where(~is_clock).selectExpr("*", f"{SERIES_HASH} AS hash")) as totals:
+        totals = totals.where(~is_clock).selectExpr("*", f"{SERIES_HASH} AS hash", f"{QUANTITY} AS quantity")
+        with checkpointed(totals) as totals:
             self._choose(totals, values, points, limit)
 
     def _choose(
@@ -138,12 +142,17 @@ class Plots:
         points: Callable[[], DataFrame | None],
         limit: int,
     ) -> None:
-        [(self.total, point_count)] = totals.agg(F.count_if(self._is_match), F.sum("count")).collect()
+        ends = (F.min(F.when(self._is_match, F.col("first"))), F.max(F.when(self._is_match, F.col("last"))))
+        [(self.total, point_count, first, last)] = totals.agg(
+            F.count_if(self._is_match), F.sum("count"), *ends
+        ).collect()
         if not self.total:
             return
+        self._span = (first, last)
         totals = totals.where(self._is_match)
-        rank = F.expr("row_number() OVER (PARTITION BY rule ORDER BY count DESC, series, field)")
+        rank = F.expr("row_number() OVER (PARTITION BY rule, quantity ORDER BY count DESC, series, field)")
         candidates = totals.withColumn("rank", rank).where(f"rank <= {CANDIDATES_PER_RULE}").collect()
+        self._amounts = [row["hash"] for row in candidates if row["quantity"] in (ENERGY, AMOUNT)]
         featured = choose_featured([row.asDict() for row in sorted(candidates, key=lambda row: row["rank"])])
         frequent = totals.orderBy(F.desc("count"), "series", "field", "rule").limit(limit)
         rows = (*featured, *(row.asDict() for row in frequent.collect()))
@@ -192,10 +201,19 @@ class Plots:
             result.append(row)
         return {"total": self.total, "at": axis.milliseconds(), "series": result}
 
-    def explorer(self, intervals: Table | None = None) -> dict[str, Any]:
+    def consumption(self, intervals: Table, zone: tzinfo) -> Consumption | None:
+        """Return that of the declared meters, and of the undeclared series that are named like one."""
+        if not self.total:
+            return None
+        is_named = F.col("meter").isNull() & F.expr(SERIES_HASH).isin(self._amounts)
+        is_meter = F.col("meter").isin("total", "counter") | is_named
+        first, last = (each // SECOND for each in self._span)
+        return Consumption(intervals, zone, first, last, is_meter & self._is_match)
+
+    def explorer(self, consumption: Consumption | None) -> dict[str, Any]:
         """Return all series for the page's script. `at` counts milliseconds from `start`.
 
-        With gold/intervals, each declared meter also gets a series of its consumption.
+        Each meter also gets a series of its *consumption*.
         """
         result = []
         for series in self.series:
@@ -210,41 +228,10 @@ class Plots:
             if gaps := find_gaps(buckets):
                 row["gaps"] = gaps
             result.append(row)
-        increases = self._increases(intervals) if intervals is not None and self.series else []
+        bars = consumption.bars() if consumption else []
+        increases = [row | {name: _shortened(row[name]) for name in SERIES} for row in bars]
         series_list = [*increases[:1], *result, *increases[1:]]
         return {"total": self.total + len(increases), "featured": FEATURED_SERIES, "series": series_list}
-
-    def _increases(self, intervals: Table) -> list[Row]:
-        """Return the increases of meters by hour, or by day for a long period. Lifetime totals come first."""
-        plotted = {_key(row) for row in self.series if not CLOCK_FIELD.search(row["field"])}
-        first = min(row["first"] for row in self.series) // SECOND
-        last = max(row["last"] for row in self.series) // SECOND
-        unit, width = ("hour", 3600) if last - first <= MAX_HOURLY_BARS * 3600 else ("day", 86_400)
-        since, until = (f"{EPOCH + timedelta(seconds=each):%Y-%m-%dT%H}" for each in (first, last + 3600))
-        if (rows := intervals.find(intervals.partitions(since, until))) is None:
-            return []
-        rows = rows.where("meter IN ('total', 'counter') AND increase IS NOT NULL")
-        rows = rows.withColumn("bar", F.expr(f"floor(unix_seconds(event_time) / {width})"))
-        rows = rows.where(f"bar BETWEEN {first // width} AND {last // width}").where(self._is_match)
-        measures = ("sum(increase) AS increase", "sum(unexplained) AS unexplained", "max(meter) AS meter")
-        bars = rows.groupBy(*SERIES, "bar").agg(*map(F.expr, measures))
-        meters = bars.groupBy(*SERIES).agg(
-            F.expr("sort_array(collect_list(struct(bar, increase))) AS bars"), *map(F.expr, measures)
-        )
-        ranked = meters.where("size(bars) > 1").orderBy(F.desc("meter"), F.size("bars").desc(), *SERIES)
-        result = []
-        columns = (*SERIES, "bars.bar", "bars.increase", f"if({IS_MISMATCH}, unexplained, NULL)")
-        for *key, numbers, sums, unexplained in ranked.limit(MAX_METERS).selectExpr(*columns).collect():
-            if tuple(key) in plotted and math.isfinite(sum(sums)):
-                row: Row = dict(zip(SERIES, map(_shortened, key), strict=True))
-                row["field"] += f": increase per {unit}"
-                row |= {"count": len(sums), "min": min(sums), "max": max(sums), "sum": sum(sums)}
-                row |= {"start": numbers[0] * width * 1000, "bar": width * 1000, "means": sums}
-                row["at"] = [(number - numbers[0]) * width * 1000 for number in numbers]
-                if unexplained is not None:
-                    row["mismatch"] = f"The pipeline {mismatch(sum(sums), unexplained)}. {MISMATCH_ADVICE}"
-                result.append(row)
-        return result
 
 
 def _key(row: Row) -> tuple[str, ...]:

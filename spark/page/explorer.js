@@ -4,8 +4,10 @@
 const dark = matchMedia("(prefers-color-scheme: dark)");
 const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
-// Plotly shows text dates as they are, and numbers in the reader's zone.
-const dateOf = (milliseconds) => new Date(milliseconds).toISOString().slice(0, -1);
+// Plotly shows text dates as they are, and numbers in the reader's zone. These dates are in the report's zone.
+const offsets = JSON.parse(document.querySelector("main").dataset.offsets);
+const offsetAt = (milliseconds) => (offsets.findLast(([start]) => start <= milliseconds) ?? offsets[0])[1];
+const dateOf = (milliseconds) => new Date(milliseconds + offsetAt(milliseconds)).toISOString().slice(0, -1);
 
 function plot(canvas, traces, { xaxis, yaxis, ...more }) {
   const axis = { gridcolor: color("rule"), zeroline: false, automargin: true };
@@ -140,7 +142,7 @@ for (const canvas of document.querySelectorAll(".timeline")) {
     const bars = { type: "bar", x, y: each.means, offset: 0, width: 0.9 * each.bar, marker: { color: color(line) } };
     const traces = each.bar ? [{ ...bars, hovertemplate: mean.hovertemplate }] : [...band, mean];
     const xaxis = { range: period(each), tickangle: 0, nticks: 4 };
-    plot(canvas, traces, { height: 190, margin: { l: 40, r: 12, t: 8, b: 36 }, xaxis });
+    plot(canvas, traces, { height: 190, margin: { l: 40, r: 12, t: 8, b: 36 }, xaxis, barmode: "relative" });
   }
 
   function add(each) {
@@ -149,7 +151,8 @@ for (const canvas of document.querySelectorAll(".timeline")) {
     const canvas = element("div");
     const line = `c${(drawn++ % 6) + 1}`;
     const range = each.count === 1 ? `value, ${number(each.min)}` : `values, ${describeRange(each)}`;
-    const amount = each.bar ? `${number(each.sum)} in all` : `${each.count.toLocaleString("en")} ${range}`;
+    const sum = each.sum === null ? "partly unknown" : `${number(each.sum ?? 0)} in all`;
+    const amount = each.bar ? sum : `${each.count.toLocaleString("en")} ${range}`;
     const note = `${each.series} · ${amount}`;
     figure.append(element("h3", each.field), element("p", note, "note"), canvas);
     if (each.mismatch) figure.append(element("p", each.mismatch, "note mismatch"));

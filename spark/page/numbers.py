@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from datetime import UTC, datetime
 
+from spark.silver.times import parse_zone
+
 NOTHING = "–"
 # Control characters, and what turns the direction of the text after it.
 TURNS = (0x061C, 0x200E, 0x200F, *range(0x2028, 0x202F), *range(0x2066, 0x206A))
@@ -85,14 +87,16 @@ def percent(share: float | None) -> str:
     return f"{three(share * 100)} %" if share == 0 or share * 100 >= 0.01 else "under 0.01 %"
 
 
-def moment(text: str | None, pattern: str = "%Y-%m-%d %H:%M") -> str:
+def moment(text: str | None, pattern: str = "%Y-%m-%d %H:%M", zone: str = "UTC") -> str:
     """Of an ISO text in UTC."""
-    return NOTHING if text is None else datetime.fromisoformat(text).strftime(pattern)
+    if text is None:
+        return NOTHING
+    return datetime.fromisoformat(text).replace(tzinfo=UTC).astimezone(parse_zone(zone)).strftime(pattern)
 
 
-def clock(milliseconds_: int, pattern: str = "%H:%M") -> str:
+def clock(milliseconds_: int, pattern: str = "%H:%M", zone: str = "UTC") -> str:
     """Of milliseconds since 1970, UTC."""
-    return datetime.fromtimestamp(milliseconds_ / 1000, UTC).strftime(pattern)
+    return datetime.fromtimestamp(milliseconds_ / 1000, parse_zone(zone)).strftime(pattern)
 
 
 def name(text: str | None, longest: int = 60) -> str:

@@ -53,9 +53,9 @@ def breakable(name: str) -> str:
     return escape(name).replace("/", "/<wbr>")
 
 
-def bars(rows: Sequence[tuple[str, float, str, str]], color: str = "c1") -> str:
-    """Lying bars: (name, value, its text, title) each; the longest is as wide as the plot."""
-    most = max((value for _, value, _, _ in rows), default=0) or 1
+def bars(rows: Sequence[tuple[str, float, str, str]], color: str = "c1", most: float = 0) -> str:
+    """Lying bars: (name, value, its text, title) each; *most*, or the longest, is as wide as the plot."""
+    most = most or max((value for _, value, _, _ in rows), default=0) or 1
     found = []
     for name, value, text, title in rows:
         width = max(value / most * 100, 0.4 if value else 0)

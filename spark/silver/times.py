@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
@@ -65,6 +66,21 @@ def parse_zone(name: str) -> tzinfo:
         return ZoneInfo(name)
     except (KeyError, ValueError, OSError):
         raise ValueError(f"unknown time zone {name!r}: write Europe/Berlin or +01:00") from None
+
+
+def zone_offsets(zone: tzinfo, first: int, last: int) -> list[tuple[int, int]]:
+    """Return each offset of *zone* from the Unix second *first* to *last*, after the second of its start."""
+
+    def offset_at(second: int) -> int:
+        offset = (EPOCH + timedelta(seconds=second)).astimezone(zone).utcoffset()
+        return int(offset.total_seconds()) if offset else 0
+
+    found = [(first, offset_at(first))]
+    for start in range(first, last, 86_400):
+        if (offset := offset_at(start + 86_400)) != found[-1][1]:
+            seconds = range(start, start + 86_400)
+            found.append((start + bisect_left(seconds, True, key=lambda at: offset_at(at) == offset), offset))
+    return found
 
 
 def parse_time(
