@@ -10,6 +10,7 @@ import duckdb
 import pytest
 
 from spark import __main__ as command
+from spark.errors import Refused
 from spark.silver.tables import read_wide
 from tests.spark.decoding import NOON, SECOND
 from tests.spark.filters import check_filters
@@ -178,3 +179,24 @@ def test_totals_with_a_rate_gain_their_unexplained_steps_without_a_new_message(s
         totals = [row for row in rows if row["field"] == "kwh"]
         assert [sum(row[each] for row in totals) for each in ("increase", "unexplained")] == [320, -300]
         assert {row["unexplained"] for row in rows if row["field"] == "watts"} == {None}
+
+
+@pytest.mark.parametrize(
+    "made_with", ["plain", pytest.param("zone", marks=FULL), pytest.param("rules", marks=FULL)]
+)
+def test_the_figures_of_0_15_are_corrected_by_the_usual_run(spark, tmp_path, made_with):
+    extract("home-0.15.0", tmp_path)
+    (tmp_path / made_with).rename(tmp_path / "out")
+    lake = Lake(spark, tmp_path)
+    options = {"plain": {}, "zone": {"zone": "America/New_York"}, "rules": {"rules": tmp_path / "rules.toml"}}
+    if made_with != "plain":
+        with pytest.raises(Refused, match=f"decoded with `{made_with}`"):
+            lake.decode()
+    lake.decode(**options[made_with]).update_sensors()
+    intervals = lake.rows("gold/intervals")
+    assert {row["event_time"].hour for row in intervals} == {12}
+    assert sum(row["increase"] for row in intervals if row["series"] == "inverter") == pytest.approx(1.1)
+    assert sum(row["sum"] for row in intervals if row["field"] == "pieces") == 22
+    latest = {row["field"]: row for row in lake.rows("gold/latest")}
+    assert (latest["fuel"]["number"], latest["aenergy.total"]["meter"]) == (63, "counter")
+    assert "fleet" not in {row["rule"] for row in intervals}
