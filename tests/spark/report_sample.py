@@ -15,7 +15,8 @@ EMPTY: dict[str, Any] = {
     "latency": {"points": [], "all": [], "worst": None},
     "top": {"topic": [], "client": []},
     "sizes": {"counts": []},
-    **{name: [] for name in ("drops", "late", "clients", "dead", "quarantine", "audit")},
+    **{name: [] for name in ("drops", "late", "clients", "dead", "quarantine", "audit", "consumption")},
+    "zone": "UTC",
     "ok": True,
 }
 
@@ -121,4 +122,6 @@ def nasty() -> dict[str, Any]:
     plotted = [{"topic": name, "field": name, **series} for name in NASTY[:6]]
     report["values"] = {"total": 6, "at": [NOON + n * MINUTE for n in range(3)], "series": plotted}
     report["quarantine"] = [{"rule": name, "reason": name, "count": 99_999} for name in NASTY]
+    used = {"months": {"2026-11": None, "2026-12": 1e14}, "days": {"2026-11-30": None, "2026-12-01": 1e14}}
+    report["consumption"] = [{"series": name, "field": name, "mismatch": None, **used} for name in NASTY]
     return report

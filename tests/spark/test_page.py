@@ -414,7 +414,7 @@ def test_marked_warnings_come_first_and_then_topics_with_a_doubtful_step() -> No
         ("a", "was misread", True),
         ("b", "may name sensors", False),
         ("c", "is mixed", False),
-        ("c", "has a step that may distort its increase", False),
+        ("c", "has a step that may be no consumption", False),
     ]
     common = {"topic_count": 1, "sample": "s", "rule": ""}
     doubts = [common | {"topics": [topic], "message": says, "warning": flag} for topic, says, flag in found]
