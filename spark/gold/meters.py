@@ -7,7 +7,8 @@
 | counter     | nothing            | a reset                  | a reset, unless it leaps |
 
 A small fall is a negative step. A step *leaps* if it dwarfs the rises around it. A far rise that leaps is
-doubtful too. An interval with a doubtful step has no increase.
+doubtful too, and so is each far step among several far falls. An interval with a doubtful step has no
+increase.
 
 A meter that returns from zero to the number at which it stood has *slept*, and goes on from that number.
 
@@ -131,6 +132,9 @@ def _guessed_steps(interval: Interval, is_glitch: Flags) -> Steps:
         new = numbers[later]
         if old == 0 and new > 0 and course.has_slept(later):
             steady.append(new - course.level_before(later))
+        elif min(old, new) > 0 and falls_far(max(old, new), min(old, new)) and course.is_erratic(later):
+            doubtful.append(abs(new - old))
+            steady.append(max(new - old, 0))  # as evidence of a mixture
         elif new >= 0 and falls_far(old, new):  # a net meter can go on below zero
             if course.is_reset(earlier, later):
                 from_zero.append(new)
@@ -175,6 +179,11 @@ class Course:
         change = abs(new - self.level_before(later))
         return HUGE_STEPS * change < new and HUGE_STEPS * self._largest_rise(later) < new
 
+    def is_erratic(self, later: int) -> bool:
+        """Return True if there are several far falls nearby, as among meters that share a series."""
+        pairs = ((self.numbers[before], self.numbers[after]) for before, after in self._near_steps(later))
+        return self._kind != "counter" and sum(new > 0 and falls_far(old, new) for old, new in pairs) > 1
+
     def is_reset(self, earlier: int, later: int) -> bool:
         old = self.numbers[earlier]
         new = self.numbers[later]
@@ -183,7 +192,7 @@ class Course:
         if _is_near_zero(new, old):
             return bool(self._kind) or not new or not self._leaps(new, earlier, later, HUGE_STEPS)
         if earlier > 0 and falls_far(self.numbers[earlier - 1], old):
-            return False  # several meters may share the series, or a counter runs backwards
+            return False  # a counter runs backwards
         is_counting = bool(self._kind or self._rises(later))
         return is_counting and not self._leaps(new, earlier, later, LARGE_STEPS, median_low)
 
@@ -227,8 +236,11 @@ class Course:
         return sum(gaps) / len(gaps)
 
     def _other_steps(self, later: int) -> list[tuple[int, int]]:
+        return [step for step in self._near_steps(later) if step[1] != later]
+
+    def _near_steps(self, later: int) -> list[tuple[int, int]]:
         near = self.kept[bisect_left(self.kept, later - NEARBY) : bisect_left(self.kept, later + NEARBY + 1)]
-        return [step for step in pairwise(near) if step[1] != later]
+        return list(pairwise(near))
 
     def _elapsed(self, earlier: int, later: int) -> float:
         return max(float(self._seconds[later] - self._seconds[earlier]), 1)

@@ -181,3 +181,12 @@ def test_a_meter_that_was_exchanged_during_a_silence_is_named_despite_its_rate()
     seconds = np.array([0, 300, week, week + 300])
     [result] = steps([Interval(np.array([3000.0, 3001, 3, 4]), seconds, range(4), "total", 30)])
     assert result.unexpected_fall == 2998
+
+
+@pytest.mark.parametrize("kind", [None, "total"])
+@pytest.mark.parametrize("levels", [(100, 5000), (5000, 3000), (1, 50), (100, 900, 5000), (5000, 900, 100)])
+def test_the_steps_between_meters_that_share_a_series_are_no_consumption(levels, kind):
+    readings = [level + n / 8 for n in range(30) for level in levels]
+    parts = results(readings, kind, cuts=range(1, len(readings)))
+    assert total_of(parts) is None
+    assert all(abs(each.increase or 0) < 1 for each in parts[2:-2])  # the ends have too few neighbours
