@@ -416,10 +416,7 @@ SHAPES = {
     ),
     # No rule is safe without the user's knowledge.
     "keys": Shape(run(lambda n: {str(T + n): 6.9}), "40 fields", "split note", says="new key"),
-    "words": Shape(
-        run(lambda n: pick(n, "online", "offline")),
-        "value",
-    ),
+    "words": Shape(run(lambda n: pick(n, "online", "offline")), "value"),
     "thousands": Shape(run(lambda n: f"1,{200 + n} W"), "value", "text note", says="No message gave"),
     "units": Shape(run(lambda n: pick(n, "900 W", "1.2 kW")), "value", "text note", says="No message gave"),
     "senml": Shape(
@@ -866,12 +863,7 @@ SHAPES = {
         is_ordinary=True,
     ),
     # Healthy devices, over more than an hour.
-    "home/valve": Shape(
-        run(lambda n: {"position": (0, 60, 65, 0)[n // 10]}),
-        "position",
-        "unclear note, comment",
-        arrival=slowly,
-    ),
+    "home/valve": Shape(run(lambda n: {"position": (0, 60, 65, 0)[n // 10]}), "position", arrival=slowly),
     "home/washer": Shape(
         run(lambda n: {"rpm": (0, 50, 55, 1200, 0)[n // 8], "remaining": 20 - n % 20}),
         "rpm, remaining",

@@ -98,7 +98,7 @@ def test_doubts(survey, topic):
 def test_the_first_messages_of_ordinary_data_draw_no_warning(survey):
     doubtful = survey.doubts.keys() - SHAPES.keys()
     assert not any(doubt["warning"] for topic in doubtful for doubt in survey.doubts[topic])
-    assert all(SHAPES[topic.partition("/")[2]].doubts for topic in doubtful)
+    assert {each: survey.doubts[each] for each in doubtful if not SHAPES[each.partition("/")[2]].doubts} == {}
 
 
 def test_a_run_prints_the_warnings_and_counts_the_notes(survey):

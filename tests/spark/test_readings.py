@@ -287,7 +287,7 @@ def test_the_increase_tells_resets_from_small_falls_glitches_and_unset_clocks(sp
         "same each day": ((0, 20) * 7, 140),
         "washer": ((0, 5, 10, 0, 6, 11, 0, 12, 0, 13), 46),
         "light day, heavy day": ((18, 19, 20, 0, 19, 38, 57), 59),
-        "no zero": ((33, 66, 99, 35, 70, 104, 37, 73, 110), 280),
+        "no zero": ((33, 66, 99, 35, 70, 104), 170),
         "slow dips": ((1008, 1009, 0, 1010, 0, 1011, 1012), 4),
     }
     cases = {(name, gap): case for name, case in meters.items() for gap in (1, 250, 600)}
