@@ -67,7 +67,7 @@ def available_port(preferred: int) -> int:
 def running_broker(folder: Path, port: int, http: int) -> Iterator[None]:
     command = [sys.executable, "-m", "broker", "--listen", f"tcp://{HOST}:{port}", "--http", str(http)]
     settings = {"store.path": folder / "broker.db", "message_log.path": folder / "log"}
-    for name, value in (settings | {"message_log.also": "wills", "message_log.fsync": "ack"}).items():
+    for name, value in settings.items():
         command += ["--set", f"{name}={value}"]
     with (folder / "broker.log").open("wb") as log:
         broker = subprocess.Popen(command, stdout=log, stderr=log)

@@ -1,8 +1,9 @@
 """Find the signs that messages were lost or repeated before they reached the log, which no audit can see.
 
 A gap marker proves that the log has dropped messages. A broker logs `recovered` if an earlier run has left
-segments open; no acknowledged message is missing if that run's `opened` event names `fsync = "ack"`. A client
-sets DUP on a message that it sends again, but such a record may be the only copy.
+segments open; no acknowledged message is missing if that run's `opened` event names the `fsync` `ack`, or
+`auto` while the disk worked. A client sets DUP on a message that it sends again, but such a record may be the
+only copy.
 
 The progress keeps the findings by hour of arrival, so an update reads only the hours that have changed.
 """
@@ -25,7 +26,7 @@ from spark.silver.times import EPOCH
 from spark.tables.base import IDENTITY
 from spark.tables.lake import Lake
 
-OPENED_WITH_ACK = "messages: fsync=ack"
+OPENED_WITH_ACK = ("messages: fsync=auto", "messages: fsync=ack")
 SEGMENT_EPOCH = re.compile(r"\.(\d{10})\.")
 UNKNOWN_EPOCH = -1
 
@@ -120,12 +121,12 @@ class Caveats:
         known = {(stop["node"], stop["epoch"]): stop for stop in self._stops}
         stops = {key: stop for key, stop in known.items() if hours and stop["hour"] not in hours}
         if (events := ingest_table(self._lake, "events").find(hours)) is not None:
-            starts = events.where(f"event = 'log' AND (state = 'recovered' OR reason = '{OPENED_WITH_ACK}')")
+            starts = events.where(f"event = 'log' AND (state = 'recovered' OR reason IN {OPENED_WITH_ACK})")
             columns = ("unix_micros(received_at)", "node", "epoch", "coalesce(reason, '')")
             with tuned_for(self._lake.session, 0):  # the filter lets a reader skip most files
                 rows = starts.selectExpr(*columns).collect()
             for microseconds, node, epoch, reason in sorted(rows):
-                if reason == OPENED_WITH_ACK:
+                if reason in OPENED_WITH_ACK:
                     self._ack_epochs.setdefault(node, set()).add(epoch)
                     continue
                 time = (EPOCH + timedelta(microseconds=microseconds)).replace(tzinfo=None)

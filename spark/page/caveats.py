@@ -25,9 +25,8 @@ def reasons(result: Mapping[str, Any]) -> list[str]:
         which = "a stop" if unsafe == found["unclean_stops"] else f"{unsafe:,} of them"
         paragraphs.append(
             f"{_describe_stops(found)} Messages from just before {which} may be missing, because the log does"
-            ' not show that message_log.fsync was "ack". That setting protects acknowledged messages,'
-            " but brokers up to 0.10.0 did not record it. A report of only later hours (see --last) has no"
-            " such notice."
+            ' not show that message_log.fsync was "auto" or "ack", which protect acknowledged messages.'
+            " A report of only later hours (see --last) has no such notice."
         )
     if repeats := found.get("possible_repeats"):
         paragraphs.append(
@@ -43,7 +42,10 @@ def remark(result: Mapping[str, Any]) -> str:
     found = result.get("caveats", {})
     if not found.get("unclean_stops") or _stops_without_ack(found):
         return ""
-    return f"{_describe_stops(found)} No acknowledged message was lost, but QoS 0 messages may be missing."
+    return (
+        f"{_describe_stops(found)} Unless the log's disk was full or failing, no acknowledged message was"
+        " lost, but QoS 0 messages may be missing."
+    )
 
 
 def notice(result: Mapping[str, Any]) -> str:

@@ -98,7 +98,7 @@ def test_stops_with_ack_get_one_line_and_no_badge(format):
 
 def test_the_killed_runs_own_fsync_decides(spark, tmp_path):
     lake = Lake(spark, tmp_path)
-    for fsync in ("interval", "ack", "ack", "none"):
+    for fsync in ("interval", "auto", "ack", "none"):
         settings = (f"message_log.path={lake.log}", f"message_log.fsync={fsync}")
         with restartable(tmp_path / "broker.db", *settings) as broker:
             earlier = set(lake.log.glob("v1/open/kind=events/*"))
@@ -236,7 +236,7 @@ def publish_through_kills(broker, has_times):
 
 
 @FULL
-@pytest.mark.parametrize(("fsync", "has_times"), [("ack", True), ("ack", False), ("interval", True)])
+@pytest.mark.parametrize(("fsync", "has_times"), [("auto", True), ("auto", False), ("interval", True)])
 def test_after_five_kills_sums_are_exact_or_the_run_warns(spark, tmp_path, capsys, fsync, has_times):
     lake = Lake(spark, tmp_path)
     settings = (f"message_log.path={lake.log}", f"message_log.fsync={fsync}")
@@ -252,9 +252,9 @@ def test_after_five_kills_sums_are_exact_or_the_run_warns(spark, tmp_path, capsy
     for shown in (capsys.readouterr().err, page.read_text()):
         assert "5 unclean stops" in shown
         assert ("may count twice" in shown) == (not has_times)
-        assert ("QoS 0 messages may be missing" in shown) == (fsync == "ack")
-        assert ("may be inexact" in shown) == (fsync != "ack" or not has_times)
-    if fsync == "ack" and has_times:
+        assert ("QoS 0 messages may be missing" in shown) == (fsync == "auto")
+        assert ("may be inexact" in shown) == (fsync != "auto" or not has_times)
+    if fsync == "auto" and has_times:
         intervals = lake.pipeline().table("gold/intervals").where("field = 'v'")
         totals = intervals.groupBy("series").sum("count", "sum").collect()
         assert [row[1:] for row in totals] == [(len(values), sum(values))] * 8

@@ -147,7 +147,7 @@ def test_tables_can_be_read_without_spark(spark, tmp_path, monkeypatch, capfd):
 def test_the_notebook_takes_the_log_of_a_real_broker_into_sql(spark, tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(tmp_path)
     port = free_port()
-    with BackgroundBroker(listen=f"tcp://127.0.0.1:{port}", hooks=[MessageLog("log", fsync="ack")]):
+    with BackgroundBroker(listen=f"tcp://127.0.0.1:{port}", hooks=[MessageLog("log")]):
         for temperature in (121, 122):
             payload = json.dumps({"temperature": temperature})
             publish.single("plant/oven", payload, qos=1, hostname="127.0.0.1", port=port)
@@ -170,8 +170,7 @@ def test_the_notebook_takes_the_log_of_a_real_broker_into_sql(spark, tmp_path, m
 @pytest.mark.full
 def test_the_quick_start_shows_who_is_offline(spark, tmp_path):
     lake = Lake(spark, tmp_path, database="presence")
-    settings = re.findall(r"message_log\.(fsync|also)=(\w+)", block(GUIDE, "Build your first tables", "sh"))
-    log = MessageLog(lake.log, **{name: [value] if name == "also" else value for name, value in settings})
+    log = MessageLog(lake.log)
     login = hook(on_connect=lambda client, packet: packet.password != b"wrong")
     pipeline = lake.pipeline()
 
