@@ -134,7 +134,7 @@ def _guessed_steps(interval: Interval, is_glitch: Flags) -> Steps:
             steady.append(new - course.level_before(later))
         elif min(old, new) > 0 and falls_far(max(old, new), min(old, new)) and course.is_erratic(later):
             doubtful.append(abs(new - old))
-            steady.append(max(new - old, 0))  # as evidence of a mixture
+            steady.append(new - old)  # as evidence that the series is no meter
         elif new >= 0 and falls_far(old, new):  # a net meter can go on below zero
             if course.is_reset(earlier, later):
                 from_zero.append(new)

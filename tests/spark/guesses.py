@@ -463,7 +463,7 @@ SHAPES = {
     "random turns": Shape(
         run(lambda n: hive(n, 3)),
         "hive, kg",
-        "mixed note, comment; unclear note, comment",
+        "mixed note, comment",
         says='payload_tags = ["hive"]',
     ),
     "one inverter": Shape(
@@ -581,13 +581,13 @@ SHAPES = {
     "totals in any order": Shape(
         run(lambda n: {"slave": 11 + turn(n), "kwh": total(turn(n), n)}, 90),
         "slave, kwh",
-        "mixed note, comment; unclear note, comment",
+        "mixed note, comment",
         says='payload_tags = ["slave"]',
     ),
     "totals in turn": Shape(
         run(lambda n: {"slave": 11 + n % 3, "kwh": total(n % 3, n)}, 90),
         "slave, kwh",
-        "mixed warning, comment; meter warning, comment",
+        "mixed note, comment",
         says='payload_tags = ["slave"]',
     ),
     "nameless totals": Shape(run(lambda n: {"kwh": total(n % 3, n)}, 90), "kwh", "mixed note"),
@@ -892,9 +892,7 @@ SHAPES = {
         "unclear note, comment",
         arrival=slowly,
     ),
-    "host/load": Shape(
-        run(lambda n: abs(1 + wobble(n, 0.4))), "value", "unclear note, comment", arrival=slowly
-    ),
+    "host/load": Shape(run(lambda n: abs(1 + wobble(n, 0.4))), "value", arrival=slowly),
     "host/address": Shape(run(lambda n: "192.0.2.17"), "value", "text note", arrival=slowly),
     "host/version": Shape(run(lambda n: "2.14.1"), "value", "text note", arrival=slowly),
     "plant/mill": Shape(

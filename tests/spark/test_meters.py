@@ -205,7 +205,7 @@ def test_the_advice_leads_to_the_right_increase_and_chooses_nothing(spark, tmp_p
     assert dict(sums) == {"a": 2, "b": 2}
 
 
-def test_mixed_meters_draw_a_warning_whichever_reported_last(spark, tmp_path):
+def test_mixed_meters_have_no_increase_whichever_reported_last(spark, tmp_path):
     levels = (5000, 1200, 300)
     order = random.Random(1)
     turns = [level for _ in range(162) for level in order.sample(levels, 3)]
@@ -219,9 +219,9 @@ def test_mixed_meters_draw_a_warning_whichever_reported_last(spark, tmp_path):
         )
     )
     doubts = doubts_by_topic(lake.decode().update_sensors())
-    for last in levels:
-        assert '"kwh" has a step' in warnings(doubts[f"last/{last}"]), last
-    # The warning does not displace the note on a total that has dipped, and is just below its peak.
+    mixed = [row for row in lake.rows("gold/latest") if row["field"] == "kwh"]
+    assert [(row["increase"], row["doubtful_step"] > 0) for row in mixed] == [(None, True)] * 3
+    # A total that has dipped, and is just below its peak, gets a note.
     assert any('"gas" has a step' in each["message"] for each in doubts["last/300"])
 
 
