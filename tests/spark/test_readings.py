@@ -127,7 +127,7 @@ def is_glitch(levels, times, index):
 
 
 def steps_of(kind, levels, times, own):
-    """Return the increase, resets and ignored readings of the indexes *own*, with the whole series in view."""
+    """Return the increase, resets and ignored readings of the indexes *own*, from the whole series."""
     if kind == "gauge":
         return None, 0, 0
     whole = Interval(np.array(levels, float), np.array(times), own, kind if kind in KINDS else None)
