@@ -24,6 +24,7 @@ TESTED_ELSEWHERE = {
     "embedding": "tests/project/examples/test_embedding_guide.py",
     "embedding-rules": "tests/project/examples/test_embedding_guide.py",
     "kafka": "tests/forwards/test_kafka_server.py",
+    "meters": "tests/spark/test_household.py",
     "pytest": "tests/testing/test_plugin.py",
     "questions": "tests/project/examples/test_journeys.py",
     "spark": "tests/project/examples/test_spark_guides.py",
