@@ -9,7 +9,7 @@ from broker.config import Config
 from broker.core.access import Access
 from broker.core.sink import SinkRegistry
 from broker.core.source import Source
-from broker.errors import AcknowledgeOnly, MqttError, PayloadFormatInvalid, TopicNameInvalid
+from broker.errors import AcknowledgeOnly, MqttError, NotAuthorized, PayloadFormatInvalid, TopicNameInvalid
 from broker.hook.hooks import Hooks
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Properties
@@ -99,16 +99,27 @@ class Admission:
 
     async def _run_hooks_per_topic(self, source: Source, message: Message) -> Message:
         assert source.info is not None
-        await self.authorize(source, message)
-        return await self._hooks.on_publish_received(source.info, message)
+        return await self._hooks.on_publish_received(source.info, await self.authorize(source, message))
 
-    async def authorize(self, source: Source, message: Message) -> None:
-        """Ask `may_publish` and `on_publish` about each topic that the message stands for."""
+    async def authorize(self, source: Source, message: Message) -> Message:
+        """Ask `may_publish` and `on_publish` about each topic that the message stands for.
+
+        Return the message as the hooks have changed it. One PUBLISH cannot carry several versions, so
+        refuse it if the changes differ between the topics.
+        """
         info = source.info
         assert info is not None
+        result = None
         for topic_name in self._sinks.permission_topics(message.topic_name):
             self._access.check_publish(source, topic_name)
-            await self._hooks.on_publish(info, message.with_(topic_name=topic_name))
+            asked = message.with_(topic_name=topic_name)
+            await self._hooks.on_publish(info, asked)
+            if asked.topic_name == topic_name:
+                asked = asked.with_(topic_name=message.topic_name)
+            if result is not None and asked != result:
+                raise NotAuthorized("on_publish changes the message differently for the queues that it names")
+            result = asked
+        return message if result is None else result
 
     def may_publish(self, source: Source, topic_name: str) -> bool:
         """Return True if the `may_publish` hooks allow each topic that *topic_name* stands for."""

@@ -106,7 +106,6 @@ class Webhook(Destination):
 
 
 def encode_message(message: Message) -> bytes:
-    assert message.received_at is not None
     fields = {
         "id": message.id,
         "received_at": to_text(message.received_at),

@@ -8,7 +8,7 @@ import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from math import isfinite
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from broker.errors import (
     AcknowledgeOnly,
@@ -20,15 +20,19 @@ from broker.errors import (
     TopicNameInvalid,
 )
 from broker.hook.answers import Answer
-from broker.hook.base import AuthStep, Hold, HookBase
+from broker.hook.base import AuthStep, ClientInfo, Hold, HookBase
 from broker.hook.outages import HookOutages
-from broker.hook.verdicts import describe_verdict, is_refusing_value, split_verdict
+from broker.hook.verdicts import describe_verdict, is_allowing_value, is_refusing_value, split_verdict
 from broker.packet.message import Message, _as_subclass
 from broker.packet.packets import NO_PROPERTIES, SubscribeRequest
 from broker.packet.properties import Place, convert_properties, property_block
 from broker.runtime.diagnostics import LogLimiter
 from broker.runtime.misspellings import advise_user_name
+from broker.runtime.timing import monotonic
 from broker.topic.name import check_topic_name
+
+if TYPE_CHECKING:
+    from datetime import datetime
 
 log = logging.getLogger("broker.hook")
 
@@ -148,18 +152,44 @@ def check_verdict(method: HookMethod, value: Any) -> None:
         method.usual_verdict = value
         _warn_about_mixed_results(method, value)
         return
-    if isinstance(value, Message):
-        warn_once(method, value, "which is ignored; to change a message, return it from on_publish_received")
-        return
     if value is False and method.event == "on_connect":
         _warn_about_mixed_results(method, value)
     raise_if_refusal(method, value)
     if inspect.isawaitable(value):
         raise invalid_result_error(method, value, "verdict")
-    if not isinstance(value, ReasonCode) and not _is_true(method, value):
+    verdict = split_verdict(value)[0]
+    if verdict is None or is_allowing_value(verdict):
+        return
+    if not _is_true(method, value):
         warn_once(method, value, "which is false, so the request is refused; return True or False")
         raise NotAuthorized(f"{method.hook}.{method.event} returned a false {type(value).__name__}")
-    warn_once(method, value, "which is ignored, so the request is allowed; return False to refuse it")
+    # Such a value may be a reason, a code or a new payload, so it must not allow. It may also hold secrets.
+    text = f"{method.hook}.{method.event} returned a value of type {type(value).__name__}"
+    advice = ", or message.with_(payload=...)" if method.event in ("on_publish", "on_accepted") else ""
+    if not method.warned:
+        method.warned = True
+        log.error("%s, so the request is refused; return True or False%s", text, advice)
+    raise ImplementationSpecificError(text)
+
+
+def apply_verdict(method: HookMethod, value: Any, message: Message) -> Message:
+    """Return the message that a handler has returned, or *message* if it allows that. Raise MqttError."""
+    if isinstance(value, Message):
+        return value
+    check_verdict(method, value)
+    return message
+
+
+def note_publisher(message: Message, client: ClientInfo | None) -> None:
+    """Give a publish hook's copy its `user_name` and `received_at`."""
+    message.published = (None if client is None else client.user_name, monotonic(), datetime_at)
+
+
+def datetime_at(moment: float) -> datetime:
+    """Return the time in UTC of a reading of `monotonic`."""
+    from datetime import UTC, datetime, timedelta  # a plain broker does not load it
+
+    return datetime.now(UTC) - timedelta(seconds=monotonic() - moment)
 
 
 def _is_true(method: HookMethod, value: Any) -> bool:

@@ -18,6 +18,12 @@ def is_refusing_value(value: Any) -> bool:
     return issubclass(kind, BaseException)
 
 
+def is_allowing_value(value: Any) -> bool:
+    """Return True for True, or a ReasonCode that reports a success."""
+    is_verdict = isinstance(value, ReasonCode) or type(value).__name__ in ("bool", "bool_")
+    return is_verdict and not is_refusing_value(value)
+
+
 def split_verdict(result: object) -> tuple[Any, object]:
     """Return the parts of a result such as `False, "bad password"`, or else *result* and None.
 

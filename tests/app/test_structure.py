@@ -203,17 +203,13 @@ def test_order_is_kept_by_sender_or_not_at_all(form, order_by, passing):
     [
         (lambda device: None, "call it device_id"),
         (lambda devcie_id: None, "call it device_id"),
-        (lambda topic: None, "take a Message"),
-        (lambda user_name: None, "to get the sender"),
-        (lambda username: None, "to get the sender"),
-        (lambda client_id: None, "to get the sender"),
         (lambda device_id, device: None, ""),
         (lambda data: None, ""),
     ],
 )
-def test_parameter_that_nearly_names_a_level_gets_a_warning(function, advice, caplog):
-    Router().on("p/{device_id}/ping")(function)
-    assert advice in caplog.text and bool(caplog.text) == bool(advice)
+def test_parameter_that_nearly_names_a_level_is_refused(function, advice):
+    with pytest.raises(TypeError, match=advice) if advice else nullcontext():
+        Router().on("p/{device_id}/ping")(function)
 
 
 @run_async

@@ -53,8 +53,8 @@ async def renames(client: ClientInfo, message: Message) -> Message:
     return message.with_(topic_name=message.topic_name + "/r")
 
 
-@pytest.mark.parametrize("answer", [None, True, "text", 5], ids=str)
-def test_on_publish_result_does_not_replace_the_message(answer: Any) -> None:
+@pytest.mark.parametrize("answer", [None, True], ids=str)
+def test_on_publish_verdict_does_not_replace_the_message(answer: Any) -> None:
     message = Message("t", b"x")
     assert inspected(message, hook(on_publish=lambda *_: answer)) is message
 

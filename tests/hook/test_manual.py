@@ -51,7 +51,7 @@ async def test_examples_work_together(tmp_path, monkeypatch, caplog):
         assert (await ann.subscribe("ann/#", "#", "$share/ann/bob/t")).reason_codes == [0, 0x87, 0x87]
         assert await ann.publish("bob/t", qos=1) == 0x87
         await ann.publish("ann/t")
-        assert (await ann.expect(Publish)).properties == {"message_expiry_interval": 3600}
+        assert (await ann.expect(Publish)).topic_name == "ann/t"
         await ann.subscribe("ann/cmd", qos=1)
         answer = asyncio.create_task(broker.request("ann/cmd", "state"))
         reply_topic = (request := await ann.expect(Publish)).properties["response_topic"]

@@ -1,6 +1,7 @@
 """A mistake in a hook never grants access silently."""
 
 import functools
+from contextlib import nullcontext
 from unittest.mock import AsyncMock, MagicMock, patch
 
 import pytest
@@ -37,6 +38,15 @@ REFUSALS = [
 ]
 
 
+def mistakes_in(*hooks):
+    """Return the mistakes for which a broker refuses these hooks."""
+    try:
+        Broker(hooks=hooks)
+    except TypeError as error:
+        return str(error).splitlines()
+    return []
+
+
 def warnings_in(caplog):
     return [record.getMessage() for record in caplog.records if record.name == "broker.hook"]
 
@@ -54,7 +64,7 @@ async def test_returned_refusal_refuses(event, result, code):
 @pytest.mark.parametrize("fast_lane", [True, False])
 @run_async
 async def test_both_lanes_give_the_same_verdicts(style, fast_lane):
-    verdicts = [True, False, None, QuotaExceeded(), "ignored"]
+    verdicts = [True, False, None, QuotaExceeded(), ReasonCode.SUCCESS]
     judge = hook(on_publish=in_style(style, lambda client, message: verdicts[message.payload[0]]))
     async with memory_broker(Config(capacity=Capacity(fast_lane=fast_lane)), hooks=[judge]) as broker:
         subscriber, publisher = Peer(broker), Peer(broker)
@@ -75,20 +85,19 @@ async def test_false_refuses_a_will_at_connect():
 
 
 @pytest.mark.parametrize("event", ["on_connect", "on_publish", "on_unsubscribe", "on_accepted"])
-@pytest.mark.parametrize(("result", "warnings"), [(None, 0), (True, 0), ("secret", 1), (1, 1), (135, 1)])
+@pytest.mark.parametrize("result", ["secret", b"secret", {"secret": 1}, 1, 135], ids=repr)
 @run_async
-async def test_other_results_are_ignored_with_one_warning(event, result, warnings, caplog):
+async def test_result_that_is_no_verdict_refuses_and_is_logged_once(event, result, caplog):
     async with memory_broker(hooks=[hook(**{event: lambda *_: result})]) as broker:
         for _ in range(2):
-            assert await trigger(broker, event) < 0x80
-    assert len(warnings_in(caplog)) == warnings
+            assert await trigger(broker, event) == 0x83
+    assert len(warnings_in(caplog)) == 1
     assert "secret" not in caplog.text
 
 
 @pytest.mark.parametrize(
     ("event", "handler", "delivered", "advice"),
     [
-        ("on_publish", lambda client, message: message.with_(payload=b"new"), True, "on_publish_received"),
         ("can_read", lambda *_: None, False, "return True or False"),
         ("on_connected", lambda *_: False, True, "cannot refuse"),
     ],
@@ -120,10 +129,39 @@ async def test_misplaced_result_is_explained_once(event, handler, delivered, adv
         ("may_read", "can_read"),
     ],
 )
-def test_misnamed_method_is_reported_with_the_nearest_event(name, event, caplog):
-    Broker(hooks=[hook(**{name: hangs})])
-    [warning] = warnings_in(caplog)
-    assert f"Made.{name}" in warning and f"Did you mean {event}?" in warning
+def test_misnamed_method_is_reported_with_the_nearest_event(name, event):
+    [mistake] = mistakes_in(hook(**{name: hangs}))
+    assert f"Made.{name}" in mistake and f"Did you mean {event}?" in mistake
+
+
+def test_method_of_another_framework_only_draws_a_warning(caplog):
+    class ChatBot:
+        def on_message(self, text): ...
+
+    class Relay(HookBase, ChatBot): ...
+
+    assert mistakes_in(Relay()) == []
+    assert "Relay.on_message is not a hook event" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("source", "advice"),
+    [
+        ("def on_publish(self, client, message):\n  if client.local: return True", "both allow"),
+        ("async def on_connect(self, client, packet):\n  if await f(): return True", "both allow"),
+        ("async def on_connected(self, client):\n  if client.local: return False", "use on_connect"),
+        ("def on_subscribed(self, *arguments): return False", "use on_subscribe"),
+        ("def on_publish(self, client, message):\n  if client.local: return False", None),
+        ("def on_publish(self, client, message):\n  print(message)\n  return True", None),
+        ("def on_publish(self, client, m):\n  if m.qos: return True\n  if m.retain: raise OSError", None),
+        ("def on_publish(self, client, m):\n  if m.qos: return m.retain or True", None),
+        ("def on_connected(self, client): return client.local", None),
+    ],
+)
+def test_method_that_cannot_refuse_as_meant_is_an_error(source, advice):
+    names = dict(globals())
+    exec(f"class Guard(HookBase):\n {source}", names)
+    assert [advice in each for each in mistakes_in(names["Guard"]())] == ([True] if advice else [])
 
 
 class Login(HookBase):
@@ -173,11 +211,10 @@ def passes_through(method):
         ("def on_unsubscribe(self, client, topic): return topic != 'keys'", None),
     ],
 )
-def test_object_that_is_taken_for_a_topic_is_reported(source, advice, caplog):
+def test_object_that_is_taken_for_a_topic_is_reported(source, advice):
     names = dict(globals())
     exec(f"class Guard(HookBase):\n {source}", names)
-    Broker(hooks=[names["Guard"]()])
-    assert [advice in each for each in warnings_in(caplog)] == ([True] if advice else [])
+    assert [advice in each for each in mistakes_in(names["Guard"]())] == ([True] if advice else [])
 
 
 class Opaque:
@@ -190,9 +227,10 @@ class Opaque:
 
 @pytest.mark.parametrize("event", ["on_publish", "on_publish_received", "on_subscribe", "on_auth"])
 @pytest.mark.parametrize("kind", [AsyncMock, MagicMock, Opaque])
-def test_check_that_only_warns_stops_no_start(kind, event, caplog):
-    Broker(hooks=[subclass(**{event: kind(), "on_publsh": lambda self, client, message: None})])
-    assert "Did you mean on_publish?" in caplog.text
+def test_method_that_cannot_be_inspected_hides_no_mistake(kind, event):
+    assert mistakes_in(subclass(**{event: kind()})) == []
+    [mistake] = mistakes_in(subclass(**{event: kind(), "on_publsh": lambda self, client, message: None}))
+    assert "Did you mean on_publish?" in mistake
 
 
 @run_async
@@ -209,7 +247,7 @@ async def test_mocked_method_is_called():
 
 @pytest.mark.parametrize("make", [Broker, BackgroundBroker, lambda: RemoteBroker("tcp://127.0.0.1:1")])
 @pytest.mark.parametrize(
-    ("name", "value", "warns"),
+    ("name", "value", "is_refused"),
     [
         ("on_publish", print, True),
         ("on_message", print, True),
@@ -220,14 +258,18 @@ async def test_mocked_method_is_called():
         ("author", print, False),
     ],
 )
-def test_assigned_callback_is_reported(make, name, value, warns, caplog):
-    broker = make()
-    setattr(broker, name, value)
-    assert getattr(broker, name) is value
-    assert [f"ignores an assignment to its {name};" in each for each in warnings_in(caplog)] == [True] * warns
+def test_assigned_callback_is_refused(make, name, value, is_refused):
+    with pytest.raises(AttributeError, match="never uses") if is_refused else nullcontext():
+        setattr(make(), name, value)
 
 
-def test_handlers_that_override_nothing_are_reported(caplog):
+def test_subclass_of_the_broker_can_have_callbacks():
+    class Gateway(Broker): ...
+
+    Gateway().on_alarm = print
+
+
+def test_handlers_that_override_nothing_are_reported():
     class Mixin:
         def on_connect(self, client, packet): ...
 
@@ -235,9 +277,9 @@ def test_handlers_that_override_nothing_are_reported(caplog):
 
     mistaken = WrongOrder()
     mistaken.on_publish = hangs
-    Broker(hooks=[mistaken])
-    assert "list Mixin before HookBase" in caplog.text
-    assert "on_publish is never called, because it is set on the instance" in caplog.text
+    text = " ".join(mistakes_in(mistaken))
+    assert "list Mixin before HookBase" in text
+    assert "on_publish is never called, because it is set on the instance" in text
 
 
 def subclass(**methods):
@@ -257,20 +299,19 @@ def subclass(**methods):
         ("on_auth", lambda *arguments: None, False),
     ],
 )
-def test_password_check_that_is_never_called_leads_to_the_login_function(name, method, warns, caplog):
+def test_password_check_that_is_never_called_leads_to_the_login_function(name, method, warns):
     class Base(HookBase):
         def on_auth(self, client, method, data): ...
 
-    Broker(hooks=[type("Auth", (Base,), {name: method})()])
-    assert ["@broker.login" in text for text in warnings_in(caplog)] == [True] * warns
+    mistakes = mistakes_in(type("Auth", (Base,), {name: method})())
+    assert ["@broker.login" in text for text in mistakes] == [True] * warns
 
 
 @pytest.mark.parametrize("name", ["on_authenticate", "on_login", "authenticate", "check_password"])
-def test_password_check_is_led_to_the_login_function_before_on_connect(name, caplog):
+def test_password_check_is_led_to_the_login_function_before_on_connect(name):
     """In `on_connect`, `USERS.get(packet.user_name) == packet.password` admits strangers."""
-    Broker(hooks=[subclass(**{name: lambda self, client, username, password: None})])
-    [warning] = warnings_in(caplog)
-    assert warning.index("@broker.login") < warning.index("on_connect")
+    [mistake] = mistakes_in(subclass(**{name: lambda self, client, username, password: None}))
+    assert mistake.index("@broker.login") < mistake.index("on_connect")
 
 
 def test_on_auth_that_on_connect_calls_is_not_reported(caplog):
@@ -296,6 +337,7 @@ def test_on_auth_that_on_connect_calls_is_not_reported(caplog):
         ([subclass(on_connect=lambda *_: (yield))], "Acl.on_connect cannot use yield"),
         ([subclass(on_connect=None)], "Acl.on_connect is not callable"),
         ([subclass(init=lambda self: None)], "def init(self, broker)"),
+        ([subclass(stop=lambda self, broker: None)], "def stop(self)"),
     ],
 )
 def test_hook_that_can_never_work_is_an_error(hooks, text):

@@ -34,7 +34,7 @@ def recorder(calls: list[str], name: str, *events: str) -> HookBase:
     def note(event: str) -> Any:
         def call(*args: Any) -> Any:
             calls.append(f"{name}.{event}")
-            return True if event in ASKED_AT_ONCE else args[-1]
+            return True if event in (*ASKED_AT_ONCE, "on_unsubscribe") else args[-1]
 
         return call
 

@@ -84,3 +84,15 @@ def test_block_list_refuses_its_addresses_and_admits_no_stranger():
             assert not log_in(user_name, password)
         names["BLOCKED"].add("127.0.0.1")
         assert not log_in("ann", "secret")
+
+
+def test_hooks_of_the_guide_validate_and_mask_json():
+    names = {}
+    for heading in ("Refuse a message", "Modify a message's payload, topic or properties"):
+        exec("".join(blocks_under(ROOT / "docs/python/hooks.md", heading, "python")), names)
+    with MqttBroker(hooks=[names["ValidReadings"](), names["MaskPins"]()]) as mqtt:
+        sent = [("readings/a", each) for each in ("junk", '{"celsius": "hot"}', '{"celsius": 1}')]
+        sent.append(("doors/a", '{"pin": 1234, "open": true}'))
+        publish.multiple([(*each, 1, False) for each in sent], hostname="127.0.0.1", port=mqtt.port)
+        assert mqtt.expect("doors/a").json() == {"pin": "***", "open": True}
+        assert mqtt.expect("readings/a").json() == {"celsius": 1}

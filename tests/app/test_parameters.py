@@ -1,0 +1,77 @@
+"""A parameter that is named after the topic or the sender gets that value, and never the payload."""
+
+from contextlib import nullcontext
+from functools import wraps
+from queue import SimpleQueue
+
+import pytest
+
+from broker import Broker
+from tests.app.support import application, device, start_application
+from tests.support.peer import run_async
+from tests.support.waiting import until
+
+
+def open_door(door: str, user_name: str):
+    return door, user_name
+
+
+def everything(topic, payload, client_id, username: str | None = None):
+    return topic, payload, client_id, username
+
+
+def fixed_topic(payload, topic="out"):
+    return topic, payload
+
+
+def batch(topics: list[str], user_names: list[str], payloads: list[str]):
+    return topics, user_names, payloads
+
+
+@pytest.mark.parametrize("form", ["embedded", "remote"])
+@pytest.mark.parametrize(
+    ("function", "user_name", "expected"),
+    [
+        (open_door, "guest", ("front", "guest")),
+        (open_door, None, ("front", None)),
+        (everything, "guest", ("doors/front/open", b"admin", "phone", "guest")),
+        (fixed_topic, "guest", ("out", b"admin")),
+        (batch, "guest", (["doors/front/open"], ["guest"], ["admin"])),
+    ],
+)
+@run_async
+async def test_parameter_gets_the_true_value(form, function, user_name, expected):
+    results = SimpleQueue()
+
+    @wraps(function)
+    def record(**arguments):
+        results.put(function(**arguments))
+
+    async with application(form) as (broker, app):
+        app.on("doors/{door}/open", batch=10 if function is batch else None)(record)
+        await start_application(app)
+        async with device(broker, username=user_name, identifier="phone") as client:
+            await client.publish("doors/front/open", "admin", qos=1)
+        await until(lambda: not results.empty())
+    assert results.get() == expected
+
+
+@pytest.mark.parametrize(
+    ("parameters", "advice"),
+    [
+        ("sender: str", "call it user_name or client_id"),
+        ("user", "call it user_name or client_id"),
+        ("client, message", "call it user_name or client_id"),
+        ("topic: bytes", "write topic: str"),
+        ("room_id: int", "call it room"),
+        ("rooms: float", "call it room"),
+        ("room_temperature: float", None),
+        ("user: dict", None),
+        ("topic: dict", None),
+    ],
+)
+def test_parameter_that_only_seems_to_get_the_sender_or_a_level_is_refused(parameters, advice):
+    names = {}
+    exec(f"def handle({parameters}): ...", names)
+    with pytest.raises(TypeError, match=advice) if advice else nullcontext():
+        Broker().on("rooms/{room}")(names["handle"])
