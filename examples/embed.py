@@ -11,7 +11,7 @@ from broker import Broker
 
 async def thermometer(broker: Broker) -> None:
     for celsius in (19.5, 20.0, 20.5):
-        await broker.publish("house/kitchen/temperature", f"{celsius}", qos=1, retain=True)
+        await broker.publish("house/kitchen/temperature", f"{celsius}", retain=True)
 
 
 async def main() -> None:

@@ -18,6 +18,7 @@ from broker.app.blocking import block_on
 from broker.app.calls import Host
 from broker.app.handler import Handler
 from broker.app.loops import mark_hop
+from broker.app.places import step_aside
 from broker.app.remote_calls import Caller
 from broker.app.remote_session import RemoteSession
 from broker.app.remote_subscription import RemoteSubscription, make_request
@@ -274,14 +275,15 @@ class RemoteBroker(Router):
         payload: Payload = b"",
         *,
         json: Any = ...,
-        qos: int = 0,
+        qos: int = 1,
         retain: bool = False,
         properties: Properties | None = None,
     ) -> int:
         """Like `Broker.publish`, with the permissions of this login. Also raise ConnectionError.
 
-        A message whose connection is lost is sent again, so it may arrive twice. At QoS 0 the broker
-        does not answer, so the result is 0 even if it denies the topic or has no subscriber.
+        The call waits for the broker's acknowledgement. A message whose connection is lost is sent again,
+        so it may arrive twice. With `qos=0` the broker does not answer, so the result is 0 even if it denies
+        the topic or has no subscriber.
         """
         message = build_message(topic_name, payload, qos, retain, properties, json)
         message = mark_hop(message, self._application)
@@ -294,7 +296,7 @@ class RemoteBroker(Router):
         payload: Payload = b"",
         *,
         json: Any = ...,
-        qos: int = 0,
+        qos: int = 1,
         retain: bool = False,
         properties: Properties | None = None,
     ) -> int:
@@ -315,7 +317,8 @@ class RemoteBroker(Router):
         """Like `Broker.request`. Raise ConnectionError if the broker is away when the time is up."""
         message = build_message(topic_name, payload, 1, False, properties, json)
         check_topic_name(topic_name)
-        return await self._call(lambda caller: caller.request(message, timeout, reply_topic))
+        with step_aside():
+            return await self._call(lambda caller: caller.request(message, timeout, reply_topic))
 
     def subscribe(
         self, topic_filter: str, *, qos: int = 2, retained: bool = True, maximum: int = DEFAULT_MAXIMUM

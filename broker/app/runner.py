@@ -7,11 +7,13 @@ import logging
 from collections.abc import Callable
 from contextvars import copy_context
 from dataclasses import dataclass, replace
+from functools import partial
 
 from broker.app.automatic.policy import AutomaticPolicy
 from broker.app.calls import MAX_HANGING_CALLS, Calls, Host
 from broker.app.failures import FailureLog
 from broker.app.handler import Handler
+from broker.app.places import count_requests
 from broker.app.policy import DeadLetterPolicy, FailurePolicy, Holdup, WaitPolicy
 from broker.app.reporter import Reporter
 from broker.app.schedule import Item, Schedule
@@ -21,6 +23,7 @@ from broker.errors import BrokerError
 from broker.queues.storage.lanes import UNORDERED
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import cancel_and_wait, fail, resolve, start_task
+from broker.runtime.threads import call_in_loop
 from broker.runtime.timing import monotonic, sleep
 
 log = logging.getLogger("broker.handlers")
@@ -41,6 +44,7 @@ class Running:
     items: list[Item]
     started_at: float  # on the broker's clock
     is_probe: bool
+    request_count: int = 0  # that it is waiting for
 
 
 def _has_leftovers(running: Running) -> bool:
@@ -75,6 +79,7 @@ class Runner:
         )
         self._running: dict[Running, asyncio.Task[None]] = {}
         self._hanging: dict[Running, None] = {}
+        self._requesting: set[Running] = set()
         self._has_work = asyncio.Event()
         self._is_paused = True
         self.last_call_at = 0.0
@@ -165,8 +170,17 @@ class Runner:
     def _count_places(self) -> int:
         limit = self.handler.options.concurrency
         if isinstance(limit, Default):  # a limit that was asked for may protect something
-            return limit + min(len(self._hanging), MAX_HANGING_CALLS)
+            waiting = self._hanging.keys() | self._requesting if self._requesting else self._hanging
+            return limit + min(len(waiting), MAX_HANGING_CALLS)
         return limit
+
+    def _count_requests(self, running: Running, change: int) -> None:
+        running.request_count += change
+        if running.request_count and running in self._running:
+            self._requesting.add(running)
+            self._start_calls()
+        else:
+            self._requesting.discard(running)
 
     def _start_calls(self, has_collected: bool = False) -> None:
         schedule = self.schedule
@@ -183,6 +197,8 @@ class Runner:
                 self._running[running] = start_task(self._run(running), context=self._context.copy())
 
     async def _run(self, running: Running) -> None:
+        if not self.handler.function.is_coroutine:
+            count_requests.set(partial(call_in_loop, self._loop, self._count_requests, running))
         deliveries = [delivery for _, delivery in running.items]
         lanes = dict.fromkeys(lane for lane, _ in running.items)
         if deliveries[0].crashes and self.handler.options.batch:
@@ -201,6 +217,7 @@ class Runner:
         finally:
             del self._running[running]
             self._hanging.pop(running, None)
+            self._requesting.discard(running)
         for lane in lanes:
             self.schedule.release(lane)
         if running.is_probe and not any(lane.is_stalled for lane in lanes):

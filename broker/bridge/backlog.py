@@ -229,7 +229,7 @@ class BridgeBacklog(TopicSink):
         if not (self._has_earlier_step or message.qos == 2 or message.retain):
             return
         outgoing = self._outgoing(source, message)
-        if outgoing is not None and self.takes(outgoing.qos) and self._can_retry(source, outgoing):
+        if outgoing is not None and self.takes(outgoing.qos) and self._can_retry(source, message, outgoing):
             try:
                 self._check_room(outgoing)
             except MqttError:
@@ -247,16 +247,17 @@ class BridgeBacklog(TopicSink):
             if self._record_change(message):
                 self.differences.record_change(message)
                 return message, MATCHED
-        can_retry = self._can_retry(source, outgoing)
+        can_retry = self._can_retry(source, message, outgoing)
         is_release = message.qos == 2 and source.origin == "client" and source.session is not None
         is_promised = is_release and can_retry  # `check` has accepted it at PUBLISH
         log = self._logs.get(self.name)
         try:
             if not is_promised:
                 self._check_fits(log, outgoing)
-            if log is None or is_release or source.origin == "will":
+            is_final = is_release or source.origin == "will" or message.is_unawaited
+            if log is None or is_final:
                 append = self._logs.append(self._names, outgoing, owned=is_promised)
-                append.owned = is_release or source.origin == "will"  # their senders do not try again
+                append.owned = is_final  # their senders do not try again
                 batch = append.batch
             else:
                 batch = self._logs.append_private(log, [outgoing])
@@ -326,9 +327,10 @@ class BridgeBacklog(TopicSink):
         flag = RETAIN if message.retain else ""
         return Message(topic_name, message.payload, qos, False, message.properties, flag, message.expires_at)
 
-    def _can_retry(self, source: Source, outgoing: Message) -> bool:
+    def _can_retry(self, source: Source, message: Message, outgoing: Message) -> bool:
         """Return True if a message that does not fit is refused instead of dropped."""
-        return self._may_refuse and outgoing.qos > 0 and source.origin in ("client", "program")
+        is_waiting = source.origin in ("client", "program") and not message.is_unawaited
+        return self._may_refuse and outgoing.qos > 0 and is_waiting
 
     def _check_room(self, outgoing: Message) -> None:
         self._check_fits(self.log, outgoing)

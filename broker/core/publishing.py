@@ -13,6 +13,9 @@ A refusal is of use only to a sender that can hear it and try again. The client 
 has no sender, so those messages go as far as they can. For the others, the checks come before any delivery,
 because a subscriber cannot give a message back.
 
+An *unawaited* message comes from `Broker.publish` without `qos`. Sessions keep it as they keep any QoS 1
+message, but its publisher is treated as at QoS 0: a recipient without room drops its copy.
+
 These methods run for every message, so they return an awaitable only when a hook has to wait.
 """
 
@@ -106,7 +109,7 @@ class PublishPipeline:
                 raise
             receipt = self.duplicate_receipt()
         if receipt is not MATCHED and receipt is not UNMATCHED:
-            await self.wait_for(source, receipt, message.qos)
+            await self.wait_for(source, receipt, 0 if message.is_unawaited else message.qos)
         return receipt
 
     async def wait_for(self, source: Source, receipt: Receipt, qos: int) -> None:
@@ -160,7 +163,7 @@ class PublishPipeline:
         """
         changes = self._journal.change_count
         is_refusable = source.origin in REFUSABLE_ORIGINS
-        acknowledged = is_refusable and (acknowledged or message.qos > 0)
+        acknowledged = is_refusable and (acknowledged or message.qos > 0) and not message.is_unawaited
         sinks = NO_SINKS
         if self._sinks.watch_ordinary_topics or message.topic_name[0] == "$":
             sinks = self._sinks.find(message.topic_name)
@@ -252,8 +255,8 @@ class PublishPipeline:
         if release is not None:
             release()
         if routed is not None:
-            # No sender repeats a will or a released message, so its fan-out has to survive a crash.
-            is_final = was_held or not is_refusable
+            # No sender repeats such a message, so its fan-out has to survive a crash or a failed commit.
+            is_final = was_held or not is_refusable or message.is_unawaited
             if routed.retain and not self._hook_retains:
                 distributed = self._distribute_retained(
                     source, routed, acknowledged, may_defer=not sinks, append_id=append_id, is_final=is_final

@@ -452,7 +452,8 @@ class Backlog:
         # The room may have shrunk since the message was checked, or since it got its PUBREC.
         is_released = message.qos == 2 and message.record is not None and context.cluster_limit is None
         was_admitted = reason != "queue_full" and (
-            context.queue_full == "refuse" or (is_released and session.backlog_bytes <= CLIENT_RESERVE_BYTES)
+            (context.queue_full == "refuse" and not message.is_unawaited)
+            or (is_released and session.backlog_bytes <= CLIENT_RESERVE_BYTES)
         )
         if delivery.qos and (was_admitted or queue_limits.may_overflow(session, message)):
             return True

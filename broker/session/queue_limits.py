@@ -164,6 +164,8 @@ def may_overflow(session: BacklogOwner, message: Message) -> bool:
         return message.qos == 2  # it was accepted at PUBLISH, and PUBCOMP cannot refuse it
     if context.queue_full != "slow_publishers" or session.queued_count >= maximum_count(session):
         return False
+    if message.is_unawaited:  # nothing would stop its publisher
+        return False
     return context.flow.is_consuming(session)
 
 

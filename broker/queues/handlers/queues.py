@@ -42,6 +42,10 @@ REMIND_SECONDS = 3600.0
 RECALL_SECONDS = 1.5  # for the worker's answer
 RECALL_POLL_SECONDS = 0.02
 MAX_SUCCESSORS = 100  # a client names them, and each moved message is compared with all
+SPEED_ADVICE = (
+    "make its calls quicker, use `batch`, or raise `concurrency`, which is 1 for a plain function unless you "
+    "set it. More `concurrency` or workers help only with several topics, or with order_by=False"
+)
 NO_HANDLER = "this program no longer has that handler, so new messages are no longer kept for it"
 
 
@@ -401,7 +405,9 @@ class HandlerQueues:
             )
         size = log.size * waiting // max(1, log.newest + 1 - log.oldest)
         if limit := log.retention.exceeded_limit(int(waiting / WARNING_SHARE), int(size / WARNING_SHARE)):
-            return f"{waiting} messages wait in the queue {queue}, which is more than half full ({limit})"
+            text = f"{waiting} messages wait in the queue {queue}, which is more than half full ({limit})"
+            is_working = self._is_in_use(log.name) and not forward_name(log.name)
+            return f"{text}; if its handler is too slow, {SPEED_ADVICE}" if is_working else text
         return ""
 
     def _report(self, log_name: str, text: str, now: float) -> None:
@@ -420,6 +426,5 @@ def _describe_late(log_name: str) -> str:
         return f"the forward {name} is over a minute behind; the problem list says what to change"
     return (
         f"the handler of the queue {log_name.removeprefix(QUEUE)} is over a minute behind; unless it is "
-        "catching up, make its calls quicker or use `batch`. More `concurrency` or workers help only with "
-        "several topics, or with order_by=False"
+        f"catching up, {SPEED_ADVICE}"
     )

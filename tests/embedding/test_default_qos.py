@@ -1,0 +1,136 @@
+"""`publish` without `qos` reaches a sleeping device, waits for nothing, and stays within the limits."""
+
+import asyncio
+import os
+import threading
+from contextlib import AsyncExitStack
+
+import pytest
+
+from broker import Broker, Config, Limits, MessageLogConfig, Queues, RemoteBroker
+from broker.packet.packets import Publish
+from tests.support.durable import Machine, broken_disk, failed, recovered, slow_disk
+from tests.support.made import hook
+from tests.support.peer import Peer, memory_broker, run_async
+from tests.support.waiting import TIMEOUT_SECONDS, until
+
+SESSION = {"clean_start": False, "properties": {"session_expiry_interval": 600}}
+
+
+async def fall_asleep(broker):
+    peer = Peer(broker)
+    await peer.connect("d", **SESSION)
+    await peer.subscribe("cmd/d", qos=1)
+    peer.drop()
+    await until(lambda: "d" not in broker.clients)
+
+
+async def wake_up(broker):
+    peer = Peer(broker)
+    await peer.connect("d", **SESSION)
+    return (await peer.expect(Publish)).payload
+
+
+@pytest.mark.parametrize("call", ["publish", "publish_blocking", "send", "remote"])
+@run_async
+async def test_command_waits_for_a_sleeping_device(call):
+    async with Broker(listen=["memory:", "tcp://127.0.0.1:0"]) as broker:
+        await fall_asleep(broker)
+        if call == "publish":
+            await broker.publish("cmd/d", "reboot")
+        elif call == "publish_blocking":
+            await asyncio.to_thread(broker.publish_blocking, "cmd/d", "reboot")
+        elif call == "send":
+            assert await broker.send("d", "cmd/d", "reboot")
+        else:
+            async with RemoteBroker(broker.addresses[1]) as remote:
+                await remote.publish("cmd/d", "reboot")
+        assert await wake_up(broker) == b"reboot"
+
+
+@run_async
+async def test_command_is_stored_although_nothing_waits_for_that(tmp_path):
+    async with Machine(tmp_path) as machine:
+        await fall_asleep(machine.broker)
+        await machine.broker.publish("cmd/d", "reboot")
+        await machine.kill()
+        assert await wake_up(machine.broker) == b"reboot"
+
+
+@pytest.mark.parametrize("disk", ["slow", "full"])
+@run_async
+async def test_disk_neither_delays_nor_refuses_the_call(disk, tmp_path):
+    broker = memory_broker(store=tmp_path / "db")
+    handled = []
+
+    @broker.on("cmd/d")
+    async def record(text: str):
+        handled.append(text)
+
+    async with broker:
+        await fall_asleep(broker)
+        async with AsyncExitStack() as stack:
+            if disk == "slow":
+                await stack.enter_async_context(slow_disk(broker))
+            else:
+                stack.enter_context(broken_disk(broker))
+                await broker.publish("other", "x", retain=True)
+                await failed(broker)
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                await broker.publish("cmd/d", "reboot", retain=True)
+            await until(lambda: handled or disk == "full")
+        await recovered(broker)
+        assert await wake_up(broker) == b"reboot"
+        assert (await broker.get_retained("cmd/d")).payload == b"reboot"
+
+
+@run_async
+async def test_message_log_that_cannot_sync_drops_at_its_limit(tmp_path, monkeypatch):
+    go_on = threading.Event()
+    settings = MessageLogConfig(path=str(tmp_path), maximum_records=10)
+    async with memory_broker(Config(message_log=settings)) as broker:
+        for name in ("fsync", "fdatasync"):
+            monkeypatch.setattr(os, name, lambda _: go_on.wait(2 * TIMEOUT_SECONDS), raising=False)
+        try:
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                for number in range(1000):
+                    await broker.publish("t", number)
+        finally:
+            go_on.set()
+
+
+@pytest.mark.parametrize(
+    "hooks", [[], [hook(on_publish_deliver=lambda _, message: message.with_(topic="u"))]]
+)
+@run_async
+async def test_subscriber_that_hangs_drops_at_its_limit(hooks):
+    dropped = []
+    counter = hook(on_dropped=lambda client_id, message, reason: dropped.append(reason))
+    config = Config(limits=Limits(maximum_queued_bytes=100_000))
+    async with memory_broker(config, hooks=[*hooks, counter]) as broker:
+        peer = Peer(broker)
+        await peer.connect("hung")
+        await peer.subscribe("t", qos=1)
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            for _ in range(1000):
+                await broker.publish("t", bytes(1000))
+        assert dropped.count("queue_full") >= 900
+
+
+@run_async
+async def test_full_queue_of_a_handler_does_not_stop_live_subscribers():
+    broker = memory_broker(Config(queues=Queues(maximum_messages=5)))
+    go_on = asyncio.Event()
+
+    @broker.on("t")
+    async def wait():
+        await go_on.wait()
+
+    async with broker:
+        messages = broker.subscribe("t")
+        try:
+            for number in range(20):
+                await broker.publish("t", number)
+        finally:
+            go_on.set()
+        assert messages.waiting_count == 20
