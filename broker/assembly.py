@@ -290,7 +290,7 @@ def build_core(
         drop_reporter=drop_reporter,
         flush_pending=flush_pending,
     )
-    access.devices.events = DeviceEvents(publishing, tree, sinks, wall)
+    access.devices.events = DeviceEvents(publishing, tree, sinks, wall, clock)
     core = MqttState(
         limit_properties=limit_properties(config.limits),
         config=config,

@@ -153,6 +153,7 @@ class Caller(JobPublisher):
         for subscription in self._subscriptions:
             subscription.close()
         await asyncio.gather(*self._subscriptions.values())
+        await self.requests.close()
         await cancel_and_wait(self._tasks)
         await super().close()
 

@@ -5,25 +5,38 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
+from typing import Any
 
 from broker.app.reply_turns import Inbox, Interrupted, ReplyTurns
 from broker.embedding.arguments import check_text
-from broker.errors import ReasonCode
+from broker.errors import BrokerError, ReasonCode
 from broker.hook.login import REPLY_PREFIX
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
-from broker.runtime.futures import resolve
+from broker.runtime.futures import cancel_and_wait, resolve, start_task
 from broker.runtime.locks import KeyedLocks
+from broker.runtime.timing import sleep
 from broker.topic.name import check_topic_name
 
 DEFAULT_TIMEOUT_SECONDS = 10.0
 ROUNDING_SECONDS = 0.01  # a request expires in whole seconds, rounded down so that no device acts on it late
 MAX_TIMEOUT_SECONDS = 2**32 - 1  # the largest Message Expiry Interval
+# Of a request's time, for which it still expects its answer afterwards. A retry needs the rest of its own.
+LATE_SHARE = 0.5
 NO_ANSWER_ADVICE = (
-    "; with topic permissions, the device must be allowed to write $reply/# and a RemoteBroker to read it, "
-    "and an MQTT 3 device needs reply_topic="
+    "; an MQTT 3 device needs reply_topic=. With an ACL file, a token or may_publish, the device must be "
+    "allowed to write $reply/#, and a RemoteBroker to read it"
 )
+UNSENT_ADVICE = "; it was not sent, because an earlier request on that reply_topic still had its turn"
+
+
+@dataclass(slots=True)
+class Request:
+    message: Message
+    deadline: float  # in the event loop's time
+    has_turn: bool = False
 
 
 class Requests:
@@ -38,7 +51,9 @@ class Requests:
         self._inbox = inbox
         self._publish = publish
         self._prefix = f"{REPLY_PREFIX}{os.urandom(8).hex()}/"
-        self._waiting: dict[str, asyncio.Future[Message]] = {}  # by the topic of the answer
+        # The Correlation Data and the answer of each request, by the topic of the answer.
+        self._waiting: dict[str, tuple[bytes, asyncio.Future[Message]]] = {}
+        self._late_waits: set[asyncio.Task[None]] = set()
         self._own_turns = KeyedLocks()
         self._shared_turns = ReplyTurns(inbox, publish)
 
@@ -46,8 +61,17 @@ class Requests:
         return response_topic in self._waiting
 
     def receive(self, message: Message) -> None:
-        resolve(self._waiting.get(message.topic_name), message)
+        expected, answer = self._waiting.get(message.topic_name, (b"", None))
+        named = message.properties.get("correlation_data")
+        if not named or named == expected or message.topic_name.startswith(self._prefix):
+            resolve(answer, message)
         self._shared_turns.receive(message)
+
+    async def close(self) -> None:
+        """Stop waiting for late answers."""
+        if self._late_waits:
+            await sleep(0)  # a task that is cancelled before its first step would not give up its turn
+        await cancel_and_wait(list(self._late_waits))
 
     async def request(self, message: Message, timeout: float, reply_topic: str | None) -> Message:
         """Implement `Broker.request`."""
@@ -60,40 +84,61 @@ class Requests:
             check_topic_name(reply_topic)
             if reply_topic == message.topic_name:
                 raise ValueError("reply_topic must differ from the topic, or the request would answer itself")
+        request = Request(message, asyncio.get_running_loop().time() + timeout)
         try:
-            async with asyncio.timeout(timeout) as deadline:
+            async with asyncio.timeout_at(request.deadline) as limit:
                 while True:
                     with suppress(Interrupted):
-                        return await self._ask(message, deadline.when() or 0, reply_topic)
+                        return await self._ask(request, reply_topic)
         except TimeoutError:
-            if not deadline.expired():
+            if not limit.expired():
                 raise
-            advice = "" if reply_topic else NO_ANSWER_ADVICE
+            advice = NO_ANSWER_ADVICE
+            if reply_topic is not None:
+                advice = "" if request.has_turn else UNSENT_ADVICE
             text = f"the request to {quote(message.topic_name)} got no answer within {timeout:g} s{advice}"
             raise TimeoutError(text) from None
 
-    async def _ask(self, message: Message, deadline: float, reply_topic: str | None) -> Message:
+    async def _ask(self, request: Request, reply_topic: str | None) -> Message:
+        deadline = request.deadline
         if reply_topic is None:
             await self._inbox.listen(self._prefix + "+")
-            return await self._exchange(message, deadline, self._prefix + os.urandom(12).hex())
-        async with self._own_turns.lock(reply_topic), self._shared_turns.take(reply_topic):
+            return await self._exchange(request.message, deadline, self._prefix + os.urandom(12).hex())
+        async with AsyncExitStack() as turn:
+            await turn.enter_async_context(self._own_turns.lock(reply_topic))
+            await turn.enter_async_context(self._shared_turns.take(reply_topic))
+            request.has_turn = True
+            turn.callback(self._inbox.ignore, reply_topic)
+            await self._inbox.listen(reply_topic)
+            late_until = deadline + LATE_SHARE * (deadline - asyncio.get_running_loop().time())
+            exchange = start_task(self._exchange(request.message, deadline, reply_topic))
             try:
-                await self._inbox.listen(reply_topic)
-                return await self._exchange(message, deadline, reply_topic)
-            finally:
-                self._inbox.ignore(reply_topic)
+                return await asyncio.shield(exchange)
+            except asyncio.CancelledError:
+                task = start_task(self._await_late_answer(turn.pop_all(), exchange, late_until))
+                self._late_waits.add(task)
+                task.add_done_callback(self._late_waits.discard)
+                raise
+
+    async def _await_late_answer(
+        self, turn: AsyncExitStack, exchange: asyncio.Task[Message], until: float
+    ) -> None:
+        """Keep the turn after a timeout or a cancellation, so that the next request gets its own answer."""
+        with suppress(BrokerError, OSError):  # TimeoutError is an OSError
+            async with turn, asyncio.timeout_at(until):
+                await exchange
 
     async def _exchange(self, message: Message, deadline: float, topic_name: str) -> Message:
         """Call this when connected and subscribed, so that the expiry counts only the time that is left."""
         loop = asyncio.get_running_loop()
-        properties = {
+        properties: dict[str, Any] = {
             "correlation_data": os.urandom(12).hex().encode(),
             "message_expiry_interval": max(1, int(deadline - loop.time() + ROUNDING_SECONDS)),
             **message.properties,
             "response_topic": topic_name,
         }
         answer: asyncio.Future[Message] = loop.create_future()
-        self._waiting[topic_name] = answer
+        self._waiting[topic_name] = (properties["correlation_data"], answer)
         try:
             if (
                 await self._publish(message.with_(properties=properties))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
+from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
 from broker.core.denials import MAX_TEXT_CHARACTERS, Denials
@@ -14,6 +15,7 @@ from broker.runtime.bounded import BoundedCache
 MAX_REGULAR: Final = 20_000
 MAX_VISITORS = 5_000
 REGULAR_SECONDS: Final = 60  # a first connection of this length makes a client a regular
+UNKNOWN_TIME: Final = inf
 
 
 class Visit(NamedTuple):
@@ -95,7 +97,17 @@ class EventPublisher(Protocol):
     @property
     def are_wanted(self) -> bool: ...
 
+    def has_lasting_reader(self, client_id: str) -> bool: ...
+
     def publish(self, state: str, client_id: str, visit: Visit, **details: object) -> None: ...
+
+
+class OnlineRecorder(Protocol):
+    """Stores who is connected, so that the start after a crash can announce them."""
+
+    def record_arrival(self, client_id: str, visit: Visit) -> None: ...
+
+    def record_departure(self, client_id: str) -> None: ...
 
 
 class Devices:
@@ -109,6 +121,7 @@ class Devices:
         # By ClientID, the messages left unacknowledged by a last connection that may have got too many.
         self.floods: BoundedCache[str, int] = BoundedCache(MAX_VISITORS, MAX_TEXT_CHARACTERS)
         self.events: EventPublisher | None = None  # set once the pipeline exists
+        self.recorder: OnlineRecorder | None = None  # set if there is a store
 
     def record_refusal(self, client_id: str, message: Message, error: MqttError) -> None:
         if error.reason == ReasonCode.NOT_AUTHORIZED:
@@ -132,17 +145,25 @@ class Devices:
         self.denied_writes.resolve(client_id)
         self.denied_reads.resolve(client_id)
         if self.events is not None and self.events.are_wanted:
-            self.events.publish("online", client_id, describe())
+            visit = describe()
+            if self.recorder is not None:
+                self.recorder.record_arrival(client_id, visit)
+            self.events.publish("online", client_id, visit)
 
     def report_lost(self, client_id: str, user_name: str | None, reason: str) -> None:
         """Announce the end of a connection of which this broker knows nothing else."""
-        if self.events is not None and self.events.are_wanted:
-            visit = Visit(user_name, "", 0, 0, 0, 0)
-            self.events.publish("offline", client_id, visit, ended_by="server", reason=reason)
+        self.announce_departure(client_id, Visit(user_name, "", 0, UNKNOWN_TIME, 0, 0), 0, "server", reason)
 
     def leave(self, client_id: str, visit: Visit, ended_by: str, reason: str) -> None:
         now = self._clock()
         self.history.record(client_id, visit, now, ended_by, reason)
+        self.announce_departure(client_id, visit, now, ended_by, reason)
+
+    def announce_departure(
+        self, client_id: str, visit: Visit, now: float, ended_by: str, reason: str
+    ) -> None:
+        if self.recorder is not None:
+            self.recorder.record_departure(client_id)
         if self.events is not None and self.events.are_wanted:
             self.events.publish(
                 "offline",

@@ -12,7 +12,8 @@ from broker.store.journal import Journal
 # These notes have limits of their own, and take no room from messages.
 DEVICES_PREFIX = "$devices/"
 DELETED_STREAMS_PREFIX = "$deleted-streams/"
-UNCOUNTED_PREFIXES = (DEVICES_PREFIX, DELETED_STREAMS_PREFIX)
+ONLINE_PREFIX = "$online/"
+UNCOUNTED_PREFIXES = (DEVICES_PREFIX, DELETED_STREAMS_PREFIX, ONLINE_PREFIX)
 
 
 @dataclass(slots=True)

@@ -114,7 +114,9 @@ async def test_request_without_an_answer_times_out(form):
         with pytest.raises(TimeoutError, match="no client or handler has subscribed to 'cmd/pump'"):
             await app.request("cmd/pump", timeout=3600)
         await pump.subscribe("cmd/pump")
-        with pytest.raises(TimeoutError, match=r"no answer within 0\.05 s.*\$reply/#.*reply_topic="):
+        with pytest.raises(
+            TimeoutError, match=r"no answer within 0\.05 s.*reply_topic=.*an ACL file.*\$reply/#"
+        ):
             await app.request("cmd/pump", timeout=0.05)
 
 
@@ -163,3 +165,67 @@ async def test_client_cannot_make_a_handler_publish_to_the_topics_of_others(resp
         await pump.publish("acme/ask", qos=1, properties=properties)
         await until(lambda: calls)
     assert ("answer" in [each.text async for each in answers]) == is_answered
+
+
+def copy_correlation(request):
+    properties = Properties(PacketTypes.PUBLISH)
+    properties.CorrelationData = request.properties.CorrelationData
+    return properties
+
+
+@FORMS
+@run_async
+async def test_answer_that_names_another_request_is_skipped(form):
+    async with application(form) as (broker, app), device(broker) as pump:
+        await pump.subscribe("cmd", 1)
+        requests = []
+        for text in "AB":
+            asking = asyncio.create_task(app.request("cmd", text, reply_topic="state", timeout=60))
+            requests.append(await receive(pump))
+            for request in requests:  # A is answered twice
+                await pump.publish("state", request.payload, qos=1, properties=copy_correlation(request))
+            assert (await asking).text == text
+
+
+@FORMS
+@run_async
+async def test_cancelled_request_keeps_its_turn_until_its_answer_comes(form):
+    async with application(form) as (broker, app), device(broker, aiomqtt.ProtocolVersion.V311) as pump:
+        await pump.subscribe("cmd", 1)
+        first = asyncio.create_task(app.request("cmd", "A", reply_topic="state", timeout=600))
+        await receive(pump)
+        first.cancel()
+        await asyncio.wait([first])
+        with pytest.raises(TimeoutError, match="not sent"):
+            await app.request("cmd", "unsent", reply_topic="state", timeout=0.3)
+        second = asyncio.create_task(app.request("cmd", "B", reply_topic="state", timeout=60))
+        await pump.publish("state", "A", qos=1)
+        await pump.publish("state", (await receive(pump)).payload, qos=1)
+        assert (await second).text == "B"
+
+
+@FORMS
+@run_async
+async def test_lost_command_does_not_block_the_next_request(form):
+    async with application(form) as (broker, app), device(broker, aiomqtt.ProtocolVersion.V311) as pump:
+        await pump.subscribe("cmd", 1)
+        with pytest.raises((TimeoutError, ConnectionError)):
+            await app.request("cmd", "lost", reply_topic="state", timeout=0.3)
+        second = asyncio.create_task(app.request("cmd", "B", reply_topic="state", timeout=60))
+        while (await receive(pump)).payload != b"B":
+            pass
+        await pump.publish("state", "B", qos=1)
+        assert (await second).text == "B"
+
+
+@FORMS
+@run_async
+async def test_stop_ends_the_wait_for_a_late_answer(form):
+    before = asyncio.all_tasks()
+    async with application(form) as (broker, app):
+        requests = broker.subscribe("cmd")
+        asking = asyncio.create_task(app.request("cmd", reply_topic="state", timeout=600))
+        await anext(requests)
+        asking.cancel()
+        await asyncio.wait([asking])
+    await until(lambda: asyncio.all_tasks() == before)

@@ -45,6 +45,7 @@ UNNEEDED_NOTES = (
     "$clock",
     "$cursors",
     "$devices",
+    "$online",
     "$queue-clients",
     "$cable-redis",
     "$store",
