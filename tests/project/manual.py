@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-JOURNEYS = ["home-assistant", "factory", "history", "fastapi", "django", "sensor-data"]
+JOURNEYS = ["home-assistant", "factory", "history", "fastapi", "commands", "django", "sensor-data"]
 
 
 def blocks(path: Path, language: str) -> list[str]:
