@@ -18,7 +18,7 @@ import devices
 from fastapi import FastAPI, HTTPException
 from pydantic import BaseModel
 
-from broker import Broker, RemoteBroker, TopicNameInvalid
+from broker import Broker, Message, RemoteBroker, TopicNameInvalid
 
 broker: Broker | RemoteBroker
 if "MQTT_URL" in os.environ:
@@ -39,10 +39,10 @@ class Command(BaseModel):
 
 # The default policy sets aside one tenant's junk, and keeps all readings during an outage of the database.
 @broker.on("{tenant}/{device}/reading")
-def save(tenant: str, device: str, reading: Reading) -> None:
-    """A message can come again after a crash, so the device's number makes the row unique."""
-    row = (tenant, device, reading.number, reading.value)
-    devices.query("INSERT INTO reading VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING", *row)
+def save(tenant: str, device: str, reading: Reading, message: Message) -> None:
+    """A message can come again after a crash. The device's number is no key, because a reboot resets it."""
+    row = (message.id, message.received_at.timestamp(), tenant, device, reading.number, reading.value)
+    devices.query("INSERT INTO reading VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING", *row)
 
 
 @asynccontextmanager
@@ -57,7 +57,7 @@ app = FastAPI(lifespan=lifespan)
 
 @app.get("/tenants/{tenant}/readings")
 def list_readings(tenant: str) -> list[tuple[str, int, float]]:
-    sql = "SELECT device, number, value FROM reading WHERE tenant = ? ORDER BY number DESC LIMIT 100"
+    sql = "SELECT device, number, value FROM reading WHERE tenant = ? ORDER BY time DESC LIMIT 100"
     return devices.query(sql, tenant)
 
 

@@ -16,7 +16,7 @@ from broker import Permissions
 IS_POSTGRESQL = "PGDATABASE" in os.environ
 TABLES = [
     "device (name TEXT PRIMARY KEY, tenant TEXT, salt BYTEA, hash BYTEA)",
-    "reading (tenant TEXT, device TEXT, number BIGINT, value FLOAT, PRIMARY KEY (tenant, device, number))",
+    "reading (id TEXT PRIMARY KEY, time FLOAT, tenant TEXT, device TEXT, number BIGINT, value FLOAT)",
 ]
 
 

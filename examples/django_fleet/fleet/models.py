@@ -5,6 +5,4 @@ class Reading(models.Model):
     device = models.CharField(max_length=150)
     number = models.IntegerField()
     value = models.FloatField()
-
-    class Meta:
-        unique_together = ("device", "number")  # a message can come again after a crash
+    message_id = models.CharField(max_length=100, unique=True)  # a message can come again after a crash

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from django.conf import settings
 from django.contrib.auth import authenticate
 
-from broker import BackgroundBroker, Permissions
+from broker import BackgroundBroker, Message, Permissions
 from fleet.models import Reading
 
 broker = BackgroundBroker(listen=settings.MQTT_LISTEN, store="broker.db")
@@ -27,7 +27,6 @@ def login(user_name: str, password: str) -> Permissions | None:
 
 
 @broker.on("devices/{device}/reading")
-def save(device: str, measurement: Measurement) -> None:
-    Reading.objects.get_or_create(
-        device=device, number=measurement.number, defaults={"value": measurement.value}
-    )
+def save(device: str, measurement: Measurement, message: Message) -> None:
+    fields = {"device": device, "number": measurement.number, "value": measurement.value}
+    Reading.objects.get_or_create(message_id=message.id, defaults=fields)

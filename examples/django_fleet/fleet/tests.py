@@ -16,6 +16,12 @@ class FleetTests(TransactionTestCase):  # handlers have their own connections, w
         response = self.client.get("/devices/pump-7/readings")
         self.assertEqual(response.json(), {"readings": [{"number": 1, "value": 21.5}]})
 
+    def test_device_can_count_from_one_again(self):
+        for value in (21.5, 22.5):
+            self.mqtt.publish("devices/pump-7/reading", json={"number": 1, "value": value})
+        self.mqtt.wait_for_handlers()
+        self.assertEqual(Reading.objects.count(), 2)
+
     def test_view_sends_a_command(self):
         self.client.post("/devices/pump-7/restart")
         self.mqtt.expect("cmd/pump-7", json={"restart": True})

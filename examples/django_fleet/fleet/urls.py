@@ -13,7 +13,7 @@ def list_readings(request: HttpRequest, device: str) -> HttpResponse:
 
 @require_POST
 def restart(request: HttpRequest, device: str) -> HttpResponse:
-    broker.publish(f"cmd/{device}", json={"restart": True}, qos=1)
+    broker.publish(f"cmd/{device}", json={"restart": True})
     return HttpResponse(status=204)
 
 

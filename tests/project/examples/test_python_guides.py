@@ -96,3 +96,15 @@ def test_hooks_of_the_guide_validate_and_mask_json():
         publish.multiple([(*each, 1, False) for each in sent], hostname="127.0.0.1", port=mqtt.port)
         assert mqtt.expect("doors/a").json() == {"pin": "***", "open": True}
         assert mqtt.expect("readings/a").json() == {"celsius": 1}
+
+
+def test_fastapi_tutorial_keeps_the_readings_of_a_device_that_reboots(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    [code] = blocks_under(ROOT / "docs/tutorials/fastapi.md", "Write the service", "python")
+    names = {"__name__": "app"}
+    exec(code, names)
+    with MqttBroker(app=names["broker"], timeout=60) as mqtt:
+        for value, number in enumerate([1, 2, 1, 2, 3]):
+            mqtt.publish("devices/pump-7/reading", json={"number": number, "value": value})
+        mqtt.wait_for_handlers()
+    assert names["list_values"]("pump-7") == [0, 1, 2, 3, 4]

@@ -11,7 +11,7 @@ class Migration(migrations.Migration):
                 ("device", models.CharField(max_length=150)),
                 ("number", models.IntegerField()),
                 ("value", models.FloatField()),
+                ("message_id", models.CharField(max_length=100, unique=True)),
             ],
-            options={"unique_together": {("device", "number")}},
         ),
     )
