@@ -26,6 +26,7 @@ from broker.embedding.scalars import SCALAR_ERRORS, SCALARS, JsonFloat
 Converter = Callable[[Any], Any]
 
 MAX_SHOWN_CHARACTERS = 60
+PADDING = b" \t\r\n\0"
 JSON_LITERAL = re.compile(r"true|false|-?[0-9][0-9.eE+-]*")
 QUALIFIERS = ("Required", "NotRequired", "ReadOnly")  # of typing or typing_extensions
 PYDANTIC_TEXT_MODULES = ("pydantic.types", "pydantic.networks")
@@ -70,7 +71,9 @@ def payload_converter(annotation: Any) -> Callable[[bytes], Any]:
     if (required := _without_none(annotation)) is not annotation:
         convert = payload_converter(required)
         is_json = required not in (bytes, str)
-        return lambda data: None if not data or (is_json and data.strip() == b"null") else convert(data)
+        return lambda data: (
+            None if not data or (is_json and data.strip(PADDING) == b"null") else convert(data)
+        )
     if annotation is str:
         return _decode
     if _is_pydantic(annotation):
@@ -138,7 +141,7 @@ def _substitute(hint: Any, generic: Any) -> Any:
 
 def _decode(data: bytes) -> str:
     try:
-        return data.decode("utf-8-sig")
+        return data.rstrip(b"\0").decode("utf-8-sig")  # a C string has a terminator
     except UnicodeDecodeError:
         raise _unexpected("UTF-8 text", data) from None
 
@@ -166,7 +169,8 @@ def _with_plain_floats(value: Any) -> Any:
 
 
 def _convert_json(convert: Converter, data: bytes, parse_float: Converter | None = None) -> Any:
-    text = data.rstrip(b"\0") if data[-2:] in (b"}\0", b"]\0") else data  # a C string
+    stripped = data.rstrip(b"\0")  # a C string has a terminator
+    text = data if b"\0" in stripped else stripped  # but in UTF-16, the last zero is part of a character
     try:
         try:
             value = json.loads(text, parse_float=parse_float)

@@ -3,6 +3,9 @@
 A call needs a *turn*, of which there are few, and a *thread*, of which there are some more. It keeps both
 when its client leaves, or hanging up would let a guesser run more hashes at once. A call that takes too long
 gives up its turn, so that other logins go on. It keeps its thread, so a table lock holds few connections.
+
+A device that tries again waits for its earlier call, so it takes one thread. One that has a new ClientID each
+time is known only by its user name, which a whole fleet may share. Such a name gets a part of the threads.
 """
 
 from __future__ import annotations
@@ -15,13 +18,17 @@ from typing import Any
 
 from broker.app.threads import HandlerThreads
 from broker.core.service import Problem, Service
-from broker.runtime.diagnostics import LogLimiter
+from broker.errors import MqttError, ReasonCode
+from broker.runtime.diagnostics import LogLimiter, quote
+from broker.runtime.futures import resolve
 from broker.runtime.slots import Slots
 
 log = logging.getLogger("broker.auth")
 
 TURNS = 4
 SPARE_THREADS = 4
+
+Device = tuple[str, str]  # a user name and a ClientID
 
 
 class LoginThreads(Service):
@@ -33,7 +40,8 @@ class LoginThreads(Service):
         self._name = name
         self._thread_count = TURNS + hash_threads + SPARE_THREADS
         self._warnings = LogLimiter(log)
-        self._overdue: set[asyncio.Future[Any]] = set()
+        self._calls: dict[Device, asyncio.Future[None]] = {}  # each is done when its call has ended
+        self._overdue: set[Device] = set()
 
     async def load(self) -> None:
         """Begin afresh, because each start may use another event loop."""
@@ -41,7 +49,8 @@ class LoginThreads(Service):
         self._turns = Slots(TURNS)
         self._hash_turns = Slots(self._hash_threads)
         self._free_threads = Slots(self._thread_count)
-        self._overdue.clear()
+        self._calls = {}
+        self._overdue = set()
 
     async def stop(self) -> None:
         self._threads.stop()
@@ -57,14 +66,34 @@ class LoginThreads(Service):
             "give its database or service a timeout"
         )
 
-    async def run(self, function: Callable[[], Any], *, is_hashing: bool) -> Any:
+    def _check_not_hanging(self, device: Device) -> None:
+        user_name = device[0]
+        count = sum(name == user_name for name, _ in self._overdue) if user_name else 0
+        if device in self._overdue or count >= SPARE_THREADS:
+            text = f"an earlier call of {self._name} for {quote(user_name)} has not returned"
+            raise MqttError(text, ReasonCode.SERVER_BUSY)
+
+    async def run(self, function: Callable[[], Any], *, device: Device, is_hashing: bool) -> Any:
         """Return the result of *function*. Once it has started, it goes on even if this is cancelled."""
         turns = self._hash_turns if is_hashing else self._turns
         free_threads = self._free_threads
+        calls = self._calls
+        overdue = self._overdue
+        while device in calls:
+            self._check_not_hanging(device)
+            await asyncio.wait([calls[device]])
+        calls[device] = asyncio.get_running_loop().create_future()
+
+        def end_call() -> None:
+            overdue.discard(device)
+            resolve(calls.pop(device))
+
         with ExitStack() as undo:
+            undo.callback(end_call)
             for slots in (turns, free_threads):
                 await slots.acquire()
                 undo.callback(slots.release)
+            self._check_not_hanging(device)
             _, outcome = self._threads.submit(function)
             undo.pop_all()
         has_turn = True
@@ -73,12 +102,12 @@ class LoginThreads(Service):
             nonlocal has_turn
             has_turn = False
             turns.release()
-            self._overdue.add(outcome)
+            overdue.add(device)
             self._warnings.log(logging.WARNING, "overdue", len(self._overdue), "%s", self._describe_overdue())
 
         def finish(_: object) -> None:
             timer.cancel()
-            self._overdue.discard(outcome)
+            end_call()
             free_threads.release()
             if has_turn:
                 turns.release()

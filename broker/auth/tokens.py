@@ -45,6 +45,18 @@ def secret_key(secret: str) -> Key:
     return secret.encode(errors="surrogateescape"), HMAC_ALGORITHMS
 
 
+def _bind_key(key: Key, token: str | bytes) -> Any:
+    """Return the key for the token's algorithm, if it allows that. PyJWT deprecates raw keys from 2.16 on."""
+    material, algorithms = key
+    key_type = getattr(jwt, "Key", None)
+    if key_type is None:
+        return material
+    algorithm = jwt.get_unverified_header(token).get("alg")
+    if algorithm not in algorithms:
+        raise jwt.InvalidAlgorithmError("the key is not for this algorithm")
+    return key_type.load(material, algorithm)
+
+
 def verify_token(
     token: str | bytes, keys: Iterable[Key], settings: JwtAuth | None = None
 ) -> VerifiedToken | None:
@@ -58,7 +70,8 @@ def verify_token(
         try:
             claims = jwt.decode(
                 token,
-                *key,
+                _bind_key(key, token),
+                key[1],
                 options=options,
                 issuer=(settings and settings.issuer) or None,
                 leeway=leeway,

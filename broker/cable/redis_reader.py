@@ -87,6 +87,10 @@ class RedisReader:
                 retry=Retry(NoBackoff(), 0),  # a hidden retry would skip the entries of a lost reply
                 protocol=2,
             )
+            pool.connection_kwargs["protocol"] = 2  # whatever the URL says, because its replies differ
+            pool.connection_class(**pool.connection_kwargs)  # checks the options, without connecting
+        except (TypeError, RedisError):
+            raise ConfigError("cable.redis_url has an unknown or invalid option after its `?`") from None
         except ValueError:  # its text may contain a part of the password
             raise ConfigError("cable.redis_url is invalid; expected redis://:PASSWORD@HOST:PORT/DB") from None
         # The hub's limit is at most this one, and in a cluster it is not known before the start.

@@ -69,7 +69,7 @@ def salvage(args: argparse.Namespace) -> int:
 def backup(args: argparse.Namespace) -> int:
     """Write a consistent copy of FILE to NEWFILE. The broker may be running."""
     from broker.cli.backup import flush_broker
-    from broker.operations.installation.locations import SOCKET_SUFFIX
+    from broker.config.paths import SOCKET_SUFFIX
 
     notes = []
     if os.path.exists(args.file + SOCKET_SUFFIX):

@@ -40,10 +40,14 @@ ROUNDED_NUMBER = re.compile(r"\d([.,]\d+)?E\+\d+")
 # Spreadsheets translate their errors, but keep the form: #N/A, #¡VALOR!, #DIV/0!, #NOM ?, ### and Err:502.
 ERROR_NAME = re.compile(r"#[¡¿]?[^\W\d](?:[^\W\d]|[/. ])*+0?\s?[!?]?|##+")
 ERROR_NUMBER = re.compile(r"[^\W\d]+\.?\s?:\s?5\d\d")
+MONTH = (
+    "(jan(uary)?|feb(ruary)?|mar(ch)?|apr(il)?|may|june?|july?|aug(ust)?|sep(t|tember)?|oct(ober)?"
+    "|nov(ember)?|dec(ember)?)"
+)
 # What a spreadsheet would take for a formula, a date or a truth value, or would change as a number.
 NOT_TEXT = re.compile(
-    r"[-=+@'].*|true|false|(?![1-9]\d{0,10}$)\d[-\d.,/ %]*(e[-+]?\d+)?"
-    r"|(jan|feb|mar|apr|may|jun|jul|aug|sept?|oct|nov|dec)[- ]?\d+",
+    r"[-=+@'].*|true|false|(?![1-9]\d{0,10}$)[$€£¥(]?[.,]?\d[-\d.,/: %]*(e[-+]?\d+|[ap]m|[$€£¥)])?"
+    rf"|{MONTH}[-/. ]?\d[-\d.,/ ]*|\d+[-/. ]?{MONTH}[-\d.,/ ]*",
     re.IGNORECASE,
 )
 

@@ -43,8 +43,8 @@ class Http(Section):
     """A port on loopback, `HOST:PORT`, or an `http://` or `https://` URL. Empty disables the listener. The
     flag `--http` sets this."""
     socket: FilePath = ""
-    """The Unix socket for `pybroker ctl`, which only the broker's user and root can open. If empty, the
-    daemon puts it beside its store, and an embedded broker has none."""
+    """The Unix socket for `pybroker ctl`, which only the broker's user and root can open. If empty, it
+    is beside the store. An embedded broker without a store then has none."""
     token: Token = field(default="", repr=False)
     """The bearer token that grants full access. Without one, the API serves only requests from this machine,
     and only while the broker has no login."""

@@ -152,8 +152,6 @@ class DeviceRecords(Service):
             return Departure(
                 visit, core.clock(), "server", CRASH_REASON, last.connections + 1 if last else 1, first_at
             )
-        if last and last.is_brief and core.sessions.get(client_id) is None:
-            return last if any(each.of(client_id) for each in self._denials) else None
         return last
 
     def _encode(self, client_id: str, departure: Departure) -> str:

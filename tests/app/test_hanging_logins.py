@@ -20,7 +20,7 @@ BUSY = 0x89
 
 
 class Users:
-    """A login function. Calls for the user `stuck` wait until `released` is set."""
+    """A login function. Calls for a name that begins with `stuck` wait until `released` is set."""
 
     def __init__(self, is_hashing):
         self._is_hashing = is_hashing
@@ -28,7 +28,7 @@ class Users:
         self.stuck = []
 
     def check(self, user_name):
-        if user_name == "stuck":
+        if user_name.startswith("stuck"):
             self.stuck.append(user_name)
             self.released.wait(120)
         ends_at = time.thread_time() + 0.05 * self._is_hashing
@@ -53,8 +53,8 @@ def make_broker(users, hook_timeout):
     return broker
 
 
-async def log_in(broker, user_name):
-    return (await Peer(broker).connect("", user_name=user_name)).reason_code
+async def log_in(broker, user_name, client_id=""):
+    return (await Peer(broker).connect(client_id, user_name=user_name)).reason_code
 
 
 @run_async
@@ -71,12 +71,30 @@ async def test_hanging_call_costs_one_login(users, caplog):
         await until(lambda: not problems(broker))
 
 
+@pytest.mark.parametrize(("client_id", "thread_count"), [("pump", 1), ("", 4)])
+@run_async
+async def test_device_that_keeps_trying_locks_nobody_out(users, client_id, thread_count):
+    async with make_broker(users, hook_timeout=0.4) as broker:
+        while len(users.stuck) < thread_count:
+            assert await log_in(broker, "stuck", client_id) == BUSY
+        await until(lambda: f"such calls: {thread_count};" in problems(broker))
+        for _ in range(10):
+            assert await log_in(broker, "stuck", client_id) == BUSY
+        assert len(users.stuck) == thread_count
+        while await log_in(broker, "ann"):
+            pass
+        users.released.set()
+        while await log_in(broker, "stuck", client_id):
+            pass
+
+
 @run_async
 async def test_table_lock_holds_few_connections(users):
     async with make_broker(users, hook_timeout=0.4) as broker:
         await log_in(broker, "ann")
         while len(users.stuck) < 9:
-            assert set(await asyncio.gather(*(log_in(broker, "stuck") for _ in range(8)))) == {BUSY}
+            names = [f"stuck-{len(users.stuck)}-{number}" for number in range(8)]
+            assert set(await asyncio.gather(*(log_in(broker, each) for each in names))) == {BUSY}
         assert await log_in(broker, "stuck") == BUSY
         assert len(users.stuck) == 9
         await until(lambda: "(such calls: 9; with 9, all logins are refused)" in problems(broker))

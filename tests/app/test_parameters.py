@@ -5,6 +5,7 @@ from functools import wraps
 from queue import SimpleQueue
 
 import pytest
+from pydantic import BaseModel
 
 from broker import Broker
 from tests.app.support import application, device, start_application
@@ -75,3 +76,33 @@ def test_parameter_that_only_seems_to_get_the_sender_or_a_level_is_refused(param
     exec(f"def handle({parameters}): ...", names)
     with pytest.raises(TypeError, match=advice) if advice else nullcontext():
         Broker().on("rooms/{room}")(names["handle"])
+
+
+class Model(BaseModel):
+    v: int
+
+
+@pytest.mark.parametrize(
+    ("annotation", "payload", "expected"),
+    [
+        (float, b"21.5\0", 21.5),
+        (str, b"on\0\0", "on"),
+        (Model, b'{"v":1}\0', Model(v=1)),
+        (dict, b'{"v":1}\n\0', {"v": 1}),
+        (dict, '{"v":1}'.encode("utf-16"), {"v": 1}),
+        (int | None, b"null\0", None),
+        (bytes, b"on\0", b"on\0"),
+    ],
+)
+@run_async
+async def test_terminator_of_a_c_string_is_ignored(annotation, payload, expected):
+    values = []
+
+    async def save(value: annotation):
+        values.append(value)
+
+    async with Broker(listen=[]) as broker:
+        broker.on("t")(save)
+        await broker.publish("t", payload)
+        await until(lambda: values)
+    assert values == [expected]

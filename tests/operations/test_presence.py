@@ -92,3 +92,12 @@ async def test_connection_causes_no_write_for_a_live_reader(tmp_path):
         assert (await anext(events)).json()["active_at"] == pytest.approx(machine.wall.now, abs=1)
         await machine.advance(5)
         assert journal_of(machine.broker).change_count == changes
+
+
+@run_async
+async def test_restart_remembers_a_sensor_that_reported_once(tmp_path):
+    async with Machine(tmp_path, Config()) as machine:
+        (await connect(machine, "sensor")).send(Disconnect())
+        await until(lambda: not machine.broker.clients)
+        await machine.stop()
+        assert [each.client_id for each in await machine.broker.list_devices()] == ["sensor"]

@@ -10,7 +10,7 @@ from dataclasses import replace
 from broker.config import Config, load
 from broker.config.file import is_mosquitto_file
 from broker.config.loading import CONFIG_VARIABLE, is_stream, load_table, variable_name
-from broker.config.paths import IN_MEMORY
+from broker.config.paths import IN_MEMORY, SOCKET_SUFFIX
 from broker.operations.installation.files import SETTINGS, STORE
 from broker.runtime import system
 
@@ -18,7 +18,6 @@ from broker.runtime import system
 SERVICE_FOLDER = "/var/lib/pybroker"
 SERVICE_SETTINGS = "/etc/pybroker/broker.toml"
 DEFAULT_CONFIG = "PYBROKER_DEFAULT_CONFIG"  # set by an image, whose data folder may have settings
-SOCKET_SUFFIX = "-ctl"
 STORELESS_SOCKET = "ctl"
 RUNTIME_SOCKET = "/run/pybroker-{user}/ctl"  # for a daemon that has left root, and with it its state folder
 
