@@ -224,13 +224,13 @@ def test_hanging_calls_are_reported_and_make_way(app, mqtt, caplog):
         seen.append(name)
         released.wait(60)
 
-    for name in range(9):
+    for name in range(2):
         mqtt.publish(str(name))
-    mqtt.wait_until(lambda: len(seen) == 8)
+    mqtt.wait_until(lambda: len(seen) == 1)
     with pytest.raises(AssertionError, match="still busy after 0 s: save"):
         mqtt.wait_for_handlers(within=0)
     mqtt.clock.advance(61)
-    mqtt.wait_until(lambda: len(seen) == 9)
+    mqtt.wait_until(lambda: len(seen) == 2)
     released.set()
     assert "handler save has been busy with the message on '0'" in caplog.text
 

@@ -136,7 +136,7 @@ async def test_blocked_function_holds_up_neither_the_broker_nor_other_topics(for
     done = []
     async with application(form) as (broker, app):
 
-        @app.on("{name}")
+        @app.on("{name}", concurrency=2)
         def handle(name: str):
             assert name == "quick" or released.wait(60)
             done.append(name)

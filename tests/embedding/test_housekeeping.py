@@ -253,7 +253,7 @@ async def test_sys_counters_reflect_activity() -> None:
         await broker.publish("kept", b"12345678", retain=True)
         peer.drop()
         await settle(broker, "c")
-        await broker.publish("t", b"gone")
+        await broker.publish("t", b"gone", qos=0)
         await broker.publish("t", b"waits", qos=1)
         wanted = {
             "version": f"pybroker {VERSION}",

@@ -103,7 +103,7 @@ async def test_changes_to_an_offline_session_survive_a_restart(tmp_path):
         await (await connect(broker, "device", **PERSISTENT)).subscribe("old", qos=1)
         await broker.disconnect("device")
         await broker.publish("new", "retained", qos=1, retain=True)
-        assert not await broker.send("device", "direct")  # QoS 0 is not queued
+        assert not await broker.send("device", "direct", qos=0)  # QoS 0 is not queued
         assert await broker.send("device", "direct", "sent", qos=1)
         assert await broker.subscribe_client("device", "new", qos=1)
         assert [await broker.unsubscribe_client("device", "old") for _ in range(2)] == [True, False]
