@@ -1,5 +1,6 @@
 """Build the manual, and check the result."""
 
+import json
 import os
 import re
 import subprocess
@@ -53,6 +54,17 @@ def test_links_resolve_and_nothing_loads_from_other_hosts(pages):
             target = Path(os.path.normpath(path.parent / unquote(url.path))) if url.path else path
             assert target.is_file(), where
             assert not url.fragment or url.fragment in pages[target].anchors, where
+
+
+def test_search_index_puts_guides_above_rules_pages(pages):
+    site = min(pages, key=lambda path: len(path.parts)).parent
+    items = json.loads((site / "search.json").read_text())["items"]
+    found = [each["location"] for each in items if "batches" in each["title"].lower()]
+    assert found and not any("-rules" in each for each in found)
+    assert "reference/handler-rules.html#batches" in [
+        each["location"] for each in items if "Batches" in each["path"]
+    ]
+    assert "-rules" in items[-1]["location"]
 
 
 @pytest.mark.parametrize("path", API_PAGES, ids=lambda path: path.name)
