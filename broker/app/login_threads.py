@@ -28,7 +28,7 @@ log = logging.getLogger("broker.auth")
 TURNS = 4
 SPARE_THREADS = 4
 
-Device = tuple[str, str]  # a user name and a ClientID
+Device = tuple[str, object]  # a user name, and a ClientID or else a unique object
 
 
 class LoginThreads(Service):

@@ -79,15 +79,17 @@ class RedisReader:
         await self._redis.connection_pool.disconnect()
 
     def _make_client(self) -> Any:
+        address, _, query = self._hub.settings.redis_url.partition("?")
+        # An option in the URL would override the argument, and the replies of protocol 3 have another form.
+        options = [each for each in query.split("&") if not each.startswith("protocol=")]
         try:
             pool = ConnectionPool.from_url(
-                self._hub.settings.redis_url,
+                f"{address}?{'&'.join(options)}",
                 socket_timeout=SOCKET_TIMEOUT_SECONDS,
                 socket_connect_timeout=SOCKET_TIMEOUT_SECONDS,
                 retry=Retry(NoBackoff(), 0),  # a hidden retry would skip the entries of a lost reply
                 protocol=2,
             )
-            pool.connection_kwargs["protocol"] = 2  # whatever the URL says, because its replies differ
             pool.connection_class(**pool.connection_kwargs)  # checks the options, without connecting
         except (TypeError, RedisError):
             raise ConfigError("cable.redis_url has an unknown or invalid option after its `?`") from None
