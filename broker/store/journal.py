@@ -38,6 +38,8 @@ from broker.store.writer import WriterThread
 
 log = logging.getLogger("broker.store")
 
+MAX_UNAWAITED_BYTES = 32 << 20  # in batches that have not been committed
+
 SMALL_ROW_BYTES: Final = 256  # an estimate for a session or a subscription, without its names
 RETRY_SECONDS = 1.0  # between attempts while the store cannot be written
 CLOCK_RECORD_SECONDS: Final = 1.0  # the clock is stored at most this often
@@ -338,7 +340,9 @@ class Journal:
 
         A message that has been written is never postponed, because that would undo its publisher's guarantee.
         """
-        if self.failure is None and self.has_room(message.size + spare_bytes):
+        # Nothing slows the publisher of an unawaited message, and unlike a batch, postponed ones have a limit.
+        is_outrun = message.is_unawaited and self.disk.unwritten_bytes > MAX_UNAWAITED_BYTES
+        if self.failure is None and not is_outrun and self.has_room(message.size + spare_bytes):
             return False
         record: MessageRecord | None = message.record
         return self.may_postpone and (record is None or record.journal is not self or not record.id)

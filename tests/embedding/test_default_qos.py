@@ -7,11 +7,11 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from broker import Broker, Config, Limits, MessageLogConfig, Queues, RemoteBroker
+from broker import Broker, Capacity, Config, Limits, MessageLogConfig, Queues, RemoteBroker
 from broker.packet.packets import Publish
 from tests.support.durable import Machine, broken_disk, failed, recovered, slow_disk
 from tests.support.made import hook
-from tests.support.peer import Peer, memory_broker, run_async
+from tests.support.peer import Clock, Peer, memory_broker, run_async
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 SESSION = {"clean_start": False, "properties": {"session_expiry_interval": 600}}
@@ -134,3 +134,21 @@ async def test_full_queue_of_a_handler_does_not_stop_live_subscribers():
         finally:
             go_on.set()
         assert messages.waiting_count == 20
+
+
+@pytest.mark.parametrize("memory_mib", [64, 1024])
+@run_async
+async def test_loop_that_outruns_the_disk_stays_within_the_memory_limit(memory_mib, tmp_path):
+    config = Config(capacity=Capacity(maximum_bytes=memory_mib << 20))
+    dropped = []
+    counter = hook(on_dropped=lambda client_id, message, reason: dropped.append(reason))
+    count = 1500 if memory_mib == 64 else 400
+    async with memory_broker(config, hooks=[counter], store=tmp_path / "db", clock=Clock()) as broker:
+        await fall_asleep(broker)
+        async with slow_disk(broker):
+            for _ in range(count):
+                await broker.publish("cmd/d", bytes(100_000))
+        assert bool(dropped) == (memory_mib == 64)
+    async with memory_broker(config, store=tmp_path / "db") as broker:
+        [session] = await broker.list_sessions()
+        assert session.queued == count - len(dropped)

@@ -34,7 +34,7 @@ async def follow(event: str) -> list[Any]:
     async with memory_broker(hooks=[hook(**{event: note})]) as broker:
         peer = Peer(broker)
         await peer.connect("c")
-        await broker.publish("0", b"x", retain=True)
+        await broker.publish("0", b"x", qos=0, retain=True)
         await peer.subscribe("#", qos=2)
         await peer.expect(Publish)
         await broker.publish("1", b"", qos=1)

@@ -31,7 +31,7 @@ def test_actions(site, ctl):
     site.connect("b/1", "$queue/jobs")
     site.connect("a", "x/+", qos=0)
     site.publish("$queue/jobs", qos=1)
-    site.publish_all((f"t/{number}" for number in range(600)), "\x1b[2J\nü", retain=True)
+    site.publish_all((f"t/{number}" for number in range(600)), "\x1b[2J\nü", qos=0, retain=True)
     assert ctl(port, "subscriptions").splitlines() == [
         "CLIENT_ID  FILTER       QOS",
         "a          x/+          0",

@@ -14,7 +14,7 @@ def texts(site):
 
 def test_expected_drop_is_no_problem(site):
     site.connect("away", "news", offline=True)
-    site.publish_all(["news"])
+    site.publish_all(["news"], qos=0)
     assert site.get("status")["drops"] and texts(site) == []
 
 

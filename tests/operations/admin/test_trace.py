@@ -101,7 +101,7 @@ def test_topic_is_followed_across_clients_that_are_connected_already(site):
         publisher.ask(Pubrel(5))
         s.send(Pubcomp(s.ask(Pubrec(s.read().packet_id)).packet_id))
         s.ping()
-        site.publish_all(["t/1"], b"")
+        site.publish_all(["t/1"], b"", qos=0)
         s.read()
         lines = reader.lines()
     assert [line for line in lines if line.startswith("s ")] == [
