@@ -340,7 +340,7 @@ class Journal:
 
         A message that has been written is never postponed, because that would undo its publisher's guarantee.
         """
-        # Nothing slows the publisher of an unawaited message, and unlike a batch, postponed ones have a limit.
+        # Nothing slows such a publisher, and unlike a batch, the postponed messages have a limit.
         is_outrun = message.is_unawaited and self.disk.unwritten_bytes > MAX_UNAWAITED_BYTES
         if self.failure is None and not is_outrun and self.has_room(message.size + spare_bytes):
             return False
