@@ -22,6 +22,8 @@ def encode_payload(payload: Payload, value: Any = ...) -> bytes:
         return bytes(payload)
     if isinstance(payload, int | float):
         return json.dumps(payload).encode()
+    if payload is None:
+        raise TypeError('payload is None; for an empty message, which also clears a retained one, pass b""')
     raise TypeError(
         f"payload is bytes, str or a number, not {type(payload).__name__}; pass other values as json="
     )

@@ -30,3 +30,16 @@ def test_advice_about_a_dead_letter_works(flags, tmp_path, monkeypatch, caplog):
         environment = os.environ | {"PYTHONPATH": str(ROOT), "STATE_DIRECTORY": str(tmp_path / "state")}
         assert "expected JSON" in subprocess.check_output(command, env=environment, text=True)
     assert not os.path.exists("app.db-ctl")
+
+
+def test_the_program_in_this_folder_comes_before_the_default_broker(tmp_path, monkeypatch):
+    (tmp_path / "state").mkdir()
+    monkeypatch.chdir(tmp_path / "state")
+    with BackgroundBroker(port=0, store=tmp_path / "state/broker.db") as default:
+        monkeypatch.chdir(tmp_path)
+        with BackgroundBroker(port=0, store="app.db") as program:
+            default.publish("of/default", "x", retain=True)
+            program.publish("of/program", "x", retain=True)
+            command = [sys.executable, "-m", "broker", "ctl", "retained"]
+            environment = os.environ | {"PYTHONPATH": str(ROOT), "STATE_DIRECTORY": str(tmp_path / "state")}
+            assert "of/program" in subprocess.check_output(command, env=environment, text=True)
