@@ -83,7 +83,7 @@ async def test_stalled_subscriber_loses_only_qos_0_and_affects_no_other_client()
         payload = b"x" * 1000
         largest = 0
         for number in range(700):
-            await broker.publish("t/0", payload)
+            await broker.publish("t/0", payload, qos=0)
             await broker.publish(f"t/{number}", payload, qos=1)
             assert (await bystander.expect(Publish)).qos == 0
             bystander.send(Puback((await bystander.expect(Publish)).packet_id))
@@ -118,7 +118,7 @@ async def test_qos_0_for_a_blocked_socket_is_dropped_when_the_byte_budget_is_spe
         await sleeper.connect("sleeper")
         await sleeper.subscribe("t")
         for _ in range(20):
-            await broker.publish("t", b"x" * 10_000)
+            await broker.publish("t", b"x" * 10_000, qos=0)
             await turns()
         assert broker.clients["sleeper"].output.blocked
         assert broker.stats.dropped["memory"] > 0

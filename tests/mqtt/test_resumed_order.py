@@ -337,7 +337,7 @@ async def test_offline_sessions_keep_no_payloads(has_hook):
         try:
             for number in range(8):
                 for topic in TOPICS:
-                    await broker.publish(topic, bytes(500_000), retain=True)
+                    await broker.publish(topic, bytes(500_000), qos=0, retain=True)
                 await subscribe_and_leave(broker, ["r/#"], f"viewer-{number}")
                 await broker.sweep()
                 gc.collect()

@@ -159,7 +159,7 @@ async def test_waiting_messages_expire_or_are_deleted():
             await publisher.publish(topic, b"on", 1, retain=True, properties=properties)
         (await subscribe(broker)).drop()
         await settle(broker, "s")
-        await broker.publish(TOPICS[-2], b"", retain=True)
+        await broker.publish(TOPICS[-2], b"", qos=0, retain=True)
         clock.now += 11
         found = await collect(broker, await connect(broker))
     assert sorted(each.topic_name for each in found if not each.dup) == TOPICS[10:-2:2]  # ten were in flight

@@ -2,10 +2,11 @@
 
 import runpy
 import subprocess
+from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import pytest
 
-from broker import Message
 from tests.project.manual import ROOT
 from tests.support.influxdb import InfluxDb
 from tests.support.ports import free_port
@@ -45,4 +46,4 @@ def test_login_that_cannot_be_sent_rejects_no_reading(monkeypatch):
     monkeypatch.setenv("INFLUXDB_URL", f"influxdb://ann:€@127.0.0.1:{free_port()}/mqtt")
     save_point = runpy.run_path(ROOT / "examples/influxdb_router.py")["save_point"]
     with pytest.raises(UnicodeEncodeError):
-        save_point("a", "c", Message("sensors/a/c", b"21.5"))
+        save_point("a", "c", SimpleNamespace(payload=b"21.5", text="21.5", received_at=datetime.now(UTC)))
