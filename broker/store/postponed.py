@@ -1,6 +1,6 @@
 """Messages that are kept in memory because the disk has no room for them, is failing or does not answer.
 
-Their publishers have been acknowledged, but the journal has no rows for them yet, so a crash loses them.
+The journal has no rows for them yet, so a crash loses them. `store.on_failure` says which are acknowledged.
 Each belongs to a *holder*: a delivery, a session's disk queue, or the retained store. The holders take turns
 to write their messages when the disk allows it, a small step for each commit.
 """
