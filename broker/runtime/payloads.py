@@ -10,7 +10,7 @@ from typing import Any
 Payload = bytes | bytearray | memoryview | str | float
 
 
-def encode_payload(payload: Payload, value: Any = ...) -> bytes:
+def encode_payload(payload: Payload | None, value: Any = ...) -> bytes:
     """Return the bytes for the arguments `payload` and `json`. Raise TypeError."""
     if value is not ...:
         if payload not in (b"", ""):

@@ -20,7 +20,7 @@ ONE_FILE = {"pytest"}  # pages whose examples continue each other
 UNTYPED = ("spark", "sensor-data", "django")  # pages whose examples are fragments for packages without types
 
 BLOCK = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
-FILE_NAME = re.compile(r"# (\S+\.py)\n")  # an example that others import begins with its path
+FILE_NAME = re.compile(r"# (?:add to )?(\S+\.py)\n")  # begins an example that others import or continue
 
 
 def write_examples(folder):
@@ -70,7 +70,7 @@ def main():
         folder = Path(name).resolve()
         pages = write_examples(folder)
         (folder / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
-        (folder / "mypy.ini").write_text("[mypy]\n")
+        (folder / "mypy.ini").write_text("[mypy]\n[mypy-jsonschema,pandas]\nignore_missing_imports = true\n")
         environment = os.environ | {"MYPYPATH": str(ROOT)}
         processes = {
             tool: subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True)
