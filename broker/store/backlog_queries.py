@@ -11,9 +11,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from broker.store.base import DurableStore, Row, Table
-from broker.store.schema import column_names
+from broker.store.schema import BLOCK_BITS, column_names
 
 MAX_INLINE_BYTES: Final = 16 << 10  # larger contents are fetched separately, which avoids the hex encoding
+MAX_SCANNED_BLOCKS: Final = 128  # in one query, so that a sparse backlog does not delay commits
 
 
 class BacklogRow(NamedTuple):
@@ -42,7 +43,7 @@ class BacklogTotal(NamedTuple):
     cost: int
     qos_0_messages: int
     qos_0_cost: int
-    last_id: int
+    last_id: int  # of the whole table
     expires_at: float | None  # the earliest
 
 
@@ -62,20 +63,34 @@ class Span(NamedTuple):
     last_id: int
 
 
-_IN_SPAN: Final = "session = ? AND id > ? AND id <= ?"
+_IN_SPAN: Final = "session = ?1 AND id > ?2 AND id <= ?3"
 _ROWS: Final = f"""
     SELECT json_group_array(json_array(id, {", ".join(column_names(Table.BACKLOG))}))
-    FROM (SELECT * FROM backlog {{}} LIMIT ?)
+    FROM (SELECT * FROM backlog {{}} LIMIT ?4)
 """
-_OLDEST: Final = _ROWS.format(f"WHERE {_IN_SPAN} ORDER BY id")
-_EXPIRED: Final = _ROWS.format(f"INDEXED BY backlog_expiry WHERE {_IN_SPAN} AND expires_at <= ?")
+_IN_BLOCKS: Final = f"""
+    INDEXED BY backlog_order WHERE id >> {BLOCK_BITS} IN (SELECT number FROM block) AND {_IN_SPAN}
+    ORDER BY id >> {BLOCK_BITS}, id
+"""
+# The rows in the span's first blocks that are not empty, and the last of those blocks if others may follow.
+_OLDEST: Final = f"""
+    WITH RECURSIVE block(number) AS (
+        SELECT (SELECT min(id) FROM backlog WHERE id > ?2) >> {BLOCK_BITS}
+        UNION ALL
+        SELECT (SELECT min(id) FROM backlog WHERE id >= (number + 1) << {BLOCK_BITS}) >> {BLOCK_BITS}
+        FROM block WHERE number < ?3 >> {BLOCK_BITS} LIMIT {MAX_SCANNED_BLOCKS}
+    )
+    SELECT ({_ROWS.format(_IN_BLOCKS)}), CASE count(number) WHEN {MAX_SCANNED_BLOCKS} THEN max(number) END
+    FROM block
+"""
+_EXPIRED: Final = _ROWS.format(f"INDEXED BY backlog_expiry WHERE {_IN_SPAN} AND expires_at <= ?5")
 _NEXT_EXPIRY: Final = f"""
     SELECT expires_at FROM backlog INDEXED BY backlog_expiry
-    WHERE {_IN_SPAN} AND expires_at > ? ORDER BY expires_at LIMIT 1
+    WHERE {_IN_SPAN} AND expires_at > ?4 ORDER BY expires_at LIMIT 1
 """
 _TOTALS: Final = """
     SELECT *,
-        (SELECT coalesce(max(id), 0) FROM backlog WHERE session = total.session),
+        (SELECT coalesce(max(id), 0) FROM backlog),
         (SELECT min(expires_at) FROM backlog WHERE session = total.session AND expires_at IS NOT NULL)
     FROM backlog_total AS total
 """
@@ -139,7 +154,8 @@ def read_abandoned(store: DurableStore, span: Span, count: int, size: int, share
 
 def read_expired(store: DurableStore, span: Span, count: int, size: int, now: float) -> Page:
     """Like `read_oldest`, for any of the messages that have expired at store time *now*."""
-    return _with_contents(store, _select_rows(store, _EXPIRED, (*span, now, count)), span.last_id, size)
+    [(rows_json,)] = store.select(_EXPIRED, (*span, count, now))
+    return _with_contents(store, _parse_rows(rows_json), span.last_id, size)
 
 
 def find_next_expiry(store: DurableStore, span: Span, now: float) -> float | None:
@@ -149,12 +165,18 @@ def find_next_expiry(store: DurableStore, span: Span, now: float) -> float | Non
 
 
 def _scan(store: DurableStore, span: Span, count: int) -> tuple[list[BacklogRow], int]:
-    rows = _select_rows(store, _OLDEST, (*span, count))
-    return rows, rows[-1].id if len(rows) == count else span.last_id
+    """Return some of the first *count* rows, perhaps none, and the ID up to which the search has gone."""
+    [(rows_json, last_block)] = store.select(_OLDEST, (*span, count))
+    rows = _parse_rows(rows_json)
+    if len(rows) == count:
+        return rows, rows[-1].id
+    if last_block is None:
+        return rows, span.last_id
+    return rows, min(span.last_id, ((last_block + 1) << BLOCK_BITS) - 1)
 
 
-def _select_rows(store: DurableStore, sql: str, parameters: Sequence[Any]) -> list[BacklogRow]:
-    rows = _select_json(store, sql, parameters)
+def _parse_rows(rows_json: str) -> list[BacklogRow]:
+    rows = json.loads(rows_json)
     rows.sort()  # json_group_array guarantees no order
     new_row = tuple.__new__  # faster than calling BacklogRow
     return [new_row(BacklogRow, row) for row in rows]

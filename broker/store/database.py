@@ -15,6 +15,7 @@ from broker.store.schema import APPLICATION_ID, COLUMNS, FORMAT, column_names, t
 FILE_MAGIC = b"SQLite format 3\0"
 BUSY_TIMEOUT_SECONDS = 5.0  # how long another program may hold SQLite's write lock
 CACHED_STATEMENTS = 256  # each table needs one for each row count; see statements.py
+MAX_REBUILT_IN_MEMORY_BYTES = 32 << 20
 
 
 def connect(path: str, mode: str = "rwc") -> sqlite3.Connection:
@@ -55,6 +56,18 @@ class PageCount(NamedTuple):
 def count_pages(db: sqlite3.Connection) -> PageCount:
     query = "SELECT * FROM pragma_page_size, pragma_page_count, pragma_freelist_count"
     return PageCount(*db.execute(query).fetchone())
+
+
+@contextlib.contextmanager
+def allow_temporary_files(db: sqlite3.Connection) -> Iterator[None]:
+    """Let SQLite use temporary files to rebuild tables or indexes, if the store is too large for memory."""
+    [(previous,)] = db.execute("PRAGMA temp_store")
+    is_small = count_pages(db).used_bytes <= MAX_REBUILT_IN_MEMORY_BYTES
+    db.execute(f"PRAGMA temp_store = {'MEMORY' if is_small else 'FILE'}")
+    try:
+        yield
+    finally:
+        db.execute(f"PRAGMA temp_store = {previous}")
 
 
 def format_of(db: sqlite3.Connection) -> int:

@@ -168,12 +168,10 @@ class Headroom:
     def in_use(self, db: sqlite3.Connection, last_quarter: bool) -> Iterator[None]:
         """Prepare *db* for commits that did not fit at first."""
         self._may_use_last_quarter = last_quarter
-        db.execute("PRAGMA temp_store = MEMORY")  # the folder for temporary files may be on the same volume
         try:
             yield
         finally:
             self._may_use_last_quarter = False
-            db.execute("PRAGMA temp_store = DEFAULT")
             self.measure(db)
 
     @property

@@ -5,7 +5,7 @@ from __future__ import annotations
 from broker.store.base import Table
 
 APPLICATION_ID = 0x50794272  # "PyBr"
-FORMAT = 6  # PRAGMA user_version
+FORMAT = 7  # PRAGMA user_version
 
 # The BLOB columns of each table, then the others. No two tables have the same sequence of types, so
 # salvage can tell which table a page belongs to when the tree above it is lost.
@@ -86,9 +86,13 @@ ADDED_IN_FORMAT = {
 CHUNK_INDEX = "CREATE INDEX chunk_order ON chunk (log, last_offset, last_position, last_ms)"
 META_TABLE = "CREATE TABLE meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID"
 
+# A *block* is the rows whose IDs differ only in these low bits. An index that began with the session would
+# keep the end of each long backlog on a page of its own, and a commit would write all of those pages.
+BLOCK_BITS = 12
+BACKLOG_ORDER = f"CREATE INDEX backlog_order ON backlog (id >> {BLOCK_BITS}, session)"
+
 # Triggers keep a total for each session, so that a start need not read the backlogs.
 BACKLOG_INDEXES = (
-    "CREATE INDEX backlog_order ON backlog (session)",
     "CREATE INDEX backlog_content ON backlog (content)",
     "CREATE INDEX backlog_expiry ON backlog (session, expires_at) WHERE expires_at IS NOT NULL",
     "CREATE TABLE backlog_total (session INTEGER PRIMARY KEY, messages INTEGER, cost INTEGER, "
@@ -133,6 +137,7 @@ def create_statements() -> list[str]:
         META_TABLE,
         *tables,
         CHUNK_INDEX,
+        BACKLOG_ORDER,
         *BACKLOG_INDEXES,
         f"PRAGMA application_id = {APPLICATION_ID}",
         f"PRAGMA user_version = {FORMAT}",
@@ -165,8 +170,10 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
         "CREATE TABLE backlog (id INTEGER PRIMARY KEY, session INTEGER, content INTEGER, run_length INTEGER, "
         "cost INTEGER, qos INTEGER, retain INTEGER, requested INTEGER, identifiers TEXT, share TEXT, "
         "topic_name TEXT, mark TEXT, expires_at REAL)",
+        "CREATE INDEX backlog_order ON backlog (session)",
         *BACKLOG_INDEXES,
     ),
     5: (),  # earlier releases would take the lanes in a handler's cursor for damage
     6: (),  # likewise for the routed topic in `delivery.identifiers`
+    7: ("DROP INDEX backlog_order", BACKLOG_ORDER),
 }

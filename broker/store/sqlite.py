@@ -20,6 +20,7 @@ from broker.store import chunk_queries, splitting, vacuum
 from broker.store.base import REFUSING_ATTEMPTS, Batch, Fsync, LogPoint, Row, StoreClock, Table, full_error
 from broker.store.budget import DiskSpace
 from broker.store.database import (
+    allow_temporary_files,
     check_format,
     connect,
     damaged_error,
@@ -33,9 +34,9 @@ from broker.store.database import (
     translate_errors,
 )
 from broker.store.files import create_if_missing, create_scratch, file_identity, sync_folder, take_lock
-from broker.store.headroom import Headroom
+from broker.store.headroom import MIN_HEADROOM_BYTES, Headroom
 from broker.store.reopening import NO_RISKS, Risks, put_to_use
-from broker.store.schema import FORMAT, MIGRATIONS, create_statements
+from broker.store.schema import BACKLOG_ORDER, FORMAT, MIGRATIONS, create_statements
 from broker.store.statements import TRIM_LOGS, Statement, batch_statements
 from broker.store.validation import LAST_ID
 
@@ -53,6 +54,7 @@ SHRINK_PAUSE_FACTOR = 20  # a busy writer pauses for this many times as long as 
 MAX_STEP_ROWS = 8192  # of a batch that is committed in steps
 READ_ROWS = 1000
 PAGE_BYTES = 4096
+INDEXING_BYTES_PER_ROW = 48  # an entry is in the sorter's file, in the WAL and in the database
 ROWS_PER_PAGE = 32  # an estimate, for rows with neighbouring IDs
 
 RETAINED_MESSAGES = f"""
@@ -92,6 +94,7 @@ class SqliteStore:
         self._message_pages: set[int] = set()
         self._failures = 0  # batches in a row that could not be written
         self._needs_wal_rewrite = False  # a sync may have failed
+        self._migration_bytes = 0  # the free space that the current migration needs
 
     # ---- opening
 
@@ -113,6 +116,12 @@ class SqliteStore:
 
     def _with_advice(self, error: StoreError) -> StoreError:
         advice = f"the store has no headroom left: free {self._headroom.missing_bytes()} bytes on its volume"
+        if self._migration_bytes:
+            needed = self._migration_bytes + MIN_HEADROOM_BYTES
+            advice = (
+                f"the upgrade to store format {FORMAT} needs {needed} free bytes on the store's volume, "
+                "and half as many in the folder for temporary files (TMPDIR)"
+            )
         return StoreError(f"{error}; {advice}", full=True)
 
     def _open(self) -> StoreClock | None:
@@ -168,6 +177,8 @@ class SqliteStore:
         db.execute("PRAGMA wal_autocheckpoint = 0")  # automatic checkpoints hide their errors
         # Some builds overwrite freed pages, so that a deletion would need its own size in the WAL.
         db.execute("PRAGMA secure_delete = FAST").fetchone()
+        # A statement keeps a copy of the pages that it changes. statements.py keeps that small.
+        db.execute("PRAGMA temp_store = MEMORY")
         db.execute("PRAGMA user_version").fetchone()  # the first read creates the WAL
         sync_folder(self.path)
         self._folder_changed = self._folder_time()
@@ -219,11 +230,16 @@ class SqliteStore:
     def _migrate(self, db: sqlite3.Connection) -> None:
         for version in range(format_of(db) + 1, FORMAT + 1):
             log.info("%s: upgrading from store format %d to %d", self.path, version - 1, version)
-            db.execute("BEGIN IMMEDIATE")
-            for statement in MIGRATIONS[version]:
-                db.execute(statement)
-            db.execute(f"PRAGMA user_version = {version}")
-            db.execute("COMMIT")
+            if BACKLOG_ORDER in MIGRATIONS[version]:
+                [(rows,)] = db.execute("SELECT count(*) FROM backlog")
+                self._migration_bytes = rows * INDEXING_BYTES_PER_ROW
+            with allow_temporary_files(db), db:  # the connection rolls back after an error
+                db.execute("BEGIN IMMEDIATE")
+                for statement in MIGRATIONS[version]:
+                    db.execute(statement)
+                db.execute(f"PRAGMA user_version = {version}")
+                db.execute("COMMIT")
+        self._migration_bytes = 0
 
     # ---- reading
 

@@ -48,8 +48,10 @@ def batch_statements(batch: Batch, probe: bool = False) -> Iterator[Statement]:
         deleted = [number for number, row in changes.items() if row is None]
         if len(deleted) < len(changes):
             yield from _put_statements(table, changes, len(changes) - len(deleted))
-        if deleted:
-            yield Statement(_delete_sql(table), [json.dumps(deleted)])
+        # A statement that runs triggers keeps each page that it changes in memory until it ends.
+        step = MAX_STATEMENT_ROWS if table is Table.BACKLOG else max(1, len(deleted))
+        for start in range(0, len(deleted), step):
+            yield Statement(_delete_sql(table), [json.dumps(deleted[start : start + step])])
     if batch.trims:
         yield Statement(TRIM_LOGS, [json.dumps(batch.trims)])
 

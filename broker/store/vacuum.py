@@ -7,7 +7,7 @@ import os
 import sqlite3
 
 from broker.runtime import system
-from broker.store.database import count_pages, is_out_of_space
+from broker.store.database import allow_temporary_files, count_pages, is_out_of_space
 from broker.store.headroom import MIN_HEADROOM_BYTES
 
 log = logging.getLogger("broker.store")
@@ -43,13 +43,9 @@ def space_missing_to_rewrite(db: sqlite3.Connection, path: str) -> int:
 
 def rewrite(db: sqlite3.Connection) -> None:
     """Rebuild the file without free pages, in one commit. From then on it can shrink in steps."""
-    is_small = count_pages(db).used_bytes <= MAX_CONVERTED_BYTES
-    db.execute(f"PRAGMA temp_store = {'MEMORY' if is_small else 'DEFAULT'}")
-    try:
+    with allow_temporary_files(db):
         enable_shrinking(db)
         db.execute("VACUUM")
-    finally:
-        db.execute("PRAGMA temp_store = DEFAULT")
     db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
 
 

@@ -157,7 +157,7 @@ def test_verify_reports_facts_and_no_problems_for_a_valid_store(fixed: Path) -> 
     made = verdict.facts.pop(1)
     assert made.startswith("created 20") and made.endswith(" UTC")
     assert verdict.facts == [
-        "format 6",
+        "format 7",
         "last written 2023-11-14 22:15:00 UTC",
         "closed properly",
         "session: 3 rows",
