@@ -112,7 +112,7 @@ async def test_filters_that_match_nothing_are_searched_in_slices(count: int) -> 
         await peer.connect("c")
         await bystander.connect("b")
         async with Most(lambda: walks.looked_at) as looks:
-            peer.send(Subscribe(1, [SubscribeRequest(f"+/+/nothing{number}", 0) for number in range(20)]))
+            peer.send(Subscribe(1, [SubscribeRequest(f"+/+/none{number}/#", 0) for number in range(20)]))
             await peer.expect(Suback)
             await bystander.expect_nothing()
             assert walks.looked_at < 20 * count, "others are served long before the end"
@@ -328,7 +328,7 @@ def test_publishing_to_a_full_queue_does_not_scan_the_queue(policy: str) -> None
 @run_async
 async def test_one_read_for_many_subscribers_gives_others_a_turn(connected: bool) -> None:
     """Deliveries count, and so do drops: a session that is full costs as well."""
-    async with memory_broker(by_hand(maximum_queued_messages=1, fast_lane=False)) as broker:
+    async with memory_broker(by_hand(maximum_queued_messages=1, queue_qos_0=True, fast_lane=False)) as broker:
         readers = [Peer(broker) for _ in range(40)]
         for number, reader in enumerate(readers):
             await reader.connect(f"s{number}", properties=KEPT)
@@ -342,7 +342,7 @@ async def test_one_read_for_many_subscribers_gives_others_a_turn(connected: bool
         async with Most(lambda: stats.publish_sent + stats.drops) as work:
             publisher.send_raw(b"\x30\x04\0\1t\0" * 8000)  # one read
             await until(lambda: stats.publish_received == 8000, interval=0)
-        assert stats.publish_sent + stats.drops == 40 * 8000
+        assert stats.publish_sent + stats.drops == 40 * (8000 if connected else 7999)  # one is queued
         assert work.most <= 100_000, "of 320,000; in ten milliseconds"
 
 

@@ -135,7 +135,7 @@ async def test_lane_serves_a_resumed_session() -> None:
             assert take(broker, "p", publishes("t", qos=qos)) == b""
         peer.drop()
         await settle(broker, "s")
-        assert take(broker, "p", publishes("t")) == publishes("t")
+        assert take(broker, "p", publishes("t")) == b"", "it is not queued"
         assert take(broker, "p", publishes("t", qos=1)) == b"", "it waits"
         again = Peer(broker)
         await again.connect("s", clean_start=False, properties={"session_expiry_interval": 60})

@@ -378,7 +378,7 @@ async def test_retained_messages(tmp_path: Path, kill: bool) -> None:
         for topic_name, payload in (("a", b"1"), ("b", b"2"), ("c", b"3"), ("a", b"new")):
             await broker.publish(topic_name, payload, qos=1, retain=True)
         await broker.publish("b", b"", qos=1, retain=True)
-        await broker.publish("d", b"qos 0", retain=True)
+        await broker.publish("d", b"qos 0", qos=0, retain=True)
         for name, seconds in (("e", 30), ("f", 60)):
             properties = {"message_expiry_interval": seconds}
             await broker.publish(name, b"x", qos=1, retain=True, properties=properties)
