@@ -223,8 +223,21 @@ def written_bytes(pid: int) -> int:
     return int(fields["wchar"])
 
 
+def repeat(operate: Operation, pids: list[int], max_operations: int) -> tuple[float, float]:
+    """Return the CPU time in microseconds and the bytes that these processes write, for one operation."""
+    for number in range(WARM_UP_OPERATIONS):
+        operate(number)
+    cpu_before, bytes_before = compare.cpu_seconds(pids), sum(map(written_bytes, pids))
+    deadline = time.monotonic() + MEASURE_SECONDS
+    count = 0
+    while count < max_operations and time.monotonic() < deadline:
+        operate(WARM_UP_OPERATIONS + count)
+        count += 1
+    cpu_seconds = compare.cpu_seconds(pids) - cpu_before
+    return cpu_seconds * 1e6 / count, (sum(map(written_bytes, pids)) - bytes_before) / count
+
+
 def measure(daemon: peers.Daemon, shape: Shape, size: int) -> tuple[float, float]:
-    """Return the CPU time in microseconds and the bytes written, for one operation."""
     broker = compare.Broker(
         daemon.title, daemon.command, daemon.settings, -1, str(peers.CACHE), True, daemon.env
     )
@@ -232,19 +245,7 @@ def measure(daemon: peers.Daemon, shape: Shape, size: int) -> tuple[float, float
     broker.start(port, port)
     with ExitStack() as stack:
         stack.callback(broker.stop)
-        operate = shape.prepare(Site(port, stack), size)
-        for number in range(WARM_UP_OPERATIONS):
-            operate(number)
-        pid = broker.proc.pid
-        cpu_before, bytes_before = compare.cpu_seconds([pid]), written_bytes(pid)
-        deadline = time.monotonic() + MEASURE_SECONDS
-        count = 0
-        while count < shape.max_operations and time.monotonic() < deadline:
-            operate(WARM_UP_OPERATIONS + count)
-            count += 1
-        return (compare.cpu_seconds([pid]) - cpu_before) * 1e6 / count, (
-            written_bytes(pid) - bytes_before
-        ) / count
+        return repeat(shape.prepare(Site(port, stack), size), [broker.proc.pid], shape.max_operations)
 
 
 def choose_daemons(release: Path | None) -> list[peers.Daemon]:
