@@ -64,6 +64,7 @@ class HandlerQueues:
         self._is_cluster = is_cluster
         self._existing: dict[str, str] = {}  # the Topic Filters, by log name
         self._embedded: dict[str, str] = {}  # the same for the handlers of this program
+        self._forward_logs: dict[str, set[str]] = {}  # those of them that belong to each forward
         self._left_over: set[str] = set()  # found at the start, and without an embedded handler since
         self._progress: dict[str, tuple[int, float]] = {}  # the count of settled messages, and since when
         self._lateness: dict[str, Lateness] = {}
@@ -75,12 +76,15 @@ class HandlerQueues:
     def add_embedded(self, log_name: str) -> None:
         self._embedded[log_name] = handler_filter(log_name) or ""
         self._left_over.discard(log_name)
+        if name := forward_name(log_name):
+            self._forward_logs.setdefault(name, set()).add(log_name)
 
     def keep_embedded(self, log_names: Iterable[str]) -> None:
         """Forget the program's other handlers."""
         if removed := self._embedded.keys() - log_names:
             for log_name in removed:
                 del self._embedded[log_name]
+                self._forward_logs.get(forward_name(log_name), set()).discard(log_name)
             self._on_rules()
 
     def log_changed(self, log_name: str) -> bool:
@@ -134,10 +138,10 @@ class HandlerQueues:
         return cursor.count_unread(end)
 
     def forward_logs(self, names: Container[str]) -> set[str]:
-        return {log_name for log_name in self._embedded if forward_name(log_name) in names}
+        return {log_name for name, logs in self._forward_logs.items() if name in names for log_name in logs}
 
     def describe_forward(self, name: str, now: float) -> ForwardBacklog:
-        log_name = min(self.forward_logs([name]), default="")
+        log_name = min(self._forward_logs.get(name, ()), default="")
         if (log := self._logs.get(log_name)) is None:
             return ForwardBacklog()
         waiting = self.count_waiting(log_name)
