@@ -38,7 +38,7 @@ from broker.store.writer import WriterThread
 
 log = logging.getLogger("broker.store")
 
-MAX_UNAWAITED_BYTES = 32 << 20  # in batches that have not been committed
+MAX_UNAWAITED_BYTES: Final = 32 << 20  # in batches that have not been committed
 
 SMALL_ROW_BYTES: Final = 256  # an estimate for a session or a subscription, without its names
 RETRY_SECONDS = 1.0  # between attempts while the store cannot be written

@@ -253,7 +253,7 @@ async def test_sys_counters_reflect_activity() -> None:
         await broker.publish("kept", b"12345678", retain=True)
         peer.drop()
         await settle(broker, "c")
-        await broker.publish("t", b"gone", qos=0)
+        await broker.publish("t", b"not queued", qos=0)
         await broker.publish("t", b"waits", qos=1)
         wanted = {
             "version": f"pybroker {VERSION}",
@@ -262,8 +262,7 @@ async def test_sys_counters_reflect_activity() -> None:
             "subscriptions/count": "2",
             "retained messages/count": "1",
             "store/messages/bytes": str(broker._core.budget.used),
-            "dropped/offline": "1",
-            "publish/messages/dropped": "1",
+            "publish/messages/dropped": "0",
             "connections/total": "1",
         }
         messages = await received(broker, "$SYS/#")

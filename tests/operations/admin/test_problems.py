@@ -6,6 +6,7 @@ from broker.core.service import Problem
 from broker.operations.admin import problems
 from broker.operations.sys_topics import SysTopics
 from tests.support.peer import Peer
+from tests.support.waiting import wait_until
 
 
 def texts(site):
@@ -14,8 +15,9 @@ def texts(site):
 
 def test_expected_drop_is_no_problem(site):
     site.connect("away", "news", offline=True)
-    site.publish_all(["news"], qos=0)
-    assert site.get("status")["drops"] and texts(site) == []
+    site.publish_all(["news"], qos=1, properties={"message_expiry_interval": 1})
+    wait_until(lambda: site.get("status")["drops"], "the expiry")
+    assert texts(site) == []
 
 
 def test_service_adds_its_problems(site, monkeypatch):

@@ -119,7 +119,6 @@ def test_topic_is_followed_across_clients_that_are_connected_already(site):
         "p received PUBREL id=5",
         "p sent PUBCOMP id=5",
         "$program published 't/1' qos=0 bytes=0",
-        "away dropped 't/1': QoS 0 messages are not queued for offline sessions (limits.queue_qos_0)",
     ]
 
 

@@ -58,7 +58,7 @@ def test_good_readings_between_bad_ones_are_handled(path, code, tmp_path, monkey
 
     with MqttBroker(app=app, allow_hook_errors=True, timeout=30) as mqtt:
         for template in HANDLER_TOPIC.findall(code):
-            topic = re.sub(r"\{.*?\}|[+#]", "7", template)
+            topic = re.sub(r"\{.*?\}|[+#]", "oven" if "ovens.py" in code else "7", template)
             good = OBJECT if topic.endswith("/reading") else NUMBER
             payloads = [each for bad in BAD_PAYLOADS for each in (good, bad)]
             for payload in payloads + [good] * (21 - len(BAD_PAYLOADS)):
