@@ -72,10 +72,11 @@ class SetAside:
                     yield _entry_of(record)
             first = records[-1].offset + 1
 
-    async def remove(self, index: int, retry: bool) -> int:
+    async def remove(self, index: int, retry: bool, limit: int = 0) -> int:
         """Delete one message, or all if *index* is 0, and return their number once that is stored.
 
         With *retry*, move them to the end of the backlog. Raise MqttError if it has no room.
+        With a *limit*, stop after that many.
         """
         count = 0
         try:
@@ -84,6 +85,8 @@ class SetAside:
                     self._backlog.add_again(without_expiry(entry.message))
                 self._removed.add(entry.offset)
                 count += 1
+                if count == limit:
+                    break
                 if count % TRIM_STEP_MESSAGES == 0:
                     await self._trim()
         finally:

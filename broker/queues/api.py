@@ -14,9 +14,10 @@ from broker.embedding.arguments import check_text
 from broker.errors import Conflict, NotFound, PacketTooLarge, TopicNameInvalid
 from broker.packet.packets import Properties
 from broker.queues.arguments import build_job, check_client_name, check_group, check_index, queue_log_names
-from broker.queues.dead_letters import DeadLetter, read_dead_letters, retry_dead_letters
+from broker.queues.dead_letters import DeadLetter, delete_dead_letters, read_dead_letters, retry_dead_letters
 from broker.queues.descriptions import ClientDescription, QueueDescription, describe_client, describe_log
 from broker.queues.feed import PROGRAM
+from broker.queues.handlers.names import DEAD_SUFFIX
 from broker.queues.local import (
     LocalFeed,
     Position,
@@ -101,7 +102,9 @@ class LogAdministration:
         if log is None:
             return 0
         oldest = log.oldest
-        await log.trim(before)
+        # Dead letters wait for an operator, so deleting them is no loss unless a consumer reads them.
+        is_discarded = self._is_queues and name.endswith(DEAD_SUFFIX)
+        await log.trim(before, is_moved=is_discarded and not self._logs.clients.cursors_on([log.name]))
         deleted = log.oldest - oldest
         self._service.membership.discard_dropped()
         await self._service.sync(log.name)
@@ -289,16 +292,29 @@ class Queues(LogAdministration):
         return sum([await retry_dead_letters(self._logs, name, index, consumer) for name in names])
 
     @in_broker_loop
-    async def delete_dead_letters(self, queue: str = "", *, handler: str = "") -> int:
-        """Delete all dead letters of a queue. Return their number."""
-        self._check()
+    async def delete_dead_letters(
+        self,
+        queue: str = "",
+        *,
+        handler: str = "",
+        index: int | None = None,
+        consumer: str | None = None,
+        limit: int | None = None,
+    ) -> int:
+        """Delete the dead letters of a queue. Return their number.
+
+        *index* and *consumer* select some of them. With *limit*, only that many go, in the order of the list.
+        """
+        self._check(writing=index is not None or consumer is not None)
+        names = await self._select_queues(queue, handler)
+        if names and index is not None:
+            names = [await self._find_queue(handler or queue, only_handlers=bool(handler))]
         deleted = 0
-        for name in await self._select_queues(queue, handler):
-            if (log := self._logs.get(dead_log_name(name))) is not None:
-                oldest = log.oldest
-                await log.trim(log.newest + 1, is_moved=True)  # so it is not reported as a loss
-                deleted += log.oldest - oldest
-                await self._service.sync(log.name)
+        for name in names:
+            remaining = None if limit is None else limit - deleted
+            deleted += await delete_dead_letters(self._logs, name, index, consumer, remaining)
+            if dead_log_name(name) in self._logs:
+                await self._service.sync(dead_log_name(name))
         self._service.membership.discard_dropped()
         return deleted
 

@@ -1,8 +1,9 @@
-"""Read the dead letters of a queue, and give them back to the consumers for which they failed."""
+"""Read the dead letters of a queue, give them back to the consumers for which they failed, or delete them."""
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -47,6 +48,11 @@ class DeadLetter:
     message: Message
     offset: int
     error: str = ""
+
+
+def is_selected(letter: DeadLetter, index: int | None, consumer: str | None) -> bool:
+    """None selects every index or consumer."""
+    return index in (None, letter.index) and consumer in (None, letter.consumer)
 
 
 def _describe(record: Record, queue: str, time: StoreTime) -> DeadLetter | None:
@@ -101,6 +107,93 @@ async def read_dead_letters(logs: Logs, queue: str, start: int, limit: int) -> l
     return letters[:limit]
 
 
+def count_dead_letters(logs: Logs, queue: str) -> int:
+    """Return the number of records in the dead-letter queue."""
+    log = logs.get(dead_log_name(queue))
+    return 0 if log is None or log.name == QUEUE + queue else log.newest + 1 - log.oldest
+
+
+async def _pages_up_to_matches(log: Log, is_match: Callable[[Record], object]) -> AsyncIterator[list[Record]]:
+    """Yield the oldest records until no match is left. The caller must delete each page before the next.
+
+    Records that are added meanwhile are left alone.
+    """
+    end = log.newest + 1
+    start = log.oldest
+    while start < end and (records := [each for each in await log.read(start) if each.offset < end]):
+        matches = [record.offset for record in records if is_match(record)]
+        start = records[-1].offset + 1
+        while matches and log.oldest <= matches[-1] and not log.deleted:
+            page = [each for each in await log.read(log.oldest) if each.offset <= matches[-1]]
+            yield page
+            if not page or log.oldest <= page[-1].offset:
+                break
+
+
+async def _delete_originals(
+    log: Log,
+    copies: Iterable[tuple[int, Append | None]],
+    on_stored: Callable[[Append], None] = lambda append: None,
+) -> None:
+    """Delete the records at these offsets, up to the first that has a copy which is not stored."""
+    end = 0
+    try:
+        for offset, append in copies:
+            if append is not None:
+                await append.wait()
+                on_stored(append)
+            end = offset + 1
+    finally:
+        if end:
+            await log.trim(end, is_moved=True)
+
+
+async def delete_dead_letters(
+    logs: Logs, queue: str, index: int | None, consumer: str | None, limit: int | None
+) -> int:
+    """Delete the first *limit* dead letters that match. Return their number. Raise MqttError.
+
+    As in a retry, the records before a match move to the end of the dead-letter queue.
+    """
+    if index is None and consumer is None:  # this needs no room, so it works on a full disk
+        log = logs.get(dead_log_name(queue))
+        if log is None:
+            return 0
+        oldest = log.oldest
+        await log.trim(log.newest + 1 if limit is None else oldest + limit, is_moved=True)  # it is no loss
+        return log.oldest - oldest
+    async with logs.claim(QUEUE + queue):
+        log = await _dead_log(logs, queue)
+        return 0 if log is None else await _delete_matches(logs, log, queue, index, consumer, limit)
+
+
+async def _delete_matches(
+    logs: Logs, log: Log, queue: str, index: int | None, consumer: str | None, limit: int | None
+) -> int:
+    time = log.storage.time
+    chosen: set[int] = set()  # offsets
+
+    def choose(record: Record) -> bool:
+        letter = _describe(record, queue, time)
+        has_room = limit is None or len(chosen) < limit
+        if letter is not None and has_room and is_selected(letter, index, consumer):
+            chosen.add(record.offset)
+        return record.offset in chosen
+
+    async for page in _pages_up_to_matches(log, choose):
+        copies: list[tuple[int, Append | None]] = []
+        try:
+            for record in page:
+                copy = None
+                if record.offset not in chosen:
+                    copy = logs.append([log.name], moved_dead_letter(record, time), owned=True)
+                copies.append((record.offset, copy))
+        finally:  # the store may have refused one
+            await _delete_originals(log, copies)
+    await logs.sync()  # another node must find the new start before it gets the claim
+    return len(chosen)
+
+
 async def retry_dead_letters(logs: Logs, queue: str, index: int | None, consumer: str | None) -> int:
     """Move the matching dead letters back to their queue. Return their number. Raise MqttError.
 
@@ -139,17 +232,8 @@ class DeadLetterRetry:
         self.count = 0
 
     async def run(self) -> None:
-        log = self._log
-        end = log.newest + 1
-        start = log.oldest
-        while start < end and (records := [each for each in await log.read(start) if each.offset < end]):
-            matches = [record.offset for record in records if self._make_retry(record)]
-            start = records[-1].offset + 1
-            while matches and log.oldest <= matches[-1] and not log.deleted:
-                page = [each for each in await log.read(log.oldest) if each.offset <= matches[-1]]
-                await self._move_page(page)
-                if not page or log.oldest <= page[-1].offset:
-                    break
+        async for page in _pages_up_to_matches(self._log, self._make_retry):
+            await self._move_page(page)
         if self._deleted_consumer:
             raise Conflict(
                 f"{quote(self._deleted_consumer)} is no longer a consumer of the queue {quote(self._queue)}; "
@@ -199,16 +283,7 @@ class DeadLetterRetry:
                 message = moved_dead_letter(record, self._log.storage.time) if retry is None else retry
                 appends.append((record.offset, self._logs.append([name], message, owned=retry is None)))
         finally:  # the queue may have refused one
-            await self._delete_originals(appends)
+            await _delete_originals(self._log, appends, self._count_stored)
 
-    async def _delete_originals(self, appends: list[tuple[int, Append]]) -> None:
-        """Delete the records up to the first whose copy is not stored."""
-        end = 0
-        try:
-            for offset, append in appends:
-                await append.wait()
-                end = offset + 1
-                self.count += not append.owned
-        finally:
-            if end:
-                await self._log.trim(end, is_moved=True)
+    def _count_stored(self, append: Append) -> None:
+        self.count += not append.owned

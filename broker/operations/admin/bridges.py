@@ -13,7 +13,7 @@ from broker.core.state import Core
 from broker.errors import StoreUnavailable
 from broker.operations.admin.messages import MESSAGE, PREVIEW_BYTES, describe_payload
 from broker.operations.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, nullable, record
-from broker.operations.admin.paging import PAGING, page_of
+from broker.operations.admin.paging import DELETION_LIMIT, PAGING, counted_page_of
 from broker.operations.admin.routing import API, Field, Json, not_found, route
 from broker.packet.message import Message
 from broker.topic.match import match
@@ -66,18 +66,19 @@ class BridgeRoutes:
         """List the bridges. `state_seconds` is the time since the link came up or went down."""
         return {"items": [await self._describe(name, link) for name, link in find_links(self._core).items()]}
 
-    @route("GET", API + "/bridge-messages/{name}", page_of(SET_ASIDE), INDEX, *PAGING, scope="node")
+    @route("GET", API + "/bridge-messages/{name}", counted_page_of(SET_ASIDE), INDEX, *PAGING, scope="node")
     async def list_set_aside(self, name: str, index: int, limit: int, cursor: str) -> Json:
         """List the messages that a bridge has set aside. Only a single message has its whole payload."""
         if not re.fullmatch("[0-9]{0,15}", cursor):
             raise HttpError(400, "cursor must be the `next` value of the previous page")
         items: list[Json] = []
-        async for entry in self._find(name).set_aside.entries(index or int(cursor or 1), index):
+        set_aside = self._find(name).set_aside
+        async for entry in set_aside.entries(index or int(cursor or 1), index):
             if len(items) == limit:
-                return {"items": items, "next": str(entry.offset)}
+                return {"items": items, "next": str(entry.offset), "total": len(set_aside)}
             items.append(self._describe_entry(entry, None if index else PREVIEW_BYTES))
         _check_found(index, len(items))
-        return {"items": items, "next": None}
+        return {"items": items, "next": None, "total": len(set_aside)}
 
     @route("POST", API + "/bridge-retries/{name}", record(retried=INTEGER), INDEX, scope="node")
     async def retry_set_aside(self, name: str, index: int) -> Json:
@@ -86,10 +87,17 @@ class BridgeRoutes:
         _check_found(index, count)
         return {"retried": count}
 
-    @route("DELETE", API + "/bridge-messages/{name}", record(deleted=INTEGER), INDEX, scope="node")
-    async def delete_set_aside(self, name: str, index: int) -> Json:
+    @route(
+        "DELETE",
+        API + "/bridge-messages/{name}",
+        record(deleted=INTEGER),
+        INDEX,
+        DELETION_LIMIT,
+        scope="node",
+    )
+    async def delete_set_aside(self, name: str, index: int, limit: int) -> Json:
         """Delete messages that were set aside."""
-        count = await self._find(name).set_aside.remove(index, retry=False)
+        count = await self._find(name).set_aside.remove(index, retry=False, limit=limit)
         _check_found(index, count)
         return {"deleted": count}
 

@@ -6,14 +6,15 @@ from broker.app.service import HandlerService
 from broker.errors import NotFound
 from broker.operations.admin.messages import PREVIEW_BYTES, describe_payload
 from broker.operations.admin.openapi import BOOLEAN, DATE_TIME, INTEGER, STRING, record
-from broker.operations.admin.paging import PAGING, page_of
+from broker.operations.admin.paging import DELETION_LIMIT, PAGING, counted_page_of
 from broker.operations.admin.routing import API, Answers, Field, Json, route
 from broker.queues.api import Queues
-from broker.queues.dead_letters import DeadLetter
+from broker.queues.dead_letters import DeadLetter, count_dead_letters, is_selected
 from broker.queues.names import INTEGER as DIGITS
 from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
 from broker.runtime.diagnostics import quote
+from broker.runtime.timing import sleep
 from broker.transport.http11 import HttpError
 
 DEAD_LETTER = record(
@@ -28,9 +29,10 @@ DEAD_LETTER = record(
     size=INTEGER,
     truncated=BOOLEAN,
 )
+LETTERS_PER_STEP = 100
 
 
-def _describe(letter: DeadLetter) -> Json:
+def _describe(letter: DeadLetter, maximum_bytes: int | None = PREVIEW_BYTES) -> Json:
     payload = letter.message.payload
     return {
         "index": letter.index,
@@ -39,8 +41,13 @@ def _describe(letter: DeadLetter) -> Json:
         "error": letter.error,
         "time": letter.timestamp.isoformat(timespec="seconds"),
         "topic": letter.message.topic_name,
-        **describe_payload(payload[:PREVIEW_BYTES], len(payload)),
+        **describe_payload(payload[:maximum_bytes], len(payload)),
     }
+
+
+def _check_found(index: int, count: int) -> None:
+    if index and not count:
+        raise HttpError(404, f"there is no such dead letter with the index {index}")
 
 
 def _merge_rejections(answers: Answers) -> Json:
@@ -57,19 +64,45 @@ class DeadLetterRoutes:
         self._queues = Queues(service)
         self._service = service
 
-    async def _check_exists(self, name: str) -> None:
+    async def _find_queues(self, name: str) -> list[str]:
         self._queues._check()
-        await self._queues._find_queues(name)
+        return await self._queues._find_queues(name)
 
-    @route("GET", API + "/dead-letters/{name}", page_of(DEAD_LETTER), *PAGING, scope="shared")
-    async def list_dead_letters(self, name: str, limit: int, cursor: str) -> Json:
+    @route(
+        "GET",
+        API + "/dead-letters/{name}",
+        counted_page_of(DEAD_LETTER),
+        Field("index", "List only the job with this index, with its whole payload. 0 lists all.", 0),
+        Field("consumer", "With `index`, list only the job of this client or `$share/GROUP`.", ""),
+        *PAGING,
+        scope="shared",
+    )
+    async def list_dead_letters(self, name: str, index: int, consumer: str, limit: int, cursor: str) -> Json:
         """List the dead letters of a queue or handler, oldest first. `index` is the job's in its queue."""
-        await self._check_exists(name)
+        queues = await self._find_queues(name)
         if cursor and not DIGITS.fullmatch(cursor):
             raise HttpError(400, "cursor must be the `next` value of the previous page")
-        letters = await self._queues.dead_letters(name, start=int(cursor or 1), limit=limit + 1)
-        following = str(letters[limit].offset) if len(letters) > limit else None
-        return {"items": [_describe(letter) for letter in letters[:limit]], "next": following}
+        if consumer and not index:
+            raise HttpError(400, "consumer needs an index")
+        start = int(cursor or 1)
+        if index:
+            letters = await self._search(name, start, index, consumer)
+        else:
+            letters = await self._queues.dead_letters(name, start=start, limit=limit + 1)
+        return {
+            "items": [_describe(letter, None if index else PREVIEW_BYTES) for letter in letters[:limit]],
+            "next": str(letters[limit].offset) if len(letters) > limit else None,
+            "total": sum(count_dead_letters(self._service.logs, queue) for queue in queues),
+        }
+
+    async def _search(self, name: str, start: int, index: int, consumer: str) -> list[DeadLetter]:
+        found: list[DeadLetter] = []
+        while letters := await self._queues.dead_letters(name, start=start, limit=LETTERS_PER_STEP):
+            found += [each for each in letters if is_selected(each, index, consumer or None)]
+            start = letters[-1].offset + 1
+            await sleep(0)
+        _check_found(index, len(found))
+        return found
 
     @route(
         "POST",
@@ -81,17 +114,28 @@ class DeadLetterRoutes:
     )
     async def retry_dead_letters(self, name: str, index: int, consumer: str) -> Json:
         """Give dead letters back to the queue, each for the consumer for which it failed."""
-        await self._check_exists(name)
+        await self._find_queues(name)
         count = await self._queues.retry_dead_letters(name, index=index or None, consumer=consumer or None)
-        if index and not count:
-            raise HttpError(404, f"there is no such dead letter with the index {index}")
+        _check_found(index, count)
         return {"retried": count}
 
-    @route("DELETE", API + "/dead-letters/{name}", record(deleted=INTEGER), scope="shared")
-    async def delete_dead_letters(self, name: str) -> Json:
-        """Delete all dead letters of a queue or handler."""
-        await self._check_exists(name)
-        return {"deleted": await self._queues.delete_dead_letters(name)}
+    @route(
+        "DELETE",
+        API + "/dead-letters/{name}",
+        record(deleted=INTEGER),
+        Field("index", "Delete only the job with this index. 0 deletes all.", 0),
+        Field("consumer", "Delete only the jobs of this client or `$share/GROUP`.", ""),
+        DELETION_LIMIT,
+        scope="shared",
+    )
+    async def delete_dead_letters(self, name: str, index: int, consumer: str, limit: int) -> Json:
+        """Delete dead letters of a queue or handler."""
+        await self._find_queues(name)
+        count = await self._queues.delete_dead_letters(
+            name, index=index or None, consumer=consumer or None, limit=limit or None
+        )
+        _check_found(index, count)
+        return {"deleted": count}
 
     @route(
         "POST",

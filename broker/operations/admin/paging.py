@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import TypeVar
 
-from broker.operations.admin.openapi import STRING, array, nullable, record
+from broker.operations.admin.openapi import INTEGER, STRING, array, nullable, record
 from broker.operations.admin.routing import Field, Json
 from broker.runtime.timing import sleep
 from broker.transport.http11 import HttpError
@@ -29,10 +29,16 @@ PAGING = (
     Field("limit", "The most items to return.", 100, minimum=1, maximum=1000),
     Field("cursor", "The `next` value of the previous page.", ""),
 )
+DELETION_LIMIT = Field("limit", "Delete only this many, from the start of the list. 0 sets no limit.", 0)
 
 
 def page_of(item: Json) -> Json:
     return record(items=array(item), next=nullable(STRING))
+
+
+def counted_page_of(item: Json) -> Json:
+    """`total` is the length of the whole list."""
+    return record(**page_of(item)["properties"], total=INTEGER)
 
 
 def contains(search: str, *texts: str | None) -> bool:

@@ -17,10 +17,11 @@ from broker.operations.admin.streams import (
     describe,
 )
 from broker.queues.api import Queues
+from broker.queues.dead_letters import count_dead_letters
 from broker.queues.descriptions import describe_client
 from broker.queues.handlers.names import handler_filter
 from broker.queues.handlers.reports import HandlerCounts
-from broker.queues.names import DELAYS, QUEUE, dead_log_name
+from broker.queues.names import DELAYS, QUEUE
 from broker.queues.service import QueueService
 from broker.queues.storage import Cursor, Logs, QueueClient
 from broker.runtime.timing import sleep
@@ -164,8 +165,7 @@ class QueueRoutes(LogRoutes):
         ]
 
     def _count_dead(self, queue: Json) -> int:
-        log = self._logs.get(dead_log_name(queue["name"]))
-        return 0 if log is None or log.name == QUEUE + queue["name"] else log.newest + 1 - log.oldest
+        return count_dead_letters(self._logs, queue["name"])
 
     @route("GET", f"{API}/queue-clients", page_of(CLIENT), SEARCH, *PAGING, scope="shared")
     async def list_queue_clients(self, search: str, limit: int, cursor: str) -> Json:
