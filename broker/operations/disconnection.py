@@ -29,11 +29,12 @@ class Disconnector:
         client_id: str,
         reason: int = ReasonCode.ADMINISTRATIVE_ACTION,
         server_reference: str | None = None,
+        cause: str = CAUSE,
     ) -> bool:
         client = self._core.access.find(client_id)
         if client is None:
             return False
-        client.end(MqttError(CAUSE, reason, server_reference=server_reference))
+        client.end(MqttError(cause, reason, server_reference=server_reference))
         if isinstance(client, Client):
             await self._server.wait_for_cleanup(client)
         return True
@@ -46,7 +47,7 @@ class Disconnector:
             client.end(MqttError(CAUSE, ReasonCode.ADMINISTRATIVE_ACTION))
         if delete_sessions and (sessions := [each for each in core.sessions if each.user_name == user_name]):
             core.journal.check_open()
-            await self._delete_sessions(sessions)
+            await self._delete_sessions(sessions, CAUSE)
         for client in clients:
             if isinstance(client, Client):
                 await self._server.wait_for_cleanup(client)
@@ -56,22 +57,22 @@ class Disconnector:
         """Return the ClientIDs of a user's sessions."""
         return [each.client_id for each in self._core.sessions if each.user_name == user_name]
 
-    async def delete_session(self, client_id: str) -> bool:
+    async def delete_session(self, client_id: str, cause: str = CAUSE) -> bool:
         core = self._core
         core.journal.check_open()
         session = core.sessions.get(client_id)
         if session is None:
             return False
-        await self._delete_sessions([session])
+        await self._delete_sessions([session], cause)
         return True
 
-    async def _delete_sessions(self, sessions: list[Session]) -> None:
+    async def _delete_sessions(self, sessions: list[Session], cause: str) -> None:
         core = self._core
         grace_time = core.config.capacity.grace_time
         endings = {each.client_id: delete_session(core, each) for each in sessions}
         connected = endings.keys() & core.clients.keys()
         for client_id in connected:
-            await self.disconnect(client_id)
+            await self.disconnect(client_id, cause=cause)
         if offline := [task for client_id, task in endings.items() if client_id not in connected]:
             await asyncio.wait(offline, timeout=grace_time)  # it may be for the hook that is calling
         await core.journal.drain(grace_time)

@@ -82,7 +82,7 @@ class ClientRoutes:
     @route("DELETE", API + "/clients/{client_id}", scope="owner")
     async def disconnect_client(self, client_id: str) -> None:
         """Close a client's connection. A persistent session stays."""
-        if not await self._disconnector.disconnect(client_id):
+        if not await self._disconnector.disconnect(client_id, cause="disconnected by an operator"):
             raise not_found("connected client", client_id)
 
     @route(
@@ -119,7 +119,7 @@ class ClientRoutes:
     @route("DELETE", API + "/sessions/{client_id}", scope="owner")
     async def delete_session(self, client_id: str) -> None:
         """Disconnect a client, and delete its subscriptions and queued messages."""
-        if not await self._disconnector.delete_session(client_id):
+        if not await self._disconnector.delete_session(client_id, "an operator deleted its session"):
             raise not_found("session", client_id)
 
     @route(
