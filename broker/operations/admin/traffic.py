@@ -26,8 +26,9 @@ MAX_WATCHES = 8
 MESSAGES_PER_REQUEST = 3000
 MAX_TOPICS = 2000  # per watch
 MAX_TAIL_MESSAGES = 100
-MAX_NAME_CHARACTERS = 256
-MAX_WHOLE_BYTES = 16 << 20  # of the payloads that are longer than their samples, for all watches
+MAX_TOPIC_CHARACTERS = 1 << 20  # of all topics of a watch, and again of its tail
+MAX_CLIENT_ID_CHARACTERS = 256  # it is only shown, whereas a topic is a key
+MAX_WHOLE_BYTES = 16 << 20  # of the payloads that are longer than their samples, with their topics
 
 SAMPLE = record(**MESSAGE["properties"], sequence=INTEGER, time=NUMBER, client_id=STRING, retain=BOOLEAN)
 
@@ -53,16 +54,23 @@ class Watch:
         self.ends_at = 0.0
         self.allowance = 0  # messages to take before the next request
         self.latest: OrderedDict[str, Sample] = OrderedDict()  # by topic, least recent first
-        self.tail: deque[Sample] = deque(maxlen=MAX_TAIL_MESSAGES)
+        self.tail: deque[Sample] = deque()
         self.overflowed = False
+        self._latest_characters = 0
+        self._tail_characters = 0
 
     def add(self, sample: Sample) -> None:
         self.allowance -= 1
         self.tail.append(sample)
+        self._tail_characters += len(sample.topic)
+        while len(self.tail) > MAX_TAIL_MESSAGES or self._tail_characters > MAX_TOPIC_CHARACTERS:
+            self._tail_characters -= len(self.tail.popleft().topic)
+        if self.latest.pop(sample.topic, None) is None:
+            self._latest_characters += len(sample.topic)
         self.latest[sample.topic] = sample
-        self.latest.move_to_end(sample.topic)
-        if len(self.latest) > MAX_TOPICS:
-            self.latest.popitem(last=False)
+        while len(self.latest) > MAX_TOPICS or self._latest_characters > MAX_TOPIC_CHARACTERS:
+            oldest, _ = self.latest.popitem(last=False)
+            self._latest_characters -= len(oldest)
             self.overflowed = True
 
 
@@ -120,13 +128,18 @@ class TrafficSampler(TopicSink):
         return {"topic": topic, "qos": qos, **describe_payload(payload, len(payload))}
 
     def _keep_whole(self, sample: Sample, payload: bytes) -> None:
-        self._whole_bytes -= len(self._whole.pop(sample.topic, (0, b""))[1])
-        if len(sample.payload) < len(payload) <= MAX_WHOLE_BYTES:
+        self._forget_whole(sample.topic)
+        size = len(sample.topic) + len(payload)
+        if len(sample.payload) < len(payload) and size <= MAX_WHOLE_BYTES:
             self._whole[sample.topic] = (sample.qos, payload)
-            self._whole_bytes += len(payload)
+            self._whole_bytes += size
         while self._whole_bytes > MAX_WHOLE_BYTES:
-            _, (_, oldest) = self._whole.popitem(last=False)
-            self._whole_bytes -= len(oldest)
+            self._forget_whole(next(iter(self._whole)))
+
+    def _forget_whole(self, topic_name: str) -> None:
+        if topic_name in self._whole:
+            _, payload = self._whole.pop(topic_name)
+            self._whole_bytes -= len(topic_name) + len(payload)
 
     def sweep(self, now: float) -> None:
         for topic_filter, watch in tuple(self._watches.items()):
@@ -154,7 +167,7 @@ class TrafficSampler(TopicSink):
         sample = Sample(
             self._sequence,
             unix_time(self._core.store_time),
-            _shorten(message.topic_name),
+            message.topic_name,
             _shorten(source.client_id),
             message.qos,
             message.retain,
@@ -171,4 +184,4 @@ class TrafficSampler(TopicSink):
 
 
 def _shorten(name: str) -> str:
-    return name if len(name) <= MAX_NAME_CHARACTERS else name[:MAX_NAME_CHARACTERS] + "…"
+    return name if len(name) <= MAX_CLIENT_ID_CHARACTERS else name[:MAX_CLIENT_ID_CHARACTERS] + "…"

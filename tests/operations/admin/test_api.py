@@ -127,7 +127,7 @@ def test_topics_are_sampled_only_while_watched(site):
     site.publish_all((f"a/{number}/{'x' * 300}" for number in range(2100)), b"y" * 1000)
     seen = site.get("topics", filter="a/#")
     assert (len(seen["topics"]), len(seen["tail"]), seen["overflowed"]) == (2000, 100, True)
-    assert {(len(each["topic"]), len(each["payload"])) for each in seen["topics"]} == {(257, 512)}
+    assert {(each["topic"].count("x"), len(each["payload"])) for each in seen["topics"]} == {(300, 512)}
     site.advance(6)
     assert not site.broker._core.sinks.watch_ordinary_topics
     assert site.get("topics", filter="a/#")["topics"] == []
