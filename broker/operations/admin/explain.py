@@ -16,6 +16,12 @@ from broker.mqtt.falling_behind import advise_slow_client, name_disk, waits_for_
 from broker.mqtt.window import describe_full_window
 from broker.operations.admin.bridges import find_links
 from broker.operations.admin.drops import DropHistory, drop_causes
+from broker.operations.admin.explain_publisher import (
+    advise_rule,
+    describe_user,
+    examine_publisher,
+    was_denied_topic,
+)
 from broker.operations.admin.findings import Finding, Level
 from broker.operations.admin.openapi import STRING, array, record
 from broker.operations.admin.routing import API, Field, Json, route
@@ -89,7 +95,16 @@ class Explainer:
         check_topic_name(topic)
         drops = list(self._recent_drops(client, topic))
         with self._core.access.devices.denied_reads.paused():
-            findings = [*self._last_refusal(client), *self._examine(client, topic, qos, size), *drops]
+            reading = list(self._examine(client, topic, qos, size))
+        writing = examine_publisher(self._core, client, topic)
+        has_no_filter = any(each.code in ("no_matching_filter", "no_session") for each in reading)
+        has_tried = was_denied_topic(self._core, client, topic)
+        if writing is not None and has_no_filter and has_tried:
+            return _explain_publisher([*self._last_refusal(client), writing, *drops], writing)
+        findings = [*self._last_refusal(client), *reading, *drops]
+        may_be_publisher = has_no_filter and any(each.code == "not_authorized" for each in reading)
+        if writing is not None and (has_tried or may_be_publisher):
+            findings.append(writing._replace(level="warning"))  # the verdict is about receiving
         findings += self._last_flood(client)
         findings.sort(key=lambda each: each.code == "connection_refused" and each.level == "warning")
         levels = {finding.level for finding in findings}
@@ -176,12 +191,10 @@ class Explainer:
             text = "A hook that decides on access has an outage, so this client gets no new messages."
             yield Finding("problem", "hook_failed", text, "The problem list and the log name the hook.")
         elif permission is not ALLOWED:
-            user = "anonymous" if session.user_name is None else f"user {quote(session.user_name)}"
+            user = describe_user(session.user_name)
             advice = "Change the user_may_receive hook."
             if acl_file := core.config.acl.file:
-                place = "before the first user" if session.user_name is None else f"under {user}"
-                rule = quote(f"topic read {topic_name}")
-                advice = f"In {acl_file}, add {rule} {place}, remove any matching deny rule, and reload."
+                advice = advise_rule(acl_file, session.user_name, "read", topic_name)
             text = f"The access rules do not let this client ({user}) read {quote(topic_name)}."
             yield Finding("problem", "not_authorized", text, advice)
         elif answer is not ALLOWED:
@@ -345,6 +358,16 @@ class Explainer:
             cause = self._causes.get(reason, reason)
             text = f"Dropped {_count_messages(drops.count)} on this topic, most recently {last}: {cause}."
             yield Finding("warning", reason, text, ADVICE.get(reason, "See the broker's log."))
+
+
+def _explain_publisher(findings: list[Finding], writing: Finding) -> Json:
+    """Answer for a client that publishes to the topic and does not subscribe, so it needs no read rule."""
+    is_denied_now = writing.level == "problem"
+    summary = (
+        "The client may not publish to this topic." if is_denied_now else "The client was denied this topic."
+    )
+    summary += " It does not subscribe to it."
+    return {"verdict": "no", "summary": summary, "findings": [each._asdict() for each in findings]}
 
 
 def _problem(reason: str, text: str) -> Finding:
