@@ -23,6 +23,7 @@ class Refusal(NamedTuple):
     cause: str
     text: str
     times: int  # for this client and text
+    user_name: str | None  # unverified, and perhaps a misplaced password, so it must not be logged
 
 
 class Refusals:
@@ -50,7 +51,9 @@ class Refusals:
     def last_of(self, client_id: str) -> Refusal | None:
         return self._by_client.get(client_id[:MAX_TEXT_CHARACTERS])
 
-    def record(self, now: float, address: str, client_id: str, error: Exception) -> None:
+    def record(
+        self, now: float, address: str, client_id: str, error: Exception, user_name: str | None = None
+    ) -> None:
         """An error other than a MqttError is a failed handshake."""
         text = str(error)
         cause = error.reason.name.lower() if isinstance(error, MqttError) else "handshake"
@@ -60,10 +63,11 @@ class Refusals:
         self.last_at[cause] = now
         client_id = client_id[:MAX_TEXT_CHARACTERS]
         text = text[:MAX_TEXT_CHARACTERS]
+        user_name = user_name and user_name[:MAX_TEXT_CHARACTERS]
         key = (client_id or address.rpartition(":")[0], text)
         previous = self._recent.pop(key, None) or self._by_client.get(client_id)
         times = previous.times + 1 if previous is not None and previous.text == text else 1
-        refusal = self._recent[key] = Refusal(now, address, client_id, cause, text, times)
+        refusal = self._recent[key] = Refusal(now, address, client_id, cause, text, times, user_name)
         if len(self._recent) > MAX_RECENT:
             self._recent.popitem(last=False)
         if client_id:
@@ -143,10 +147,12 @@ class Stats:
         self.dropped[reason] += count
         self.drops += count
 
-    def refuse(self, now: float, address: str, client_id: str, error: Exception) -> None:
+    def refuse(
+        self, now: float, address: str, client_id: str, error: Exception, user_name: str | None = None
+    ) -> None:
         """Count one refused connection."""
         self.connections_refused += 1
-        self.refusals.record(now, address, client_id, error)
+        self.refusals.record(now, address, client_id, error, user_name)
 
 
 def sys_values(stats: Stats, gauges: Mapping[str, object], now: float) -> dict[str, str]:

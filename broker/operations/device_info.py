@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from broker.core.denials import Denial
+from broker.core.denials import MAX_TEXT_CHARACTERS, Denial
 from broker.core.devices import Departure, Visit
 from broker.core.state import Core
 from broker.runtime.unix_time import unix_time
@@ -35,6 +35,7 @@ class DeviceInfo:
         left_reason: Why it last left.
         refused_at: When it was last refused.
         refused_reason: Why it was last refused.
+        refused_user_name: The unverified User Name that it sent then. It may be a misplaced password.
         refusals: How often in a row it was refused for that reason.
         is_denied: Whether its present or last connection was denied a topic that it has not been allowed
             since. Reading counts only if that connection has received nothing.
@@ -60,6 +61,7 @@ class DeviceInfo:
     left_reason: str | None
     refused_at: float | None
     refused_reason: str | None
+    refused_user_name: str | None = None
     refusals: int
     is_denied: bool = False
     denied_writes: int = 0
@@ -72,11 +74,12 @@ class DeviceInfo:
 
 def device_ids(core: Core) -> Iterator[str]:
     """Yield each known ClientID once. Do not await while iterating."""
-    access = core.access
-    history = access.devices.history
-    sessions = core.sessions.client_ids()
-    refused = [*core.stats.refusals.client_ids()]
-    yield from dict.fromkeys((*access.client_ids(), *refused, *history.client_ids(), *sessions))
+    connected = [*core.access.client_ids()]
+    sessions = [*core.sessions.client_ids()]
+    remembered = (*core.stats.refusals.client_ids(), *core.access.devices.history.client_ids())
+    # The history keeps only the start of a long ClientID, which must not look like another device.
+    starts = {each[:MAX_TEXT_CHARACTERS] for each in connected + sessions if len(each) > MAX_TEXT_CHARACTERS}
+    yield from dict.fromkeys((*connected, *(each for each in remembered if each not in starts), *sessions))
 
 
 def state_of(core: Core, client_id: str) -> State | None:
@@ -160,6 +163,7 @@ def _refusal_fields(refusal: Refusal | None, to_unix: ToUnix) -> dict[str, Any]:
     return {
         "refused_at": refusal and to_unix(refusal.time),
         "refused_reason": refusal and refusal.text,
+        "refused_user_name": refusal and refusal.user_name,
         "refusals": refusal.times if refusal else 0,
     }
 
