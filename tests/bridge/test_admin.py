@@ -194,6 +194,14 @@ def test_refused_message_stays_in_the_backlog_if_no_more_can_be_set_aside(site, 
     wait_until(lambda: not gauge(edge, "queued") and gauge(edge, "set_aside") == 1)
 
 
+def test_deletion_with_a_limit_spares_the_newer_messages(site, start):
+    edge = start(site.scripted(lambda packet: 0x87).port)
+    edge.publish_all(["a/1", "a/2", "a/3"], qos=1)
+    wait_until(lambda: edge.get("bridge-messages/up", limit=1)["total"] == 3)
+    assert edge.request("DELETE", "bridge-messages/up?limit=2") == (200, {"deleted": 2})
+    assert edge.column("bridge-messages/up", "index") == [3]
+
+
 def test_bridge_that_may_drop_does_so_if_no_more_can_be_set_aside(site, start, caplog):
     edge = start(site.scripted(lambda packet: 0x87).port, maximum_bytes=3000, queue_full="drop_newest")
     fill_set_aside(edge)
@@ -222,14 +230,13 @@ def test_dashboard(site, start, browser, tmp_path, width, scheme):
     page.screenshot(path=tmp_path / "bridges.png", full_page=True)
     assert page.evaluate("document.documentElement.scrollWidth") <= width
     page.get_by_role("button", name="3 set aside").click()
-    page.locator("#aside-list .link").first.click()
-    expect(page.locator("#aside-message pre")).to_have_text(MARKUP)
+    expect(page.locator("#failed-list pre").first).to_have_text(MARKUP)
     page.screenshot(path=tmp_path / "set-aside.png")
     remote.judge = lambda packet: 0
-    page.locator("#aside-list").get_by_role("button", name="Retry").first.click()
-    expect(page.locator("#aside-list tbody tr")).to_have_count(2)
+    page.locator("#failed-list").get_by_role("button", name="Retry").first.click()
+    expect(page.locator("#failed-list tbody tr")).to_have_count(2)
     page.get_by_role("button", name="Delete all").click()
-    expect(page.locator("#aside-list")).to_contain_text("No message is set aside.")
+    expect(page.locator("#failed-list")).to_contain_text("No message is set aside.")
     wait_until(lambda: gauge(edge, "sent") == 2)
     assert page.locator("main img").count() == 0
     assert not complaints

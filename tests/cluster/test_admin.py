@@ -8,12 +8,14 @@ import pytest
 
 from broker.operations.admin.metrics import CLUSTER_METRICS
 from broker.operations.admin.routing import route
+from tests.app.support import problems
 from tests.cluster.admin import Admin
 from tests.cluster.forwards import half_reachable  # noqa: F401
 from tests.cluster.harness import KEPT, ROOT
 from tests.forwards.conftest import webhook, without_proxies  # noqa: F401
-from tests.operations.admin.chromium import browser  # noqa: F401
+from tests.operations.admin.chromium import browser, collect_complaints  # noqa: F401
 from tests.operations.admin.prometheus import unpacked_prometheus  # noqa: F401
+from tests.operations.admin.support import Site
 from tests.support.tools import require_tool
 from tests.support.waiting import wait_until
 
@@ -191,6 +193,24 @@ def test_node_without_nats_is_not_ready_and_refuses_changes(cluster):
     assert admin.metrics()["cluster_fences_total"] == 1
 
 
+def test_one_dead_letter_is_deleted_for_all_nodes(admin, other):
+    for _ in range(4):
+        other.run(other.broker.queues.publish("test", "mail", b"x"))
+    Site.reject_all(other, "mail", "mailers", 4)
+
+    def indexes():
+        return sorted(letter.index for letter in other.run(other.broker.queues.dead_letters("mail")))
+
+    wait_until(lambda: admin.get("dead-letters/mail")["total"] == 4, "the dead letters")
+    envelope = {"method": "DELETE", "target": "dead-letters/mail?index=3"}
+    assert admin.request("POST", "requests", envelope) == (200, {"deleted": 1})
+    wait_until(lambda: indexes() == [1, 2, 4], "the other node")
+    assert admin.request("DELETE", "dead-letters/mail?limit=3") == (200, {"deleted": 3})
+    wait_until(lambda: not indexes(), "the other node")
+    assert not [each for each in admin.get("status")["problems"] if "deleted" in each["text"]]
+    assert "deleted" not in problems(other.broker)
+
+
 @pytest.mark.full
 def test_dashboard(cluster, browser, tmp_path):  # noqa: F811
     from playwright.sync_api import expect
@@ -199,8 +219,7 @@ def test_dashboard(cluster, browser, tmp_path):  # noqa: F811
     admin = Admin(cluster)
     page = browser.new_page(viewport={"width": 1280, "height": 900})
     complaints = []
-    for event in ("console", "pageerror", "dialog"):
-        page.on(event, lambda complaint: complaints.append(complaint))
+    collect_complaints(page, complaints)
     page.goto(admin.node.http_address)
     expect(page.locator("#node-list tbody tr")).to_contain_text(["a (this node)live", "edge-2live"])
     expect(page.get_by_text("The figures below cover only node a.")).to_be_visible()

@@ -12,6 +12,13 @@ BROWSER_FLAGS = [
 ]
 
 
+def collect_complaints(page, complaints):
+    """An open dialog asks about a client that may just have left, so the status 404 is no complaint."""
+    page.on("console", lambda message: "status of 404" in message.text or complaints.append(message))
+    for event in ("pageerror", "dialog"):
+        page.on(event, lambda complaint: complaints.append(complaint))
+
+
 @pytest.fixture(scope="module")
 def browser():
     from playwright.sync_api import expect, sync_playwright

@@ -9,7 +9,7 @@ from broker import Version
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Publish
 from tests.forwards.support import MockWebhook, Plant, forward
-from tests.operations.admin.chromium import MARKUP
+from tests.operations.admin.chromium import MARKUP, collect_complaints
 from tests.operations.admin.chromium import browser as browser
 from tests.operations.admin.support import TOKEN
 from tests.support.influxdb import InfluxDb
@@ -72,8 +72,7 @@ def test_click_through(site, browser, tmp_path, width, scheme):
     page = browser.new_page(viewport={"width": width, "height": 800}, color_scheme=scheme)
     complaints = []
     urls = []
-    for event in ("console", "pageerror", "dialog"):
-        page.on(event, lambda complaint: complaints.append(complaint))
+    collect_complaints(page, complaints)
     page.on("request", lambda request: urls.append(request.url))
 
     def click(name, role="button"):
@@ -163,7 +162,7 @@ def test_trim_and_delete(start, browser, tmp_path, kind, prefix, width):
     names.first.click()
     page.get_by_label("Newest messages to keep").fill("2")
     page.get_by_role("button", name="Trim").click()
-    expect(page.locator("#log-trim")).to_contain_text("Deleted 5 messages.")
+    expect(page.locator("#log-dialog")).to_contain_text("Deleted 5 messages.")
     expect(page.locator("#log-facts")).to_contain_text("6 to 7")
     page.screenshot(path=tmp_path / "dialog.png")
     assert page.evaluate("document.documentElement.scrollWidth") <= width
@@ -185,7 +184,7 @@ def test_dead_letters(start, browser, tmp_path, width):
     page.on("dialog", lambda question: question.accept())
     page.goto(f"{site.broker.http_address}/#queues")
     page.locator("#queue-list").get_by_role("button", name="3", exact=True).click()
-    rows = page.locator("#dead-list tbody tr")
+    rows = page.locator("#failed-list tbody tr")
     expect(rows).to_have_count(3)
     expect(rows.first).to_contain_text(MARKUP)
     page.screenshot(path=tmp_path / "dialog.png")
@@ -193,8 +192,8 @@ def test_dead_letters(start, browser, tmp_path, width):
     rows.nth(1).get_by_role("button", name="Retry").click()
     expect(rows).to_have_count(2)
     page.get_by_role("button", name="Retry all").click()
-    expect(page.locator("#dead-dialog")).to_contain_text("Retried 2.")
-    expect(page.locator("#dead-dialog")).to_contain_text("There are no dead letters.")
+    expect(page.locator("#failed-dialog")).to_contain_text("Sent 2 messages back")
+    expect(page.locator("#failed-dialog")).to_contain_text("There are no dead letters.")
     page.close()
 
 
@@ -263,5 +262,5 @@ def test_forwards_page(browser, tmp_path, width):
         (tmp_path / "forwards.png").write_bytes(page.screenshot(full_page=True))
         assert page.evaluate("document.documentElement.scrollWidth") <= width
         page.get_by_role("button", name="1 dead letter").click()
-        expect(page.locator("#dead-list tbody tr")).to_be_visible()
+        expect(page.locator("#failed-list tbody tr")).to_be_visible()
         page.close()

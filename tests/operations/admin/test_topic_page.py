@@ -77,7 +77,7 @@ def test_large_tree(site, browser, tmp_path, width, scheme):
     node("home").click()
     page.once("dialog", lambda question: question.accept())
     delete.click()
-    expect(page.locator("#delete-retained")).to_contain_text("Deleted 39,998.")
+    expect(page.locator("#selected")).to_contain_text("Deleted 39,998.")
     expect(node("home")).to_have_count(0)
     assert site.get("status")["values"]["retained messages/count"] == 60_002
     page.close()

@@ -2,12 +2,22 @@
 
 const TIMEOUT_MS = 30_000;
 const TOKEN_KEY = "pybroker-token";
+const MAX_TARGET_LENGTH = 2000; // proxies and the broker limit the length of a URL
+
+export const hasToken = () => sessionStorage.getItem(TOKEN_KEY) !== null;
+export const forgetToken = () => sessionStorage.removeItem(TOKEN_KEY);
 
 export function setToken(token) {
   sessionStorage.setItem(TOKEN_KEY, token);
 }
 
+export const pathOf = (route, name) => `${route}/${encodeURIComponent(name)}`;
+
+// A browser would take the names . and .. for folders.
+const fitsUrl = target => target.length <= MAX_TARGET_LENGTH && !/^[^?]*\/\.\.?(\?|$)/.test(target);
+
 export async function call(method, path, body) {
+  if (!fitsUrl(path)) return call("POST", "requests", { method, target: path, body: JSON.stringify(body) });
   const token = sessionStorage.getItem(TOKEN_KEY);
   const headers = token ? { Authorization: `Bearer ${token}` } : {};
   if (body) headers["Content-Type"] = "application/json";
@@ -24,4 +34,12 @@ export async function call(method, path, body) {
 
 export function get(path, query) {
   return call("GET", query ? `${path}?${new URLSearchParams(query)}` : path);
+}
+
+// Return null if the broker has no such thing.
+export function find(route, name) {
+  return get(pathOf(route, name)).catch(error => {
+    if (error.status !== 404) throw error;
+    return null;
+  });
 }

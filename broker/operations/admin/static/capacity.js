@@ -1,13 +1,14 @@
 // Memory and disk use, the largest backlogs, slowed publishers and refused clients.
 
 import { get } from "./api.js";
-import { badge, byId, empty, html, render, svg } from "./dom.js";
+import { badge, byId, empty, html, nameOf, render, svg } from "./dom.js";
 import { bytes, count, duration } from "./format.js";
 import { table } from "./table.js";
 
 const NEARLY_FULL = 0.8;
 
-const name = text => (text ? html("span", { class: "mono", title: text }, text) : null);
+const name = text => (text ? nameOf(text) : null);
+const keyOf = item => JSON.stringify([item.client_id, item.publisher, item.subscriber, item.cause]);
 const ago = item => `${duration(item.seconds_ago)} ago`;
 
 function meter(used, limit) {
@@ -52,6 +53,6 @@ export async function refresh() {
   render(byId("memory-usage"), usage(capacity.memory));
   render(byId("disk-usage"), capacity.disk ? usage(capacity.disk) : [html("p", { class: "muted" }, "This broker has no store file.")]);
   for (const [key, [emptyText, columns]] of Object.entries(LISTS)) {
-    render(byId(`capacity-${key}`), [capacity[key].length ? table(columns, capacity[key]) : empty(emptyText)]);
+    render(byId(`capacity-${key}`), [capacity[key].length ? table(columns, capacity[key], keyOf) : empty(emptyText)]);
   }
 }

@@ -1,34 +1,36 @@
 // Every known device, connected clients, offline sessions and refusals, with a dialog for each client.
 
-import { call, get } from "./api.js";
+import { performing } from "./actions.js";
+import { call, find, get, pathOf } from "./api.js";
 import { GROUPS, groupLinks } from "./device-groups.js";
-import { badge, byId, empty, facts, html, onSubmit, render } from "./dom.js";
+import { LiveDialog } from "./dialog.js";
+import { badge, byId, empty, facts, html, link, nameOf, render } from "./dom.js";
 import { askAbout } from "./explain.js";
-import { bytes, count, dateTime, duration } from "./format.js";
+import { bytes, count, counted, dateTime, duration, quoted, shorten } from "./format.js";
 import { inCluster } from "./nodes.js";
 import { PagedTable, onSearch, table } from "./table.js";
 import { offerBan } from "./users.js";
 
 const STATE_LEVELS = { online: "ok", offline: "muted", refused: "problem" };
-const dialog = byId("client-dialog");
-const removeForm = byId("client-remove");
 const order = byId("device-order");
 let group = "all";
-let selectedId;
-let removal; // the kind of entry that the dialog's button removes
 
-const link = ({ client_id: id }) => (id ? html("button", { class: "link mono", onclick: () => openDialog(id) }, id) : null);
+const keyOf = ({ client_id: id, node }) => JSON.stringify([id, node]);
+const clientLink = ({ client_id: id }) => (id ? link(id, () => openDialog(id)) : null);
+// A refused device has the name that it sent, which may be mistyped.
+const userNameOf = client => (client.state === "refused" && client.refused_user_name) || client.user_name;
+const user = client => (userNameOf(client) ? shorten(userNameOf(client)) : null);
 const ago = (device, field) => (device[field] === null ? null : `${duration(Math.max(0, device.now - device[field]))} ago`);
 const moment = (device, field) => (device[field] === null ? null : `${dateTime(device[field])} (${ago(device, field)})`);
 
 function lastDenial(device) {
   const isWrite = device.denied_write_at >= device.denied_read_at;
-  return isWrite ? `may not publish to ${device.denied_write_topic}` : `may not read ${device.denied_read_topic}`;
+  return isWrite ? `may not publish to ${shorten(device.denied_write_topic)}` : `may not read ${shorten(device.denied_read_topic)}`;
 }
 
 function denialsOf(device, action) {
   const field = `denied_${action}`;
-  return `${count(device[`${field}s`])}, most recently ${device[`${field}_topic`]}\n${moment(device, `${field}_at`)}`;
+  return `${count(device[`${field}s`])}, most recently ${shorten(device[`${field}_topic`])}\n${moment(device, `${field}_at`)}`;
 }
 
 function sortButton(title, name) {
@@ -54,17 +56,17 @@ function describeState(device) {
   ];
 }
 
-function showUserOnPhone({ user_name: name, client_id: id }) {
-  return name && name !== id && html("div", { class: "narrow muted" }, name);
+function showUserOnPhone(device) {
+  const name = userNameOf(device);
+  return name && name !== device.client_id ? html("div", { class: "narrow muted" }, shorten(name)) : null;
 }
 
 const KINDS = {
   devices: {
     path: "devices",
-    emptyText: "There is no such device.",
     columns: [
-      ["Client ID", device => [link(device), showUserOnPhone(device)], "wrap"],
-      ["User", device => device.user_name, "optional"],
+      ["Client ID", device => [clientLink(device), showUserOnPhone(device)], "wrap"],
+      ["User", user, "optional"],
       ["State", describeState, "wrap reason"],
       ["Last active", device => ago(device, "active_at"), "optional"],
       ["Published", device => count(device.messages_received), "number optional"],
@@ -75,10 +77,9 @@ const KINDS = {
   connected: {
     path: "clients",
     emptyText: "No client is connected.",
-    action: "Disconnect",
     columns: [
-      ["Client ID", link, "wrap"],
-      ["User", client => client.user_name, "optional"],
+      ["Client ID", clientLink, "wrap"],
+      ["User", user, "optional"],
       ["Address", client => client.address, "optional"],
       ["Protocol", client => `${client.protocol} · ${client.transport}`, "optional"],
       ["Subscriptions", client => count(client.subscriptions), "number optional"],
@@ -91,10 +92,9 @@ const KINDS = {
     path: "sessions",
     query: { state: "offline" },
     emptyText: "No session is offline.",
-    action: "Delete session",
     columns: [
-      ["Client ID", link, "wrap"],
-      ["User", session => session.user_name, "optional"],
+      ["Client ID", clientLink, "wrap"],
+      ["User", user, "optional"],
       ["Subscriptions", session => count(session.subscriptions), "number optional"],
       ["Queued", session => count(session.queued), "number"],
       ["Size", session => bytes(session.message_bytes), "number optional"],
@@ -104,7 +104,7 @@ const KINDS = {
 };
 const ORDERS = { "Client ID": "id", State: "state", "Last active": "active", Denials: "denials" };
 const REFUSAL_COLUMNS = [
-  ["Client", item => [link(item), html("small", { class: "muted lines" }, item.address)], "wrap"],
+  ["Client", item => [clientLink(item), html("small", { class: "muted lines" }, item.address)], "wrap"],
   ["Reason", item => item.text, "wrap reason"],
   ["Times", item => count(item.count), "number"],
   ["Last", item => `${duration(item.seconds_ago)} ago`, "number optional"],
@@ -115,16 +115,19 @@ const clients = new PagedTable(byId("client-list"), () => {
   const kind = KINDS[byId("client-kind").value];
   const search = byId("client-search").value.trim();
   byId("device-controls").hidden = kind !== KINDS.devices;
-  if (kind !== KINDS.devices) return { ...kind, columns: columnsOf(kind), query: { ...kind.query, search } };
+  if (kind !== KINDS.devices) return { ...kind, key: keyOf, columns: columnsOf(kind), query: { ...kind.query, search } };
   const columns = columnsOf(kind).map(([title, ...rest]) => [ORDERS[title] ? sortButton(title, ORDERS[title]) : title, ...rest]);
-  return { ...kind, columns, query: { search, state: group, order: order.value, silent_for: byId("device-silence").value } };
+  const silence = byId("device-silence").value;
+  const emptyText = group === "all" && silence === "0" ? "No device has connected yet." : "No device matches these filters.";
+  return { ...kind, key: keyOf, columns, emptyText, query: { search, state: group, order: order.value, silent_for: silence } };
 });
 const subscriptions = new PagedTable(byId("subscription-list"), () => ({
   path: "subscriptions",
-  query: { client: selectedId },
+  query: { client: dialog.subject },
+  key: each => each.filter,
   emptyText: "No MQTT subscriptions.",
   columns: [
-    ["Topic filter", each => html("span", { class: "mono" }, each.filter), "wrap"],
+    ["Topic filter", each => nameOf(each.filter), "wrap"],
     ["QoS", each => each.qos, "number"],
   ],
 }));
@@ -133,7 +136,7 @@ function historyOf(device) {
   const repeats = device.refusals > 1 ? ` (${count(device.refusals)} times)` : "";
   return {
     State: [badge(device.state, STATE_LEVELS[device.state]), " ", device.is_denied && badge("denied", "problem")],
-    User: device.user_name,
+    User: user(device),
     Address: device.address,
     Connected: moment(device, "connected_at"),
     "Last active": moment(device, "active_at"),
@@ -147,19 +150,55 @@ function historyOf(device) {
   };
 }
 
-async function openDialog(clientId) {
-  selectedId = clientId;
-  const find = path => get(`${path}/${encodeURIComponent(clientId)}`).catch(() => null);
-  const [device, client, session] = await Promise.all(["devices", "clients", "sessions"].map(find));
-  removal = client ? KINDS.connected : session && KINDS.offline;
-  const details = removal ? columnsOf(removal).slice(1).map(([title, content]) => [title, content(client ?? session)]) : [];
-  byId("client-name").textContent = clientId;
+// If a node of a cluster does not answer, the dialog still shows what the others know.
+async function loadClient(clientId) {
+  const lookUps = ["devices", "clients", "sessions"].map(route => find(route, clientId));
+  const results = await Promise.allSettled([...lookUps, subscriptions.refresh()]);
+  const [device, client, session] = results.map(result => result.value);
+  const error = results.find(result => result.reason)?.reason;
+  if (device || client || session) return { device, client, session, error };
+  throw error ?? Object.assign(new Error("The broker no longer knows this client."), { status: 404 });
+}
+
+function drawClient({ device, client, session, error }) {
+  const kind = client ? KINDS.connected : session && KINDS.offline;
+  const details = kind ? columnsOf(kind).slice(1).map(([title, content]) => [title, content(client ?? session)]) : [];
   render(byId("client-facts"), facts({ ...(device && historyOf(device)), ...Object.fromEntries(details) }));
-  removeForm.reset();
-  removeForm.elements.confirm.hidden = !removal;
-  removeForm.elements.confirm.textContent = removal?.action ?? "";
-  await subscriptions.restart();
-  if (!byId("clients-page").hidden) dialog.showModal();
+  // Each button keeps its place and its meaning when the device comes or goes.
+  byId("client-disconnect").disabled = !client;
+  byId("client-delete").disabled = !session;
+  if (error) dialog.showError(error);
+}
+
+const dialog = new LiveDialog(byId("client-dialog"), loadClient, drawClient);
+
+function openDialog(clientId) {
+  subscriptions.clear();
+  return dialog.open(clientId, clientId);
+}
+
+async function disconnect() {
+  await call("DELETE", pathOf("clients", dialog.subject));
+  dialog.close();
+}
+
+function askToDelete({ client_id: id, subscriptions: filters, queued, connected }) {
+  const contents = `${counted(filters, "subscription")} and ${counted(queued, "queued message")}`;
+  const state = connected ? "online and will be disconnected" : "offline";
+  return confirm(`Delete the session of ${quoted(id)}, with ${contents}? The device is ${state}.`);
+}
+
+async function deleteSession() {
+  const path = pathOf("sessions", dialog.subject);
+  let session = await get(path);
+  let confirmed;
+  do { // the device may return while the question is open
+    if (!askToDelete(session)) return;
+    confirmed = session;
+    session = await get(path);
+  } while (session.connected && !confirmed.connected);
+  await call("DELETE", path);
+  dialog.close();
 }
 
 // Show the group that the address names.
@@ -174,7 +213,8 @@ function followAddress() {
 export async function refresh() {
   const [{ items }, counts] = await Promise.all([get("refusals"), inCluster ? null : get("device-counts"), clients.refresh()]);
   render(byId("device-groups"), groupLinks(counts, group));
-  render(byId("refusal-list"), [items.length ? table(REFUSAL_COLUMNS, items) : empty("No client has been refused.")]);
+  const key = item => JSON.stringify([item.client_id, item.text]);
+  render(byId("refusal-list"), [items.length ? table(REFUSAL_COLUMNS, items, key) : empty("No client has been refused.")]);
 }
 
 onSearch(byId("client-search"), () => clients.restart());
@@ -182,12 +222,7 @@ for (const id of ["client-kind", "device-order", "device-silence"]) byId(id).onc
 window.addEventListener("hashchange", followAddress);
 followAddress();
 byId("show-refusals").onclick = () => byId("refusal-list").parentElement.scrollIntoView();
-byId("client-close").onclick = () => dialog.close();
-byId("client-explain").onclick = () => askAbout(selectedId);
-byId("client-ban").onclick = () => offerBan(selectedId);
-onSubmit(removeForm, async () => {
-  if (removal === KINDS.offline && !confirm("Delete this session with its subscriptions and queued messages?")) return;
-  await call("DELETE", `${removal.path}/${encodeURIComponent(selectedId)}`);
-  dialog.close();
-  await refresh();
-});
+byId("client-explain").onclick = () => askAbout(dialog.subject);
+byId("client-ban").onclick = () => offerBan(dialog.subject);
+byId("client-disconnect").onclick = performing(disconnect);
+byId("client-delete").onclick = performing(deleteSession);

@@ -1,10 +1,12 @@
 // Builds and updates elements. Strings always become text nodes, so a client's text is never parsed as HTML.
 
+import { shorten } from "./format.js";
+
 export const byId = id => document.getElementById(id);
 
 function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
-    if (name === "onclick") element.onclick = value;
+    if (name === "onclick" || name === "key") element[name] = value;
     else if (value !== undefined) element.setAttribute(name, value);
   }
   element.append(...children.flat().filter(child => child != null && child !== false));
@@ -17,6 +19,8 @@ export const svg = (tag, attributes, ...children) =>
 
 export const badge = (text, level) => html("span", { class: `badge ${level}` }, text);
 export const empty = text => html("p", { class: "empty" }, text);
+export const nameOf = name => html("span", { class: "mono", title: name }, shorten(name));
+export const link = (name, onclick) => html("button", { class: "link mono", title: name, onclick }, shorten(name));
 export const facts = values =>
   Object.entries(values).flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, value ?? "–")]);
 
@@ -29,16 +33,35 @@ export const withCode = text =>
     index % 2 && part.startsWith("`") ? html("code", { class: "mono" }, part.slice(1, -1)) : part);
 
 // Give `parent` these children. Existing nodes are reused, so a refresh keeps focus, selection and scrolling.
+// A child with a `key` reuses the node with that key, wherever it is. The others reuse those without one, in order.
 export function render(parent, children) {
-  const existing = [...parent.childNodes];
-  existing.slice(children.length).forEach(node => node.remove());
-  children.forEach((wanted, index) => {
-    const node = existing[index];
-    if (!node) parent.append(wanted);
-    else if (node.nodeName !== wanted.nodeName) node.replaceWith(wanted);
-    else if (node instanceof Element) update(node, wanted);
+  const unused = new Map();
+  for (const node of parent.childNodes) {
+    if (!unused.has(node.key)) unused.set(node.key, []);
+    unused.get(node.key).push(node);
+  }
+  const nodes = children.map(wanted => {
+    const node = unused.get(wanted.key)?.shift();
+    if (node?.nodeName !== wanted.nodeName) return wanted;
+    if (node instanceof Element) update(node, wanted);
     else if (node.data !== wanted.data) node.data = wanted.data;
+    return node;
   });
+  arrange(parent, nodes);
+}
+
+// Moving a node takes its focus and selection away, so the others move around the one that is in use.
+function arrange(parent, nodes) {
+  const kept = new Set(nodes);
+  [...parent.childNodes].filter(node => !kept.has(node)).forEach(node => node.remove());
+  if (nodes.every((node, index) => node === parent.childNodes[index])) return;
+  const holding = target => nodes.find(node => node.parentNode === parent && node.contains(target));
+  const inUse = holding(document.activeElement) ?? holding(getSelection().anchorNode);
+  let next = parent.firstChild;
+  for (const node of nodes) {
+    if (node === next || node === inUse) next = node.nextSibling;
+    else parent.insertBefore(node, next);
+  }
 }
 
 function update(element, wanted) {
@@ -50,20 +73,4 @@ function update(element, wanted) {
   }
   element.onclick = wanted.onclick;
   render(element, [...wanted.childNodes]);
-}
-
-// Call `action` with the form's values, and show its result or error in the form's <output>.
-export function onSubmit(form, action) {
-  const output = form.querySelector("output");
-  form.onsubmit = async event => {
-    event.preventDefault();
-    output.value = "";
-    try {
-      output.value = (await action(Object.fromEntries(new FormData(form)))) ?? "";
-      output.className = "ok";
-    } catch (error) {
-      output.value = error.message;
-      output.className = "problem";
-    }
-  };
 }

@@ -1,13 +1,17 @@
 // Asks the broker why a client does or does not receive a topic.
 
+import { onSubmit } from "./actions.js";
 import { get } from "./api.js";
-import { badge, byId, html, onSubmit, render, withCode } from "./dom.js";
+import { badge, byId, html, render, withCode } from "./dom.js";
+import { sentence } from "./format.js";
 
 const form = byId("explain-form");
 const card = byId("explanation");
+let question = null; // the values of the form that the card answers
 
 export function askAbout(clientId) {
   form.elements.client.value = clientId;
+  question = null;
   card.hidden = true;
   location.hash = "explain";
 }
@@ -18,9 +22,21 @@ function findingRow({ level, text, advice }) {
     html("div", {}, html("p", {}, withCode(text)), html("p", { class: "muted" }, withCode(advice ?? ""))));
 }
 
-onSubmit(form, async values => {
-  card.hidden = true;
-  const { verdict, summary, findings } = await get("explain", values);
-  render(card, [html("h2", { class: verdict }, summary), ...findings.map(findingRow)]);
+function describe({ verdict, summary, findings }) {
+  return [html("h2", { class: verdict, "aria-live": "polite" }, summary), ...findings.map(findingRow)];
+}
+
+export async function refresh() {
+  const asked = question;
+  if (!asked) return;
+  const content = await get("explain", asked).then(describe, error => [html("p", { class: "problem" }, sentence(error.message))]);
+  if (asked !== question) return;
+  render(card, content);
   card.hidden = false;
+}
+
+onSubmit(form, values => {
+  card.hidden = true;
+  question = values;
+  return refresh();
 });

@@ -1,5 +1,6 @@
-// Formats numbers and times.
+// Formats numbers, times and names.
 
+const SHOWN_NAME = { start: 40, end: 20 }; // characters
 const compactFormat = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 2 });
 const timeFormat = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
 const dateTimeFormat = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "medium" });
@@ -8,6 +9,17 @@ export const count = value => value?.toLocaleString("en") ?? "–";
 export const compact = value => compactFormat.format(value.toPrecision(3));
 export const time = unixSeconds => timeFormat.format(unixSeconds * 1000);
 export const dateTime = unixSeconds => dateTimeFormat.format(unixSeconds * 1000);
+export const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+export const sentence = text => `${text[0].toUpperCase()}${text.slice(1)}${text.endsWith(".") ? "" : "."}`;
+
+// The result is only for display. It keeps the end, where similar names tend to differ.
+export function shorten(name) {
+  const { start, end } = SHOWN_NAME;
+  const characters = [...name];
+  return characters.length <= start + end ? name : [...characters.slice(0, start), "…", ...characters.slice(-end)].join("");
+}
+
+export const quoted = name => JSON.stringify(shorten(name));
 
 export function bytes(value) {
   const power = Math.min(4, Math.floor(Math.log10(Math.max(1, value)) / 3));

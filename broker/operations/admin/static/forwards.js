@@ -1,9 +1,9 @@
 // The state of each forward.
 
 import { get } from "./api.js";
-import { openDeadLetters } from "./dead-letters.js";
-import { badge, byId, empty, facts, html, render } from "./dom.js";
-import { count, duration } from "./format.js";
+import { badge, byId, empty, facts, html, render, withCode } from "./dom.js";
+import { openDeadLetters } from "./failed-messages.js";
+import { count, counted, duration, sentence } from "./format.js";
 
 const LEVELS = { idle: "muted", working: "ok", warning: "warning", failing: "problem" };
 const WHEN_FULL = { reject: "refuses publishers", drop_oldest: "drops the oldest messages" };
@@ -30,9 +30,9 @@ function results(forward) {
 
 function card(forward) {
   const { name, state, last_error: error, dead_letters: dead } = forward;
-  return html("div", { class: "card" },
+  return html("div", { key: name, class: "card" },
     html("div", { class: "row heading" }, html("h2", { class: "mono" }, name), badge(state, LEVELS[state])),
-    ...forward.problems.map(text => html("p", { class: LEVELS[state] }, `${text[0].toUpperCase()}${text.slice(1)}.`)),
+    ...forward.problems.map(text => html("p", { class: LEVELS[state] }, withCode(sentence(text)))),
     html("dl", {}, facts({
       Topic: forward.topic,
       Destination: forward.destination,
@@ -41,10 +41,9 @@ function card(forward) {
       ...results(forward),
       Backlog: count(forward.backlog),
       "When full": WHEN_FULL[forward.overflow],
-      "Last error": error && `${error.text} (${duration(error.seconds_ago)} ago)`,
+      "Last error": error && html("span", {}, withCode(`${error.text} (${duration(error.seconds_ago)} ago)`)),
     })),
-    html("button", { class: dead ? "danger" : "", onclick: () => openDeadLetters(forward.queue, name) },
-      `${count(dead)} dead ${dead === 1 ? "letter" : "letters"}`));
+    html("button", { class: dead ? "problem" : "", onclick: () => openDeadLetters(forward.queue, name) }, counted(dead, "dead letter")));
 }
 
 // Only a broker with forwards has this page in its menu.

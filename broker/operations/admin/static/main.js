@@ -1,10 +1,12 @@
 // Switches pages, signs in, and refreshes the visible page about once a second.
 
-import { get, setToken } from "./api.js";
+import { onSubmit } from "./actions.js";
+import { forgetToken, get, hasToken, setToken } from "./api.js";
 import * as bridges from "./bridges.js";
 import * as capacity from "./capacity.js";
 import * as clients from "./clients.js";
-import { byId, html, onSubmit, render } from "./dom.js";
+import { closeDialog, refreshDialog, showInDialog } from "./dialog.js";
+import { byId, html, render, withCode } from "./dom.js";
 import * as explain from "./explain.js";
 import * as forwards from "./forwards.js";
 import * as nodes from "./nodes.js";
@@ -26,7 +28,8 @@ function currentPage() {
 }
 
 function showPage() {
-  document.querySelector("dialog[open]")?.close();
+  closeDialog();
+  byId("sign-out").hidden = needsToken || !hasToken();
   byId("login").hidden = !needsToken;
   for (const name of Object.keys(PAGES)) {
     byId(`${name}-page`).hidden = needsToken || name !== currentPage();
@@ -38,9 +41,9 @@ function showPage() {
 function showState(text, level, error, warnings = []) {
   byId("state").textContent = text;
   byId("state").className = `badge ${level}`;
-  byId("error").textContent = error;
+  render(byId("error"), [html("span", {}, withCode(error))]);
   byId("error").hidden = !error;
-  render(byId("warnings"), warnings.map(warning => html("p", {}, `Warning: ${warning}.`)));
+  render(byId("warnings"), warnings.map(warning => html("p", {}, withCode(`Warning: ${warning}.`))));
   byId("warnings").hidden = !warnings.length;
 }
 
@@ -50,7 +53,7 @@ async function refresh() {
     nodes.show(status);
     bridges.show(status);
     forwards.show(status);
-    await PAGES[currentPage()].refresh?.(status);
+    await Promise.all([PAGES[currentPage()].refresh(status), refreshDialog()]);
     if (status.problem) showState("Not ready", "problem", `Not ready: ${status.problem}.`);
     else if (!status.problems.length) showState("Ready", "ok", "");
     else showState(overview.countProblems(status), "warning", "", currentPage() === "overview" ? [] : status.warnings);
@@ -61,6 +64,7 @@ async function refresh() {
       showPage();
     } else {
       showState(error.status === 403 ? "Locked" : "Unavailable", "problem", error.message);
+      showInDialog(error);
     }
   }
 }
@@ -84,7 +88,12 @@ onSubmit(byId("login"), async ({ token }) => {
   needsToken = false;
   showPage();
 });
+byId("sign-out").onclick = () => {
+  forgetToken();
+  location.reload(); // the hidden pages still hold what the token has read
+};
 window.addEventListener("hashchange", showPage);
+document.addEventListener("performed", () => wake());
 document.addEventListener("visibilitychange", () => wake());
 showPage();
 keepRefreshing();

@@ -21,7 +21,7 @@ export function show({ node, nodes, values }) {
   for (const element of document.querySelectorAll(".cluster-only")) element.hidden = !inCluster;
   if (!inCluster) return;
   for (const element of document.querySelectorAll(".node-name")) render(element, [new Text(node)]);
-  render(byId("node-list"), [table(COLUMNS, nodes)]);
+  render(byId("node-list"), [table(COLUMNS, nodes, each => each.id)]);
   const value = name => count(values[`cluster/${name}`]);
   byId("node-health").textContent =
     `Log lag: ${value("lag")} · Retries: ${value("retries")} · Fences: ${value("fences")}`;

@@ -1,9 +1,10 @@
 // Problems, totals, rate charts and drops. The page computes rates from the broker's samples of its counters.
 
+import { onSubmit } from "./actions.js";
 import { call, get } from "./api.js";
 import { groupLinks } from "./device-groups.js";
-import { byId, empty, facts, html, onSubmit, render, svg, withCode } from "./dom.js";
-import { bytes, compact, count, duration } from "./format.js";
+import { byId, empty, facts, html, render, svg, withCode } from "./dom.js";
+import { bytes, compact, count, duration, sentence } from "./format.js";
 
 const WINDOWS_SECONDS = [30, 60, 120, 240, 600, 1200, 3600, 7200, 21600, 43200, 86400]; // the charts widen after a start
 const HISTORY_SECONDS = 2; // how often the broker takes a sample
@@ -80,7 +81,7 @@ function dropRow(drop, largest) {
     html("span", { class: "mono" }, drop.reason),
     svg("svg", { class: "meter" }, svg("rect", { width: `${(100 * drop.count) / largest}%`, height: "100%" })),
     html("strong", { class: "number" }, count(drop.count)),
-    html("small", { class: "muted" }, drop.cause));
+    html("small", { class: "muted" }, withCode(drop.cause)));
 }
 
 export function countProblems({ problems }) {
@@ -89,7 +90,7 @@ export function countProblems({ problems }) {
 
 function problemRow({ text, page }) {
   const link = page ? html("a", { href: `#${page}` }, "Details") : null;
-  return html("p", {}, withCode(`${text[0].toUpperCase()}${text.slice(1)}. `), link);
+  return html("p", { key: page }, withCode(`${sentence(text)} `), link);
 }
 
 export async function refresh(status) {
@@ -126,7 +127,7 @@ onSubmit(byId("reload"), async () => {
     nodes ? `Reloaded ${nodes.join(", ")}.` : "Reloaded.",
     applied.length && `Applied: ${applied.join(", ")}.`,
     waiting.length && `Waiting for a restart: ${waiting.join(", ")}.`,
-    ...notes.map(text => `${text[0].toUpperCase()}${text.slice(1)}.`),
+    ...notes.map(sentence),
     ...warnings.map(text => `Warning: ${text}.`),
   ].filter(Boolean).join(" ");
 });

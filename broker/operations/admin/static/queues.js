@@ -1,16 +1,14 @@
 // Queues and streams, with a dialog to trim or delete one, and how far the consumers are behind.
 
-import { call, get } from "./api.js";
-import { openDeadLetters } from "./dead-letters.js";
-import { badge, byId, facts, html, onSubmit, render } from "./dom.js";
-import { bytes, count } from "./format.js";
+import { onSubmit, performing } from "./actions.js";
+import { call, get, pathOf } from "./api.js";
+import { LiveDialog } from "./dialog.js";
+import { badge, byId, facts, html, link, render } from "./dom.js";
+import { openDeadLetters } from "./failed-messages.js";
+import { bytes, count, counted, quoted } from "./format.js";
 import { PagedTable, onSearch } from "./table.js";
 
-const dialog = byId("log-dialog");
-const trimForm = byId("log-trim");
-const deleteForm = byId("log-delete");
-let selected; // { kind, path }
-
+const key = item => item.name;
 const name = item => html("div", { class: "mono clip", title: item.name }, item.name);
 const lag = item => badge(count(item.lag), item.lag ? "warning" : "ok");
 const deadLetters = ({ name, dead_letters }) =>
@@ -21,13 +19,14 @@ const perQueue = content => client => client.subscribed_to.map(cursor => html("d
 function logTable(kind, title, emptyText, moreColumns) {
   const search = byId(`${kind}-search`);
   const largest = byId(`${kind}-largest`);
-  const link = log => html("button", { class: "link mono", onclick: () => openDialog(kind, log) }, log.name);
+  const logLink = log => link(log.name, () => dialog.open({ kind, name: log.name }, log.name));
   const table = new PagedTable(byId(`${kind}-list`), () => ({
     path: `${kind}s`,
     query: { search: search.value.trim(), order: largest.checked ? "largest" : "oldest" },
     emptyText,
+    key,
     columns: [
-      [title, link, "wrap"],
+      [title, logLink, "wrap"],
       ["Messages", log => count(log.messages), "number"],
       ["Size", log => bytes(log.bytes), kind === "queue" ? "number optional" : "number"],
       ["Newest index", log => count(log.indexes.newest), "number optional"],
@@ -49,6 +48,7 @@ const streams = logTable("stream", "Topic", "There are no streams. Subscribe to 
 const consumers = new PagedTable(byId("consumer-list"), () => ({
   path: "queue-clients",
   emptyText: "No consumer is registered.",
+  key,
   columns: [
     ["Consumer", name],
     ["State", client => (client.session ? badge("active", "ok") : badge("offline", "muted"))],
@@ -68,6 +68,7 @@ const handlers = new PagedTable(handlerList, () => ({
   path: "handlers",
   query: { forwards: "false" },
   emptyText: "There are no handlers.",
+  key,
   columns: [
     ["Queue", name],
     ["State", handler => (handler.active ? badge("active", "ok") : badge("no worker", "warning")), "optional"],
@@ -84,39 +85,42 @@ async function refreshHandlers() {
   handlerCard.hidden = !handlerList.querySelector(".mono");
 }
 
-function showFacts({ messages, indexes, epoch, ...log }) {
-  const range = messages ? `${count(indexes.oldest)} to ${count(indexes.newest)}` : null;
-  render(byId("log-facts"), facts({ Messages: count(messages), Size: bytes(log.bytes), Indexes: range, Epoch: epoch }));
+const loadLog = ({ kind, name }) => get(pathOf(`${kind}s`, name));
+
+function drawLog({ messages, indexes, epoch, waiting, ...log }) {
+  render(byId("log-facts"), facts({
+    Messages: count(messages),
+    ...(waiting && { "Waiting jobs": count(waiting) }),
+    Size: bytes(log.bytes),
+    Indexes: messages ? `${count(indexes.oldest)} to ${count(indexes.newest)}` : null,
+    Epoch: epoch,
+  }));
+  byId("log-delete").textContent = `Delete ${dialog.subject.kind}`;
 }
 
-function openDialog(kind, log) {
-  selected = { kind, path: encodeURIComponent(log.name) };
-  byId("log-name").textContent = log.name;
-  showFacts(log);
-  trimForm.reset();
-  deleteForm.reset();
-  for (const output of dialog.querySelectorAll("output")) output.value = "";
-  deleteForm.elements.confirm.textContent = `Delete ${kind}`;
-  dialog.showModal();
+const dialog = new LiveDialog(byId("log-dialog"), loadLog, drawLog);
+
+async function trim({ keep }) {
+  const { kind, name } = dialog.subject;
+  const { messages, indexes, waiting } = await loadLog(dialog.subject);
+  const excess = messages - Number(keep);
+  if (excess <= 0) return `Nothing was deleted, because the ${kind} has only ${counted(messages, "message")}.`;
+  const question = `Delete the oldest ${counted(excess, "message")} of the ${kind} ${quoted(name)}, read or not?`;
+  if (!confirm(question)) return "";
+  const { deleted } = await call("DELETE", `${pathOf(`${kind}-messages`, name)}?before=${indexes.oldest + excess}`);
+  return `Deleted ${counted(deleted, "message")}.${waiting ? ` ${counted(waiting, "waiting job")} will still run.` : ""}`;
+}
+
+async function deleteLog() {
+  const { kind, name } = dialog.subject;
+  const { messages, waiting } = await loadLog(dialog.subject);
+  const jobs = kind === "queue" ? ` and ${counted(waiting, "waiting job")}` : "";
+  if (!confirm(`Delete the ${kind} ${quoted(name)} with all that it holds? It has ${counted(messages, "message")}${jobs} now.`)) return;
+  await call("DELETE", pathOf(`${kind}s`, name));
+  dialog.close();
 }
 
 export const refresh = () => Promise.all([refreshHandlers(), queues.refresh(), consumers.refresh(), streams.refresh()]);
 
-byId("log-close").onclick = () => dialog.close();
-onSubmit(trimForm, async ({ keep }) => {
-  const { kind, path } = selected;
-  if (!confirm(`Delete all but the newest ${Number(keep)} messages, whether or not they have been read?`)) return;
-  const { deleted } = await call("DELETE", `${kind}-messages/${path}?keep=${Number(keep)}`);
-  const log = await get(`${kind}s/${path}`);
-  showFacts(log);
-  const rest = log.waiting ? ` ${count(log.waiting)} waiting jobs will still run.` : "";
-  return `Deleted ${count(deleted)} messages.${rest}`;
-});
-onSubmit(deleteForm, async () => {
-  const { kind, path } = selected;
-  const contents = kind === "queue" ? "messages and waiting jobs" : "messages";
-  if (!confirm(`Delete this ${kind} with its ${contents}?`)) return;
-  await call("DELETE", `${kind}s/${path}`);
-  dialog.close();
-  await refresh();
-});
+onSubmit(byId("log-trim"), trim);
+byId("log-delete").onclick = performing(deleteLog);

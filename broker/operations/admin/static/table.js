@@ -2,6 +2,7 @@
 
 import { get } from "./api.js";
 import { empty, html, render } from "./dom.js";
+import { sentence } from "./format.js";
 
 const PAGE_SIZE = 50;
 const TYPING_PAUSE_MS = 200;
@@ -20,10 +21,16 @@ export class PagedTable {
   #cursors = [""]; // of each page up to the current one
   #requests = 0;
 
-  // `source()` returns { path, query, columns, emptyText }. A column is [title, item => content, classes].
+  // `source()` returns { path, query, columns, emptyText, key }, and may add `compare` to sort each page.
   constructor(element, source) {
     this.#element = element;
     this.#source = source;
+  }
+
+  clear() {
+    this.#cursors = [""];
+    this.#requests++;
+    render(this.#element, []);
   }
 
   restart() {
@@ -35,22 +42,28 @@ export class PagedTable {
     return this.refresh();
   }
 
+  // Return the page, or nothing if the table shows an error instead.
   async refresh() {
-    const { path, query, columns, emptyText } = this.#source();
+    const { path, query, columns, emptyText, key, compare } = this.#source();
     const request = ++this.#requests;
+    let page;
     let content;
     try {
-      const page = await get(path, { ...query, limit: PAGE_SIZE, cursor: this.#cursors.at(-1) });
+      page = await get(path, { ...query, limit: PAGE_SIZE, cursor: this.#cursors.at(-1) });
+      if (request !== this.#requests) return page;
+      if (!page.items.length && this.#cursors.length > 1) return this.#goTo(this.#cursors.slice(0, -1));
+      if (compare) page.items.sort(compare);
       const note = query?.search ? "Nothing matches the search." : emptyText;
-      content = [page.items.length ? table(columns, page.items) : empty(note), ...this.#pager(page.next)];
+      content = [page.items.length ? table(columns, page.items, key) : empty(note), ...this.#pager(page.next)];
       for (const name of page.unreachable ?? []) {
         content.push(html("p", { class: "note warning" }, `Node ${name} does not answer, so its entries are missing.`));
       }
     } catch (error) {
       if (error.status === 410) return this.restart();
-      content = [empty(error.message)];
+      content = [empty(sentence(error.message))];
     }
     if (request === this.#requests) render(this.#element, content);
+    return page;
   }
 
   #pager(next) {
@@ -67,12 +80,13 @@ export class PagedTable {
   }
 }
 
-export function table(columns, items) {
+// A column is [title, item => content, classes]. `key(item)` identifies a row, whose element then moves with it.
+export function table(columns, items, key) {
   const titles = columns.map(([title, , classes]) => html("th", { class: classes }, title));
   const cells = item =>
     columns.map(([, content, classes = ""]) => html("td", { class: `clip ${classes}` }, content(item) ?? "–"));
   return html("div", { class: "scroll" },
     html("table", {},
       html("thead", {}, html("tr", {}, titles)),
-      html("tbody", {}, items.map(item => html("tr", {}, cells(item))))));
+      html("tbody", {}, items.map(item => html("tr", { key: key(item) }, cells(item))))));
 }

@@ -1,8 +1,9 @@
 // The topic tree, the selected topic, the live tail and the publish form. The broker samples only while this page polls.
 
-import { call, get } from "./api.js";
-import { badge, byId, empty, html, onSubmit, render } from "./dom.js";
-import { bytes, count, indentJson, time } from "./format.js";
+import { onSubmit, performing } from "./actions.js";
+import { call, find, get, pathOf } from "./api.js";
+import { badge, byId, empty, html, render } from "./dom.js";
+import { bytes, count, counted, indentJson, quoted, shorten, time } from "./format.js";
 import { numbersIn, plot } from "./plot.js";
 import { Tree } from "./tree.js";
 
@@ -14,19 +15,16 @@ const RESTART_AFTER_MS = 5000; // the broker has stopped sampling by then, so th
 const expanded = new Map(); // by path, for the branches that the user has clicked
 let tree = new Tree("#");
 let visible = new Set(); // the prefixes of the open branches
-let lastStatus = { uptime: 0, values: {} };
-let selected = null; // its path, its whole message and the plotted field
+let lastUptime = 0;
+let selected = null; // its path, its whole payloads and the plotted field
 let paused = false;
 let updating = null; // the update that a refresh has started, until it ends
 
 export async function refresh(status) {
   if (paused) return;
-  const retainedCount = ({ values }) => values["retained messages/count"];
-  if (status.uptime < lastStatus.uptime) tree = new Tree(tree.query);
-  const hasGap = Date.now() - tree.polledAt > RESTART_AFTER_MS;
-  if (hasGap) tree.history.clear();
-  tree.isStale ||= hasGap || retainedCount(status) !== retainedCount(lastStatus);
-  lastStatus = status;
+  if (status.uptime < lastUptime) tree = new Tree(tree.query);
+  lastUptime = status.uptime;
+  if (Date.now() - tree.polledAt > RESTART_AFTER_MS) tree.history.clear();
   await tree.poll();
   // Loading a large tree must not delay the next poll, because the broker would stop sampling.
   if (updating) draw();
@@ -36,14 +34,14 @@ export async function refresh(status) {
 // Draw the page, and again whenever something that it lacks has been loaded.
 async function update() {
   const target = tree;
-  await target.reloadIfStale(visible);
+  await target.reloadIfDue(visible);
   for (;;) {
     draw();
     const missing = [...visible].filter(prefix => !target.branches.has(prefix));
     if (!missing.length || target !== tree) break;
     await Promise.all(missing.map(prefix => target.load(prefix)));
   }
-  await loadWholePayload();
+  await loadWholePayloads();
 }
 
 // Run an action that nothing waits for. The next refresh reports a lost connection.
@@ -71,19 +69,19 @@ function branchRows(prefix, liveTopics, depth) {
   return rows;
 }
 
-function nodeRow({ name, path, below, liveTopics, retained, live }, mayOpen, depth) {
-  const topics = Math.max(liveTopics.length, below + liveTopics.filter(topic => !tree.history.get(topic).at(-1).retain).length);
+function nodeRow({ name, path, below, liveTopics }, mayOpen, depth) {
+  const topics = Math.max(liveTopics.length, below + liveTopics.filter(topic => !tree.describe(topic).retained).length);
   const isOpen = topics ? expanded.get(path) ?? (mayOpen && topics <= OPEN_BRANCH.topics) : undefined;
-  const message = live ?? retained;
+  const { latest, retained } = tree.describe(path);
   const onclick = act(() => {
     if (topics) expanded.set(path, !isOpen);
     return select(path);
   });
-  return html("div", {},
+  return html("div", { key: name },
     html("button", { class: "node", title: path, "aria-expanded": isOpen, "aria-current": path === selected?.path, onclick },
-      html("span", { class: "mono clip" }, name || "(empty)"),
-      html("span", { class: "value mono clip in" }, message && preview(message)),
-      (retained || live?.retain) && badge("retained", "muted"),
+      html("span", { class: "mono clip" }, shorten(name) || "(empty)"),
+      html("span", { class: "value mono clip in" }, latest && preview(latest)),
+      retained && badge(retained === latest ? "retained" : `retained: ${preview(retained)}`, "muted clip"),
       topics > 0 && html("small", { class: "muted" }, count(topics))),
     isOpen && html("div", { class: "branch" }, branchRows(`${path}/`, liveTopics, depth + 1)));
 }
@@ -91,26 +89,25 @@ function nodeRow({ name, path, below, liveTopics, retained, live }, mayOpen, dep
 // ---- the selected topic
 
 function select(path) {
-  selected = path === null ? null : { path };
-  byId("delete-retained").querySelector("output").value = "";
+  selected = path === null ? null : { path, whole: {} };
+  byId("selected").querySelector("output").replaceChildren();
   return update();
 }
 
-function selectedMessage() {
-  return tree.history.get(selected.path)?.at(-1) ?? tree.level(selected.path)?.message;
+// Return the topic's latest message and its retained one, if they differ, by the route that has the whole payload.
+function selectedMessages() {
+  const { latest, retained } = tree.describe(selected.path);
+  return Object.entries({ topics: latest === retained ? null : latest, retained }).filter(([, message]) => message);
 }
 
-async function loadWholePayload() {
+async function loadWholePayloads() {
   const target = selected;
-  const message = target && selectedMessage();
-  if (!message?.truncated || target.whole?.of === message) return;
-  const route = message.sequence && !message.retain ? "topics" : "retained";
-  const whole = await get(`${route}/${encodeURIComponent(target.path)}`).catch(error => {
-    if (error.status !== 404) throw error;
-    return message;
-  });
-  target.whole = { of: message, message: { ...message, ...whole } };
-  drawSelected();
+  for (const [route, message] of target ? selectedMessages() : []) {
+    const version = JSON.stringify([message.sequence, message.size, message.payload]);
+    if (!message.truncated || target.whole[route]?.version === version) continue;
+    target.whole[route] = { version, message: { ...message, ...await find(route, target.path) } };
+    drawSelected();
+  }
 }
 
 function drawPlot() {
@@ -126,41 +123,62 @@ function drawPlot() {
   render(byId("plot"), points.length ? [plot(points, byId("selected-message").clientWidth)] : []);
 }
 
+function describeMessage([route, sample]) {
+  // The previous whole payload stays until the next one has arrived, so that the text does not jump.
+  const message = (sample.truncated && selected.whole[route]?.message) || sample;
+  const details = [
+    route === "retained" ? "Retained" : "Not retained",
+    message.time && `${time(message.time)} from ${shorten(message.client_id) || "the broker"}`,
+    `QoS ${message.qos}`,
+    bytes(message.size),
+  ];
+  return html("div", { key: route },
+    html("pre", {}, indentJson(preview(message))), html("p", { class: "note" }, details.filter(Boolean).join(" · ")));
+}
+
 function drawSelected() {
   byId("selected").hidden = !selected;
   if (!selected) return;
-  byId("selected-name").textContent = selected.path || "(empty)";
-  const latest = selectedMessage();
-  // The previous whole payload stays until the next one has arrived, so that the text does not jump.
-  const message = (latest?.truncated && selected.whole?.message) || latest;
-  const origin = message?.time ? `${time(message.time)} from ${message.client_id || "the broker"}` : "Retained";
-  render(byId("selected-message"), message
-    ? [html("pre", {}, indentJson(preview(message))), html("p", { class: "note" }, `${origin} · QoS ${message.qos} · ${bytes(message.size)}`)]
-    : [html("p", { class: "muted" }, "The tail shows the topics in this branch.")]);
+  render(byId("selected-name"), [new Text(selected.path || "(empty)")]);
+  const messages = selectedMessages().map(describeMessage);
+  const note = html("p", { class: "muted" }, "This topic has no message. The tail shows the topics below it.");
+  render(byId("selected-message"), messages.length ? messages : [note]);
   drawPlot();
-  const level = tree.level(selected.path);
-  const button = byId("delete-retained").querySelector("button");
-  button.hidden = !(level || latest?.retain);
-  button.textContent = level?.below ? "Delete retained branch" : "Delete retained message";
+  const { retained, below } = tree.describe(selected.path);
+  byId("delete-retained").hidden = !retained && !below;
+  byId("delete-message").disabled = !retained;
+  byId("delete-branch").disabled = !below;
 }
 
-async function deleteSelected() {
+async function showDeletion(isDeleted) {
+  await tree.poll();
+  tree.forgetRetained(isDeleted);
+  await update();
+}
+
+async function deleteMessage() {
+  const { path } = selected;
+  if (!confirm(`Delete the retained message of ${quoted(path)}? Subscribers receive an empty message.`)) return "";
+  await call("DELETE", pathOf("retained", path));
+  await showDeletion(topic => topic === path);
+  return "Deleted the retained message.";
+}
+
+async function deleteBranch() {
   const { path } = selected;
   // The tree may be filtered or out of date, so count what would really be deleted.
   const filter = `${path}/#`;
   const [first] = (await get("retained-tree", { filter })).items;
   const total = first ? first.below + Boolean(first.message) : 0;
-  const question = total === 1 ? "1 retained message" : `${count(total)} retained messages`;
-  if (!confirm(`Delete ${question} in ${filter}? Subscribers receive an empty message for each.`)) return "";
+  const question = `Delete all that is retained in this branch? That is now ${counted(total, "retained message")} in ${shorten(filter)}.`;
+  if (!confirm(`${question} Subscribers receive an empty message for each.`)) return "";
   let deleted = 0;
   for (let more = true; more && deleted < total;) {
     const result = await call("DELETE", `retained?${new URLSearchParams({ filter })}`);
     deleted += result.deleted;
     more = result.more;
   }
-  await tree.poll();
-  tree.forgetRetained(path);
-  await update();
+  await showDeletion(topic => `${topic}/`.startsWith(`${path}/`));
   return `Deleted ${count(deleted)}.`;
 }
 
@@ -169,9 +187,9 @@ async function deleteSelected() {
 function drawTail() {
   const messages = tree.tail.filter(({ topic }) => !selected || `${topic}/`.startsWith(`${selected.path}/`));
   const rows = messages.slice(-SHOWN_TAIL_MESSAGES).reverse().map(message =>
-    html("div", { class: "message mono" },
+    html("div", { key: message.sequence, class: "message mono" },
       html("span", { class: "muted" }, time(message.time)),
-      html("span", { class: "clip", title: message.topic }, message.topic),
+      html("span", { class: "clip", title: message.topic }, shorten(message.topic)),
       html("span", { class: "clip in", title: preview(message) }, preview(message))));
   render(byId("tail"), rows.length ? rows : [empty("Waiting for messages.")]);
 }
@@ -199,7 +217,8 @@ byId("plot-field").onchange = ({ target }) => {
   selected.field = target.value;
   drawPlot();
 };
-onSubmit(byId("delete-retained"), deleteSelected);
+byId("delete-message").onclick = performing(deleteMessage);
+byId("delete-branch").onclick = performing(deleteBranch);
 onSubmit(byId("watch"), async ({ filter }) => {
   const next = new Tree(filter);
   await next.poll();

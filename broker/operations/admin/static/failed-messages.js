@@ -1,0 +1,113 @@
+// The dialog for the dead letters of a queue, and for the messages that a bridge has set aside.
+
+import { performing } from "./actions.js";
+import { call, get, pathOf } from "./api.js";
+import { LiveDialog } from "./dialog.js";
+import { byId, html, nameOf, withCode } from "./dom.js";
+import { bytes, count, counted, dateTime, duration, quoted } from "./format.js";
+import { PagedTable } from "./table.js";
+
+// A subject has the paths and the words of one kind of message.
+let subject;
+const wholePayloads = new Map(); // by the key of a message
+
+export function openDeadLetters(queue, owner = queue) {
+  return open(`Dead letters of ${owner}`, {
+    path: pathOf("dead-letters", queue),
+    retryPath: pathOf("dead-letters", queue),
+    emptyText: "There are no dead letters.",
+    describe: number => `${counted(number, "dead letter")} of ${quoted(owner)}`,
+    select: ({ index, consumer }) => ({ index, consumer }),
+    reason: ({ error, reason }) => error.replace(/^Reject: /, "") || reason.replaceAll("_", " "),
+    details: ({ consumer, time }) => [dateTime(Date.parse(time) / 1000), consumer && nameOf(consumer)],
+  });
+}
+
+export function openSetAside(bridge) {
+  return open(`Set aside by ${bridge}`, {
+    path: pathOf("bridge-messages", bridge),
+    retryPath: pathOf("bridge-retries", bridge),
+    emptyText: "No message is set aside.",
+    describe: number => `${counted(number, "set-aside message")} of ${quoted(bridge)}`,
+    select: ({ index }) => ({ index }),
+    reason: ({ reason }) => reason,
+    details: ({ qos, seconds_ago: age }) => [`${duration(age)} ago`, `QoS ${qos}`],
+  });
+}
+
+function open(title, next) {
+  subject = next;
+  wholePayloads.clear();
+  messages.clear();
+  return dialog.open(subject, title);
+}
+
+// A queue that was deleted and made again repeats its indexes, so the time is part of the key.
+const keyOf = ({ index, consumer, time }) => JSON.stringify([index, consumer, time]);
+
+async function showWholePayload(message) {
+  const { items } = await get(subject.path, subject.select(message));
+  items.forEach(item => wholePayloads.set(keyOf(item), item));
+}
+
+async function retry(selection) {
+  const { retried } = await call("POST", subject.retryPath, selection);
+  return `Sent ${counted(retried, "message")} back for another try. A message that fails again returns to this list.`;
+}
+
+async function retryAll() {
+  const { total } = await get(subject.path, { limit: 1 });
+  return confirm(`Retry ${subject.describe(total)}?`) ? retry({}) : "";
+}
+
+// The limit spares the messages that fail while the question is open.
+async function remove(selection, limit, question) {
+  if (!limit || !confirm(question)) return "";
+  const { deleted } = await call("DELETE", `${subject.path}?${new URLSearchParams({ ...selection, limit })}`);
+  return `Deleted ${counted(deleted, "message")}.`;
+}
+
+async function removeOne(message) {
+  const selection = subject.select(message);
+  const { length } = (await get(subject.path, selection)).items;
+  return remove(selection, length, `Delete ${subject.describe(length)}, with the index ${message.index}?`);
+}
+
+async function removeAll() {
+  const { total } = await get(subject.path, { limit: 1 });
+  return remove({}, total, `Delete ${subject.describe(total)}?`);
+}
+
+function describeMessage(message) {
+  const { payload, truncated, encoding, size } = wholePayloads.get(keyOf(message)) ?? message;
+  const format = encoding === "base64" ? `${bytes(size)} of binary data, shown as base64` : bytes(size);
+  const details = [`Index ${count(message.index)}`, ...subject.details(message), format].filter(Boolean);
+  const button = (text, classes, action) =>
+    html("button", { key: text, class: classes, onclick: performing(action) }, text);
+  return html("div", { class: "failed" },
+    html("div", { class: "mono" }, message.topic),
+    html("p", { class: "problem" }, withCode(subject.reason(message))),
+    html("small", { class: "muted" }, details.flatMap(detail => [" · ", detail]).slice(1)),
+    size > 0 && html("pre", {}, truncated ? `${payload}…` : payload),
+    html("div", { class: "row" },
+      button("Retry", "changes", () => retry(subject.select(message))),
+      button("Delete", "danger", () => removeOne(message)),
+      truncated && button("Show the whole payload", "link", () => showWholePayload(message))));
+}
+
+const messages = new PagedTable(byId("failed-list"), () => ({
+  path: subject.path,
+  emptyText: subject.emptyText,
+  key: keyOf,
+  // Removing a dead letter moves the older ones to the end of their queue, which should not move their rows.
+  compare: (a, b) => (a.time ?? "").localeCompare(b.time ?? "") || a.index - b.index,
+  columns: [["Message", describeMessage, "wrap"]],
+}));
+
+const dialog = new LiveDialog(byId("failed-dialog"), () => messages.refresh(), page => {
+  byId("failed-all").hidden = !page?.total;
+  byId("failed-total").textContent = counted(page?.total, "message");
+});
+
+byId("failed-retry").onclick = performing(retryAll);
+byId("failed-delete").onclick = performing(removeAll);
