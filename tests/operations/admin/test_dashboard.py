@@ -64,7 +64,8 @@ def test_click_through(site, browser, tmp_path, width, scheme):
 
     for number in range(55):
         site.connect(f"sensor-{number}", f"commands/{number}", user_name="plant")
-    display = site.connect(MARKUP, "plant/#", user_name="x" * 300)
+    display = site.connect(MARKUP, "plant/#", user_name="x" * 300, maximum_packet_size=1000)
+    site.publish_all(["plant/photo"], bytes(2000))
     site.connect("billing", "$queue/orders", "news", offline=True)
     site.publish_all(["$queue/orders"] * 7 + ["news"])
     site.publish_all([f"home/{MARKUP}", "home/kitchen/" + "long" * 50], MARKUP, retain=True)
@@ -88,7 +89,7 @@ def test_click_through(site, browser, tmp_path, width, scheme):
 
     page.goto(site.broker.http_address)
     shows("#tiles", "MQTT clients56")
-    shows("#drops", "offline1")
+    shows("#drops", "packet_too_large1")
     expect(page.locator("#message-chart polyline")).to_have_count(2)
     background = "rgb(14, 19, 27)" if scheme == "dark" else "rgb(244, 246, 249)"
     expect(page.locator("body")).to_have_css("background-color", background)

@@ -103,8 +103,16 @@ def test_read_token_changes_nothing_and_sees_no_hash(secured):
     headers = {"Authorization": f"Bearer {READ_TOKEN}"}
     for path, methods in secured.get("openapi.json")["paths"].items():
         for method in map(str.upper, methods):
-            status, body = secured.request(method, path.replace("{user_name}", "ann"), None, headers)
-            assert (status == 403) == (method != "GET") and "$7$" not in json.dumps(body)
+            target = path.replace("{user_name}", "ann").removeprefix("/api/v1/")
+            if target == "requests":  # it needs the token of the request that it encloses
+                continue
+            answers = [secured.request(method, target, None, headers)]
+            if path.startswith("/api/v1/"):
+                answers.append(
+                    secured.request("POST", "requests", {"method": method, "target": target}, headers)
+                )
+            for status, body in answers:
+                assert (status == 403) == (method != "GET") and "$7$" not in json.dumps(body)
 
 
 def test_failed_handshakes_are_listed(start, tmp_path):
@@ -166,6 +174,8 @@ def test_pages(secured, browser, tmp_path, width, scheme):  # noqa: F811
         secured.broker._core.stats.publish_received += 600 + step % 200 * 9
         secured.advance(120)
     page.goto(secured.broker.http_address)
+    page.get_by_label("Token").fill(TOKEN)
+    page.keyboard.press("Enter")
     expect(page.locator("#message-chart")).to_contain_text("1 d ago")
     look("overview")
 
