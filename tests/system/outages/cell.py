@@ -16,6 +16,7 @@ from tests.system.outages.hooks import ACCESS_EVENTS, DENIED, PAYLOAD_BYTES, Dat
 from tests.system.outages.links import Client, Link
 
 BACKLOG = 24
+TOKEN = "a-long-token-for-the-operator"
 PATIENCE_SECONDS = 60
 MEMORY_SLACK_BYTES = BACKLOG * PAYLOAD_BYTES // 2
 
@@ -112,6 +113,7 @@ class Cell:
 
     def _build(self, name):
         settings = {"listen": ["tcp://127.0.0.1:0", "ws://127.0.0.1:0"], "http.listen": "127.0.0.1:0"}
+        settings["http.token"] = TOKEN
         clocks = {}
         if self._nats_url:
             cluster = {"engine": "nats", "servers": [self._nats_url], "prefix": f"c{self._prefix}"}
@@ -224,7 +226,8 @@ class Cell:
     async def problems(self):
         texts = []
         for broker in filter(None, (self.broker, self.other_node)):
-            async with aiohttp.request("GET", f"{broker.http_address.rstrip('/')}/api/v1/status") as answer:
+            url = f"{broker.http_address.rstrip('/')}/api/v1/status"
+            async with aiohttp.request("GET", url, headers={"Authorization": f"Bearer {TOKEN}"}) as answer:
                 texts += [each["text"] for each in (await answer.json())["problems"]]
         return texts
 
