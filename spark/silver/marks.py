@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
@@ -33,6 +33,9 @@ FAULT: Tags = ((QUALITY_TAG, "fault"),)
 DATA_VALUE_FIELD = re.compile(r"(.*\.|)Value(?:[.\[].*)?", re.DOTALL)
 STATUS_FIELDS = [key + part for key in ("StatusCode", "Status") for part in ("", ".Code", ".Symbol")]
 FIRST_UNCERTAIN_CODE = 0x4000_0000  # the top two bits of an OPC UA StatusCode are its severity
+UNCERTAIN_AND_BAD = (FIRST_UNCERTAIN_CODE, 0x8000_0000)
+CODE_DETAILS = 0x03FF_C780  # the sub-code and the flags; a number with other bits is no StatusCode
+CODE_FIELD = re.compile(r"(?:(.*)\.)?(?:status(?:_?code)?|quality)", re.DOTALL | re.IGNORECASE)
 
 Faults = tuple[tuple[str | None, float | str], ...]  # a field, or None for all fields, and a value
 Meters = tuple[tuple[str | None, str], ...]  # a field, or None for all fields, and its kind
@@ -157,6 +160,47 @@ def mark_meters(points: Points, meters: Meters, max_per_hour: Rates) -> None:
                 tags += ((RATE_TAG, repr(rate)),)
             changes[index] = (None, tags)
     points.regroup(changes)
+
+
+def numbers_with_bad_code(points: Points, meters: Meters) -> list[int]:
+    """Return the indexes of the current message's numbers whose nearest status is OPC UA's Bad or Uncertain.
+
+    A status covers the object that it is in. A field that *meters* declares is a reading, and no status.
+    """
+    numbers = points.numbers
+    if not any(map(_is_bad_code, numbers[points.message_start :])):
+        return []
+    kinds = dict(meters)
+    found: list[int] = []
+    for indexes in points.message_groups():
+        is_bad: dict[str, bool] = {}  # by the name of the object
+        readings = []
+        for index in (each for each in indexes if numbers[each] is not None):
+            field = points.fields[index]
+            if (status := CODE_FIELD.fullmatch(field)) and not declared(kinds, field):
+                parent = status[1] or ""
+                is_bad[parent] = is_bad.get(parent) or _is_bad_code(numbers[index])
+            else:
+                readings.append(index)
+        found += (index for index in readings if _of_nearest_parent(is_bad, points.fields[index]))
+    return found
+
+
+def _is_bad_code(number: float | None) -> bool:
+    if number is None or number < FIRST_UNCERTAIN_CODE:
+        return False
+    return number.is_integer() and int(number) & ~CODE_DETAILS in UNCERTAIN_AND_BAD
+
+
+def _of_nearest_parent(flags: Mapping[str, bool], field: str) -> bool:
+    parent = field.rpartition(".")[0]
+    while parent and parent not in flags:
+        parent = parent.rpartition(".")[0]
+    return flags.get(parent, False)
+
+
+def mark_bad(points: Points, indexes: Iterable[int]) -> None:
+    points.regroup(dict.fromkeys(indexes, (None, BAD)))
 
 
 def mark_data_values(points: Points, reads_status: bool, reads_time: bool) -> None:

@@ -714,9 +714,8 @@ SHAPES = {
     "status code": Shape(
         run(lambda n: {"Status": BAD, "Val1": 0} if n in (4, 9) else {"Status": 0, "Val1": 12.5}, 30),
         "Status, Val1",
-        "quality warning, comment",
-        says="good = [0]",
     ),
+    "status bits": Shape(run(lambda n: {"status": BAD + 1, "t": 12.5}, 30), "status, t"),
     "qc": Shape(
         run(lambda n: {"qc": 0, "Val1": 0} if n in (4, 9) else {"qc": 3, "Val1": 12.5}, 30),
         "qc, Val1",

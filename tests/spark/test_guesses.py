@@ -139,6 +139,16 @@ def test_one_text_among_numbers_is_a_fact(survey, topic, field):
     assert not any(doubt["rule"] for doubt in survey.doubts.get(topic, ()))
 
 
+def test_a_bad_status_code_keeps_its_readings_out_of_the_figures(survey):
+    figures = {
+        row["series"]: (row["count"], row["min"], row["mean"])
+        for row in survey.lake.rows("gold/intervals")
+        if (row["series"], row["field"]) in (("status code", "Val1"), ("status bits", "t"))
+    }
+    assert figures == {"status code": (28, 12.5, 12.5), "status bits": (30, 12.5, 12.5)}
+    assert [row["bad"] for row in survey.lake.rows("gold/quality") if row["topic"] == "status code"] == [2]
+
+
 def test_a_doubt_does_not_take_records_for_messages(survey):
     assert '\\"room\\" has 3 values, but' in facts(survey.lake)["rooms"]["findings"]
 

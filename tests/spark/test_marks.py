@@ -8,6 +8,7 @@ from spark.silver.rules import DEFAULT, RulesError, load_rules, rules_of
 from tests.spark.decoding import NOON, RULE, SECOND, decode, decoded
 
 NOW = NOON // SECOND
+BAD = 0x8000_0000
 AUTO = {"format": "auto"}
 ZERO_IS_GOOD = {"quality": {"path": "q", "good": [0]}}
 
@@ -24,6 +25,17 @@ def opc_ua(**values):
         ({}, {"Value": 0, "StatusCode": 200}, []),
         (AUTO, opc_ua(a={"Value": 0, "Status": 0x8005_0000}, b={"Value": 1}), ["a.Value"]),
         (AUTO, opc_ua(a={"Value": [0], "StatusCode": {"Code": 0x4000_0000}}), ["a.Value[0]"]),
+        (AUTO, {"Status": BAD, "a": 0, "b": {"c": [0]}, "error": "timeout"}, ["a", "b.c[0]"]),
+        (AUTO, {"Quality": 0x4090_0500, "a": 0}, ["a"]),
+        (AUTO, [{"ts": NOW, "Status": BAD, "a": 0}, {"ts": NOW, "b": 1}], ["a"]),
+        ({}, {"a": {"status_code": BAD, "t": 0}, "b": {"t": 1}, "c": 1}, ["a.t"]),
+        ({}, {"status": BAD, "a": [{"status": 0, "t": 1}, {"t": 0}]}, ["a[1].t"]),
+        ({"format": "csv", "columns": ["status", "a"]}, f"{BAD},0", ["a"]),
+        *(({}, {"status": each, "a": 1}, []) for each in (BAD + 1, 0xFFFF_FFFF, BAD + 0.5, BAD << 1, NOW)),
+        (AUTO, {"bytes": BAD, "a": 1}, []),
+        (AUTO, [{"n": "status", "v": BAD}, {"n": "a", "v": 1}], []),
+        ({"meters": {"status": "gauge"}}, {"status": BAD, "a": 1}, []),
+        (ZERO_IS_GOOD, {"status": BAD, "a": 43, "q": 0}, []),
         (ZERO_IS_GOOD, {"a": 43, "q": "0"}, []),
         (ZERO_IS_GOOD, {"a": 43}, []),
         (ZERO_IS_GOOD, {"a": 43, "q": False}, ["a", "q"]),
