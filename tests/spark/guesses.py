@@ -221,6 +221,18 @@ SHAPES = {
         "dev:temp",
         points=[("t", "dev:temp", 21.5, None)],
     ),
+    "senml quantities": Shape(
+        run(
+            lambda n: [{"bn": "dev", "bu": "%RH", "v": 20 + n}, {"u": "lon", "v": 24.3}, {"n": ":t", "v": 4}]
+        ),
+        "2 by unit: dev; dev:t",
+        points=[("t unit=%RH", "dev", 20, None), ("t unit=lon", "dev", 24.3, None), ("t", "dev:t", 4, None)],
+    ),
+    "senml with one unit": Shape(
+        [[{"bn": "t", "bu": "K"}, {"u": "Cel", "v": 1}, {"u": "", "v": 2}, {"n": "2", "v": 3}]],
+        "t, t2",
+        points=[("t", "t", 1, None), ("t", "t", 2, None), ("t", "t2", 3, None)],
+    ),
     "json lines": Shape(
         ['{"mac":"x","a":1}\n{"mac":"y","a":2}'],
         "2 by mac: a",
