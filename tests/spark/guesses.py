@@ -490,15 +490,9 @@ SHAPES = {
         "unclear note, comment",
         says='v = "KIND"',
     ),
-    "dip": Shape(
-        run(lambda n: 0.42 if n == 9 else 8000 + n), "value", "meter note, comment", says="value = [0.42]"
-    ),
-    "tele/gas/SENSOR": Shape(
-        run(lambda n: {"Gas": {"m3": 0 if n == 9 else 5000 + n}}),
-        "Gas.m3",
-        "meter note",
-        says="lower the minimum",
-    ),
+    "dip": Shape(run(lambda n: 0.42 if n == 9 else 8000 + n), "value"),
+    "tele/gas/SENSOR": Shape(run(lambda n: {"Gas": {"m3": 0 if n == 9 else 5000 + n}}), "Gas.m3"),
+    "tank": Shape(run(lambda n: 30 if n == 9 else 100 + n), "value"),
     "tele/probes/SENSOR": Shape(
         run(lambda n: {"DS18B20-1": {"Id": f"0316E{n // 30}", "Temperature": two(n // 30)}}),
         "DS18B20-1.Id, DS18B20-1.Temperature",

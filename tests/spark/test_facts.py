@@ -158,18 +158,20 @@ def test_a_pasted_rule_silences_no_further_doubt(spark, tmp_path):
 @FULL
 def test_advice_goes_on_where_a_rule_did_not_suffice(spark, tmp_path):
     lake = Lake(spark, tmp_path)
-    lake.publish(*(("dip", {"e": 0.42 if n == 9 else 8000 + n}) for n in range(20)))
     for n in range(8):
         lake.publish(("stuck", {"ts": T + min(n, 1), "v": n / 4}), at=NOON + 120 * n * SECOND)
-    rule = RULE | {"format": "auto", "meters": {"e": "total"}, "repeats": "keep"}
+    rule = RULE | {"format": "auto", "repeats": "keep"}
     found = doubts_by_topic(lake.decode(rule).update_sensors())
     assert 'clock = "arrival"' in printed(found["stuck"])
-    path = tmp_path / "faults.toml"
-    path.write_text(f"builtin = true\n{found['dip'][0]['possible_rule']}")
-    pipeline = lake.pipeline(rules=path)
-    pipeline.redo()
-    assert "dip" not in doubts_by_topic(pipeline.update_sensors())
-    assert [row["min"] for row in lake.rows("gold/intervals") if row["field"] == "e"] == [8000]
+
+
+@FULL
+def test_a_dip_is_a_reading_until_faults_lists_it(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    lake.publish(*(("dip", {"e": 0.42 if n == 9 else 8000 + n}) for n in range(20)))
+    for keys, least in (({}, 0.42), ({"faults": [0.42]}, 8000)):
+        assert lake.decode(RULE | {"meters": "total"} | keys).update_sensors()["doubts"] == []
+        assert [(row["min"], row["increase"]) for row in lake.rows("gold/intervals")] == [(least, 19)]
 
 
 @FULL
