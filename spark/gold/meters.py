@@ -7,8 +7,8 @@
 | counter     | nothing            | a reset                  | a reset, unless it leaps |
 
 A small fall is a negative step. A step *leaps* if it dwarfs the rises around it. A far rise that leaps is
-doubtful too, and so is each far step among several far falls. An interval with a doubtful step has no
-increase.
+doubtful too, and so is each far step among several far falls, and each step between meters that take turns
+(see `turns.py`). An interval with a doubtful step has no increase.
 
 A meter that returns from zero to the number at which it stood has *slept*, and goes on from that number.
 
@@ -38,6 +38,7 @@ from spark.gold.glitches import (
     falls_far,
     find_glitches,
 )
+from spark.gold.turns import find_turns
 
 CONTEXT = 2 * REACH  # an increase may start before a glitch, at a number that must be judged too
 NEARBY = REACH - 1  # the numbers on each side whose rises show how large a step may be
@@ -73,12 +74,13 @@ def steps(intervals: Sequence[Interval]) -> list[Steps]:
     """Sum up the steps into each interval's own numbers. Searching many intervals at once is faster."""
     cleaned = [_without_zeros(each) if each.kind == "total" else each for each in intervals]
     glitches = find_glitches([each.numbers for each in cleaned], [each.seconds for each in cleaned])
+    turns = find_turns([each.numbers for each in cleaned])
     results = []
-    for given, interval, is_glitch in zip(intervals, cleaned, glitches, strict=True):
+    for given, interval, is_glitch, is_turn in zip(intervals, cleaned, glitches, turns, strict=True):
         if interval.max_per_hour:
             result = _steps_within_rate(interval, interval.max_per_hour)
         else:
-            result = _guessed_steps(interval, is_glitch)
+            result = _guessed_steps(interval, is_glitch, is_turn.tolist())
         if zeros := len(given.own) - len(interval.own):
             result = result._replace(ignored_readings=result.ignored_readings + zeros)
         results.append(result)
@@ -119,7 +121,7 @@ def _steps_within_rate(interval: Interval, max_per_hour: float) -> Steps:
     )
 
 
-def _guessed_steps(interval: Interval, is_glitch: Flags) -> Steps:
+def _guessed_steps(interval: Interval, is_glitch: Flags, is_turn: Sequence[bool]) -> Steps:
     course = Course(interval, is_glitch)
     numbers = course.numbers
     own = interval.own
@@ -132,7 +134,9 @@ def _guessed_steps(interval: Interval, is_glitch: Flags) -> Steps:
         new = numbers[later]
         if old == 0 and new > 0 and course.has_slept(later):
             steady.append(new - course.level_before(later))
-        elif min(old, new) > 0 and falls_far(max(old, new), min(old, new)) and course.is_erratic(later):
+        elif (is_turn[later] and later == earlier + 1) or (
+            min(old, new) > 0 and falls_far(max(old, new), min(old, new)) and course.is_erratic(later)
+        ):
             doubtful.append(abs(new - old))
             steady.append(new - old)  # as evidence that the series is no meter
         elif new >= 0 and falls_far(old, new):  # a net meter can go on below zero

@@ -190,3 +190,39 @@ def test_the_steps_between_meters_that_share_a_series_are_no_consumption(levels,
     parts = results(readings, kind, cuts=range(1, len(readings)))
     assert total_of(parts) is None
     assert all(abs(each.increase or 0) < 1 for each in parts[2:-2])  # the ends have too few neighbours
+
+
+@pytest.mark.parametrize("kind", [None, "total", "counter"])
+@pytest.mark.parametrize(
+    "meters",
+    [
+        [(1000, 1 / 8), (1050, 1 / 4)],
+        [(1050, 1 / 8), (1000, 0)],
+        [(1000.25, 0), (1050.25, 0)],
+        [(50_000, 1), (50_100, 2), (50_300, 1)],
+        [(50_300, 1), (50_200, 0), (50_100, 2), (50_000, 1)],
+    ],
+)
+def test_the_steps_between_meters_with_similar_readings_are_no_consumption(meters, kind):
+    readings = [level + n * rise for n in range(15) for level, rise in meters]
+    parts = results(readings, kind, cuts=range(1, len(readings)))
+    assert increase(readings, kind) is None
+    assert all(each.increase is None for each in parts[CONTEXT + len(meters) :])
+
+
+def test_similar_meters_that_report_at_random_have_no_increase():
+    for rng in map(random.Random, SEEDS):
+        levels = [1000, 1040, 1080][: rng.randint(2, 3)]
+        assert increase([rng.choice(levels) + n / 64 for n in range(144)]) is None
+
+
+@pytest.mark.parametrize("kind", [None, "total"])
+def test_one_meter_that_often_falls_keeps_its_increase(kind):
+    net_meters = [
+        [round(each, 2) for each in accumulate((rng.gauss(0, 0.3) for _ in range(300)), initial=5000)]
+        for rng in map(random.Random, SEEDS)
+    ]
+    young_and_idle = [0.5, 0.51] * 20
+    two_dips = [900, 850, 901, 850, 902, 903]
+    for readings in (*net_meters, young_and_idle, two_dips):
+        assert increase(readings, kind) == pytest.approx(readings[-1] - readings[0]), readings

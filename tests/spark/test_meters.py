@@ -52,6 +52,7 @@ CASES = [  # the kind and the readings; the increase, assumed resets, ignored re
     ("unknown", MORNINGS, 1.6, 0, 0, None),
     ("unknown", (20, 20.5, *[0] * 20, 20.5, 21), None, 0, 0, 20.5),
     ("unknown", (0, 5, 10, *[0] * 20, 5, 10, *[0] * 20, 12, 14), 34, 2, 0, None),  # a daily counter
+    ("unknown", (1000, 1050, 1000.5, 1050.5, 1001, 1051, 1001.5), None, 0, 0, 49.5),  # two meters
     ("unknown", BOOT, None, 0, 0, 5000.1),
     ("unknown", SAVED, None, 0, 0, 1.8),
     ("unknown", (8000, 8001, *[1] * 6, 8002), None, 1, 0, 8001),
