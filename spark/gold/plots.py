@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import tzinfo
 from functools import reduce
 from itertools import pairwise
 from operator import and_
 from typing import Any, NamedTuple
 
-from pyspark.sql import DataFrame
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from spark.gold.consumption import Consumption
 from spark.gold.quantities import AMOUNT, ENERGY, HOUSEKEEPING, OTHER, QUANTITY
 from spark.gold.readings import SERIES, SERIES_HASH
 from spark.gold.values import INTERVAL_SECONDS, IS_MEASUREMENT, SPAN_MERGES
+from spark.silver.findings import Withheld
 from spark.silver.secrets import SECRET_PATTERN
 from spark.silver.times import CURRENT_SECONDS
 from spark.silver.values import MAX_EXACT_INTEGER
@@ -113,21 +114,41 @@ def find_gaps(buckets: list[Bucket]) -> list[int]:
     return []
 
 
+def _is_among(withheld: Collection[Withheld]) -> Column:
+    """Names are compared in hexadecimal, because Spark replaces `${...}` even in the strings of SQL."""
+    terms = []
+    for column in ("series", "topic"):
+        names = sorted(f"{each.name}\0{each.field}" for each in withheld if each.column == column)
+        if listed := ", ".join(f"'{name.encode().hex().upper()}'" for name in names):
+            terms.append(f"hex(concat({column}, char(0), field)) IN ({listed})")
+    return F.expr(" OR ".join(terms) or "false")
+
+
 class Plots:
-    """Up to *limit* of the series in *values* whose names contain each word of *search*, and no secret's."""
+    """Up to *limit* of the series in *values* whose names contain each word of *search*.
+
+    Secrets and the *withheld* series are left out.
+    """
 
     def __init__(
-        self, values: DataFrame | None, points: Callable[[], DataFrame | None], search: str, limit: int
+        self,
+        values: DataFrame | None,
+        points: Callable[[], DataFrame | None],
+        search: str,
+        limit: int,
+        withheld: Collection[Withheld],
     ) -> None:
         """*values* is of gold/values. *points* returns the same period of gold/readings, if it is small."""
         self.total = 0
+        self._withheld_count = 0
         self.series: list[Row] = []  # the featured ones first
         self._span = (0, 0)  # of all matching series, in microseconds
         self._amounts: list[int] = []  # the hashes of the series that are named like a meter
         if values is None:
             return
         names = F.lower(F.concat_ws("\0", *SERIES))
-        self._is_match = reduce(and_, map(names.contains, search.lower().split()), ~F.expr(IS_SECRET))
+        self._is_sought = reduce(and_, map(names.contains, search.lower().split()), ~F.expr(IS_SECRET))
+        self._is_match = self._is_sought & ~_is_among(withheld)
         values = values.withColumns({name: F.unix_micros(name) for name in ("first", "last")})
         totals = values.groupBy(*SERIES).agg(*map(F.expr, (*SPAN_MERGES, "min(topic) AS topic")))
         is_clock = F.col("field").rlike(TIME_FIELD) & (F.col("max") >= CURRENT_SECONDS[0])
@@ -143,9 +164,10 @@ class Plots:
         limit: int,
     ) -> None:
         ends = (F.min(F.when(self._is_match, F.col("first"))), F.max(F.when(self._is_match, F.col("last"))))
-        [(self.total, point_count, first, last)] = totals.agg(
-            F.count_if(self._is_match), F.sum("count"), *ends
+        [(self.total, sought, point_count, first, last)] = totals.agg(
+            F.count_if(self._is_match), F.count_if(self._is_sought), F.sum("count"), *ends
         ).collect()
+        self._withheld_count = sought - self.total
         if not self.total:
             return
         self._span = (first, last)
@@ -183,7 +205,7 @@ class Plots:
         """Return the first few series, as `values` of the JSON report."""
         featured = self.series[:FEATURED_SERIES]
         if not featured:
-            return {"total": 0, "at": [], "series": []}
+            return {"total": 0, "withheld": self._withheld_count, "at": [], "series": []}
         axis = Axis.covering(min(row["first"] for row in featured), max(row["last"] for row in featured))
         result = []
         for series in featured:
@@ -199,7 +221,8 @@ class Plots:
                 row["lows"][number] = min(lows)
                 row["highs"][number] = max(highs)
             result.append(row)
-        return {"total": self.total, "at": axis.milliseconds(), "series": result}
+        counts = {"total": self.total, "withheld": self._withheld_count}
+        return counts | {"at": axis.milliseconds(), "series": result}
 
     def consumption(self, intervals: Table, zone: tzinfo) -> Consumption | None:
         """Return that of the declared meters, and of the undeclared series that are named like one."""

@@ -11,13 +11,14 @@ from typing import Any, NamedTuple
 
 from spark.silver.conditions import condition_of, with_condition
 from spark.silver.facts import MAX_LISTED_METERS, RuleFacts, paths_of
-from spark.silver.findings import Finding
+from spark.silver.findings import Finding, Withheld
 from spark.silver.rules import DEFAULT, read_rules
 from spark.silver.suggestions import Settings, printable, quoted, shortened, toml_lines
 from spark.silver.trials import DECIMAL_OR_COLUMNS, Example, apply
 
 # In the order shown. Advice on a meter is wrong while its series mixes sensors.
 KINDS = ("rule", "mixed", "split", "meter", "time", "quality", "text", "unclear")
+WITHHELD = "The report leaves out the figures of such series."
 SPARKPLUG = 'format = "sparkplug"'
 MAX_ADVICE_PER_KIND = 12
 MAX_QUIET_ADVICE_PER_KIND = 100
@@ -35,6 +36,7 @@ class Doubt(NamedTuple):
     possible: str = ""  # the same for a rule that only the user can confirm
     is_warning: bool = True  # otherwise only the report lists the doubt
     figures: Sequence[str] = ()  # a line for each series
+    withheld: Sequence[Withheld] = ()
 
 
 def doubts_of(topic: str, rule: RuleFacts, findings: Sequence[Finding], example: Example) -> list[Doubt]:
@@ -56,12 +58,13 @@ def doubts_of(topic: str, rule: RuleFacts, findings: Sequence[Finding], example:
     for finding in findings:
         possible = None if _is_ready(finding) else with_proposal(finding, settings)
         ready = _lines(settings) if _is_ready(finding) and settings != rule.settings else ""
-        message = finding.message
+        message = f"{finding.message} {WITHHELD}" if finding.withheld else finding.message
         if possible:
             message = with_condition(message, finding.proposal or {}, has_ready=settings != rule.settings)
         rules = (ready, _lines(possible or {}))
         doubt = Doubt(topic, finding.kind, message, shortened(finding.sample), *rules, finding.is_warning)
-        doubts.append(doubt._replace(figures=tuple(finding.figures)))
+        withheld = tuple(Withheld(*each) for each in finding.withheld)  # they were stored as lists
+        doubts.append(doubt._replace(figures=tuple(finding.figures), withheld=withheld))
     return doubts
 
 
