@@ -241,7 +241,8 @@ def test_earlier_tables_keep_their_sparkplug_series_until_the_user_asks(spark, t
     lake.publish(sparkplug("NBIRTH", "birth"))
     pipeline = lake.decode({"name": "sparkplug", "filter": "spBv1.0/#", "format": "sparkplug"})
     progress = decode_progress(pipeline.lake)
-    del progress.notes["sparkplug_by_topic"]  # as 0.5.0 left it
+    for name in ("sparkplug_by_topic", "options", "built_in"):  # as 0.5.0 left it
+        del progress.notes[name]
     progress.save()
     lake.publish(sparkplug("NDATA", "quality"))
     pipeline = lake.decode()
@@ -250,6 +251,7 @@ def test_earlier_tables_keep_their_sparkplug_series_until_the_user_asks(spark, t
     assert series() == {"spBv1.0/g/NBIRTH/e", "spBv1.0/g/NDATA/e"}
     (tmp_path / "join.toml").write_text(f"builtin = true\n{doubt['possible_rule']}")
     lake.pipeline(rules=tmp_path / "join.toml").redo()
+    lake.pipeline().redo()  # the series stay joined without that rule
     lake.publish(sparkplug("NDATA", "quality"))
     assert "split" not in [each["kind"] for each in lake.decode().update_sensors()["doubts"]]
     assert series() == {"group=g edge=e"}

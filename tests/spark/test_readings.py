@@ -459,7 +459,7 @@ def test_the_run_names_doubtful_topics_and_its_rules_settle_them(spark, tmp_path
     payloads = {
         "history": {"time": "2015-02-02T14:19:00+00:00", "t": 1},
         "unset": {"time": "1970-01-01T00:00:09Z", "t": 1},
-        "tele/plug/SENSOR": {"Time": "2026-11-27T04:00:00", "t": 1},
+        "behind": {"ts": NOW - 9 * 3600, "t": 1},
         "dots": {"timestamp": "27.11.2026 13:00:00", "t": 1, "h": "40 %"},
         "slashes": {"timestamp": "11/27/2026 07:00:00 AM", "t": 1},
         "digits": {"time": 20261127120000, "t": 1},
@@ -470,7 +470,8 @@ def test_the_run_names_doubtful_topics_and_its_rules_settle_them(spark, tmp_path
         "field": {"t": -999, "quality": "BAD"},
     }
     lake = Lake(spark, tmp_path)
-    lake.publish(*payloads.items(), ("fine", {"ts": NOW - 5000, "t": 1}), at=NOON + SECOND)
+    plug = ("tele/plug/SENSOR", {"Time": "2026-11-27T04:00:00", "t": 1})
+    lake.publish(*payloads.items(), plug, ("fine", {"ts": NOW - 5000, "t": 1}), at=NOON + SECOND)
     report = lake.decode().report()
     assert {topic for each in report["doubts"] for topic in each["topics"]} == {*payloads}
     printed = "#" + capsys.readouterr().err.partition("# Check these topics")[2]
@@ -483,10 +484,10 @@ def test_the_run_names_doubtful_topics_and_its_rules_settle_them(spark, tmp_path
     times = {
         row["series"]: row["time"].timestamp() for row in lake.rows("gold/latest") if row["field"] == "t"
     }
-    assert times == dict.fromkeys(
-        ["tele/plug/SENSOR", "dots", "slashes", "digits", "month", "local"], NOW
-    ) | {
+    assert times == dict.fromkeys(["dots", "slashes", "digits", "month", "local"], NOW) | {
         "history": datetime(2015, 2, 2, 14, 19, tzinfo=UTC).timestamp(),
+        "tele/plug/SENSOR": NOW + 1,
+        "behind": NOW + 1,
         "unset": NOW + 1,
         "zero": NOW + 1,
         "influx measurement=oven quality=192": NOW + 1,
