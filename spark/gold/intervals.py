@@ -197,11 +197,18 @@ def updated(
     rows = rows.withColumn("_steps", steps_column("NOT _is_known"))
     rows = with_sql(rows, _steps="if(_is_known, _old.steps, _steps)")
     is_first = f"size(_before) < {CONTEXT} AND _old.numbers = numbers"
+    # Without the deleted readings, a step that they have explained looks doubtful. A `carried` of 0 marks
+    # an interval that keeps its earlier result instead.
+    was_settled = "_old.carried = 0 AND _old.links.hash_before = hash_before AND _old.numbers = numbers"
+    has_new_doubt = "_steps.doubtful_step IS NOT NULL AND _old.steps.increase IS NOT NULL"
+    rows = with_sql(rows, _is_settled=f"{has_new_doubt} AND {is_first if keeps_increases else was_settled}")
+    rows = with_sql(rows, _steps="if(_is_settled, _old.steps, _steps)")
     carried = {}
     for name, part in CARRIED.items():
         kept = f"if(_old.links.hash_before = hash_before, _old.{part}, NULL)"
         lost = f"nullif(_old.steps.{name} - _steps.{name}, 0)"
         carried[part] = f"if({is_first}, {lost}, {kept})" if keeps_increases else kept
+    carried["carried"] = f"if(_is_settled, 0D, {carried['carried']})"
     return _with_results(rows, **carried)
 
 
