@@ -48,6 +48,12 @@ class SetAside:
             return 0
         return log.newest + 1 - log.oldest - sum(offset >= log.oldest for offset in self._removed)
 
+    @property
+    def end(self) -> int:
+        """The index that follows the newest message."""
+        log = self._logs.get(self._log_name)
+        return 1 if log is None else log.newest + 1
+
     def add(self, message: Message, reason: str) -> bool:
         """Keep a message of the backlog. Return False if there is no room."""
         log = self._logs.get(self._log_name)
@@ -72,21 +78,21 @@ class SetAside:
                     yield _entry_of(record)
             first = records[-1].offset + 1
 
-    async def remove(self, index: int, retry: bool, limit: int = 0) -> int:
+    async def remove(self, index: int, retry: bool, before: int = 0) -> int:
         """Delete one message, or all if *index* is 0, and return their number once that is stored.
 
         With *retry*, move them to the end of the backlog. Raise MqttError if it has no room.
-        With a *limit*, stop after that many.
+        With *before*, spare the messages from that index on.
         """
         count = 0
         try:
             async for entry in self.entries(index, index):
+                if 0 < before <= entry.offset:
+                    break
                 if retry:
                     self._backlog.add_again(without_expiry(entry.message))
                 self._removed.add(entry.offset)
                 count += 1
-                if count == limit:
-                    break
                 if count % TRIM_STEP_MESSAGES == 0:
                     await self._trim()
         finally:

@@ -14,7 +14,14 @@ from broker.embedding.arguments import check_text
 from broker.errors import Conflict, NotFound, PacketTooLarge, TopicNameInvalid
 from broker.packet.packets import Properties
 from broker.queues.arguments import build_job, check_client_name, check_group, check_index, queue_log_names
-from broker.queues.dead_letters import DeadLetter, delete_dead_letters, read_dead_letters, retry_dead_letters
+from broker.queues.dead_letters import (
+    DeadLetter,
+    check_positions,
+    delete_dead_letter,
+    delete_dead_letters,
+    read_dead_letters,
+    retry_dead_letters,
+)
 from broker.queues.descriptions import ClientDescription, QueueDescription, describe_client, describe_log
 from broker.queues.feed import PROGRAM
 from broker.queues.handlers.names import DEAD_SUFFIX
@@ -278,41 +285,44 @@ class Queues(LogAdministration):
 
     @in_broker_loop
     async def retry_dead_letters(
-        self, queue: str = "", *, handler: str = "", index: int | None = None, consumer: str | None = None
-    ) -> int:
-        """Give dead letters back, each to the consumer for which it failed. Return their number.
-
-        *index* and *consumer* select some of them. Raise QuotaExceeded if the queue fills up meanwhile,
-        or Conflict if a consumer has been deleted. The dead letters that cannot be given back are kept.
-        """
-        self._check(writing=True)
-        names = await self._select_queues(queue, handler)
-        if names and index is not None:
-            names = [await self._find_queue(handler or queue, only_handlers=bool(handler))]
-        return sum([await retry_dead_letters(self._logs, name, index, consumer) for name in names])
-
-    @in_broker_loop
-    async def delete_dead_letters(
         self,
         queue: str = "",
         *,
         handler: str = "",
         index: int | None = None,
         consumer: str | None = None,
-        limit: int | None = None,
+        position: str | None = None,
     ) -> int:
-        """Delete the dead letters of a queue. Return their number.
+        """Give dead letters back, each to the consumer for which it failed. Return their number.
 
-        *index* and *consumer* select some of them. With *limit*, only that many go, in the order of the list.
+        *index* and *consumer* select some of them, and a letter's *position* selects just that one.
+        Raise QuotaExceeded if the queue fills up meanwhile, or Conflict if a consumer has been deleted.
+        The dead letters that cannot be given back are kept.
         """
-        self._check(writing=index is not None or consumer is not None)
+        self._check(writing=True)
+        check_positions(position)
         names = await self._select_queues(queue, handler)
         if names and index is not None:
             names = [await self._find_queue(handler or queue, only_handlers=bool(handler))]
+        return sum([await retry_dead_letters(self._logs, name, index, consumer, position) for name in names])
+
+    @in_broker_loop
+    async def delete_dead_letters(
+        self, queue: str = "", *, handler: str = "", position: str | None = None, before: str | None = None
+    ) -> int:
+        """Delete the dead letters of a queue. Return their number.
+
+        A letter's *position* selects just that one. With a position as *before*, only the letters before it
+        in its queue go. For a handler with several queues, join one position of each with commas.
+        """
+        self._check(writing=position is not None)
+        check_positions(position, before)
         deleted = 0
-        for name in names:
-            remaining = None if limit is None else limit - deleted
-            deleted += await delete_dead_letters(self._logs, name, index, consumer, remaining)
+        for name in await self._select_queues(queue, handler):
+            if position is None:
+                deleted += await delete_dead_letters(self._logs, name, before)
+            else:
+                deleted += await delete_dead_letter(self._logs, name, position)
             if dead_log_name(name) in self._logs:
                 await self._service.sync(dead_log_name(name))
         self._service.membership.discard_dropped()

@@ -1,8 +1,13 @@
-"""Read the dead letters of a queue, give them back to the consumers for which they failed, or delete them."""
+"""Read the dead letters of a queue, give them back to the consumers for which they failed, or delete them.
+
+A *position* is `EPOCH-OFFSET` of a record in a dead-letter queue. Unlike a job's index or a bare offset, it
+never names another letter, even after a queue has been deleted and made again.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -24,7 +29,9 @@ from broker.queues.storage import Append, Cursor, Log, Logs, Record
 from broker.queues.storage.generations import Origin
 from broker.queues.storage.policy import Unread
 from broker.runtime.diagnostics import quote
-from broker.runtime.store_time import StoreTime
+
+POSITION = re.compile(r"[^,]+-[0-9]{1,18}")
+NO_POSITION = "0-0"  # is in no queue
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +44,9 @@ class DeadLetter:
         reason: `rejected`, `maximum_deliveries`, `packet_too_large` or `not_authorized`.
         timestamp: When it became a dead letter.
         message: The message as it was published, but without an expiry.
-        offset: Its position in the dead-letter queue.
+        offset: Its offset in the dead-letter queue.
         error: The exception of a handler, or the Reason String of a consumer's refusal.
+        position: Selects this letter and no other. It changes when a later letter is retried or deleted.
     """
 
     index: int
@@ -48,14 +56,33 @@ class DeadLetter:
     message: Message
     offset: int
     error: str = ""
+    position: str = ""
 
 
-def is_selected(letter: DeadLetter, index: int | None, consumer: str | None) -> bool:
-    """None selects every index or consumer."""
-    return index in (None, letter.index) and consumer in (None, letter.consumer)
+def check_positions(position: str | None, before: str | None = None) -> None:
+    """Raise ValueError unless the arguments are None or well-formed. *before* may be a list with commas."""
+    if position is not None and before is not None:
+        raise ValueError("pass either position or before")
+    given = [position] if before is None else before.split(",")
+    for each in given:
+        if each is not None and not POSITION.fullmatch(each):
+            raise ValueError(f"expected the position of a dead letter, got {quote(each)}")
 
 
-def _describe(record: Record, queue: str, time: StoreTime) -> DeadLetter | None:
+def _position(log: Log, offset: int) -> str:
+    return f"{log.epoch}-{offset}"
+
+
+def _find_offset(log: Log, positions: str) -> int:
+    """Return the offset of the position that is in this log, or 0."""
+    for position in positions.split(","):
+        epoch, _, offset = position.rpartition("-")
+        if epoch == log.epoch:
+            return int(offset)
+    return 0
+
+
+def _describe(record: Record, queue: str, log: Log) -> DeadLetter | None:
     """Return None for a record that was published to the dead-letter queue, or is another queue's."""
     message, fields = read_dead_letter(record.message)
     index = fields.get("dead-index", "")
@@ -65,7 +92,7 @@ def _describe(record: Record, queue: str, time: StoreTime) -> DeadLetter | None:
         message.topic_name = QUEUE + queue
     failed_at = fields.get(DEAD_TIME, "")
     has_moved = failed_at.isdecimal() and len(failed_at) <= 13
-    failed_ms = int(failed_at) if has_moved else time.to_unix_ms(record.timestamp_ms)
+    failed_ms = int(failed_at) if has_moved else log.storage.time.to_unix_ms(record.timestamp_ms)
     timestamp = datetime.fromtimestamp(failed_ms / 1000, UTC)
     consumer = fields.get("dead-consumer", "")
     return DeadLetter(
@@ -76,6 +103,7 @@ def _describe(record: Record, queue: str, time: StoreTime) -> DeadLetter | None:
         without_pairs(message, STAMP),
         record.offset,
         fields.get(DEAD_ERROR, ""),
+        _position(log, record.offset),
     )
 
 
@@ -102,9 +130,24 @@ async def read_dead_letters(logs: Logs, queue: str, start: int, limit: int) -> l
     log = await _dead_log(logs, queue)
     letters: list[DeadLetter] = []
     while log is not None and len(letters) < limit and (records := await log.read(start)):
-        letters += filter(None, (_describe(record, queue, log.storage.time) for record in records))
+        letters += filter(None, (_describe(record, queue, log) for record in records))
         start = records[-1].offset + 1
     return letters[:limit]
+
+
+async def find_dead_letter(logs: Logs, queue: str, position: str) -> DeadLetter | None:
+    """Return the dead letter at *position*, or None if this queue has none there."""
+    log = await _dead_log(logs, queue)
+    if log is None or (offset := _find_offset(log, position)) < log.oldest:
+        return None
+    letters = await read_dead_letters(logs, queue, offset, 1)
+    return next((each for each in letters if each.position == position), None)
+
+
+def end_of_dead_letters(logs: Logs, queues: Iterable[str]) -> str:
+    """Return the positions that the next dead letters of these queues will get, joined by commas."""
+    found = (logs.get(dead_log_name(queue)) for queue in queues)
+    return ",".join(_position(log, log.newest + 1) for log in found if log is not None) or NO_POSITION
 
 
 def count_dead_letters(logs: Logs, queue: str) -> int:
@@ -148,53 +191,50 @@ async def _delete_originals(
             await log.trim(end, is_moved=True)
 
 
-async def delete_dead_letters(
-    logs: Logs, queue: str, index: int | None, consumer: str | None, limit: int | None
-) -> int:
-    """Delete the first *limit* dead letters that match. Return their number. Raise MqttError.
+async def delete_dead_letters(logs: Logs, queue: str, before: str | None) -> int:
+    """Delete all dead letters, or those before a position. Return their number.
 
-    As in a retry, the records before a match move to the end of the dead-letter queue.
+    This needs no room, so it works on a full disk.
     """
-    if index is None and consumer is None:  # this needs no room, so it works on a full disk
-        log = logs.get(dead_log_name(queue))
-        if log is None:
-            return 0
-        oldest = log.oldest
-        await log.trim(log.newest + 1 if limit is None else oldest + limit, is_moved=True)  # it is no loss
-        return log.oldest - oldest
+    log = logs.get(dead_log_name(queue))
+    if log is None:
+        return 0
+    oldest = log.oldest
+    end = log.newest + 1
+    if before is not None:
+        end = min(end, _find_offset(log, before))
+    if end > oldest:
+        await log.trim(end, is_moved=True)  # so it is not reported as a loss
+    return log.oldest - oldest
+
+
+async def delete_dead_letter(logs: Logs, queue: str, position: str) -> bool:
+    """Delete one dead letter. Return False if this queue has none at *position*. Raise MqttError.
+
+    As in a retry, the records before it move to the end of the dead-letter queue.
+    """
     async with logs.claim(QUEUE + queue):
         log = await _dead_log(logs, queue)
-        return 0 if log is None else await _delete_matches(logs, log, queue, index, consumer, limit)
+        if log is None or (letter := await find_dead_letter(logs, queue, position)) is None:
+            return False
+        async for page in _pages_up_to_matches(log, lambda record: record.offset == letter.offset):
+            copies: list[tuple[int, Append | None]] = []
+            try:
+                for record in page:
+                    copy = None
+                    if record.offset != letter.offset:
+                        moved = moved_dead_letter(record, log.storage.time)
+                        copy = logs.append([log.name], moved, owned=True)
+                    copies.append((record.offset, copy))
+            finally:  # the store may have refused one
+                await _delete_originals(log, copies)
+        await logs.sync()  # another node must find the new start before it gets the claim
+        return True
 
 
-async def _delete_matches(
-    logs: Logs, log: Log, queue: str, index: int | None, consumer: str | None, limit: int | None
+async def retry_dead_letters(
+    logs: Logs, queue: str, index: int | None, consumer: str | None, position: str | None
 ) -> int:
-    time = log.storage.time
-    chosen: set[int] = set()  # offsets
-
-    def choose(record: Record) -> bool:
-        letter = _describe(record, queue, time)
-        has_room = limit is None or len(chosen) < limit
-        if letter is not None and has_room and is_selected(letter, index, consumer):
-            chosen.add(record.offset)
-        return record.offset in chosen
-
-    async for page in _pages_up_to_matches(log, choose):
-        copies: list[tuple[int, Append | None]] = []
-        try:
-            for record in page:
-                copy = None
-                if record.offset not in chosen:
-                    copy = logs.append([log.name], moved_dead_letter(record, time), owned=True)
-                copies.append((record.offset, copy))
-        finally:  # the store may have refused one
-            await _delete_originals(log, copies)
-    await logs.sync()  # another node must find the new start before it gets the claim
-    return len(chosen)
-
-
-async def retry_dead_letters(logs: Logs, queue: str, index: int | None, consumer: str | None) -> int:
     """Move the matching dead letters back to their queue. Return their number. Raise MqttError.
 
     A log has no holes, so the records before a match move to the end of the dead-letter queue. Each page is
@@ -204,7 +244,7 @@ async def retry_dead_letters(logs: Logs, queue: str, index: int | None, consumer
         log = await _dead_log(logs, queue)
         if log is None:
             return 0
-        retry = DeadLetterRetry(logs, log, queue, index, consumer)
+        retry = DeadLetterRetry(logs, log, queue, index, consumer, position)
         try:
             await retry.run()
         except (Conflict, QuotaExceeded) as error:
@@ -218,12 +258,15 @@ async def retry_dead_letters(logs: Logs, queue: str, index: int | None, consumer
 class DeadLetterRetry:
     """One pass over a dead-letter queue. It moves a job only if its consumer can receive it."""
 
-    def __init__(self, logs: Logs, log: Log, queue: str, index: int | None, consumer: str | None) -> None:
+    def __init__(
+        self, logs: Logs, log: Log, queue: str, index: int | None, consumer: str | None, position: str | None
+    ) -> None:
         self._logs = logs
         self._log = log
         self._queue = queue
         self._index = index
         self._consumer = consumer
+        self._position = position
         self._cursors = {cursor.client_name: cursor for cursor in logs.clients.cursors_on([QUEUE + queue])}
         self._unnamed = consumer or (next(iter(self._cursors)) if len(self._cursors) == 1 else "")
         self._deleted_consumer = ""
@@ -242,8 +285,12 @@ class DeadLetterRetry:
 
     def _make_retry(self, record: Record) -> Message | None:
         """Return the copy for the queue and note its consumer. Return None for a record that stays."""
-        letter = _describe(record, self._queue, self._log.storage.time)
-        if letter is None or self._index not in (None, letter.index):
+        letter = _describe(record, self._queue, self._log)
+        if (
+            letter is None
+            or self._index not in (None, letter.index)
+            or self._position not in (None, letter.position)
+        ):
             return None
         name = letter.consumer or self._unnamed
         if not name or self._consumer not in (None, name):

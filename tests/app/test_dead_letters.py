@@ -77,6 +77,19 @@ async def test_operator_deletes_dead_letters_by_the_name_of_the_handler(tmp_path
 
 
 @run_async
+async def test_positions_select_dead_letters_in_each_queue_of_a_handler(tmp_path):
+    async with await make_dead_letters(tmp_path / "db", []) as broker:
+        queues = broker.queues
+        _, second, third = await queues.dead_letters("save")
+        with pytest.raises(ValueError, match="position"):
+            await queues.delete_dead_letters("save", before="2")
+        assert await queues.delete_dead_letters("save", before=f"{second.position},{third.position}") == 1
+        assert await queues.delete_dead_letters("save", position=third.position) == 1
+        assert await queues.dead_letters("save") == [second]
+        assert await queues.retry_dead_letters("save", position=second.position) == 1
+
+
+@run_async
 async def test_handler_argument_spares_a_queue_of_the_same_name(tmp_path):
     async with await make_dead_letters(tmp_path / "db", []) as broker:
         queues = broker.queues

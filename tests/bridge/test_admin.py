@@ -194,11 +194,13 @@ def test_refused_message_stays_in_the_backlog_if_no_more_can_be_set_aside(site, 
     wait_until(lambda: not gauge(edge, "queued") and gauge(edge, "set_aside") == 1)
 
 
-def test_deletion_with_a_limit_spares_the_newer_messages(site, start):
+def test_deletion_before_an_index_spares_the_newer_messages(site, start):
     edge = start(site.scripted(lambda packet: 0x87).port)
     edge.publish_all(["a/1", "a/2", "a/3"], qos=1)
     wait_until(lambda: edge.get("bridge-messages/up", limit=1)["total"] == 3)
-    assert edge.request("DELETE", "bridge-messages/up?limit=2") == (200, {"deleted": 2})
+    assert edge.get("bridge-messages/up", limit=1)["end"] == 4
+    for before, deleted in ((1, 0), (3, 2), (3, 0)):
+        assert edge.request("DELETE", f"bridge-messages/up?before={before}") == (200, {"deleted": deleted})
     assert edge.column("bridge-messages/up", "index") == [3]
 
 

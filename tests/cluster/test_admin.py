@@ -202,10 +202,12 @@ def test_one_dead_letter_is_deleted_for_all_nodes(admin, other):
         return sorted(letter.index for letter in other.run(other.broker.queues.dead_letters("mail")))
 
     wait_until(lambda: admin.get("dead-letters/mail")["total"] == 4, "the dead letters")
-    envelope = {"method": "DELETE", "target": "dead-letters/mail?index=3"}
+    position = other.run(other.broker.queues.dead_letters("mail"))[2].position
+    envelope = {"method": "DELETE", "target": f"dead-letters/mail?position={position}"}
     assert admin.request("POST", "requests", envelope) == (200, {"deleted": 1})
     wait_until(lambda: indexes() == [1, 2, 4], "the other node")
-    assert admin.request("DELETE", "dead-letters/mail?limit=3") == (200, {"deleted": 3})
+    end = admin.get("dead-letters/mail")["end"]
+    assert admin.request("DELETE", f"dead-letters/mail?before={end}") == (200, {"deleted": 3})
     wait_until(lambda: not indexes(), "the other node")
     assert not [each for each in admin.get("status")["problems"] if "deleted" in each["text"]]
     assert "deleted" not in problems(other.broker)

@@ -13,7 +13,7 @@ from broker.core.state import Core
 from broker.errors import StoreUnavailable
 from broker.operations.admin.messages import MESSAGE, PREVIEW_BYTES, describe_payload
 from broker.operations.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, nullable, record
-from broker.operations.admin.paging import DELETION_LIMIT, PAGING, counted_page_of
+from broker.operations.admin.paging import PAGING, counted_page_of
 from broker.operations.admin.routing import API, Field, Json, not_found, route
 from broker.packet.message import Message
 from broker.topic.match import match
@@ -66,19 +66,28 @@ class BridgeRoutes:
         """List the bridges. `state_seconds` is the time since the link came up or went down."""
         return {"items": [await self._describe(name, link) for name, link in find_links(self._core).items()]}
 
-    @route("GET", API + "/bridge-messages/{name}", counted_page_of(SET_ASIDE), INDEX, *PAGING, scope="node")
+    @route(
+        "GET",
+        API + "/bridge-messages/{name}",
+        counted_page_of(SET_ASIDE, end=INTEGER),
+        INDEX,
+        *PAGING,
+        scope="node",
+    )
     async def list_set_aside(self, name: str, index: int, limit: int, cursor: str) -> Json:
         """List the messages that a bridge has set aside. Only a single message has its whole payload."""
         if not re.fullmatch("[0-9]{0,15}", cursor):
             raise HttpError(400, "cursor must be the `next` value of the previous page")
         items: list[Json] = []
+        following = None
         set_aside = self._find(name).set_aside
         async for entry in set_aside.entries(index or int(cursor or 1), index):
             if len(items) == limit:
-                return {"items": items, "next": str(entry.offset), "total": len(set_aside)}
+                following = str(entry.offset)
+                break
             items.append(self._describe_entry(entry, None if index else PREVIEW_BYTES))
         _check_found(index, len(items))
-        return {"items": items, "next": None, "total": len(set_aside)}
+        return {"items": items, "next": following, "total": len(set_aside), "end": set_aside.end}
 
     @route("POST", API + "/bridge-retries/{name}", record(retried=INTEGER), INDEX, scope="node")
     async def retry_set_aside(self, name: str, index: int) -> Json:
@@ -92,12 +101,12 @@ class BridgeRoutes:
         API + "/bridge-messages/{name}",
         record(deleted=INTEGER),
         INDEX,
-        DELETION_LIMIT,
+        Field("before", "Delete only below this index, such as the `end` of a list. 0 sets no bound.", 0),
         scope="node",
     )
-    async def delete_set_aside(self, name: str, index: int, limit: int) -> Json:
+    async def delete_set_aside(self, name: str, index: int, before: int) -> Json:
         """Delete messages that were set aside."""
-        count = await self._find(name).set_aside.remove(index, retry=False, limit=limit)
+        count = await self._find(name).set_aside.remove(index, retry=False, before=before)
         _check_found(index, count)
         return {"deleted": count}
 

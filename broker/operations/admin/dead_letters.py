@@ -6,19 +6,25 @@ from broker.app.service import HandlerService
 from broker.errors import NotFound
 from broker.operations.admin.messages import PREVIEW_BYTES, describe_payload
 from broker.operations.admin.openapi import BOOLEAN, DATE_TIME, INTEGER, STRING, record
-from broker.operations.admin.paging import DELETION_LIMIT, PAGING, counted_page_of
+from broker.operations.admin.paging import PAGING, counted_page_of
 from broker.operations.admin.routing import API, Answers, Field, Json, route
 from broker.queues.api import Queues
-from broker.queues.dead_letters import DeadLetter, count_dead_letters, is_selected
+from broker.queues.dead_letters import (
+    DeadLetter,
+    check_positions,
+    count_dead_letters,
+    end_of_dead_letters,
+    find_dead_letter,
+)
 from broker.queues.names import INTEGER as DIGITS
 from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
 from broker.runtime.diagnostics import quote
-from broker.runtime.timing import sleep
 from broker.transport.http11 import HttpError
 
 DEAD_LETTER = record(
     index=INTEGER,
+    position=STRING,
     consumer=STRING,
     reason=STRING,
     error=STRING,
@@ -29,13 +35,13 @@ DEAD_LETTER = record(
     size=INTEGER,
     truncated=BOOLEAN,
 )
-LETTERS_PER_STEP = 100
 
 
 def _describe(letter: DeadLetter, maximum_bytes: int | None = PREVIEW_BYTES) -> Json:
     payload = letter.message.payload
     return {
         "index": letter.index,
+        "position": letter.position,
         "consumer": letter.consumer,
         "reason": letter.reason,
         "error": letter.error,
@@ -45,7 +51,16 @@ def _describe(letter: DeadLetter, maximum_bytes: int | None = PREVIEW_BYTES) -> 
     }
 
 
-def _check_found(index: int, count: int) -> None:
+def _check_positions(position: str, before: str = "") -> None:
+    try:
+        check_positions(position or None, before or None)
+    except ValueError as error:
+        raise HttpError(400, str(error)) from None
+
+
+def _check_found(count: int, position: str, index: int = 0) -> None:
+    if position and not count:
+        raise HttpError(404, "that dead letter is gone, or has moved to another position")
     if index and not count:
         raise HttpError(404, f"there is no such dead letter with the index {index}")
 
@@ -71,38 +86,30 @@ class DeadLetterRoutes:
     @route(
         "GET",
         API + "/dead-letters/{name}",
-        counted_page_of(DEAD_LETTER),
-        Field("index", "List only the job with this index, with its whole payload. 0 lists all.", 0),
-        Field("consumer", "With `index`, list only the job of this client or `$share/GROUP`.", ""),
+        counted_page_of(DEAD_LETTER, end=STRING),
+        Field("position", "List only the dead letter with this `position`, with its whole payload.", ""),
         *PAGING,
         scope="shared",
     )
-    async def list_dead_letters(self, name: str, index: int, consumer: str, limit: int, cursor: str) -> Json:
+    async def list_dead_letters(self, name: str, position: str, limit: int, cursor: str) -> Json:
         """List the dead letters of a queue or handler, oldest first. `index` is the job's in its queue."""
         queues = await self._find_queues(name)
         if cursor and not DIGITS.fullmatch(cursor):
             raise HttpError(400, "cursor must be the `next` value of the previous page")
-        if consumer and not index:
-            raise HttpError(400, "consumer needs an index")
-        start = int(cursor or 1)
-        if index:
-            letters = await self._search(name, start, index, consumer)
+        _check_positions(position)
+        logs = self._service.logs
+        if position:
+            found = [await find_dead_letter(logs, queue, position) for queue in queues]
+            letters = [each for each in found if each is not None]
+            _check_found(len(letters), position)
         else:
-            letters = await self._queues.dead_letters(name, start=start, limit=limit + 1)
+            letters = await self._queues.dead_letters(name, start=int(cursor or 1), limit=limit + 1)
         return {
-            "items": [_describe(letter, None if index else PREVIEW_BYTES) for letter in letters[:limit]],
+            "items": [_describe(letter, None if position else PREVIEW_BYTES) for letter in letters[:limit]],
             "next": str(letters[limit].offset) if len(letters) > limit else None,
-            "total": sum(count_dead_letters(self._service.logs, queue) for queue in queues),
+            "total": sum(count_dead_letters(logs, queue) for queue in queues),
+            "end": end_of_dead_letters(logs, queues),
         }
-
-    async def _search(self, name: str, start: int, index: int, consumer: str) -> list[DeadLetter]:
-        found: list[DeadLetter] = []
-        while letters := await self._queues.dead_letters(name, start=start, limit=LETTERS_PER_STEP):
-            found += [each for each in letters if is_selected(each, index, consumer or None)]
-            start = letters[-1].offset + 1
-            await sleep(0)
-        _check_found(index, len(found))
-        return found
 
     @route(
         "POST",
@@ -110,31 +117,33 @@ class DeadLetterRoutes:
         record(retried=INTEGER),
         Field("index", "Retry only the job with this index. 0 retries all.", 0),
         Field("consumer", "Retry only the jobs of this client or `$share/GROUP`.", ""),
+        Field("position", "Retry only the dead letter with this `position`.", ""),
         scope="shared",
     )
-    async def retry_dead_letters(self, name: str, index: int, consumer: str) -> Json:
+    async def retry_dead_letters(self, name: str, index: int, consumer: str, position: str) -> Json:
         """Give dead letters back to the queue, each for the consumer for which it failed."""
         await self._find_queues(name)
-        count = await self._queues.retry_dead_letters(name, index=index or None, consumer=consumer or None)
-        _check_found(index, count)
+        _check_positions(position)
+        count = await self._queues.retry_dead_letters(
+            name, index=index or None, consumer=consumer or None, position=position or None
+        )
+        _check_found(count, position, index)
         return {"retried": count}
 
     @route(
         "DELETE",
         API + "/dead-letters/{name}",
         record(deleted=INTEGER),
-        Field("index", "Delete only the job with this index. 0 deletes all.", 0),
-        Field("consumer", "Delete only the jobs of this client or `$share/GROUP`.", ""),
-        DELETION_LIMIT,
+        Field("position", "Delete only the dead letter with this `position`.", ""),
+        Field("before", "The `end` of a list. Dead letters that have arrived since then are kept.", ""),
         scope="shared",
     )
-    async def delete_dead_letters(self, name: str, index: int, consumer: str, limit: int) -> Json:
+    async def delete_dead_letters(self, name: str, position: str, before: str) -> Json:
         """Delete dead letters of a queue or handler."""
         await self._find_queues(name)
-        count = await self._queues.delete_dead_letters(
-            name, index=index or None, consumer=consumer or None, limit=limit or None
-        )
-        _check_found(index, count)
+        _check_positions(position, before)
+        count = await self._queues.delete_dead_letters(name, position=position or None, before=before or None)
+        _check_found(count, position)
         return {"deleted": count}
 
     @route(

@@ -29,16 +29,15 @@ PAGING = (
     Field("limit", "The most items to return.", 100, minimum=1, maximum=1000),
     Field("cursor", "The `next` value of the previous page.", ""),
 )
-DELETION_LIMIT = Field("limit", "Delete only this many, from the start of the list. 0 sets no limit.", 0)
 
 
 def page_of(item: Json) -> Json:
     return record(items=array(item), next=nullable(STRING))
 
 
-def counted_page_of(item: Json) -> Json:
-    """`total` is the length of the whole list."""
-    return record(**page_of(item)["properties"], total=INTEGER)
+def counted_page_of(item: Json, end: Json) -> Json:
+    """`total` is the length of the whole list. A deletion before `end` spares what is added later."""
+    return record(**page_of(item)["properties"], total=INTEGER, end=end)
 
 
 def contains(search: str, *texts: str | None) -> bool:

@@ -81,31 +81,80 @@ def failed(site):
     return site
 
 
+def position_of(site, index):
+    items = site.get("dead-letters/mail", limit=1000)["items"]
+    return next(each["position"] for each in items if each["index"] == index)
+
+
+def fail_job(site, payload):
+    site.publish_all(["$queue/mail"], payload, qos=1)
+    site.reject_all("mail", "mailers", 1)
+
+
 def test_one_dead_letter_is_read_whole_and_deleted(failed):
     page = failed.get("dead-letters/mail", limit=1)
     assert (page["total"], page["items"][0]["truncated"]) == (4, True)
-    (letter,) = failed.get("dead-letters/mail", index=3, consumer="$share/mailers")["items"]
+    position = position_of(failed, 3)
+    (letter,) = failed.get("dead-letters/mail", position=position)["items"]
     assert (letter["index"], letter["payload"]) == (3, "x" * 1000)
-    assert failed.request("DELETE", "dead-letters/mail?index=3&consumer=other")[0] == 404
-    assert failed.request("DELETE", "dead-letters/mail?index=3") == (200, {"deleted": 1})
+    assert failed.request("DELETE", f"dead-letters/mail?position={position}") == (200, {"deleted": 1})
     for method in ("GET", "DELETE"):
-        assert failed.request(method, "dead-letters/mail?index=3")[0] == 404
+        assert failed.request(method, f"dead-letters/mail?position={position}")[0] == 404
+    assert failed.request("POST", "dead-letters/mail", {"position": position})[0] == 404
     assert sorted(failed.column("dead-letters/mail", "index")) == [1, 2, 4]
     assert failed.request("POST", "dead-letters/mail", {"index": 1}) == (200, {"retried": 1})
+
+
+@pytest.mark.parametrize("method", ["POST", "DELETE"])
+def test_position_tells_dead_letters_with_the_same_index_apart(site, method):
+    for payload in ("first", "second"):
+        site.request("DELETE", "queues/mail")
+        fail_job(site, payload)
+    first, second = site.get("dead-letters/mail")["items"]
+    assert first["index"] == second["index"]
+    assert site.get("dead-letters/mail", position=second["position"])["items"] == [second]
+    if method == "POST":
+        site.request(method, "dead-letters/mail", {"position": second["position"]})
+    else:
+        site.request(method, f"dead-letters/mail?position={second['position']}")
+    assert site.column("dead-letters/mail", "payload") == ["first"]
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "deleted"), [("queues/other", 4), ("dead-letters/mail", 0), ("queues/mail.dead", 0)]
+)
+def test_deletion_before_the_end_spares_later_dead_letters(failed, meanwhile, deleted):
+    end = failed.get("dead-letters/mail", limit=1)["end"]
+    failed.request("DELETE", meanwhile)
+    fail_job(failed, "unseen")
+    assert failed.request("DELETE", f"dead-letters/mail?before={end}") == (200, {"deleted": deleted})
+    assert failed.column("dead-letters/mail", "payload") == ["unseen"]
+
+
+def test_end_of_a_queue_without_dead_letters_spares_the_first(site):
+    site.publish_all(["$queue/mail"], qos=1)
+    end = site.get("dead-letters/mail")["end"]
+    site.reject_all("mail", "mailers", 1)
+    assert site.request("DELETE", f"dead-letters/mail?before={end}") == (200, {"deleted": 0})
+
+
+@pytest.mark.parametrize("query", ["position=3", "before=3", "position=a-1,a-2", "position=a-1&before=a-2"])
+def test_bad_position_deletes_nothing(failed, query):
+    assert failed.request("DELETE", f"dead-letters/mail?{query}")[0] == 400
+    assert failed.get("dead-letters/mail")["total"] == 4
 
 
 @pytest.mark.parametrize(
     ("target", "deleted"),
     [
         ("dead-letters/mail", 4),
-        ("dead-letters/mail?index=2", 1),
-        ("dead-letters/mail?limit=3", 3),
-        ("dead-letters/mail?consumer=$share/mailers&limit=2", 2),
+        ("dead-letters/mail?position={}", 1),
+        ("dead-letters/mail?before={}", 3),
         ("queue-messages/mail.dead", 4),
     ],
 )
 def test_deleting_dead_letters_is_no_problem(failed, target, deleted):
-    assert failed.request("DELETE", target) == (200, {"deleted": deleted})
+    assert failed.request("DELETE", target.format(position_of(failed, 4))) == (200, {"deleted": deleted})
     assert failed.get("dead-letters/mail")["total"] == 4 - deleted
     assert not [each for each in failed.get("status")["problems"] if "deleted" in each["text"]]
 
@@ -115,5 +164,6 @@ def test_one_of_many_stored_dead_letters_is_deleted_from_a_full_queue(start, tmp
     site.publish_all(["$queue/mail"] * 600, b"x" * 1000, qos=1)
     for _ in range(60):
         site.reject_all("mail", "mailers", 10)
-    assert site.request("DELETE", "dead-letters/mail?index=599") == (200, {"deleted": 1})
+    position = position_of(site, 599)
+    assert site.request("DELETE", f"dead-letters/mail?position={position}") == (200, {"deleted": 1})
     assert sorted(site.column("dead-letters/mail", "index")) == [*range(1, 599), 600]

@@ -17,7 +17,7 @@ export function openDeadLetters(queue, owner = queue) {
     retryPath: pathOf("dead-letters", queue),
     emptyText: "There are no dead letters.",
     describe: number => `${counted(number, "dead letter")} of ${quoted(owner)}`,
-    select: ({ index, consumer }) => ({ index, consumer }),
+    select: ({ position }) => ({ position }),
     reason: ({ error, reason }) => error.replace(/^Reject: /, "") || reason.replaceAll("_", " "),
     details: ({ consumer, time }) => [dateTime(Date.parse(time) / 1000), consumer && nameOf(consumer)],
   });
@@ -42,12 +42,14 @@ function open(title, next) {
   return dialog.open(subject, title);
 }
 
-// A queue that was deleted and made again repeats its indexes, so the time is part of the key.
-const keyOf = ({ index, consumer, time }) => JSON.stringify([index, consumer, time]);
+// A position is no key, because it changes when a later dead letter is removed.
+// An index alone is none either, because a queue that was deleted and made again repeats its indexes.
+const keyOf = ({ index, consumer, time, topic, size, payload }) =>
+  JSON.stringify([index, consumer, time, topic, size, payload]);
 
 async function showWholePayload(message) {
   const { items } = await get(subject.path, subject.select(message));
-  items.forEach(item => wholePayloads.set(keyOf(item), item));
+  wholePayloads.set(keyOf(message), items[0]);
 }
 
 async function retry(selection) {
@@ -60,22 +62,21 @@ async function retryAll() {
   return confirm(`Retry ${subject.describe(total)}?`) ? retry({}) : "";
 }
 
-// The limit spares the messages that fail while the question is open.
-async function remove(selection, limit, question) {
-  if (!limit || !confirm(question)) return "";
-  const { deleted } = await call("DELETE", `${subject.path}?${new URLSearchParams({ ...selection, limit })}`);
+async function remove(selection, question) {
+  if (!confirm(question)) return "";
+  const { deleted } = await call("DELETE", `${subject.path}?${new URLSearchParams(selection)}`);
   return `Deleted ${counted(deleted, "message")}.`;
 }
 
-async function removeOne(message) {
-  const selection = subject.select(message);
-  const { length } = (await get(subject.path, selection)).items;
-  return remove(selection, length, `Delete ${subject.describe(length)}, with the index ${message.index}?`);
+function removeOne(message) {
+  const details = `the topic ${quoted(message.topic)} and the index ${message.index}`;
+  return remove(subject.select(message), `Delete ${subject.describe(1)}, with ${details}?`);
 }
 
+// `before` spares the messages that fail while the question is open.
 async function removeAll() {
-  const { total } = await get(subject.path, { limit: 1 });
-  return remove({}, total, `Delete ${subject.describe(total)}?`);
+  const { total, end } = await get(subject.path, { limit: 1 });
+  return total ? remove({ before: end }, `Delete ${subject.describe(total)}?`) : "";
 }
 
 function describeMessage(message) {
