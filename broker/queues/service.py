@@ -143,9 +143,9 @@ class QueueService(Service):
         self._context.report("unread", log.name, text)
 
     def problems(self) -> Iterator[Problem]:
-        for reported_at, text in self._context.problems.values():
-            if self.core.clock() - reported_at < RECENT_SECONDS:
-                yield Problem(text, "queues")
+        for problem in self._context.problems.values():
+            if self.core.clock() - problem.reported_at < RECENT_SECONDS and not problem.is_over():
+                yield Problem(problem.text, "queues")
         yield from self.handler_queues.problems([each.name for each in self.core.config.forwards])
 
     async def load(self) -> None:

@@ -159,6 +159,20 @@ def test_deleting_dead_letters_is_no_problem(failed, target, deleted):
     assert not [each for each in failed.get("status")["problems"] if "deleted" in each["text"]]
 
 
+def test_problem_about_a_dead_letter_ends_with_that_letter(failed):
+    def is_listed():
+        return any("it is kept in" in each["text"] for each in failed.get("status")["problems"])
+
+    failed.request("DELETE", f"dead-letters/mail?position={position_of(failed, 1)}")
+    assert is_listed()
+    failed.request("DELETE", f"dead-letters/mail?position={position_of(failed, 4)}")
+    assert not is_listed()
+    fail_job(failed, "later")
+    assert is_listed()
+    failed.request("DELETE", "queues/mail.dead")
+    assert not is_listed()
+
+
 def test_one_of_many_stored_dead_letters_is_deleted_from_a_full_queue(start, tmp_path):
     site = start(f"store.path={tmp_path}/broker.db", "queues.maximum_messages=600")
     site.publish_all(["$queue/mail"] * 600, b"x" * 1000, qos=1)
