@@ -5,10 +5,12 @@ import { call, get, pathOf } from "./api.js";
 import { LiveDialog } from "./dialog.js";
 import { badge, byId, facts, html, link, nameOf, render } from "./dom.js";
 import { count, counted, duration, quoted, sentence, shorten } from "./format.js";
+import { inCluster } from "./nodes.js";
 import { RulesField, toRules } from "./rules-field.js";
 import { PagedTable, onSearch } from "./table.js";
 
 const BAN_KINDS = { address: "Address", user_name: "User", client_id: "Client ID" };
+const BAN_NOUNS = { address: "address or network", user_name: "user", client_id: "client ID" };
 const MAX_LISTED_RULES = 6;
 const addForm = byId("user-add");
 const passwordForm = byId("user-password");
@@ -154,8 +156,10 @@ for (const { audience, form, field } of commonRules) {
 }
 onSubmit(banForm, async ({ kind, value, seconds, reason }) => {
   const exact = value === offeredId ? value : value.trim(); // a client ID may begin or end with a space
+  if (!confirm(`Ban the ${BAN_NOUNS[kind]} ${quoted(exact)}, and disconnect every client that matches?`)) return "";
   const ban = await call("POST", "bans", { kind, value: exact, seconds: Number(seconds), reason });
   banForm.reset();
   await bans.restart();
-  return report(`Banned ${quoted(ban.value)}.`, ban);
+  const where = inCluster ? " from this node. The other nodes disconnect theirs" : "";
+  return report(`Banned ${quoted(ban.value)}. Disconnected ${counted(ban.disconnected, "client")}${where}.`, ban);
 });
