@@ -240,6 +240,27 @@ def test_dashboard(cluster, browser, tmp_path):  # noqa: F811
 
 
 @pytest.mark.full
+def test_focus_follows_a_device_to_another_node(admin, other, browser):  # noqa: F811
+    from playwright.sync_api import expect
+
+    def move(request):
+        admin.node.connect("meter", **KEPT)
+        request.continue_()
+
+    other.connect("meter", **KEPT)
+    with browser.new_page() as page:
+        page.goto(f"{admin.node.http_address}/#clients")
+        page.select_option("#client-kind", "connected")
+        expect(page.locator("#client-list")).to_contain_text("In flight")
+        nodes = page.locator("#client-list td:last-child")
+        expect(nodes).to_have_text(["b"])
+        page.get_by_role("button", name="meter").focus()
+        page.route("**/api/v1/clients?*", move, times=1)
+        expect(nodes).to_have_text(["a"])
+        expect(page.locator("#client-list button:focus")).to_have_text("meter")
+
+
+@pytest.mark.full
 def test_dashboard_shows_the_state_of_a_forward_on_each_node(half_reachable, browser, tmp_path):  # noqa: F811
     from playwright.sync_api import expect
 

@@ -160,6 +160,21 @@ def test_open_dialog_says_that_the_broker_is_gone(site, operator):
     expect(operator.dialog).to_contain_text("Cannot reach the broker.")
 
 
+def test_result_of_an_action_does_not_outlive_its_truth(secured, operator):
+    operator.open(secured, "users")
+    operator.button("ann").click()
+    operator.page.route("**/api/v1/rules", lambda route: route.abort(), times=1)
+    operator.button("Save rules").click()
+    expect(operator.dialog).to_contain_text("The broker did not answer")
+    expect(operator.dialog).not_to_contain_text("Cannot reach")
+    expect(operator.page.locator("[aria-busy]")).to_have_count(0)
+    operator.button("Save rules").click()
+    expect(operator.dialog).to_contain_text("The rules are in force.")
+    secured.request("DELETE", "users/ann")
+    expect(operator.dialog).to_contain_text("There is no user 'ann'")
+    expect(operator.dialog).not_to_contain_text("in force")
+
+
 def test_focus_stays_with_its_device_while_rows_move(site, operator):
     for name in "abc":
         site.connect(name)
@@ -238,6 +253,37 @@ def test_trim_deletes_only_the_messages_that_it_named(site, operator):
     assert '3 messages of the queue "mail"' in operator.questions[0]
 
 
+def test_questions_show_long_names_whole_and_say_what_else_goes(site, operator):
+    name = "urn:dev:acme:factory-hamburg:building-12:line-A:station-7:temperature-sensor"
+    site.connect(name, "news", offline=True)
+    site.publish_all([f"{name}/config"], retain=True)
+    operator.open(site, "clients")
+    operator.page.locator("#client-list").get_by_title(name).click()
+    operator.button("Delete session").click()
+    expect(operator.dialog).to_have_count(0)
+    assert name in operator.questions[0] and "arrive meanwhile are deleted too" in operator.questions[0]
+    operator.open(site, "topics")
+    operator.topic(name).click()
+    operator.button("Delete retained branch").click()
+    operator.shows("#selected", "Deleted 1")
+    assert f"{name}/#" in operator.questions[1]
+
+
+def test_ban_asks_first_and_counts_the_disconnected(site, operator):
+    for client_id, user_name in (("a", "ann"), ("b", "ann"), ("c", "bob")):
+        site.connect(client_id, user_name=user_name)
+    operator.open(site, "users")
+    operator.page.select_option("#ban-add [name=kind]", "user_name")
+    operator.page.fill("#ban-add [name=value]", "ann")
+    operator.answer = lambda: len(operator.questions) == 2
+    operator.button("Ban and disconnect").click()
+    expect(operator.page.locator("[aria-busy]")).to_have_count(0)
+    assert 'the user "ann"' in operator.questions[0] and not site.get("bans")["items"]
+    operator.button("Ban and disconnect").click()
+    operator.shows("#ban-add", "Disconnected 2 clients.")
+    assert site.column("clients", "client_id") == ["c"]
+
+
 def test_form_with_an_error_saves_nothing(secured, operator):
     operator.open(secured, "users")
     operator.page.get_by_label("For every client").fill("read news")
@@ -294,6 +340,41 @@ def test_phone_shows_whole_dead_letters_and_deletes_those_that_it_named(site, op
     operator.button("Delete all").click()
     expect(rows).to_have_text([re.compile("late")])
     assert "2 dead letters" in operator.questions[-1]
+
+
+def fail_job(site, payload):
+    site.publish_all(["$queue/mail"], payload, qos=1)
+    return site.reject_all("mail", "mailers", 1)
+
+
+def test_delete_all_spares_dead_letters_that_replace_those_that_it_named(site, operator):
+    fail_job(site, "old")
+    operator.open(site, "queues")
+    operator.button("1").click()
+    operator.answer = lambda: site.request("DELETE", "dead-letters/mail") and fail_job(site, "unseen")
+    operator.button("Delete all").click()
+    expect(operator.dialog).to_contain_text("Deleted 0 messages.")
+    assert site.column("dead-letters/mail", "payload") == ["unseen"]
+
+
+def test_row_acts_on_its_own_dead_letter_and_keeps_the_focus(site, operator):
+    for name in ("first", "second"):
+        site.request("DELETE", "queues/mail")  # so both jobs have the index 1
+        fail_job(site, f"{name} {'x' * 700} end of {name}")
+    operator.open(site, "queues")
+    operator.button("2").click()
+    rows = operator.dialog.locator("tbody tr")
+    rows.last.get_by_role("button", name="whole payload").press("Enter")
+    expect(rows.last).to_contain_text("end of second")
+    expect(rows.last).to_be_focused()
+    expect(rows.first).not_to_contain_text("end of")
+    for remaining in (["first"], []):
+        expect(operator.page.locator("[aria-busy]")).to_have_count(0)
+        rows.last.get_by_role("button", name="Delete").press("Enter")
+        expect(rows).to_have_count(len(remaining))
+        expect(rows).to_contain_text(remaining)
+        expect(rows if remaining else operator.button("Close")).to_be_focused()
+    assert '"$queue/mail"' in operator.questions[0]
 
 
 def test_reader_opens_dead_letters_but_cannot_change_them(operator, tmp_path):

@@ -3,6 +3,9 @@
 import { refreshDialog } from "./dialog.js";
 import { withCode } from "./dom.js";
 
+// A result stays on show, so its words must still be true when the broker is back.
+const UNANSWERED = "The broker did not answer, so this may not have been done.";
+
 // `action` returns the text to show. Until it has ended, the dialog, form or card of `control` takes no other.
 export async function perform(control, action) {
   const scope = control.closest("dialog") ?? control.closest("form, .card");
@@ -18,7 +21,7 @@ export async function perform(control, action) {
     const text = await action();
     show(text, text?.includes("Warning: ") ? "warning" : "ok");
   } catch (error) {
-    show(error.message, "problem");
+    show(error.isUnanswered ? UNANSWERED : error.message, "problem");
   }
   await refreshDialog();
   scope.ariaBusy = null;

@@ -23,7 +23,7 @@ export async function call(method, path, body) {
   if (body) headers["Content-Type"] = "application/json";
   const options = { method, headers, body: JSON.stringify(body), signal: AbortSignal.timeout(TIMEOUT_MS) };
   const response = await fetch(`api/v1/${path}`, options).catch(() => {
-    throw new Error("Cannot reach the broker.");
+    throw Object.assign(new Error("Cannot reach the broker."), { isUnanswered: true });
   });
   const access = response.headers.get("Pybroker-Access");
   if (access) document.body.classList.toggle("read-only", access === "read");

@@ -15,7 +15,7 @@ const STATE_LEVELS = { online: "ok", offline: "muted", refused: "problem" };
 const order = byId("device-order");
 let group = "all";
 
-const keyOf = ({ client_id: id, node }) => JSON.stringify([id, node]);
+const keyOf = client => client.client_id; // without the node, so that a row follows its device to another one
 const clientLink = ({ client_id: id }) => (id ? link(id, () => openDialog(id)) : null);
 // A refused device has the name that it sent, which may be mistyped.
 const userNameOf = client => (client.state === "refused" && client.refused_user_name) || client.user_name;
@@ -185,7 +185,8 @@ async function disconnect() {
 function askToDelete({ client_id: id, subscriptions: filters, queued, connected }) {
   const contents = `${counted(filters, "subscription")} and ${counted(queued, "queued message")}`;
   const state = connected ? "online and will be disconnected" : "offline";
-  return confirm(`Delete the session of ${quoted(id)}, with ${contents}? The device is ${state}.`);
+  const question = `Delete the session of ${quoted(id)}? It has ${contents} now.`;
+  return confirm(`${question} Messages that arrive meanwhile are deleted too. The device is ${state}.`);
 }
 
 async function deleteSession() {

@@ -60,11 +60,22 @@ export class LiveDialog {
     } catch (error) {
       if (request === this.#requests) this.showError(error);
     }
+    this.#keepFocus();
   }
 
   showError({ message, status }) {
     this.#error.textContent = sentence(message);
     this.#error.hidden = false;
-    if (status === 404) this.#element.classList.add("without-subject");
+    if (status !== 404) return;
+    this.#element.classList.add("without-subject");
+    this.#element.querySelector("output").replaceChildren(); // it was about the subject
+  }
+
+  // The focused control may have been removed or hidden.
+  #keepFocus() {
+    const element = this.#element;
+    const focused = document.activeElement;
+    if (!element.open || (element.contains(focused) && focused.getClientRects().length)) return;
+    element.querySelector(".heading button").focus({ preventScroll: true });
   }
 }

@@ -35,6 +35,23 @@ export const withCode = text =>
 // Give `parent` these children. Existing nodes are reused, so a refresh keeps focus, selection and scrolling.
 // A child with a `key` reuses the node with that key, wherever it is. The others reuse those without one, in order.
 export function render(parent, children) {
+  const focused = document.activeElement;
+  const row = parent.contains(focused) ? focused.closest("tbody > tr") : null;
+  const rows = row ? [...row.parentNode.children] : [];
+  renderChildren(parent, children);
+  if (row && !focused.isConnected) findSuccessor(focused, row, rows)?.focus({ preventScroll: true });
+}
+
+// Return what takes the focus from a control that has left a table: the same control in a row with the same key,
+// or else the nearest row. A neighbour's button would let a key press act on something that the user did not choose.
+function findSuccessor(control, row, rows) {
+  const index = rows.indexOf(row);
+  const nearest = [...rows.slice(index), ...rows.slice(0, index).reverse()].filter(each => each.isConnected);
+  const buttons = nearest.find(each => each.key === row.key)?.querySelectorAll("button") ?? [];
+  return [...buttons].find(each => each.isEqualNode(control)) ?? nearest[0];
+}
+
+function renderChildren(parent, children) {
   const unused = new Map();
   for (const node of parent.childNodes) {
     if (!unused.has(node.key)) unused.set(node.key, []);
@@ -72,5 +89,5 @@ function update(element, wanted) {
     if (element.getAttribute(name) !== value) element.setAttribute(name, value);
   }
   element.onclick = wanted.onclick;
-  render(element, [...wanted.childNodes]);
+  renderChildren(element, [...wanted.childNodes]);
 }

@@ -1,6 +1,7 @@
 // Formats numbers, times and names.
 
 const SHOWN_NAME = { start: 40, end: 20 }; // characters
+const QUOTED_NAME = { start: 400, end: 200 }; // a question must tell similar names apart
 const compactFormat = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 2 });
 const timeFormat = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
 const dateTimeFormat = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "medium" });
@@ -13,13 +14,12 @@ export const counted = (number, noun) => `${count(number)} ${noun}${number === 1
 export const sentence = text => `${text[0].toUpperCase()}${text.slice(1)}${text.endsWith(".") ? "" : "."}`;
 
 // The result is only for display. It keeps the end, where similar names tend to differ.
-export function shorten(name) {
-  const { start, end } = SHOWN_NAME;
+export function shorten(name, { start, end } = SHOWN_NAME) {
   const characters = [...name];
   return characters.length <= start + end ? name : [...characters.slice(0, start), "…", ...characters.slice(-end)].join("");
 }
 
-export const quoted = name => JSON.stringify(shorten(name));
+export const quoted = name => JSON.stringify(shorten(name, QUOTED_NAME));
 
 export function bytes(value) {
   const power = Math.min(4, Math.floor(Math.log10(Math.max(1, value)) / 3));

@@ -88,5 +88,5 @@ export function table(columns, items, key) {
   return html("div", { class: "scroll" },
     html("table", {},
       html("thead", {}, html("tr", {}, titles)),
-      html("tbody", {}, items.map(item => html("tr", { key: key(item) }, cells(item))))));
+      html("tbody", {}, items.map(item => html("tr", { key: key(item), tabindex: "-1" }, cells(item))))));
 }

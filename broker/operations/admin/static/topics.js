@@ -170,7 +170,7 @@ async function deleteBranch() {
   const filter = `${path}/#`;
   const [first] = (await get("retained-tree", { filter })).items;
   const total = first ? first.below + Boolean(first.message) : 0;
-  const question = `Delete all that is retained in this branch? That is now ${counted(total, "retained message")} in ${shorten(filter)}.`;
+  const question = `Delete all that is retained in this branch? That is now ${counted(total, "retained message")} in ${quoted(filter)}.`;
   if (!confirm(`${question} Subscribers receive an empty message for each.`)) return "";
   let deleted = 0;
   for (let more = true; more && deleted < total;) {
