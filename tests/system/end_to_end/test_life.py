@@ -226,6 +226,7 @@ def deploy_a_bug_and_its_fix(plant, logins):
     wait_until(lambda: "misspelt" in plant.pybroker("ctl", "status"), "the problem", WAIT_SECONDS, interval=1)
     stop(plant.worker)
     plant.start_worker("save")
+    plant.pybroker("ctl", "dead", "save", "--retry", "all")
 
 
 def restore_elsewhere(plant):
