@@ -261,6 +261,8 @@ def generator():
         ("{a}/{a}", print, "twice"),
         ("{a:path}/b", print, "invalid topic"),
         ("$share/g/a", print, "invalid topic"),
+        ("$SYS/clients/{client_id}/connected", lambda: None, "/online and $SYS/clients/{client_id}/offline"),
+        ("$SYS/clients/+", lambda: None, "/online and $SYS/clients/{client_id}/offline"),
         ("a" * 300, lambda: None, "too long"),
         (print, print, "on needs a topic"),
     ],
