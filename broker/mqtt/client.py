@@ -634,7 +634,7 @@ class Client:
             error, self._requested_version(), self.options.maximum_packet_size, self.context.protocol
         )
         self.context.stats.refuse(
-            self.context.clock(), self.peer.address, self.client_id, error, self.user_name
+            self.context.clock(), self.peer.address, self.client_id, error, self._user_name
         )
         self.phase = CLOSED
         self.set_close_reason(error)
