@@ -71,7 +71,7 @@ def test_workers_on_different_nodes_run_in_parallel_past_a_blocked_topic(cluster
     def worker(index):
         remote = BackgroundRemoteBroker(nodes[index].url())
 
-        @remote.on("{name}/n")
+        @remote.on("{name}/n", concurrency=8)
         def handle(name: str, number: int):
             if name == "flood":
                 released.wait(120)

@@ -1,5 +1,6 @@
 """A removal outlasts the store, and a restriction says which logins it does not bind."""
 
+import asyncio
 import getpass
 import os
 import shutil
@@ -50,7 +51,7 @@ def token(name, **claims):
 async def test_restored_store_brings_back_neither_the_user_nor_its_session(settings, name, caplog):
     async with make_broker(settings, store="db") as broker:
         assert await login(broker, "x", token(name), **KEPT) == name
-        assert main(["store", "backup", "db", "copy"]) == 0
+        assert await asyncio.to_thread(main, ["store", "backup", "db", "copy"]) == 0
         await broker.delete_user(name)
     async with make_broker(settings, store="copy") as broker:
         assert await login(broker, "x", token(name)) == BANNED
