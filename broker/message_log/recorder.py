@@ -106,6 +106,7 @@ class Recorder:
         self._sleeping = False
         self._lingering = False
         self._stopping = False
+        self._is_last_attempt = False  # it began after the stop, so retention could make room for it
         self._woken = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"log-{terms.kind}", daemon=True)
 
@@ -458,12 +459,14 @@ class Recorder:
     # ---- write failures
 
     def _wait_after_failure(self, error: OSError) -> None:
-        """Report the failure once, and wait before the next attempt. Raise _Stopped when stopping."""
+        """Report the failure once, and wait before the next attempt. Raise _Stopped after the last one."""
         self._report_failure(error)
-        if self._stopping:
+        if self._is_last_attempt:
             raise _Stopped
         self._woken.clear()
-        self._woken.wait(RETRY_SECONDS)
+        if not self._stopping:
+            self._woken.wait(RETRY_SECONDS)
+        self._is_last_attempt = self._stopping
 
     def _report_failure(self, error: OSError) -> None:
         if self.failure is None:

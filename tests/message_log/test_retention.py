@@ -474,3 +474,27 @@ def test_publishing_a_segment_syncs_its_hour_and_notices_a_lost_file(
     synced = []
     monkeypatch.setattr("broker.message_log.segment.sync_folder", synced.append)
     assert publish(tmp_path, "messages", source, name, AT).parent in synced
+
+
+@run_async
+async def test_write_that_fails_as_the_stop_begins_is_repeated(root: Path) -> None:
+    is_writing, may_fail = threading.Event(), threading.Event()
+
+    class FullOnce(Disk):
+        @staticmethod
+        def write(descriptor: int, data: bytes) -> int:
+            if b"last/words" in bytes(data) and not is_writing.is_set():
+                is_writing.set()
+                may_fail.wait(30)
+                raise OSError(errno.ENOSPC, "No space left on device")
+            return os.write(descriptor, data)
+
+    hook = MessageLog(root, node="n", wall=Clock(NOW), disk=FullOnce, compress=False)
+    async with memory_broker(hooks=[hook]) as broker:
+        await broker.publish("last/words", "x")
+        await until(is_writing.is_set)
+        stopping = asyncio.create_task(hook.stop())
+        await asyncio.sleep(0)
+        may_fail.set()
+        await stopping
+    assert hours(root)[-1] == 10
