@@ -72,7 +72,7 @@ def test_message_for_many_long_backlogs_does_not_write_a_page_for_each(tmp_path)
         before = written_bytes()
         for number in range(backlog, backlog + measured):
             write(store, {1 + number * sessions + n: 1 + n for n in range(sessions)})
-        assert (written_bytes() - before) / measured < 120_000
+        assert (written_bytes() - before) / measured < 100_000
 
 
 DELETE_FROM_EVERY_PAGE = """
