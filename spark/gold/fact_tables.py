@@ -19,10 +19,14 @@ _FACTS = (
     "named_by array<string>, clock string, unused_keys map<string,bigint>, unused_times array<string>, "
     "changed array<string>, by_position array<string>, unread_numbers array<string>, dropped_repeats bigint, "
     "assumed_resets bigint, ignored_readings bigint, unmatched_paths array<string>, fields array<string>, "
-    "filters array<string>, findings string"
+    "filters array<string>, findings string, "
+    "misread array<struct<series:string,field:string,cause:string,reason:string>>"
 )
 FACT_TABLES = {
     "facts": Definition("gold/facts", _FACTS, ()),
     "field_days": Definition("gold/field_days", f"{_SUMMARY}, date date", ("date",)),
     "field_history": Definition("gold/field_history", _SUMMARY, ()),
+    "misread": Definition(
+        "gold/misread", "rule string, series string, field string, misread string, date date", ("date",)
+    ),
 }

@@ -22,6 +22,7 @@ from spark.bronze import deletions, ingest_table
 from spark.gold import fields
 from spark.gold.additions import sharing
 from spark.gold.fact_tables import FACT_TABLES
+from spark.gold.misread import differing_days, misread_days
 from spark.gold.readings import SERIES, classify
 from spark.gold.sensors import LAYOUT, SETTINGS, Sensors
 from spark.gold.tables import DAYS_AT_ONCE, write_partitions
@@ -36,6 +37,7 @@ from spark.silver.tables import Silver
 from spark.silver.trials import Example
 from spark.tables.base import Table, literal, struct_type
 from spark.tables.files import arrow_schema
+from spark.tables.guest import checkpointed
 from spark.tables.lake import Lake
 
 MAX_TOPICS = 5000  # with doubts
@@ -46,6 +48,20 @@ MAX_HASHED_POINTS = 1_000_000  # Spark sorts more points than these, because a s
 MAX_HASHED_SERIES = 20_000
 MAX_SELECTED_TOPICS = 10_000  # in one filter; with more, all topics are described again
 ALL_TOPICS = "true"
+
+
+def refresh_sensors(
+    lake: Lake, sensors: Sensors, period: tuple[str | None, str | None] | None = None
+) -> set[str]:
+    """Update the sensor tables and the facts, and return the hours that have changed.
+
+    The facts say which days are misread. If that changes, the sensor tables of those days are computed again.
+    """
+    hours = sensors.refresh(period)
+    Facts(lake, sensors).refresh()
+    if recomputed := sensors.refresh():
+        Facts(lake, sensors).refresh()
+    return hours | recomputed
 
 
 class Facts:
@@ -119,9 +135,34 @@ class Facts:
                 earlier = self.table("field_days").find(days - {newest}) if len(days) > 1 else None
                 self.table("field_history").overwrite([""], earlier and fields.merge(earlier, "node"))
             self.table("facts").overwrite([""], self._facts(newest, is_touched) if days else None)
+        self._find_misread_days(changed if is_intact else None)
         notes |= state | {"tables": [name for name in FACT_TABLES if self.table(name).exists()]}
         notes["points"] = points
         self._progress.finish(decoded.position, ())
+
+    def _find_misread_days(self, changed: set[str] | None) -> None:
+        """Update gold/misread for the *changed* days, or for all if the findings are not the earlier ones."""
+        table = self.table("misread")
+        notes = self._progress.notes
+        facts = self.table("facts").read().where("misread IS NOT NULL")
+        with tuned_for(self._lake.session, 0):
+            [(checksum,)] = facts.selectExpr("bit_xor(xxhash64(rule, topic, misread))").collect()
+        if changed is None or checksum != notes.get("misread"):
+            changed = days_of(self._hours).union(table.partitions())
+        # After a kill, no checksum equals this one.
+        notes["misread"] = "unknown"
+        self._progress.save()
+        if checksum is None:
+            changed = changed.intersection(table.partitions())
+        for days in by_days(changed, DAYS_AT_ONCE):
+            rows = misread_days(facts, self.table("field_days").read(days))
+            with tuned_for(self._lake.session, 0), checkpointed(rows) as rows:
+                if differing := differing_days(table.read(days).select(*rows.columns), rows):
+                    self._sensors.invalidate(differing)
+                    crash_point("after noting misread days")
+                    is_differing = F.col("date").cast("string").isin(*differing)
+                    write_partitions(table, differing, rows.where(is_differing))
+        notes["misread"] = checksum
 
     def _has_tables(self) -> bool:
         return all(self.table(name).exists() for name in self._progress.notes.get("tables", ()))
@@ -198,7 +239,9 @@ class Facts:
                     rule = rules.get(name, RuleFacts(name, {}, []))
                     topic = Topic(topic_name, rule, [Key(**each) for each in keys], repeats)
                     found = findings_of(topic)
-                    rows.append(topic.row() | {"findings": json.dumps(found) if found else None})
+                    misread = [each.row() for finding in found for each in finding.withheld]
+                    results = {"findings": json.dumps(found) if found else None, "misread": misread or None}
+                    rows.append(topic.row() | results)
                 yield pa.RecordBatch.from_pylist(rows, schema)
 
         topics = fields.by_topic(summaries, self._sensors.table("latest").read()).where(is_touched)

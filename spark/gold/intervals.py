@@ -9,7 +9,7 @@ from spark.gold.meter_columns import IS_GAUGE, ends, head, is_calm, steps_column
 from spark.gold.meters import CONTEXT, Steps
 from spark.gold.readings import INTERVAL_KEY, MAY_BE_LATEST, SERIES, arrival_order, with_sql
 from spark.gold.traffic import DEAD_AFTER, MIN_SILENCE_SECONDS
-from spark.gold.values import IS_MEASUREMENT
+from spark.gold.values import IS_MEASUREMENT, summarized
 
 OF_SERIES = f"PARTITION BY {', '.join(SERIES)}"
 LONE_READING_SECONDS = 86_400  # until a sensor with one reading counts as silent
@@ -27,7 +27,7 @@ CARRIED = {
     "unexplained": "carried_unexplained",
 }  # each amount's part from deleted days
 STORED = f"""struct(
-    numbers, last_nonzero, meter, max_per_hour, {", ".join(CARRIED.values())},
+    numbers, last_nonzero, meter, max_per_hour, misread, {", ".join(CARRIED.values())},
     {LINKS} AS links, struct({STORED_STEPS}) AS steps)"""
 # Aggregates that give the evidence about a meter: of a day from its intervals, and of a series from its days.
 RESULTS = ("increase", "unexplained", "assumed_resets", "ignored_readings", "steady_increase", "small_falls")
@@ -82,10 +82,9 @@ def by_interval(readings: DataFrame) -> DataFrame:
         # A list cannot spill to disk, so it must not hold texts or tags, which can be of any size.
         "sort_array(collect_list(_measurement)) AS _numbers",
     )
-    rows = with_sql(
-        rows.groupBy(*INTERVAL_KEY).agg(*map(F.expr, measures)),
-        _timed=f"transform(_numbers, r -> {brief})",
-    )
+    rows = summarized(rows, INTERVAL_KEY, measures, "mean")
+    misread = "misread" if "misread" in rows.columns else "string(NULL)"
+    rows = with_sql(rows, misread=misread, _timed=f"transform(_numbers, r -> {brief})")
     held = "(coalesce(get(_timed, k + 1).micros, unix_micros(_end)) - r.micros) / 1e6"
     areas = f"transform(_timed, (r, k) -> r.number * ({held}))"
     rows = with_sql(
@@ -96,7 +95,7 @@ def by_interval(readings: DataFrame) -> DataFrame:
         first_value="get(_timed, 0).number",
         last_value="try_element_at(_timed, -1).number",
         last_nonzero="try_element_at(array_remove(_timed.number, 0D), -1)",
-        area=f"aggregate({areas}, 0D, (total, each) -> total + each)",
+        area=f"if(misread IS NULL, aggregate({areas}, 0D, (total, each) -> total + each), NULL)",
         area_seconds="(unix_micros(_end) - get(_timed, 0).micros) / 1e6",
         lead_seconds="(get(_timed, 0).micros - unix_micros(_start)) / 1e6",
     )
@@ -153,10 +152,12 @@ def _with_results(rows: DataFrame, **carried: str) -> DataFrame:
     columns = {name: f"_steps.{name}" for name in Steps._fields} | {
         "ignored_readings": "_steps.ignored_readings + zeros",
         "mean_by_time": MEAN_BY_TIME,
+        # A sum of increases is known to be incomplete by this column alone.
+        "doubtful_step": f"coalesce(_steps.doubtful_step, if(misread IS NULL OR {IS_GAUGE}, NULL, 0D))",
     }
     for name, part in CARRIED.items():
         amount = f"_steps.{name} + coalesce({carried.get(part, 'NULL')}, 0)"
-        columns[name] = f"if({IS_GAUGE} OR count + zeros = 0, NULL, {amount})"
+        columns[name] = f"if({IS_GAUGE} OR count + zeros = 0 OR misread IS NOT NULL, NULL, {amount})"
     return _without_helpers(with_sql(rows, **columns | carried))
 
 
@@ -188,7 +189,7 @@ def updated(
     is_linked = f"_old.links <=> {LINKS}"
     if is_outdated is None:
         rows = rows.where(f"_is_new OR NOT {is_linked}")
-    has_same_rule = "_old.meter <=> meter AND _old.max_per_hour <=> max_per_hour"
+    has_same_rule = " AND ".join(f"_old.{name} <=> {name}" for name in ("meter", "max_per_hour", "misread"))
     is_same = f"count > 0 AND _old.numbers <=> numbers AND {has_same_rule} AND {is_linked}"
     is_plain = " AND ".join(f"_old.{part} IS NULL" for part in CARRIED.values())
     # Releases up to 0.15.0 judged steps in another way, and stored no `last_nonzero`.
@@ -228,8 +229,8 @@ def by_day(intervals: DataFrame) -> DataFrame:
             for name in ("last_value", "last_nonzero")
         ),
         f"flatten(sort_array(collect_list(struct(last, {ends('numbers')} AS ends))).ends) AS numbers",
-        "min_by(hash_before, if(count > 0, last, NULL)) AS hash_before",
-        "max_by(hash_after, if(count > 0, last, NULL)) AS hash_after",
+        "min_by(hash_before, if(size(numbers) > 0, last, NULL)) AS hash_before",
+        "max_by(hash_after, if(size(numbers) > 0, last, NULL)) AS hash_after",
         *(f"max_by({name}, last) AS {name}" for name in NEWEST),
         "max_by(meter, struct(last_value IS NOT NULL, last)) AS meter",
         *EVIDENCE,

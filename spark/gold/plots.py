@@ -151,7 +151,7 @@ class Plots:
         self._is_match = self._is_sought & ~_is_among(withheld)
         values = values.withColumns({name: F.unix_micros(name) for name in ("first", "last")})
         totals = values.groupBy(*SERIES).agg(*map(F.expr, (*SPAN_MERGES, "min(topic) AS topic")))
-        is_clock = F.col("field").rlike(TIME_FIELD) & (F.col("max") >= CURRENT_SECONDS[0])
+        is_clock = F.col("field").rlike(TIME_FIELD) & F.expr(f"coalesce(max, 0) >= {CURRENT_SECONDS[0]}")
         totals = totals.where(~is_clock).selectExpr("*", f"{SERIES_HASH} AS hash", f"{QUANTITY} AS quantity")
         with checkpointed(totals) as totals:
             self._choose(totals, values, points, limit)
@@ -163,15 +163,16 @@ class Plots:
         points: Callable[[], DataFrame | None],
         limit: int,
     ) -> None:
-        ends = (F.min(F.when(self._is_match, F.col("first"))), F.max(F.when(self._is_match, F.col("last"))))
+        is_shown = self._is_match & (F.col("count") > 0)
+        ends = (F.min(F.when(is_shown, F.col("first"))), F.max(F.when(is_shown, F.col("last"))))
         [(self.total, sought, point_count, first, last)] = totals.agg(
-            F.count_if(self._is_match), F.count_if(self._is_sought), F.sum("count"), *ends
+            F.count_if(is_shown), F.count_if(self._is_sought), F.sum("count"), *ends
         ).collect()
         self._withheld_count = sought - self.total
         if not self.total:
             return
         self._span = (first, last)
-        totals = totals.where(self._is_match)
+        totals = totals.where(is_shown)
         rank = F.expr("row_number() OVER (PARTITION BY rule, quantity ORDER BY count DESC, series, field)")
         candidates = totals.withColumn("rank", rank).where(f"rank <= {CANDIDATES_PER_RULE}").collect()
         self._amounts = [row["hash"] for row in candidates if row["quantity"] in (ENERGY, AMOUNT)]
@@ -185,7 +186,7 @@ class Plots:
             times = ("unix_micros(time) AS first", "unix_micros(time) AS last")
             values = detailed.where(IS_MEASUREMENT).selectExpr(*SERIES, "1L AS count", *same, *times)
         is_featured = F.col("hash").isin([row["hash"] for row in featured])
-        self._add_buckets(values, frequent.union(totals.where(is_featured)).distinct())
+        self._add_buckets(values.where("count > 0"), frequent.union(totals.where(is_featured)).distinct())
 
     def _add_buckets(self, values: DataFrame, chosen: DataFrame) -> None:
         """Divide the time span of each series into equal parts."""

@@ -24,6 +24,8 @@ from pyspark.sql import functions as F
 from spark.bronze import deletions, ingest_table
 from spark.gold import additions, intervals, quality, readings, values
 from spark.gold.additions import IS_NEW, IS_REVISED, in_intervals, sharing
+from spark.gold.fact_tables import FACT_TABLES
+from spark.gold.misread import marked
 from spark.gold.readings import SERIES
 from spark.gold.tables import DAYS_AT_ONCE, SENSOR_TABLES, write_partitions
 from spark.gold.values import HOUR, INTERVAL_NUMBER, INTERVAL_SECONDS
@@ -38,7 +40,7 @@ from spark.tables.guest import checkpointed
 from spark.tables.lake import Lake
 
 BY_ARRIVAL = ("readings", "quality", "values")
-LAYOUT = 5  # a new number makes the next update add the missing columns, and compute all hours again
+LAYOUT = 6  # a new number makes the next update add the missing columns, and compute all hours again
 BULK_POINTS = 100_000  # more new points are appended only to hours that already have as many
 CHECKSUM = "sum(hash(offset, rule, series, field, event_time, number, text))"
 SETTINGS = {
@@ -121,6 +123,16 @@ class Sensors:
             self._notes |= marks | {"stale": [], "intervals": []}
             self.progress.finish(self._silver.progress.position, changed)
         return changed
+
+    def invalidate(self, days: Collection[str]) -> None:
+        """Make the next refresh compute these days of arrival again."""
+        hours = {hour for hour in self._hours if hour[:10] in days}
+        self._notes["stale"] = sorted(hours.union(self._notes.get("stale", ())))
+        self.progress.save()
+
+    def marked(self, rows: DataFrame, hours: Iterable[str]) -> DataFrame:
+        """Mark the misread ones among *rows*, which are readings of these *hours* of arrival."""
+        return marked(rows, self._lake.table(FACT_TABLES["misread"], like=self._bronze).find(days_of(hours)))
 
     def hours(self, since: str | None, until: str | None) -> list[str]:
         return [hour for hour in self._hours if is_within(hour, since, until)]
@@ -254,7 +266,7 @@ class Sensors:
                 topics = quality.by_topic(added, self.table("quality").find(hours))
                 write_partitions(self.table("quality"), hours, topics)
                 self._record_counts(hours)
-                self._merge("values", hours, values.values(rows.where(condition(hours))))
+                self._merge("values", hours, values.values(self.marked(rows.where(condition(hours)), hours)))
             series = cache.enter_context(checkpointed(added.select(*SERIES).distinct()))
             self._compute_times(numbers & self._used(hours), rows, series)
             # Last, because a catalog's table would now give *rows* the new readings twice.
@@ -353,7 +365,7 @@ class Sensors:
             rows = readings.arranged(rows, may_repeat=bool(stated))
             rows = cache.enter_context(checkpointed(rows.where(condition(hours)) if earlier else rows))
             table.overwrite(hours, rows.selectExpr(*columns))
-            write_partitions(self.table("values"), hours, values.values(rows))
+            write_partitions(self.table("values"), hours, values.values(self.marked(rows, hours)))
             write_partitions(self.table("quality"), hours, quality.by_topic(rows))
             self._record_counts(hours)
         return rows
@@ -398,6 +410,7 @@ class Sensors:
     ) -> None:
         """Write *days* again. The intervals *numbers* come from the readings, and the others are kept."""
         rows = rows or readings.arranged(self._readings_in(numbers), may_repeat=False)
+        rows = self.marked(rows, self._hours_using(numbers))
         table = self.table("intervals")
         is_other_day = f"string(day) NOT IN ({', '.join(map(repr, sorted(days)))})"
         all_days = self.table("sensor_days").find()

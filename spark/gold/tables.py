@@ -77,7 +77,7 @@ _SENSORS_HOURLY = {
     + ", sample struct<replaced:boolean,arrival:bigint,stated:bigint,unread_time:string>, unjudged string, "
     "intervals array<bigint>, least_lag bigint, most_lag bigint, "
     "candidates array<struct<unjudged:string,points:bigint>>",
-    "values": f"{_INTERVAL}, topic string",
+    "values": f"{_INTERVAL}, topic string, misread string",
 }
 _SENSORS_DAILY = {
     "intervals": f"{_INTERVAL}, "
@@ -85,7 +85,7 @@ _SENSORS_DAILY = {
     + f", readings bigint, {_VALUE}, {_NUMBERS}, {_SOURCE}, {_EVIDENCE}, zeros bigint, "
     + _typed("double", "doubtful_step last_nonzero mean_by_time area area_seconds lead_seconds")
     + f", {_typed('double', 'max_per_hour unexpected_fall excess_rise')}"
-    + ", unexplained double, carried_unexplained double",
+    + ", unexplained double, carried_unexplained double, misread string",
     "sensor_days": f"{_SERIES}, day date, readings bigint, first timestamp, last timestamp, "
     f"previous_value double, last_value double, {_VALUE}, pauses array<double>, {_NUMBERS}, "
     f"{_SOURCE}, {_EVIDENCE}, last_nonzero double, usual_step double, excess_rise double, "

@@ -18,7 +18,7 @@ from spark.silver.trials import DECIMAL_OR_COLUMNS, Example, apply
 
 # In the order shown. Advice on a meter is wrong while its series mixes sensors.
 KINDS = ("rule", "mixed", "split", "meter", "time", "quality", "text", "unclear")
-WITHHELD = "The report leaves out the figures of such series."
+WITHHELD = "The report and the summary tables leave out such figures."
 SPARKPLUG = 'format = "sparkplug"'
 MAX_ADVICE_PER_KIND = 12
 MAX_QUIET_ADVICE_PER_KIND = 100

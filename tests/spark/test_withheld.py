@@ -1,15 +1,18 @@
-"""The report shows no figure of a series that the pipeline knows to be misread, and says why."""
+"""Neither the report nor the tables have figures of a misread series, and both say why."""
 
 import pytest
 
 from spark.pipeline import render
+from spark.silver.doubts import WITHHELD
 from tests.spark.decoding import NOON, RULE, SECOND
 from tests.spark.guesses import T, air_sensor, run, two
-from tests.spark.lake import Lake
+from tests.spark.lake import Lake, is_killed
 from tests.spark.test_facts import doubts_by_topic
 
 NOW = NOON // SECOND
 HOUR = 3600
+DAY = 24 * HOUR
+FIGURES = ("sum", "min", "max", "mean", "mean_by_time", "increase")
 AWKWARD = "it's ${x} \\ 温度"
 MISREAD = {
     AWKWARD: lambda n: {"room": "ab"[n % 2], "t": two(n), "energy": 1000 + 50 * (n % 2) + n / 8},
@@ -18,11 +21,19 @@ MISREAD = {
     "partly named": lambda n: {"id": ("pump-1", "pump-100", "pump-101")[n % 3], "t": 4.5 + n % 3},
     "stuck": lambda n: {"device": "ab"[n % 2], "ts": T if n % 2 else NOW + 60 * n, "energy": 7.5 + n},
     "list": lambda n: air_sensor(has_dust=n != 5),
+    "opc": lambda n: {"quality": 24 if n == 7 else 192, "t": 0.5 if n == 7 else 20.5 + n},
+    "flags": lambda n: {"a": {"qc": 0 if n == 7 else 3, "v": 1.5 + n}, "b": {"qc": 3, "v": 2.5 + n}},
+    "words": lambda n: {"status": "Bad_Timeout" if n == 7 else "Good", "t": 20.5 + n},
 }
+REASONS = {AWKWARD: "sensors", "partly named": "sensors", "stuck": "clock"}
+REASONS |= dict.fromkeys(("units", "senml", "list"), "units")
+REASONS |= dict.fromkeys(("opc", "flags", "words"), "quality")
 # Each of these draws a warning too, but its figures are right.
 RIGHT = {
     "moved": lambda n: {"room": "ab"[n // 15 % 2], "battery": 90.5 - n},
     "delayed": lambda n: {"ts": NOW + 60 * n - HOUR, "t": 20.5 + n},
+    "always good": lambda n: {"quality": 192, "t": 20.5 + n},
+    "radio": lambda n: {"quality": 180 + n, "t": 20.5 + n},
     "one pump": lambda n: {"id": ("pump-1", "pump-100")[n % 2], "t": 4.5 + n % 2},
 }
 
@@ -54,19 +65,32 @@ def lake(shared_session, tmp_path_factory):
         ("partly named", {(" id=pump-1", "t")}),
         ("stuck", {(" device=a", "energy")}),
         ("list", {("", f"sensordatavalues[{n}].value") for n in (3, 4)}),
+        ("opc", {("", "quality")}),
+        ("flags", {("", "a.qc"), ("", "b.qc"), ("", "b.v")}),
+        ("words", set()),
     ],
 )
 def test_only_the_misread_series_are_left_out(lake, topic, kept):
     assert shown(lake.report, topic) == kept
-    assert "The report leaves out" in doubts_by_topic(lake.report)[topic][0]["message"]
+    message = doubts_by_topic(lake.report)[topic][0]["message"]
+    assert WITHHELD in message and "all readings are used" not in message
+    for table in ("gold/intervals", "gold/values"):
+        rows = [row for row in lake.rows(table) if row["topic"] == topic]
+        has_figures = [row for row in rows if row["count"] or any(row.get(name) for name in FIGURES)]
+        assert {(row["series"].removeprefix(topic), row["field"]) for row in has_figures} - {
+            (" device=a", "ts")
+        } == kept
+        assert {row["misread"] for row in has_figures} <= {None}
+        assert {row["misread"] for row in rows} - {None} == {REASONS[topic]}
 
 
 @pytest.mark.parametrize("topic", RIGHT)
 def test_a_series_that_may_be_right_stays(lake, topic):
     [doubt] = doubts_by_topic(lake.report)[topic]
-    assert doubt["warning"] and "The report leaves out" not in doubt["message"]
-    plotted = [row for row in lake.report["explorer"]["series"] if row["series"].startswith(topic)]
-    assert sum(row["count"] for row in plotted) == 40
+    assert doubt["warning"] and WITHHELD not in doubt["message"]
+    for rows in (lake.report["explorer"]["series"], lake.rows("gold/intervals"), lake.rows("gold/values")):
+        kept = [row for row in rows if row["series"].startswith(topic) and row["field"] in ("t", "battery")]
+        assert sum(row["count"] for row in kept) == 40
 
 
 def test_a_misread_meter_has_no_consumption(lake):
@@ -77,6 +101,69 @@ def test_similar_meters_have_no_increase_in_the_tables(lake):
     rows = [row for row in lake.rows("gold/intervals") if row["series"] in (AWKWARD, "burst")]
     meters = [row for row in rows if row["field"] in ("energy", "kwh")]
     assert [(row["increase"], row["doubtful_step"] > 49) for row in meters] == [(None, True)] * 5
+
+
+def test_the_readings_stay_and_the_sums_by_topic_are_null(lake):
+    readings = [row for row in lake.rows("gold/readings") if (row["topic"], row["field"]) == ("opc", "t")]
+    assert [row["used"] for row in readings] == [True] * 40
+    sums = {row["field"]: row["sum"] for row in lake.rows("gold/series") if row["topic"] == "opc"}
+    assert sums == {"quality": 39 * 192 + 24, "t": None}
+
+
+def publish_day(lake, day, hours=range(4), stray=None):
+    """Send a meter's total each hour, in Wh except at the hour *stray*."""
+    for hour in hours:
+        total = 50_000 + 100 * (4 * day + hour)
+        payload = {"value": total / 1000, "unit": "kWh"} if hour == stray else {"value": total, "unit": "Wh"}
+        lake.publish(("meter", payload), at=NOON + (day * DAY + hour * HOUR) * SECOND)
+
+
+def figures_by_day(lake):
+    """Return the count and the increase of each day, by the manual's query."""
+    days = {}
+    for row in lake.rows("gold/intervals"):
+        if row["field"] == "value":
+            days.setdefault(str(row["date"]), []).append(row)
+    return [
+        (
+            sum(row["count"] for row in rows),
+            None
+            if any(row["doubtful_step"] is not None for row in rows)
+            else sum(row["increase"] or 0 for row in rows),
+        )
+        for _, rows in sorted(days.items())
+    ]
+
+
+def test_a_stray_unit_costs_only_its_day_however_the_runs_fall(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    publish_day(lake, 0)
+    publish_day(lake, 1, [0])
+    lake.decode().update_sensors()
+    assert figures_by_day(lake) == [(4, 300), (1, 100)]
+    publish_day(lake, 1, [1, 2], stray=1)
+    lake.decode().update_sensors()
+    publish_day(lake, 1, [3])
+    publish_day(lake, 2)
+    lake.decode().update_sensors()
+    assert figures_by_day(lake) == [(4, 300), (0, None), (4, 400)]
+    assert [(row["series"], row["field"], row["misread"]) for row in lake.rows("gold/misread")] == [
+        ("meter", "value", "units")
+    ]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("table", ["parquet", "delta"])
+def test_the_figures_return_with_a_rule_also_after_a_kill(spark, tmp_path, table):
+    lake = Lake(spark, tmp_path, table)
+    publish_day(lake, 0, stray=1)
+    assert is_killed(lake.decode().update_sensors, 0, "after noting misread days")
+    lake.pipeline().update_sensors()
+    assert figures_by_day(lake) == [(0, None)]
+    rule = RULE | {"filter": "meter", "format": "auto", "meters": {"unit": "gauge", "value": "total"}}
+    lake.decode(rule).update_sensors()
+    assert figures_by_day(lake) == [(4, 300)]
+    assert lake.rows("gold/misread") == []
 
 
 def test_a_page_without_any_plot_says_why(lake):
