@@ -134,6 +134,11 @@ def test_misnamed_method_is_reported_with_the_nearest_event(name, event):
     assert f"Made.{name}" in mistake and f"Did you mean {event}?" in mistake
 
 
+def test_advice_for_a_misnamed_method_shows_the_parameters():
+    [mistake] = mistakes_in(hook(on_disconnected=hangs))
+    assert "async def on_disconnect(self, client, reason, text)" in mistake
+
+
 def test_method_of_another_framework_only_draws_a_warning(caplog):
     class ChatBot:
         def on_message(self, text): ...
