@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from broker.auth.hashes import hash_pbkdf2
-from tests.auth.support import PASSWORDS, connected, make_broker
+from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker
 from tests.dynamic_security.support import role, user, write_file
 from tests.support.peer import run_async
 
@@ -65,3 +65,52 @@ async def test_special_characters_in_a_name(kind, placeholder):
             async with connected(broker, user_name, "tulip", client_id=client_id) as client:
                 assert client.result == user_name
                 assert (await client.publish(topic, b"x", qos=1) < 0x80) == (kind in kinds), (name, topic)
+
+
+@pytest.mark.parametrize("columns", ["", ", 'allow' AS permission, 'all' AS action"])
+@pytest.mark.parametrize("parameter", ["${username}", "${clientid}"])
+@run_async
+async def test_name_that_a_query_puts_into_a_topic_is_no_wildcard(parameter, columns):
+    Path("users.db").touch()
+    settings = f"""
+        auth.failure_delay = 0
+        auth.sql.url = "sqlite:///users.db"
+        auth.sql.user_query = "SELECT '{TULIP}', $1"
+        auth.sql.acl_query = "SELECT 'dev/' || {parameter} || '/set' AS topic{columns}"
+    """
+    async with make_broker(settings) as broker:
+        for name in ("lamp", "+", "#"):
+            user_name, client_id = (name, f"c{ord(name[0])}") if parameter == "${username}" else ("ann", name)
+            async with connected(broker, user_name, "tulip", client_id=client_id) as client:
+                is_admitted = client.result == user_name
+                is_allowed = is_admitted and await client.publish("dev/lamp/set", b"x", qos=1) < 0x80
+                assert is_allowed == (name == "lamp"), name
+
+
+@run_async
+async def test_name_that_a_query_puts_first_opens_no_queue():
+    Path("users.db").touch()
+    settings = f"""
+        auth.sql.url = "sqlite:///users.db"
+        auth.sql.user_query = "SELECT '{TULIP}', $1"
+        auth.sql.acl_query = "SELECT ${{clientid}} || '/#'"
+    """
+    async with make_broker(settings) as broker:
+        assert await login(broker, "ann", "tulip", client_id="lamp") == "ann"
+        assert await login(broker, "ann", "tulip", client_id="$queue") == REFUSED
+
+
+@pytest.mark.parametrize(("user_name", "client_id"), [("ann+1@example.com", "Pump #2"), ("$a/b", "c++")])
+@run_async
+async def test_name_that_only_contains_a_wildcard_character_logs_in(user_name, client_id):
+    Path("users.db").touch()
+    settings = f"""
+        auth.sql.url = "sqlite:///users.db"
+        auth.sql.user_query = "SELECT '{TULIP}', $1"
+        auth.sql.acl_query = "SELECT 'all' WHERE ${{username}} <> ${{clientid}}"
+    """
+    async with (
+        make_broker(settings) as broker,
+        connected(broker, user_name, "tulip", client_id=client_id) as client,
+    ):
+        assert await client.publish("all", b"x", qos=1) < 0x80

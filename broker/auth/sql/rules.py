@@ -69,18 +69,29 @@ def fetch_rules(fetch: Fetch, queries: Mapping[str, Query], names: Mapping[str, 
         return None
     if ACCESS in query.parameters:
         receivable, writable, subscribable = (
-            _read_filters(query, fetch(query, {**names, ACCESS: access}), names)
+            _read_filters(query, _fetch_topics(fetch, query, {**names, ACCESS: access}), names)
             for access in (RECEIVE, PUBLISH, SUBSCRIBE)
         )
         readable = _intersect_all(receivable, {SHARE_PREFIX.sub("", each) for each in subscribable} - {""})
         return _grant(readable, writable)
-    rows = fetch(query, names)
+    rows = _fetch_topics(fetch, query, names)
     if rows and _has_emqx_rules(query, rows.columns):
         found = read_rules([_to_emqx_rule(row) for row in rows], SOURCE)
         assert found is not None
         return LoginRules(found.rules, True, hash(found))
     topic_filters = _read_filters(query, rows, names)
     return _grant(topic_filters, topic_filters)
+
+
+def _fetch_topics(fetch: Fetch, query: Query, values: Mapping[str, str | int]) -> Rows:
+    """Run `acl_query`. Raise NotAuthorized if it may have built a wider topic from a client's name."""
+    rows = fetch(query, values)
+    for name in (str(values[each]) for each in query.parameters):
+        if {"+", "#"}.intersection(name.split("/")):
+            raise NotAuthorized(f"the user name or the client ID is a wildcard ({SOURCE})")
+        if name.startswith("$") and any(to_text(first_cell(row, "topic")).startswith(name) for row in rows):
+            raise NotAuthorized(f"the user name or the client ID would begin a `$` topic ({SOURCE})")
+    return rows
 
 
 def _has_emqx_rules(query: Query, columns: Collection[str]) -> bool:
