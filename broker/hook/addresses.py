@@ -10,10 +10,11 @@ import inspect
 import textwrap
 from collections import Counter
 from collections.abc import Callable, Iterator
-from ipaddress import ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any
 
 COLLECTIONS = (set, frozenset, list, tuple, dict)
+ADDRESS_TYPES = (str, IPv4Address, IPv6Address)
 
 
 def find_address_comparison(name: str, function: Callable[..., Any], client: str, *, is_login: bool) -> str:
@@ -37,7 +38,8 @@ def find_address_comparison(name: str, function: Callable[..., Any], client: str
     class_name = code.co_qualname.rpartition(".")[0].rpartition(".")[2]
     for other, is_lookup in _find_comparisons(tree, client):
         value = _resolve(other, scope, class_name)
-        members = list(value) if isinstance(value, COLLECTIONS) else [] if value is None else [value]
+        members = list(value) if isinstance(value, COLLECTIONS) else [value]
+        members = [each for each in members if isinstance(each, ADDRESS_TYPES)]
         if any(map(_is_ip_address, members)) or (is_login and is_lookup and not members):
             return (
                 f"{name} compares {client}.address with {ast.unparse(other):.60}. That value has a port, as "

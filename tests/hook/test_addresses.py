@@ -50,6 +50,15 @@ class InResult(HookBase):
         return client.address not in await self._load()
 
 
+class InProperty(HookBase):
+    @property
+    def blocked(self):
+        raise AssertionError("the search must run no code of the hook")
+
+    def on_connect(self, client, packet):
+        return client.address not in self.blocked
+
+
 class ThroughVariable(HookBase):
     def on_connect(self, client, packet):
         ip = client.address
@@ -57,7 +66,7 @@ class ThroughVariable(HookBase):
 
 
 @pytest.mark.parametrize(
-    "kind", [InGlobal, InObjects, Literal, InAttribute, InEmptyList, InResult, ThroughVariable]
+    "kind", [InGlobal, InObjects, Literal, InAttribute, InEmptyList, InResult, InProperty, ThroughVariable]
 )
 def test_hook_that_compares_the_address_with_ip_addresses_is_refused(kind):
     with pytest.raises(TypeError, match=ADVICE):
