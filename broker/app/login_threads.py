@@ -39,6 +39,8 @@ class LoginThreads(Service):
         self._turn_seconds = turn_seconds
         self._name = name
         self._thread_count = TURNS + hash_threads + SPARE_THREADS
+        # A failover can hang one call in each turn. A name outlasts that, but never takes the last thread.
+        self._threads_per_name = self._thread_count - max(TURNS, hash_threads)
         self._warnings = LogLimiter(log)
         self._calls: dict[Device, asyncio.Future[None]] = {}  # each is done when its call has ended
         self._overdue: set[Device] = set()
@@ -69,7 +71,7 @@ class LoginThreads(Service):
     def _check_not_hanging(self, device: Device) -> None:
         user_name = device[0]
         count = sum(name == user_name for name, _ in self._overdue) if user_name else 0
-        if device in self._overdue or count >= SPARE_THREADS:
+        if device in self._overdue or count >= self._threads_per_name:
             text = f"an earlier call of {self._name} for {quote(user_name)} has not returned"
             raise MqttError(text, ReasonCode.SERVER_BUSY)
 

@@ -71,7 +71,31 @@ async def test_hanging_call_costs_one_login(users, caplog):
         await until(lambda: not problems(broker))
 
 
-@pytest.mark.parametrize(("client_id", "thread_count"), [("pump", 1), ("", 4)])
+@run_async
+async def test_fleet_with_one_user_name_outlasts_the_calls_that_a_failover_leaves_hanging():
+    released = threading.Event()
+    stuck = []
+    broker = memory_broker(Config(capacity=Capacity(hook_timeout=2)))
+
+    @broker.login
+    def check(client_id):
+        if client_id.startswith("stuck"):
+            stuck.append(client_id)
+            released.wait(120)
+        return True
+
+    try:
+        async with broker:
+            assert await log_in(broker, "fleet", "pump") == 0
+            await asyncio.gather(*(log_in(broker, "fleet", f"stuck-{number}") for number in range(4)))
+            await until(lambda: f"such calls: {len(stuck)};" in problems(broker))
+            assert await log_in(broker, "fleet", "valve") == 0
+            released.set()
+    finally:
+        released.set()
+
+
+@pytest.mark.parametrize(("client_id", "thread_count"), [("pump", 1), ("", 5)])
 @run_async
 async def test_device_that_keeps_trying_locks_nobody_out(users, client_id, thread_count):
     async with make_broker(users, hook_timeout=0.4) as broker:
