@@ -18,6 +18,7 @@ from broker.packet.message import Message, as_message
 from broker.queues.storage import Log, Logs, Record
 from broker.queues.storage.registry import PRIVATE
 from broker.runtime.timing import sleep
+from broker.store.budget import CLIENT_RESERVE_BYTES
 from broker.topic.name import MAXIMUM_LENGTH
 
 LOG_PREFIX: Final = PRIVATE + "bridge/"
@@ -240,9 +241,10 @@ class BridgeBacklog(TopicSink):
         outgoing = self._outgoing(source, message)
         if outgoing is None:
             return message, UNMATCHED
-        if not self.takes(outgoing.qos):
+        is_crowding = message.is_unawaited and not self.takes(0) and self._is_crowded()
+        if is_crowding or not self.takes(outgoing.qos):
             if not message.retain:
-                self._context.drop(message, "bridge_offline")
+                self._context.drop(message, "bridge_full" if is_crowding else "bridge_offline")
                 return message, UNMATCHED
             if self._record_change(message):
                 self.differences.record_change(message)
@@ -331,6 +333,17 @@ class BridgeBacklog(TopicSink):
         """Return True if a message that does not fit is refused instead of dropped."""
         is_waiting = source.origin in ("client", "program") and not message.is_unawaited
         return self._may_refuse and outgoing.qos > 0 and is_waiting
+
+    def _is_crowded(self) -> bool:
+        """Return True if the remaining room is for messages that are acknowledged."""
+        log = self.log
+        if log is None:
+            return False
+        settings = self._context.settings
+        if 0 < settings.maximum_messages <= 2 * self._count_queued(log):
+            return True
+        is_disk_short = log.staged_size > CLIENT_RESERVE_BYTES and log.storage.is_short
+        return is_disk_short or 2 * log.staged_size > settings.maximum_bytes
 
     def _check_room(self, outgoing: Message) -> None:
         self._check_fits(self.log, outgoing)

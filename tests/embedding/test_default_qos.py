@@ -4,14 +4,18 @@ import asyncio
 import os
 import threading
 from contextlib import AsyncExitStack
+from itertools import product
 
 import pytest
 
 from broker import Broker, Capacity, Config, Limits, MessageLogConfig, Queues, RemoteBroker
+from broker.config import Bridge, BridgeTopic
 from broker.packet.packets import Publish
-from tests.support.durable import Machine, broken_disk, failed, recovered, slow_disk
+from broker.store.budget import DiskSpace
+from tests.support.durable import Machine, broken_disk, failed, journal_of, recovered, slow_disk
 from tests.support.made import hook
 from tests.support.peer import Clock, Peer, memory_broker, run_async
+from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 SESSION = {"clean_start": False, "properties": {"session_expiry_interval": 600}}
@@ -152,3 +156,64 @@ async def test_loop_that_outruns_the_disk_stays_within_the_memory_limit(memory_m
     async with memory_broker(config, store=tmp_path / "db") as broker:
         [session] = await broker.list_sessions()
         assert session.queued == count - len(dropped)
+
+
+def shrink_disk(broker, *, used_bytes, free_bytes):
+    disk = broker._core.shortage.disk = DiskSpace()
+    disk.used_bytes = used_bytes
+    disk.free_bytes = free_bytes
+
+
+@pytest.mark.parametrize(
+    ("policy", "is_asleep"),
+    [("slow_publishers", True), *product(["refuse", "drop_oldest", "disconnect"], [True, False])],
+)
+@pytest.mark.parametrize("limit", [{"maximum_queued_bytes": 200_000}, {"maximum_queued_messages": 150}])
+@run_async
+async def test_loop_leaves_room_for_acknowledged_messages(limit, policy, is_asleep):
+    dropped = []
+    counter = hook(on_dropped=lambda client_id, message, reason: dropped.append(message.payload[:3]))
+    async with memory_broker(Config(limits=Limits(queue_full=policy, **limit)), hooks=[counter]) as broker:
+        await fall_asleep(broker)
+        if not is_asleep:
+            await Peer(broker).connect("d", **SESSION)
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            for _ in range(2):
+                for _ in range(20):
+                    await broker.publish("cmd/d", b"cmd" + bytes(1000), qos=1)
+                for _ in range(500):
+                    await broker.publish("cmd/d", bytes(1003))
+        assert b"cmd" not in dropped
+        assert ("d" in broker.clients) != is_asleep
+
+
+@pytest.mark.parametrize(("used_bytes", "free_bytes"), [(0, 250_000), (80 << 20, 20 << 20)])
+@run_async
+async def test_loop_leaves_disk_space_for_acknowledged_messages(used_bytes, free_bytes, tmp_path):
+    async with memory_broker(store=tmp_path / "db") as broker:
+        await fall_asleep(broker)
+        shrink_disk(broker, used_bytes=used_bytes, free_bytes=free_bytes)
+        for _ in range(1000):
+            await broker.publish("cmd/d", bytes(1000))
+        for _ in range(100):
+            await broker.publish("cmd/d", bytes(1000), qos=1)
+        [session] = await broker.list_sessions()
+        assert 100 < session.queued < 500
+        assert not journal_of(broker).postponed.count
+
+
+@pytest.mark.parametrize("limit", [{"maximum_bytes": 200_000}, {"maximum_messages": 200}, {}])
+@run_async
+async def test_loop_leaves_room_in_a_bridge_that_is_offline(limit, tmp_path):
+    dropped = []
+    counter = hook(on_dropped=lambda client_id, message, reason: dropped.append(reason))
+    address = f"tcp://127.0.0.1:{free_port()}"
+    bridge = Bridge(name="up", address=address, topics=(BridgeTopic(filter="t"),), **limit)
+    async with memory_broker(Config(bridges=(bridge,)), hooks=[counter], store=tmp_path / "db") as broker:
+        if not limit:
+            shrink_disk(broker, used_bytes=80 << 20, free_bytes=20 << 20)
+        for _ in range(500):
+            await broker.publish("t", bytes(1000))
+        for _ in range(50):
+            await broker.publish("t", bytes(1000), qos=1)
+        assert 350 < dropped.count("bridge_full") < 450
