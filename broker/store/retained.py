@@ -252,7 +252,11 @@ class MemoryRetainedStore:
             journal.identify(message)
         stored = message.bare()
         replaced = self._add_to_index(stored)
-        if journal is not None and self.rows is not None and self.rows.put(stored.topic_name, stored, size):
+        if journal is None or self.rows is None:
+            return
+        if message.is_unawaited:
+            self.rows.put_unawaited(stored.topic_name, stored, size)
+        elif self.rows.put(stored.topic_name, stored, size):
             if not journal.pending_batch:  # an earlier delayed value has been acknowledged without a commit
                 self._unstored.pop(stored.topic_name, None)
             self._remember_put(UncommittedPut(message, stored, replaced, journal.open_batch))

@@ -5,8 +5,9 @@ the topic's next message overwrites it, which changes a single page of the file.
 row with the sessions that queue it.
 
 The store may lag behind memory. A replaced QoS 0 value is *delayed*, so that a topic that changes often is
-written only now and then. `store.delay_retained` extends that to QoS 1 and 2. Any message is *postponed*
-while the disk cannot take it; see postponed.py. The topic keeps its previous value on disk meanwhile.
+written only now and then. `store.delay_retained` extends that to QoS 1 and 2. A burst of unawaited values is
+delayed only until the next sweep. Any message is *postponed* while the disk cannot take it; see postponed.py.
+The topic keeps its previous value on disk meanwhile.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from broker.topic.match import match
 MESSAGE: Final = Table.MESSAGE  # avoids a slow enum lookup on the hot path
 RETAINED: Final = Table.RETAINED
 MAX_DELAY_SECONDS: Final = 10.0
+MAX_UNAWAITED_WRITES: Final = 100  # between two sweeps; further ones are a burst
 
 
 def retained_row(message_id: int) -> Row:
@@ -44,6 +46,7 @@ class RetainedRows:
         self._delayed: dict[str, Retained] = {}
         self._delayed_bytes = 0
         self._delayed_since: float | None = None
+        self._unawaited_count = 0  # since the latest sweep
         self._postponed: OrderedDict[str, Retained] = OrderedDict()
         self._deleted_row_id = 0  # of the latest deletion
         self._deletion_batch = 0
@@ -64,6 +67,19 @@ class RetainedRows:
             self._delayed_bytes += size
             return not is_qos_0  # its copies for stored sessions are in that batch
         return self._write_or_postpone(topic_name, message, size, is_qos_0 or self._journal.may_postpone)
+
+    def put_unawaited(self, topic_name: str, message: Message, size: int) -> None:
+        """Like `put`, for a message whose publisher waits for no commit, so that nothing revokes it."""
+        if topic_name in self._row_ids and not (
+            self.delay_filters and self._matches_delay_filter(topic_name)
+        ):
+            self._unawaited_count += 1
+            if self._unawaited_count > MAX_UNAWAITED_WRITES and self.delay_seconds:
+                self._forget_waiting(topic_name)
+                self._delayed[topic_name] = message
+                self._delayed_bytes += size
+                return
+        self.put(topic_name, message, size)
 
     def _matches_delay_filter(self, topic_name: str) -> bool:
         return any(match(topic_filter, topic_name) for topic_filter in self.delay_filters)
@@ -104,8 +120,12 @@ class RetainedRows:
             journal.delete(RETAINED, self._deleted_row_id)
 
     def sweep(self, now: float) -> None:
-        """End all delays once the first has lasted long enough."""
-        if not self._delayed:
+        """End all delays once the first has lasted long enough, or after a burst."""
+        has_burst = self._unawaited_count > MAX_UNAWAITED_WRITES
+        self._unawaited_count = 0
+        if has_burst:
+            self.end_delays()
+        elif not self._delayed:
             self._delayed_since = None
         elif self._delayed_since is None:
             self._delayed_since = now

@@ -11,8 +11,9 @@ import pytest
 from broker import Broker, Capacity, Config, Limits, MessageLogConfig, Queues, RemoteBroker
 from broker.config import Bridge, BridgeTopic
 from broker.packet.packets import Publish
+from broker.store.base import Table
 from broker.store.budget import DiskSpace
-from tests.support.durable import Machine, broken_disk, failed, journal_of, recovered, slow_disk
+from tests.support.durable import Machine, broken_disk, committed, failed, journal_of, recovered, slow_disk
 from tests.support.made import hook
 from tests.support.peer import Clock, Peer, memory_broker, run_async
 from tests.support.ports import free_port
@@ -217,3 +218,38 @@ async def test_loop_leaves_room_in_a_bridge_that_is_offline(limit, tmp_path):
         for _ in range(50):
             await broker.publish("t", bytes(1000), qos=1)
         assert 350 < dropped.count("bridge_full") < 450
+
+
+@run_async
+async def test_retained_value_is_written_at_once(tmp_path):
+    async with Machine(tmp_path, Config(capacity=Capacity(sweep_interval=4))) as machine:
+        for value in ("on", "off"):
+            await machine.broker.publish("valve", value, retain=True)
+            await committed(machine.broker)
+        await machine.kill()
+        assert (await machine.broker.get_retained("valve")).payload == b"off"
+
+
+@run_async
+async def test_burst_of_retained_values_is_written_at_the_next_sweep(tmp_path, monkeypatch):
+    async with Machine(tmp_path, Config(capacity=Capacity(sweep_interval=4))) as machine:
+        broker = machine.broker
+        store = journal_of(broker).store
+        write = store.write
+        written = []
+
+        def count_rows(batch):
+            written.extend(batch.rows.get(Table.MESSAGE, ()))
+            write(batch)
+
+        monkeypatch.setattr(store, "write", count_rows)
+        for value in range(20):
+            for number in range(200):
+                await broker.publish(f"t/{number}", value, retain=True)
+            await committed(broker)
+        assert 200 <= len(written) < 2000
+        await broker.sweep()
+        await until(lambda: not journal_of(broker).postponed.count)
+        await committed(broker)
+        await machine.kill()
+        assert {(await machine.broker.get_retained(f"t/{each}")).payload for each in range(200)} == {b"19"}
