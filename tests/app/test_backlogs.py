@@ -281,3 +281,42 @@ async def test_operator_sees_the_work_of_a_handler_and_moves_its_backlog():
             assert process.returncode == 0 and b"they come after" in output
             await until(lambda: seen == [1, 3, 2])
         assert "no reading" in await asyncio.to_thread(get, "/api/v1/dead-letters/@on%2Fsave%2Ft")
+
+
+@run_async
+async def test_backlog_on_many_topics_is_refilled_in_few_passes_with_pauses(monkeypatch):
+    """A pass looks at every parked lane. The pauses are only noted, so that the counts depend on no clock."""
+    topics = 1500
+    rounds = 6
+    released = asyncio.Event()
+    seen = []
+    pauses = []  # after each pass
+    plan_parked = lane_window.LaneWindow._plan_parked
+
+    def count_pass(window, *arguments):
+        pauses.append(0)
+        return plan_parked(window, *arguments)
+
+    async def note_pause(seconds):
+        if pauses and not pauses[-1]:
+            pauses[-1] = seconds
+        await asyncio.sleep(0)
+
+    monkeypatch.setattr(lane_window, "WINDOW_PLACES", 4 * topics)
+    monkeypatch.setattr(lane_window, "sleep", note_pause)
+    monkeypatch.setattr(lane_window.LaneWindow, "_plan_parked", count_pass)
+    broker = Broker(listen=[])
+
+    @broker.on("+")
+    async def save(number: int):
+        await released.wait()
+        await asyncio.sleep(0)
+        seen.append(number)
+
+    async with broker:
+        for number in range(rounds * topics):
+            await broker.publish(str(number % topics), number, qos=1)
+        released.set()
+        await until(lambda: len(seen) == rounds * topics)
+    assert 0 < len(pauses) <= 2 * rounds
+    assert pauses[0] >= 0.01

@@ -7,6 +7,7 @@ import pytest
 
 from broker import Broker, Config
 from broker.config import from_table
+from broker.queues.handlers import queues
 from tests.auth.support import problems
 from tests.forwards.support import forward
 from tests.support.peer import Clock, run_async
@@ -79,3 +80,20 @@ async def test_retry_delayed_job_and_backlog_of_a_queue_are_not_late():
             await broker.publish("plant/lathe", "1", qos=1)
             await handled.get()
             assert "behind" not in await pass_time(broker, clock)
+
+
+@run_async
+async def test_sweep_grows_in_proportion_to_the_forwards(webhook, monkeypatch):
+    lookups = []
+    forward_name = queues.forward_name
+
+    def count_lookup(log_name):
+        lookups.append(log_name)
+        return forward_name(log_name)
+
+    clock = Clock()
+    forwards = [forward(webhook.url, name=f"line{number}", topic=f"line/{number}") for number in range(40)]
+    async with make_broker(clock, *forwards) as broker:
+        monkeypatch.setattr(queues, "forward_name", count_lookup)
+        await pass_time(broker, clock)
+        assert len(lookups) <= 10 * len(forwards)
