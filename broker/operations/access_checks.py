@@ -14,8 +14,12 @@ from broker.operations.topic_rules import has_python_login
 
 def check_access(core: Core, config: Config, files: Mapping[str, RuleFile | None] | None = None) -> None:
     """Raise ConfigError. *files* are the ACL files of *config* by path, if they are not in force yet."""
+    in_force = {} if core.access.grants is None else core.access.grants.sources.files
     if files is None:
-        files = {} if core.access.grants is None else core.access.grants.sources.files
+        files = in_force
+    for path, file in files.items():
+        if file is not None and path not in in_force:
+            file.check_pattern_denials()
     listeners = config.listener_settings or [ListenerSettings("", config.auth, config.tls, config.proxy)]
     for listener, acl in zip(listeners, config.listener_acls or [config.acl], strict=True):
         own_file = files.get(acl.file)

@@ -31,7 +31,7 @@ class Defect(NamedTuple):
     """A useless denial, or else a misplaced pattern, which has no `cause`."""
 
     line_number: int  # within its section
-    user_name: str | None
+    subject: Subject
     cause: str
 
 
@@ -55,9 +55,9 @@ class RuleReader:
             lines.items.clear()  # lowers the peak of memory
             defects: list[Defect] = []
             rule_set = RuleSet(self._read_sections(text, defects))
-            for number, user_name, cause in reversed(defects):
+            for number, subject, cause in reversed(defects):
                 if cause:
-                    rule_set.useless_denials[user_name] = (number, cause)
+                    rule_set.useless_denials[subject] = (number, cause)
                 else:
                     rule_set.misplaced_pattern = number
             self._latest = (digest, rule_set)
@@ -110,15 +110,10 @@ class RuleReader:
 
 
 def _check_denial(number: int, subject: Subject, topic_filter: str) -> Iterator[Defect]:
-    """Yield a defect for each user whom the denial would miss. Raise ValueError if that is everybody."""
-    cause = describe_useless_denial(topic_filter, is_pattern=subject is EVERYONE)
-    if subject is EVERYONE:
-        if cause:
-            raise ValueError(cause)
-        return
-    if cause:
+    """Yield a defect for each subject whom the denial would miss."""
+    if cause := describe_useless_denial(topic_filter, is_pattern=subject is EVERYONE):
         yield Defect(number, subject, cause)
-    if subject is not None and (meant := intended_name(subject)) not in ("", subject):
+    if isinstance(subject, str) and (meant := intended_name(subject)) not in ("", subject):
         cause = f"this denial is for {quote(subject)}, whose name has a comment or an invisible character"
         yield Defect(number, meant, cause)
 

@@ -77,7 +77,7 @@ class RuleSet:
                 self._parts.append((previous, skipped, rows))
                 if previous >= 0 or len(rows) > MAX_LAZY_RULES:
                     large.add(subject)
-        self.useless_denials: dict[str | None, tuple[int, str]] = {}  # each user's first line, and the cause
+        self.useless_denials: dict[Subject, tuple[int, str]] = {}  # each subject's first line, and the cause
         self.misplaced_pattern = 0  # the line of the first pattern that seems to be meant for one user
         self._patterns = self.rules_of(EVERYONE)
         self._pattern_index = RuleIndex()

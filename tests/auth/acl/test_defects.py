@@ -94,8 +94,40 @@ async def test_useless_denial_is_not_written_but_can_be_removed():
         assert await login(broker, "guest", "guest-secret") == "guest"
 
 
-def test_check_fails_for_a_useless_denial(capsys):
-    write_rules("user guest\ntopic deny locks/*\n")
+@pytest.mark.parametrize("as_hook", [False, True])
+@run_async
+async def test_useless_pattern_denial_admits_nobody_until_it_is_corrected(as_hook):
+    """`ctl rules --everyone` of 0.15.0 wrote such lines, so the broker starts, and can remove them."""
+    write_rules("pattern readwrite #\npattern deny locks/*\npattern deny keys/*\n")
+    hooks = [AclFile("rules.acl")] if as_hook else []
+    settings = PASSWORDS + OPEN + ("" if as_hook else FILE)
+    async with make_broker(settings, hooks=hooks) as broker:
+        for number, corrected in ((2, "locks/"), (3, "keys/")):
+            assert [await login(broker, "ann", "ann-secret"), await login(broker)] == [REFUSED, REFUSED]
+            [problem] = problems(broker)
+            assert "no client can log in" in problem and f"line {number}" in problem
+            write_rules(Path("rules.acl").read_text().replace(f"{corrected}*", f"{corrected}#"))
+            await broker.reload()
+        async with connected(broker, "ann", "ann-secret") as ann:
+            assert [await ann.publish(topic, qos=1) for topic in ("locks/1", "lamp")] == [REFUSED, 0x10]
+
+
+@pytest.mark.parametrize("name", ["rules.acl", "other.acl"])
+@run_async
+async def test_reload_does_not_bring_a_useless_pattern_denial_into_force(name):
+    write_rules("pattern readwrite #\n")
+    async with make_broker(PASSWORDS + FILE) as broker:
+        Path(name).write_text("pattern readwrite #\npattern deny locks/*\n")
+        Path("broker.toml").write_text(f'{PASSWORDS}acl.file = "{name}"\n')
+        for _ in range(2):
+            with pytest.raises(ConfigError, match=r"line 2: 'locks/\*' is taken literally"):
+                await broker.reload()
+        assert await login(broker, "ann", "ann-secret") == "ann"
+
+
+@pytest.mark.parametrize("rules", ["user guest\ntopic deny locks/*\n", "pattern #\npattern deny locks/*\n"])
+def test_check_fails_for_a_useless_denial(rules, capsys):
+    write_rules(rules)
     Path("broker.toml").write_text(PASSWORDS + FILE)
     assert main(["check", "broker.toml"]) == 2
     assert "rules.acl, line 2: 'locks/*' is taken literally" in capsys.readouterr().out
@@ -108,7 +140,6 @@ MISPLACED = "user admin\n# everything\npattern readwrite #\n"
 @pytest.mark.parametrize(
     ("settings", "rules", "cause"),
     [
-        (PASSWORDS + FILE, "pattern deny locks/*\n", "line 1: 'locks/*' is taken literally"),
         (PASSWORDS + FILE, MISPLACED, "line 3: a pattern is for every client"),
         (PASSWORDS + FILE + "protocol.strict_acl = false\n", MISPLACED, None),
         (PASSWORDS + FILE, "user admin\n\npattern readwrite #\n", None),
