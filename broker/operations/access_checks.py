@@ -21,11 +21,17 @@ def check_access(core: Core, config: Config, files: Mapping[str, RuleFile | None
         if file is not None and path not in in_force:
             file.check_pattern_denials()
     listeners = config.listener_settings or [ListenerSettings("", config.auth, config.tls, config.proxy)]
+    mistakes: list[str] = []
     for listener, acl in zip(listeners, config.listener_acls or [config.acl], strict=True):
         own_file = files.get(acl.file)
         rule_files = [*find_rule_files(core.hooks.all), *filter(None, [own_file])]
-        for text in _find_mistakes(core, config, listener, rule_files):
-            raise ConfigError(text)
+        mistakes += _find_mistakes(core, config, listener, rule_files)
+    if mistakes:
+        first, *others = dict.fromkeys(mistakes)
+        error = ConfigError(first)
+        for text in others:
+            error.add_note(text)
+        raise error
 
 
 def _find_mistakes(

@@ -175,6 +175,14 @@ async def test_start_and_reload_refuse_the_same_settings(settings, rules, cause)
     assert cause in str(at_reload.value) and cause in str(at_start.value)
 
 
+def test_check_names_all_mistakes_at_once(capsys):
+    write_rules(MISPLACED + "topic a\n")
+    Path("broker.toml").write_text(OPEN + FILE)
+    assert main(["check", "broker.toml"]) == 2
+    errors = capsys.readouterr().err
+    assert "a pattern is for every client" in errors and "nothing verifies user names" in errors
+
+
 @run_async
 async def test_login_that_follows_the_constructor_verifies_names():
     write_rules("user ann\ntopic #\n")
