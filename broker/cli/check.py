@@ -7,7 +7,8 @@ It runs the queries of auth.sql and looks at the tables of forwards, but writes
 nothing and calls no webhook.
 It reads the version of each NATS server of a cluster with replicas.
 The exit status is 2 if logins would fail, unless the database is merely down.
-It is safe to run beside a running broker.
+It is safe to run beside a running broker, also one of the previous release.
+Until the store is upgraded, it names the upgrade steps that may apply.
 
 examples:
   pybroker check broker.toml
@@ -36,6 +37,7 @@ from broker.cli.banner import (
 from broker.cli.options import add_config_options, describe_unused_settings, load_config, requires_log_file
 from broker.cli.preflight import check_environment, check_import
 from broker.cli.serve import create_broker, loop_factory
+from broker.cli.upgrade_notes import describe_upgrade
 from broker.config import Config, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
 from broker.config.schema import PATH
@@ -67,8 +69,10 @@ def run(args: argparse.Namespace) -> int:
     privileges.change_user(config.user)
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
         broker = runner.run(create_broker(config))
-    check_access(broker._core, broker._core.config)
     problems = check_environment(config, is_log_required=is_log_required)
+    for line in describe_upgrade(broker):  # before an error in the access settings ends the check
+        print(line)
+    check_access(broker._core, broker._core.config)
     warn_about_unused_tls(config)
     log_warnings(broker, args.config)
     certificates = broker._service(CertificateWatch)
