@@ -10,9 +10,8 @@ import os
 from collections.abc import Iterator
 
 from broker import AclFile, Broker, Config
-from broker.config.limits import DAY
 from broker.config.paths import IN_MEMORY
-from broker.config.schema import Default
+from broker.config.schema import DAY, Default
 from broker.core.listener_policy import ListenerPolicy
 from broker.core.state import Core
 from broker.store.database import format_of
@@ -51,7 +50,7 @@ def _login_notes(core: Core) -> Iterator[str]:
         for name in (type(hook).__name__ for hook in hooks.all if "on_connect" in hook.provides):
             yield f"{name}.on_connect can only refuse, and admits no remote client; make it a LoginHook"
     if relies_on_hooks and hooks.needs_password:
-        yield 'the login admits no remote client without a password, unless auth.anonymous = "everywhere"'
+        yield 'remote clients without a password need auth.anonymous = "everywhere" on their listener'
     if hooks.has_login and hooks.on_publish.is_handled:
         yield "if only on_publish confines a client, its login must return Permissions for Response Topics"
     if any(each.auth.brings_rights for each in config.listener_settings):
@@ -61,6 +60,8 @@ def _login_notes(core: Core) -> Iterator[str]:
     http = config.http
     if http.listen and http.trust_loopback and (http.token or http.read_token or core.access.has_logins):
         yield "the dashboard and the admin API need http.token from this machine too"
+    if http.listen and http.trust_loopback and (http.token or http.read_token):
+        yield "/metrics needs http.read_token or http.token from this machine too"
 
 
 def _rule_notes(core: Core) -> Iterator[str]:

@@ -51,12 +51,14 @@ CLUSTER = f'cluster.engine = "nats"\ncluster.servers = {SERVERS}\n'
 NOTES = [
     ("Gate.on_connect can only refuse", GATE, GATE + PASSWORDS),
     ("without a password", LOGIN, LOGIN + OPEN),
+    ("on their listener", LOGIN, PASSWORDS),  # at the top level, it would open other listeners too
     ("Response Topic", FENCED, LOGIN),
     ("without `acl`", TOKENS, PASSWORDS),
     ("milliseconds", TOKENS, PASSWORDS),
     ("line 2", TOKENS + RULES, PASSWORDS + RULES),
     ("need http.token", HTTP + PASSWORDS, HTTP),
     ("need http.token", HTTP + TOKEN, HTTP + TOKEN + "http.trust_loopback = false\n"),
+    ("/metrics", HTTP + TOKEN, HTTP + PASSWORDS),
     ("cable.broadcast_key", CABLE + 'cable.api_key = "key"\n', CABLE),
     ("cable.api_key", APPLICATION, CABLE + 'cable.secret = "secret"\n'),
     ("unsigned stream names", VISITORS, VISITORS + 'cable.public_streams = "never"\n'),
