@@ -70,9 +70,11 @@ def run(args: argparse.Namespace) -> int:
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
         broker = runner.run(create_broker(config))
     problems = check_environment(config, is_log_required=is_log_required)
-    for line in describe_upgrade(broker):  # before an error in the access settings ends the check
-        print(line)
-    check_access(broker._core, broker._core.config)
+    try:
+        check_access(broker._core, broker._core.config)
+    except ConfigError:
+        _print_upgrade_notes(broker)  # so that one run names every break
+        raise
     warn_about_unused_tls(config)
     log_warnings(broker, args.config)
     certificates = broker._service(CertificateWatch)
@@ -117,12 +119,18 @@ def run(args: argparse.Namespace) -> int:
     problems += check_import(config)
     if changes := list(_describe_changes(config)):
         print("settings that differ from pybroker's defaults:", *changes, sep="\n")
+    _print_upgrade_notes(broker)
     subject = "the configuration"
     if unused := describe_unused_settings(args, "pybroker check"):
         subject = "the configuration without a file"
         problems.append(unused)
     print(f"{subject} is valid" + (f", but {', and '.join(problems)}" if problems else ""))
     return status
+
+
+def _print_upgrade_notes(broker: Broker) -> None:
+    for line in describe_upgrade(broker):
+        print(line)
 
 
 def _describe_changes(config: Config) -> Iterator[str]:
