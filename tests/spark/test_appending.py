@@ -36,11 +36,11 @@ def test_new_late_and_repeated_readings_leave_the_other_files_alone(spark, tmp_p
     monkeypatch.setattr("spark.tables.parquet.MERGED_FILE_ROWS", 4)
     lake = Lake(spark, tmp_path)
     history = [(topic, {"ts": NOW - 600 * age, "v": 900 - age}) for topic in "ab" for age in range(24)]
-    lake.publish(*history, ("unset", {"ts": UNSET, "v": 1}), ("opc", {"v": 1, "q": 0}))
+    lake.publish(*history, ("unset", {"ts": UNSET, "v": 1}), ("opc", {"q": 0}))
     lake.decode().update_sensors()
     before = {name: files(lake, name) for name in ("readings", "values", "intervals")}
     lake.publish(history[0], ("a", {"ts": NOW + 1, "v": 903}), ("b", {"ts": NOW - 599, "v": 0}))
-    lake.publish(("unset", {"ts": UNSET, "v": 2}), *[("opc", {"v": 1, "q": 1})] * 2, ("new", "open"))
+    lake.publish(("unset", {"ts": UNSET, "v": 2}), *[("opc", {"q": 1})] * 2, ("new", "open"))
     lake.decode().update_sensors()
     assert before["readings"] < files(lake, "readings")
     assert len(before["values"] & files(lake, "values")) >= 10
@@ -70,6 +70,26 @@ def test_shuffled_batches_give_the_tables_of_one_batch(spark, tmp_path, monkeypa
         assert before < files(lake, "readings")
     lake.pipeline().compact("0s")
     assert len(files(lake, "readings")) == 3
+    check_against_one_batch(lake)
+
+
+@FULL
+def test_misread_days_are_those_of_one_batch(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    rng = random.Random(1)
+    for batch in range(5):
+        for number in range(12 * batch, 12 * batch + 12):
+            second = NOW + 5000 * number
+            messages = {
+                "units": {"ts": second - rng.choice([0, 90_000]), "value": 1000 + number, "unit": "Wh"},
+                "rooms": {"room": rng.choice("ab") if batch else "a", "t": 20.5 + number},
+                "stuck": {"ts": min(second, NOW + 5000 * 25) if batch < 4 else second, "t": 1.5 + number},
+            }
+            if number == 30:
+                messages["units"]["unit"] = "kWh"
+            lake.publish(*messages.items(), at=second * SECOND)
+        lake.decode().update_sensors()
+    assert {row["misread"] for row in lake.rows("gold/intervals")} >= {None, "units"}
     check_against_one_batch(lake)
 
 
