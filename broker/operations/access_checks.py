@@ -90,6 +90,14 @@ def _admits_claimed_names(core: Core, config: Config, listener: ListenerSettings
 
 def find_useless_denials(core: Core) -> list[str]:
     """Describe each user whose logins are refused, because a `deny` line for it would deny nothing."""
+    return [text for file in _files_in_force(core) for text in file.describe_useless_denials()]
+
+
+def refuses_everybody(core: Core) -> bool:
+    """Return True if an ACL file locks out all of its clients, because of a useless `pattern deny`."""
+    return any(file.refuses_everybody() for file in _files_in_force(core))
+
+
+def _files_in_force(core: Core) -> list[RuleFile]:
     configured = () if core.access.grants is None else core.access.grants.sources.files.values()
-    files = [*filter(None, configured), *find_rule_files(core.hooks.all)]
-    return [text for file in files for text in file.describe_useless_denials()]
+    return [*filter(None, configured), *find_rule_files(core.hooks.all)]

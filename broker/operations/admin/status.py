@@ -10,6 +10,7 @@ from broker.core.service import Problem
 from broker.core.state import Core
 from broker.mqtt.listeners import Listeners
 from broker.mqtt.server import MqttServer
+from broker.operations.access_checks import refuses_everybody
 from broker.operations.admin import metrics
 from broker.operations.admin.access_files import AccessFileCheck
 from broker.operations.admin.capacity import CapacityRoutes
@@ -217,6 +218,8 @@ class StatusRoutes:
         return [*self._capacity.warnings(), *self._cluster_warnings()]
 
     def _problem(self) -> str | None:
+        if refuses_everybody(self._core):
+            return "an ACL file admits no client"
         if self._cluster is not None:
             return self.transition() or self._cluster.problem() or self._capacity.problem()
         if self._core.journal.failure:

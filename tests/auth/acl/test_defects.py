@@ -100,14 +100,16 @@ async def test_useless_pattern_denial_admits_nobody_until_it_is_corrected(as_hoo
     """`ctl rules --everyone` of 0.15.0 wrote such lines, so the broker starts, and can remove them."""
     write_rules("pattern readwrite #\npattern deny locks/*\npattern deny keys/*\n")
     hooks = [AclFile("rules.acl")] if as_hook else []
-    settings = PASSWORDS + OPEN + ("" if as_hook else FILE)
-    async with make_broker(settings, hooks=hooks) as broker:
+    settings = PASSWORDS + OPEN + "http.listen = '127.0.0.1:0'\n" + ("" if as_hook else FILE)
+    async with make_broker(settings, hooks=hooks) as broker, aiohttp.ClientSession() as http:
         for number, corrected in ((2, "locks/"), (3, "keys/")):
             assert [await login(broker, "ann", "ann-secret"), await login(broker)] == [REFUSED, REFUSED]
-            [problem] = problems(broker)
+            assert (await http.get(f"{broker.http_address}/ready")).status == 503  # halts a rolling upgrade
+            problem = problems(broker)[-1]
             assert "no client can log in" in problem and f"line {number}" in problem
             write_rules(Path("rules.acl").read_text().replace(f"{corrected}*", f"{corrected}#"))
             await broker.reload()
+        assert (await http.get(f"{broker.http_address}/ready")).status == 200
         async with connected(broker, "ann", "ann-secret") as ann:
             assert [await ann.publish(topic, qos=1) for topic in ("locks/1", "lamp")] == [REFUSED, 0x10]
 
