@@ -33,7 +33,7 @@ class Backlog:
 
     __slots__ = (
         "_extra_run_messages", "_qos_0_span", "added_count", "disk", "entries", "expires_at",
-        "lag", "qos_0_count", "session", "shared_filters",
+        "lag", "qos_0_count", "session", "shared_filters", "unawaited_place",
     )  # fmt: skip
 
     def __init__(self, session: BacklogOwner) -> None:
@@ -41,6 +41,7 @@ class Backlog:
         self.entries: deque[Delivery | QueuedRun] = NO_DELIVERIES  # those in memory
         self.disk: DiskQueue | None = None  # for this package and for a cluster's pager only
         self.added_count = 0  # all messages ever appended, which lets a caller mark a place in the order
+        self.unawaited_place = 0  # `added_count` after the latest unawaited message, or 0
         self.qos_0_count = 0  # including those on disk; later QoS 0 messages must not overtake them
         self.shared_filters: set[str] | None = None  # the shared subscriptions that may have entries
         self.expires_at = NEVER  # the time of the next scan for expired messages
@@ -60,6 +61,10 @@ class Backlog:
     @property
     def is_empty(self) -> bool:
         return not self.entries and self.disk is None
+
+    @property
+    def has_unawaited(self) -> bool:
+        return self.unawaited_place > max(0, self.added_count - self.count)
 
     # ---- adding messages
 

@@ -171,23 +171,23 @@ def may_overflow(session: BacklogOwner, message: Message) -> bool:
 
 
 def find_crowding(session: BacklogOwner) -> str:
-    """Return the reason to drop an unawaited message, or "" if the backlog has room to spare.
+    """Return the reason not to queue an unawaited message, or "" if the backlog has room to spare.
 
     Nothing slows its publisher, so such messages leave half of the room to those that are acknowledged.
     """
     context = session.context
-    is_connected = session.client is not None
     backlog_bytes = session.backlog_bytes
     if 2 * backlog_bytes > maximum_bytes(session):
-        slows_publishers = is_connected and context.queue_full == "slow_publishers"
-        return "" if slows_publishers and context.flow.is_consuming(session) else "queue_full"
-    if is_connected:
-        return ""
-    if 2 * session.queued_count >= context.maximum_queued_messages:
+        return "queue_full"
+    if session.queued_count and 2 * session.queued_count >= maximum_count(session):
         return "queue_full"
     if backlog_bytes <= CLIENT_RESERVE_BYTES:  # a small backlog has not caused a shortage
         return ""
-    if 2 * backlog_bytes > congestion_bytes(session) or context.shortage.excess_bytes(session.uses_disk) > 0:
+    if 2 * backlog_bytes > congestion_bytes(session):
+        return "disk_full" if is_limited_by_disk(session) else "memory"
+    if session.client is not None and backlog_bytes <= context.maximum_outbound_bytes:
+        return ""  # as much could wait for its socket at QoS 0
+    if context.shortage.excess_bytes(session.uses_disk) > 0:
         return "disk_full" if is_limited_by_disk(session) else "memory"
     return ""
 

@@ -4,13 +4,12 @@ import asyncio
 import os
 import threading
 from contextlib import AsyncExitStack
-from itertools import product
 
 import pytest
 
 from broker import Broker, Capacity, Config, Limits, MessageLogConfig, Queues, RemoteBroker
 from broker.config import Bridge, BridgeTopic
-from broker.packet.packets import Publish
+from broker.packet.packets import Puback, Publish
 from broker.store.base import Table
 from broker.store.budget import DiskSpace
 from tests.support.durable import Machine, broken_disk, committed, failed, journal_of, recovered, slow_disk
@@ -114,7 +113,7 @@ async def test_subscriber_that_hangs_drops_at_its_limit(hooks):
     config = Config(limits=Limits(maximum_queued_bytes=100_000))
     async with memory_broker(config, hooks=[*hooks, counter]) as broker:
         peer = Peer(broker)
-        await peer.connect("hung")
+        await peer.connect("hung", properties={"receive_maximum": 10})
         await peer.subscribe("t", qos=1)
         async with asyncio.timeout(TIMEOUT_SECONDS):
             for _ in range(1000):
@@ -165,10 +164,8 @@ def shrink_disk(broker, *, used_bytes, free_bytes):
     disk.free_bytes = free_bytes
 
 
-@pytest.mark.parametrize(
-    ("policy", "is_asleep"),
-    [("slow_publishers", True), *product(["refuse", "drop_oldest", "disconnect"], [True, False])],
-)
+@pytest.mark.parametrize("is_asleep", [True, False])
+@pytest.mark.parametrize("policy", ["slow_publishers", "refuse", "drop_oldest", "disconnect"])
 @pytest.mark.parametrize("limit", [{"maximum_queued_bytes": 200_000}, {"maximum_queued_messages": 150}])
 @run_async
 async def test_loop_leaves_room_for_acknowledged_messages(limit, policy, is_asleep):
@@ -201,6 +198,64 @@ async def test_loop_leaves_disk_space_for_acknowledged_messages(used_bytes, free
         [session] = await broker.list_sessions()
         assert 100 < session.queued < 500
         assert not journal_of(broker).postponed.count
+
+
+async def connect_with_small_window(broker):
+    peer = Peer(broker)
+    await peer.connect(
+        "d", clean_start=False, properties={"session_expiry_interval": 600, "receive_maximum": 1}
+    )
+    await peer.subscribe("cmd/d", qos=1)
+    return peer
+
+
+@pytest.mark.parametrize("limit", [{"maximum_queued_bytes": 200_000}, {"maximum_queued_messages": 150}])
+@run_async
+async def test_loop_leaves_room_for_a_device_that_hangs_and_then_leaves(limit):
+    dropped = []
+    counter = hook(on_dropped=lambda client_id, message, reason: dropped.append(message.payload[:3]))
+    async with memory_broker(Config(limits=Limits(**limit)), hooks=[counter]) as broker:
+        peer = await connect_with_small_window(broker)
+        for _ in range(500):
+            await broker.publish("cmd/d", bytes(1003))
+        peer.drop()
+        await until(lambda: "d" not in broker.clients)
+        for _ in range(40):
+            await broker.publish("cmd/d", b"cmd" + bytes(1000), qos=1)
+        assert dropped and b"cmd" not in dropped
+
+
+@run_async
+async def test_loop_for_a_slow_subscriber_stops_when_the_disk_is_short(tmp_path):
+    async with memory_broker(store=tmp_path / "db") as broker:
+        await connect_with_small_window(broker)
+        shrink_disk(broker, used_bytes=80 << 20, free_bytes=20 << 20)
+        for _ in range(1000):
+            await broker.publish("cmd/d", bytes(10_000))
+        [session] = await broker.list_sessions()
+        assert 300 < session.queued < 500  # about `limits.maximum_outbound_bytes`, as at QoS 0
+
+
+@pytest.mark.parametrize("policy", ["slow_publishers", "refuse"])
+@pytest.mark.parametrize("has_earlier", [False, True])
+@run_async
+async def test_command_passes_a_long_backlog_but_no_earlier_command(policy, has_earlier):
+    config = Config(limits=Limits(maximum_queued_bytes=200_000, queue_full=policy))
+    async with memory_broker(config) as broker:
+        peer = await connect_with_small_window(broker)
+        await broker.publish("cmd/d", "first", qos=1)
+        first = await peer.expect(Publish)
+        if has_earlier:
+            await broker.publish("cmd/d", "on")
+        for _ in range(15):
+            await broker.publish("cmd/d", bytes(10_000), qos=1)
+        if has_earlier:
+            await broker.publish("cmd/d", "too early")
+            peer.send(Puback(first.packet_id))
+            assert (await peer.expect(Publish)).payload == b"on"
+        await broker.publish("cmd/d", "off")
+        packet = await peer.expect(Publish)
+        assert (packet.payload, packet.qos) == (b"off", 0)
 
 
 @pytest.mark.parametrize("limit", [{"maximum_bytes": 200_000}, {"maximum_messages": 200}, {}])
