@@ -24,6 +24,7 @@ RETAIN = 4
 DIRECT = 8  # the entry is for ordinary subscriptions too
 KEEP = 16  # the entry replaces or deletes the retained message of its topic
 WILL = 32  # see late_wills.py
+UNAWAITED = 64  # see `Message.is_unawaited`
 
 # A position is a batch's sequence and an entry's index in one number.
 INDEX_BITS = 16
@@ -113,6 +114,8 @@ class Codec:
         names = "\0".join(map("\0".join, members)).encode() if members else b""
         expiry = 0.0 if message.expires_at is None else message.expires_at - self._clock() + self._wall()
         flags |= message.qos | RETAIN if message.retain else message.qos
+        if message.is_unawaited:
+            flags |= UNAWAITED
         body = b"".join((topic, client_id, properties, names, message.payload))
         size = HEADER_BYTES + len(body)
         return (
@@ -143,6 +146,8 @@ class Codec:
             NO_PROPERTIES,
             data[id_start:id_end].decode(),
         )
+        if flags & UNAWAITED:
+            message.is_unawaited = True
         if properties_size:
             message.block = self._blocks[data[id_end : id_end + properties_size]]
             message.properties = copied(message.block)

@@ -377,7 +377,7 @@ class Groups:
             member: GroupMember = chosen[0]
             addressees.append((*member.key, member.state.node_id))
             backlog = self._congestion.reported.get((member.state.node_id, member.state.client_id))
-            if backlog is not None and message.qos:
+            if backlog is not None and message.qos and not message.is_unawaited:
                 self._congestion.charge(backlog, message)
         return tuple(addressees)
 

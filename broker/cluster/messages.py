@@ -126,7 +126,7 @@ class ClusterDistributor:
             size = len(self._codec.encode(message))
             spare_bytes = self._nats.max_bytes - FRAMING_BYTES // 2 - size
             if spare_bytes < 0:
-                if append_id or not message.qos:  # no negative acknowledgement reports it
+                if append_id or not message.qos or message.is_unawaited:  # no refusal reports it
                     self._core.dropped(message.client_id, message, "store_failed")
                 return _failed(self._nats.size_error(size))
             members, *others = map(tuple, self._divide(message, members, spare_bytes))
@@ -140,7 +140,7 @@ class ClusterDistributor:
         if further:
             for number, (entry, members) in enumerate(further):
                 batch = self._log.add(entry, message, members, append_id and f"{append_id}+{number}")
-        if self._congestion.reported:
+        if self._congestion.reported and not message.is_unawaited:
             for backlog in self._congestion.matching(message.topic_name):
                 self._congestion.charge(backlog, message)
         room = self._log.outbox.room

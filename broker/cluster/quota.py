@@ -73,6 +73,11 @@ class Quota:
         """The present figures, or None if the limit is unknown."""
         return self._current() if self.is_limited else None
 
+    @property
+    def is_short(self) -> bool:
+        """True if stored data takes more than three quarters of its room."""
+        return self.is_limited and self._current().excess_bytes(on_disk=True) > 0
+
     def _current(self, ignored_bytes: int = 0) -> Shortage:
         unseen = self.unsaved_bytes + self.writing_bytes + self._new_bytes - ignored_bytes
         self._space.unwritten_bytes = self._node_count * unseen

@@ -209,6 +209,7 @@ class SessionContext:
     # In a cluster: called with a session's recorder, whether it is connected, and a new message or None.
     # Returns the largest backlog that the cluster's store allows.
     cluster_limit: Callable[[object, bool, Message | None], int] | None = None
+    is_cluster_short: Callable[[], bool] = lambda: False  # its store is three quarters full
     # In a cluster: returns True if a session's backlog must continue in the cluster's store, from the given
     # message or from any next one.
     must_spill: Callable[[Any, Message | None], bool] | None = None

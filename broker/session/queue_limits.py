@@ -189,7 +189,7 @@ def find_crowding(session: BacklogOwner) -> str:
         return ""  # as much could wait for its socket at QoS 0
     if context.shortage.excess_bytes(session.uses_disk) > 0:
         return "disk_full" if is_limited_by_disk(session) else "memory"
-    return ""
+    return "disk_full" if session.state_recorder is not None and context.is_cluster_short() else ""
 
 
 def drop_reason(session: BacklogOwner, limit_bytes: int) -> str:

@@ -46,8 +46,7 @@ class SharedStorage(LogStorage):
 
     @property
     def is_short(self) -> bool:
-        shortage = self._node.quota.shortage
-        return shortage is not None and shortage.excess_bytes(on_disk=True) > 0
+        return self._node.quota.is_short
 
     @property
     def clock_offset(self) -> float:

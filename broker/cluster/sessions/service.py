@@ -57,6 +57,7 @@ class ClusterSessions(Service, SessionDirectory):
         self._late_announcement: asyncio.Future[Any] | None = None
         core.sessions.directory = self
         core.sessions.context.cluster_limit = _backlog_limit
+        core.sessions.context.is_cluster_short = lambda: node.quota.is_short
         core.sessions.context.pager = self._writer.pager
         core.sessions.context.must_spill = self._writer.pager.is_due
         node.log.must_wait = self._writer.is_behind
