@@ -54,6 +54,7 @@ class BridgeBacklog(TopicSink):
         self.differences = Differences(context)
         self.state_source = Sender("sys")  # the publisher on `local_state_topic`
         self.on_append: Callable[[], None] = lambda: None  # after an append that needs no commit
+        self.is_retrying: Callable[[], bool] = lambda: False  # which keeps the log from shrinking
         self._names = (self.name,)
         self._may_refuse = settings.queue_full == "refuse"
         # The lowest QoS that is queued while the link is down.
@@ -241,7 +242,7 @@ class BridgeBacklog(TopicSink):
         outgoing = self._outgoing(source, message)
         if outgoing is None:
             return message, UNMATCHED
-        is_crowding = message.is_unawaited and not self.takes(0) and self._is_crowded()
+        is_crowding = message.is_unawaited and self._must_leave_room(message)
         if is_crowding or not self.takes(outgoing.qos):
             if not message.retain:
                 self._context.drop(message, "bridge_full" if is_crowding else "bridge_offline")
@@ -334,10 +335,11 @@ class BridgeBacklog(TopicSink):
         is_waiting = source.origin in ("client", "program") and not message.is_unawaited
         return self._may_refuse and outgoing.qos > 0 and is_waiting
 
-    def _is_crowded(self) -> bool:
-        """Return True if the remaining room is for messages that are acknowledged."""
+    def _must_leave_room(self, message: Message) -> bool:
+        """Return True if the remaining room is for acknowledged messages, and not for this unawaited one."""
         log = self.log
-        if log is None:
+        # A retained value that is left out would be sent only after the next reconnection.
+        if log is None or (self.takes(0) and (message.retain or not self.is_retrying())):
             return False
         settings = self._context.settings
         if 0 < settings.maximum_messages <= 2 * self._count_queued(log):

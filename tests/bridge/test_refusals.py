@@ -170,3 +170,15 @@ def test_mosquitto_disconnects_for_an_oversized_message(site):
     publish_all(edge, "good", TEN)
     hurry(edge, lambda: gauge(edge, "set_aside") == 1)
     assert remote.payloads(10) == TEN
+
+
+def test_loop_of_the_program_leaves_room_while_the_remote_broker_refuses_it(site):
+    remote = site.scripted(lambda packet: 0x97 if packet.topic_name == "full" else 0)
+    edge = site.bridged(remote.port, topic("#"), maximum_bytes=200_000)
+    edge.publish("full", "first", qos=None)
+    wait_until(lambda: gauge(edge, "retrying"))
+    for _ in range(300):
+        edge.publish("full", bytes(1000), qos=None)
+    publish_all(edge, "other", TEN)
+    edge.publish("state", "on", qos=None, retain=True)
+    hurry(edge, lambda: set(remote.accepted) == {*TEN, b"on"})
