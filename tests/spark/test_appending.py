@@ -101,13 +101,15 @@ def test_stored_readings_are_corrected(spark, tmp_path, change):
     lake.publish(timed, ("b", {"ts": UNSET, "v": 1}), at=NOON + 9 * SECOND)
     lake.decode().update_sensors()
     before = lake.rows("gold/readings")
+    rules = []
     if change == "an earlier original":
         lake.publish(timed, node="n2")
     elif change == "a clock that is set":
         lake.publish(("b", {"ts": NOW - 2000, "v": 2}), at=NOON + 10 * SECOND)
     else:
-        lake.pipeline({"name": "auto", "filter": "#", "format": "auto", "faults": [5]}).redo()
-    lake.decode().update_sensors()
+        rules = [{"name": "auto", "filter": "#", "format": "auto", "faults": [5]}]
+        lake.pipeline(*rules).redo()
+    lake.decode(*rules).update_sensors()
     assert any(row not in lake.rows("gold/readings") for row in before)
     check_against_one_batch(lake)
 
