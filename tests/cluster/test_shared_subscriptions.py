@@ -183,8 +183,9 @@ def test_backlog_of_a_member_that_left_waits_for_the_end_of_a_hooks_outage(clust
     leaver.drop()
     wait_until(lambda: database.failures >= 5)
     if is_replaced:
+        third = member(first, "third")  # first, because a group without members keeps nothing
         other.unsubscribe(GROUP)
-        other = member(first, "third")
+        other = third
     database.error = None
     assert collect([other], 5) == [list(range(5))]
     caplog.clear()  # the outage's traceback is expected
