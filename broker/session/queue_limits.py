@@ -12,6 +12,9 @@ from broker.session.owner import BacklogOwner
 from broker.session.window_growth import count_spare_slots
 from broker.store.budget import CLIENT_RESERVE_BYTES
 
+# Beyond this backlog, a connected client's unawaited messages queue at QoS 0, which needs no window.
+BURST_BYTES = 256 * 1024
+
 
 def maximum_count(session: BacklogOwner) -> int:
     """Return how many messages may be queued. See window_growth.py for the places beyond the setting."""

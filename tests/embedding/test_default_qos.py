@@ -236,6 +236,34 @@ async def test_loop_for_a_slow_subscriber_stops_when_the_disk_is_short(tmp_path)
         assert 300 < session.queued < 500  # about `limits.maximum_outbound_bytes`, as at QoS 0
 
 
+@pytest.mark.parametrize("is_stored", [False, True])
+@run_async
+async def test_burst_is_not_held_to_the_pace_of_acknowledgements(is_stored, tmp_path):
+    """This subscriber reads at once, but acknowledges one message for every four that are published."""
+    dropped = []
+    counter = hook(on_dropped=lambda client_id, message, reason: dropped.append(reason))
+    async with memory_broker(hooks=[counter], store=tmp_path / "db" if is_stored else None) as broker:
+        peer = await connect_with_small_window(broker)
+        received = []
+
+        async def read_until_acknowledgement(count):
+            while len(received) < count:
+                received.append(packet := await peer.expect(Publish))
+                if packet.qos:
+                    peer.send(Puback(packet.packet_id))
+                    return
+
+        for number in range(1000):
+            await broker.publish("cmd/d", b"%50000d" % number)
+            if number % 4 == 3:
+                await read_until_acknowledgement(number + 1)
+        assert len(received) > 900 and not dropped
+        while len(received) < 1000:
+            await read_until_acknowledgement(1000)
+        assert [int(packet.payload) for packet in received] == list(range(1000))
+        assert {packet.qos for packet in received[:5]} == {1}
+
+
 @pytest.mark.parametrize("policy", ["slow_publishers", "refuse"])
 @pytest.mark.parametrize("has_earlier", [False, True])
 @run_async
