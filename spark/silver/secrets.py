@@ -8,6 +8,7 @@ import re
 SECRET_PATTERN = (
     r"(?i)pass(?:word|wd|wort|phrase|code)|(?<![a-z])(?:pwd|psk)(?![a-z])|secret(?!ar)|token(?!s)|credential"
     r"|(?:pin|action|access|user)[-_ ]?code|(?:api|network|private|app|wifi)[-_ ]?key|wifi[-_ ]?pass"
+    r"|(?:alarm|lock|keypad|door).{0,100}(?<![a-z_-])(?:pin|code)(?![a-z_-])"
 )
 
 

@@ -24,6 +24,8 @@ SECRETS = [
     ("cmnd/garage/SSId1", "hunter2's net"),
     ("door/word", "hunter"),
     ("zigbee2mqtt/lock", {"users": {"0": {"pin_code": "739154"}}, "battery": 90}),
+    ("alarm/pin", "739154"),
+    ("alarm/command", {"action": "DISARM", "code": "739154"}),
     ("setup", {"apiKey": "84629173,5"}),
     ("settings", {"name": "token", "value": 739154}),
 ]
