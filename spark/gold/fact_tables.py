@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from spark.tables.base import Definition
 
+_MOMENT = "struct<time:bigint,points:bigint,low:double,high:double,since:bigint,until:bigint>"
 _SUMMARY = (
     "rule string, series string, field string, node string, topic string, points bigint, numbers bigint, "
     "timed bigint, by_device bigint, judged bigint, labels bigint, changes bigint, repeats bigint, "
@@ -11,8 +12,9 @@ _SUMMARY = (
     "max_time bigint, min_text string, max_text string, tags array<string>, units array<string>, "
     "texts array<string>, hashes array<bigint>, first_hash bigint, last_hash bigint, "
     "recent array<double>, "
-    "newest struct<time:bigint,points:bigint,low:double,high:double,since:bigint,until:bigint>, "
-    "start struct<node:string,epoch:bigint,offset:bigint,arrival:bigint,number:double>"
+    f"newest {_MOMENT}, "
+    "start struct<node:string,epoch:bigint,offset:bigint,arrival:bigint,number:double>, "
+    f"oldest {_MOMENT}, stalled bigint"
 )
 _FACTS = (
     "rule string, topic string, first timestamp, last timestamp, points bigint, sensors bigint, "

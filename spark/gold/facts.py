@@ -133,36 +133,27 @@ class Facts:
         with tuned_for(self._lake.session, points):
             if changed - {newest} or newest != notes.get("newest"):
                 earlier = self.table("field_days").find(days - {newest}) if len(days) > 1 else None
-                self.table("field_history").overwrite([""], earlier and fields.merge(earlier, "node"))
+                history = earlier and fields.merge(fields.with_stalls(earlier), "node")
+                self.table("field_history").overwrite([""], history)
             self.table("facts").overwrite([""], self._facts(newest, is_touched) if days else None)
-        self._find_misread_days(changed if is_intact else None)
+        self._find_misread_days()
         notes |= state | {"tables": [name for name in FACT_TABLES if self.table(name).exists()]}
         notes["points"] = points
         self._progress.finish(decoded.position, ())
 
-    def _find_misread_days(self, changed: set[str] | None) -> None:
-        """Update gold/misread for the *changed* days, or for all if the findings are not the earlier ones."""
+    def _find_misread_days(self) -> None:
+        """Update gold/misread. The sensor tables learn of a change first, so that a kill cannot hide it."""
         table = self.table("misread")
-        notes = self._progress.notes
         facts = self.table("facts").read().where("misread IS NOT NULL")
         with tuned_for(self._lake.session, 0):
-            [(checksum,)] = facts.selectExpr("bit_xor(xxhash64(rule, topic, misread))").collect()
-        if changed is None or checksum != notes.get("misread"):
-            changed = days_of(self._hours).union(table.partitions())
-        # After a kill, no checksum equals this one.
-        notes["misread"] = "unknown"
-        self._progress.save()
-        if checksum is None:
-            changed = changed.intersection(table.partitions())
-        for days in by_days(changed, DAYS_AT_ONCE):
-            rows = misread_days(facts, self.table("field_days").read(days))
-            with tuned_for(self._lake.session, 0), checkpointed(rows) as rows:
-                if differing := differing_days(table.read(days).select(*rows.columns), rows):
+            if not table.partitions() and facts.isEmpty():
+                return
+            with checkpointed(misread_days(facts, self.table("field_days").read())) as rows:
+                if differing := differing_days(table.read().select(*rows.columns), rows):
                     self._sensors.invalidate(differing)
                     crash_point("after noting misread days")
                     is_differing = F.col("date").cast("string").isin(*differing)
                     write_partitions(table, differing, rows.where(is_differing))
-        notes["misread"] = checksum
 
     def _has_tables(self) -> bool:
         return all(self.table(name).exists() for name in self._progress.notes.get("tables", ()))
@@ -172,7 +163,8 @@ class Facts:
         return self._silver.points.read(hours).where(is_new)
 
     def _summaries(self, days: Collection[str]) -> DataFrame:
-        return _union(self.table("field_days").read(days), self.table("field_history").find())
+        newer = fields.with_stalls(self.table("field_days").read(days))
+        return _union(newer, self.table("field_history").find())
 
     def _touched_topics(self, hours: Collection[str], days: Collection[str]) -> str:
         """Return SQL that selects the topics whose facts the new points of *hours* can change.

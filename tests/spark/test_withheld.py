@@ -1,5 +1,7 @@
 """Neither the report nor the tables have figures of a misread series, and both say why."""
 
+from datetime import date
+
 import pytest
 
 from spark.pipeline import render
@@ -23,10 +25,12 @@ MISREAD = {
     "list": lambda n: air_sensor(has_dust=n != 5),
     "opc": lambda n: {"quality": 24 if n == 7 else 192, "t": 0.5 if n == 7 else 20.5 + n},
     "flags": lambda n: {"a": {"qc": 0 if n == 7 else 3, "v": 1.5 + n}, "b": {"qc": 3, "v": 2.5 + n}},
+    "power": lambda n: {"power": 400.5 if n < 20 else 0.4, "unit": "W" if n < 20 else "kW", "rssi": -70.5},
+    "tele/x/SENSOR": lambda n: {"DS": {"Temperature": 21.5}, "Lux": 5.5, "TempUnit": "CF"[n // 20]},
     "words": lambda n: {"status": "Bad_Timeout" if n == 7 else "Good", "t": 20.5 + n},
 }
 REASONS = {AWKWARD: "sensors", "partly named": "sensors", "stuck": "clock"}
-REASONS |= dict.fromkeys(("units", "senml", "list"), "units")
+REASONS |= dict.fromkeys(("units", "senml", "list", "power", "tele/x/SENSOR"), "units")
 REASONS |= dict.fromkeys(("opc", "flags", "words"), "quality")
 # Each of these draws a warning too, but its figures are right.
 RIGHT = {
@@ -68,6 +72,8 @@ def lake(shared_session, tmp_path_factory):
         ("opc", {("", "quality")}),
         ("flags", {("", "a.qc"), ("", "b.qc"), ("", "b.v")}),
         ("words", set()),
+        ("power", set()),
+        ("tele/x/SENSOR", {("", "Lux")}),
     ],
 )
 def test_only_the_misread_series_are_left_out(lake, topic, kept):
@@ -150,6 +156,35 @@ def test_a_stray_unit_costs_only_its_day_however_the_runs_fall(spark, tmp_path):
     assert [(row["series"], row["field"], row["misread"]) for row in lake.rows("gold/misread")] == [
         ("meter", "value", "units")
     ]
+
+
+# Four messages a day, for five days. Only the days 1 to 3, or 2 alone, are misread.
+EPISODES = {
+    "clock recovers": lambda n, now: {"ts": NOW + DAY + 2 * HOUR if 6 <= n < 14 else now, "v": 1.5 + n},
+    "unit at midnight": lambda n, now: {"unit": "kWh" if n < 8 else "Wh", "v": 1.5 + n},
+    "senml at midnight": lambda n, now: [{"n": "v", "u": "kWh" if n < 8 else "Wh", "v": 1.5 + n}],
+    "bad for a day": lambda n, now: {"quality": "BAD" if 6 <= n < 14 else "GOOD", "v": 1.5 + n},
+    "code for a day": lambda n, now: {"q": 24 if 4 <= n < 16 else 192, "v": 1.5 + n},
+}
+
+
+@pytest.mark.parametrize("batches", [pytest.param(5, marks=pytest.mark.full), 1])
+def test_each_day_of_an_episode_stays_without_figures(spark, tmp_path, batches):
+    lake = Lake(spark, tmp_path)
+    for n in range(20):
+        for minute in (0, 10, 20):
+            now = NOW + n // 4 * DAY + n % 4 * HOUR + 60 * minute
+            messages = ((topic, make(n, now)) for topic, make in EPISODES.items())
+            lake.publish(*messages, at=now * SECOND)
+        if (n + 1) % (20 // batches) == 0:
+            result = lake.decode().report()
+    first = min(row["date"] for row in lake.rows("gold/values"))
+    found = {topic: set() for topic in EPISODES}
+    for row in lake.rows("gold/values"):
+        if row["field"] == "v" and row["misread"]:
+            found[row["topic"]].add((date.fromisoformat(row["date"]) - date.fromisoformat(first)).days)
+    assert found == {topic: {2} if "midnight" in topic else {1, 2, 3} for topic in EPISODES}
+    assert all(WITHHELD in doubts_by_topic(result)[topic][0]["message"] for topic in EPISODES)
 
 
 @pytest.mark.full
