@@ -193,7 +193,7 @@ def updated(
     is_same = f"count > 0 AND _old.numbers <=> numbers AND {has_same_rule} AND {is_linked}"
     is_plain = " AND ".join(f"_old.{part} IS NULL" for part in CARRIED.values())
     # Releases up to 0.15.0 judged steps in another way, and stored no `last_nonzero`.
-    is_current = "_old.last_nonzero = last_nonzero AND _old.steps.excess_rise IS NOT NULL"
+    is_current = "(_old.last_nonzero = last_nonzero) IS TRUE AND _old.steps.excess_rise IS NOT NULL"
     rows = with_sql(rows, _is_known=f"{is_same} AND {is_plain} AND {is_current}")
     rows = rows.withColumn("_steps", steps_column("NOT _is_known"))
     rows = with_sql(rows, _steps="if(_is_known, _old.steps, _steps)")

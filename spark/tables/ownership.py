@@ -24,10 +24,12 @@ LATER_COLUMNS = {
     "gold/readings": {"tags", "meter", "record", "keeps_repeats", "max_per_hour"},
     "gold/quality": {"least_lag", "most_lag", "candidates"},
     "gold/intervals": _OF_METERS
-    | {"carried", "carried_unexplained"}
+    | {"carried", "carried_unexplained", "misread"}
     | {"zeros", "doubtful_step", "mean_by_time", "area", "area_seconds", "lead_seconds"},
     "gold/sensor_days": _OF_METERS | {"pauses", "doubtful", "usual_step", "largest_excess", "increase"},
-    "gold/field_": {"recent"},
+    "gold/values": {"misread"},
+    "gold/facts": {"misread"},
+    "gold/field_": {"recent", "oldest", "stalled"},
     "gold/latest": _OF_SERIES
     | {"doubtful_step", "doubtful_at", "usual_step", "increase", "steady_increase", "small_falls"},
 }
