@@ -11,13 +11,14 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from broker import Connect, Version
+from broker import AuthStep, Connect, Version
 from broker.cable import sign_stream_name
 from broker.outgoing.websocket import ClientSocket
 from broker.packet.codec import encode
 from tests.auth.proxies import running
 from tests.auth.support import PASSWORDS, REFUSED, make_broker, port
 from tests.cable.support import SECRET, Client, goodbye, pubsub
+from tests.support.made import hook
 from tests.support.peer import run_async
 from tests.support.tools import require_tool
 
@@ -87,10 +88,10 @@ async def test_proxied_admin_request_needs_the_token(name, options, settings):
 
 
 @pytest.mark.parametrize("name", PROXIES)
-@pytest.mark.parametrize(("settings", "expected"), [("", 200), (PASSWORDS, 403)])
+@pytest.mark.parametrize(("settings", "expected"), [("", 200), (PASSWORDS, 403), (CABLE, 403)])
 @run_async
 async def test_without_a_token_logins_keep_proxies_out(name, settings, expected, caplog):
-    async with make_broker(HTTP + settings) as broker:
+    async with make_broker(HTTP + settings, "ws://127.0.0.1:0") as broker:
         with proxy(name, http_port(broker)) as public:
             assert await status(public, Host="localhost") == expected
             assert await status(http_port(broker)) == expected
@@ -109,7 +110,7 @@ async def test_read_token_changes_nothing():
             assert await status(http_port(broker), "/api/v1/publish", "POST", message, **header) == writing
 
 
-async def mqtt_connack(target, path, host):
+async def mqtt_connack(target, path, host, **fields):
     reader, writer = await asyncio.open_connection("127.0.0.1", target)
     with contextlib.closing(writer):
         writer.write(
@@ -118,7 +119,7 @@ async def mqtt_connack(target, path, host):
             "Sec-WebSocket-Protocol: mqtt\r\n\r\n".encode()
         )
         await reader.readuntil(b"\r\n\r\n")
-        packet = encode(Connect("c"), Version.MQTT_5)
+        packet = encode(Connect("c", **fields), Version.MQTT_5)
         writer.write(bytes([0x82, 0x80 | len(packet), 0, 0, 0, 0]) + packet)
         return (await reader.readexactly(6))[5]
 
@@ -157,6 +158,14 @@ async def test_protected_cable_does_not_open_mqtt(name, visitors):
 async def test_anonymous_mqtt_over_websocket(settings, host, expected):
     async with make_broker(settings, "ws://127.0.0.1:0") as broker:
         assert await mqtt_connack(port(broker), "/", host) == expected
+
+
+@pytest.mark.parametrize(("properties", "expected"), [({}, REFUSED), ({"authentication_method": "M"}, 0)])
+@run_async
+async def test_enhanced_authentication_admits_mqtt_beside_protected_cable(properties, expected):
+    hooks = [hook(on_auth=lambda *_: AuthStep(done=True))]
+    async with make_broker(CABLE, "ws://127.0.0.1:0", hooks=hooks) as broker:
+        assert await mqtt_connack(port(broker), "/", "localhost", properties=properties) == expected
 
 
 @pytest.mark.parametrize("name", PROXIES)
