@@ -12,7 +12,7 @@ from broker.config import Limits, Store
 from broker.errors import StoreError
 from broker.packet.packets import Connect, Puback, Pubcomp, Publish, Pubrec, Pubrel, Subscribe
 from broker.store.sqlite import SqliteStore
-from tests.bridge.conftest import full, gauge, topic
+from tests.bridge.conftest import free_port, full, gauge, topic
 from tests.support.paho import session
 from tests.support.process import FREE, daemon
 from tests.support.waiting import wait_until
@@ -260,6 +260,15 @@ def test_messages_from_an_outage(site, settings, qos, retain, expected):
         assert local.publish("a/t", payload, qos, retain) < 0x80
     local.nothing_more()
     assert collect(edge, remote, relay) == expected
+
+
+@pytest.mark.parametrize(("queue_offline", "code"), [(True, 0x90), (False, 0)])
+def test_bridge_refuses_only_what_it_would_queue_in_an_outage(site, queue_offline, code):
+    too_long_with_prefix = "a/" + "x" * 65_530
+    rule = topic("a/#", remote_prefix="plant/")
+    edge = site.bridged(free_port(), rule, queue_offline=queue_offline)
+    local = site.client(edge.port(), "a/#")
+    assert local.publish(too_long_with_prefix, b"x", 1, True) == code
 
 
 def test_retained_changes_from_an_outage_survive_a_restart(site, tmp_path):
