@@ -193,6 +193,19 @@ def test_node_without_nats_is_not_ready_and_refuses_changes(cluster):
     assert admin.metrics()["cluster_fences_total"] == 1
 
 
+def test_dead_letter_is_a_problem_until_it_is_deleted(admin):
+    def is_listed():
+        return any("it is kept in" in each["text"] for each in admin.get("status")["problems"])
+
+    node = admin.node
+    node.run(node.broker.queues.publish("test", "mail", b"x"))
+    Site.reject_all(node, "mail", "mailers", 1)
+    wait_until(lambda: admin.get("dead-letters/mail")["total"] == 1, "the dead letter")
+    wait_until(is_listed, "the problem")
+    assert admin.request("DELETE", "dead-letters/mail") == (200, {"deleted": 1})
+    wait_until(lambda: not is_listed(), "the end of the problem")
+
+
 def test_one_dead_letter_is_deleted_for_all_nodes(admin, other):
     for _ in range(4):
         other.run(other.broker.queues.publish("test", "mail", b"x"))

@@ -683,6 +683,22 @@ def test_transient_cursor_lasts_as_long_as_its_session(cluster):
     wait_until(lambda: names_after_expiry() == ["kept"], "the expiry")
 
 
+def test_transient_cursor_ends_with_an_expired_session_that_its_owner_has_not_deleted(cluster):
+    a, b = cluster.node(), cluster.node({"queues.transient_retention": 0})
+    for name, interval in (("kept", 7200), ("expired", 600)):
+        client = a.connect(name, clean_start=False, session_expiry_interval=interval)
+        client.subscribe("$queue/q", qos=1)
+        client.disconnect()
+    store_time = b.broker._core.store_time
+
+    def names_an_hour_later():
+        with patch.object(store_time, "now", return_value=store_time.now() + 3600):
+            b.run(b.broker.queues._service.membership.expire_transient())
+        return [client.name for client in b.run(b.broker.queues.list_clients())]
+
+    wait_until(lambda: names_an_hour_later() == ["kept"], "the expiry")
+
+
 def test_connected_worker_moves_to_another_node_without_an_error(cluster, caplog):
     a, b = cluster.node(), cluster.node()
     first = a.connect("worker", **KEPT)

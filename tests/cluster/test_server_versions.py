@@ -42,6 +42,12 @@ def test_check_names_old_and_unreachable_servers(cluster, capsys):
     assert f"the version of NATS at {absent} is unknown" in check(capsys, f"{server.url},{absent}")
 
 
+def test_check_ignores_the_servers_of_a_cluster_that_is_off(capsys):
+    settings = [f"servers=nats://127.0.0.1:{free_port()}", "replicas=3"]
+    assert main(["check", *(f"--set=cluster.{each}" for each in settings)]) == 0
+    assert "the version of NATS" not in capsys.readouterr().out
+
+
 @pytest.mark.full
 def test_only_old_servers_are_named_in_the_log_and_the_problems(make_cluster, capsys):
     for version, is_old in [("2.10", True), ("newest", False)]:
