@@ -273,6 +273,7 @@ def test_layouts_of_mosquitto_1_6_and_of_32_bit_x86(saved, version, client_size)
         (lambda data: data[:22] + b"\7" + data[23:], "is in format 7"),
         (lambda data: data[:22] + b"\4" + data[23:], "start and stop mosquitto 2 once"),
         (lambda data: data[:23], "is damaged at byte 23"),
+        (lambda data: data[:40] + b"\4" + data[41:], "unknown layout"),  # message IDs of 4 bytes
         (lambda data: data[:-3], "the file ends inside the record"),
         (lambda data: data + bytes(4096), "unexpected record type 0"),
     ],
