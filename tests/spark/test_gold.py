@@ -217,7 +217,8 @@ def test_only_changed_hours_are_computed_and_old_ones_are_not_opened(spark, tmp_
     lake.publish(("t", "1"), at=NOON + 48 * HOUR)
     lake.decode()
     for file in lake.out.glob("**/date=2026-11-2[78]/**/*.parquet"):
-        file.write_bytes(b"unreadable")
+        if "intervals" not in file.parts:  # they give the consumption of the whole month
+            file.write_bytes(b"unreadable")
     lake.publish(("t", "1"), at=NOON + 48 * HOUR)
     lake.decode()
     assert computed(since="2026-11-29") == 1

@@ -206,7 +206,7 @@ const box = e => e.getBoundingClientRect(), said = e => e.className + ': ' + e.t
 const walker = document.createTreeWalker(document.querySelector('main'), NodeFilter.SHOW_TEXT), texts = [];
 while (walker.nextNode()) {
   const node = walker.currentNode, e = node.parentElement;
-  if (!node.data.trim() || !e.offsetWidth || e.closest('.strip,svg')) continue;
+  if (!node.data.trim() || !e.offsetWidth || !e.checkVisibility() || e.closest('.strip,svg')) continue;
   const range = document.createRange();
   range.selectNodeContents(node);
   for (const {left, right, top, bottom} of range.getClientRects()) texts.push({e, left, right, top, bottom});

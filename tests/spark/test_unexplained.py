@@ -42,7 +42,7 @@ def test_the_equation_holds_after_each_shuffled_batch(spark, tmp_path, seed, tab
     lake = Lake(spark, tmp_path, table)
     for start, end in pairwise([0, *sorted(rng.sample(range(50, len(sent) - 5), 2)), -5, None]):
         lake.publish(*((row.series, {"ts": row.ts, "kwh": row.kwh}) for row in sent[start:end].itertuples()))
-        pipeline = lake.decode(RATED)
+        pipeline = lake.decode(RATED | {"event_time": {"path": "ts"}})
         pipeline.update_readings()
         check_equation(lake.rows("gold/intervals"), sent[:end], 600)
         check_equation(lake.rows("gold/sensor_days"), sent[:end], DAY)
