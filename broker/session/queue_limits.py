@@ -7,13 +7,15 @@ in memory, but a payload that several sessions hold only once.
 
 from __future__ import annotations
 
+from typing import Final
+
 from broker.packet.message import Message
 from broker.session.owner import BacklogOwner
 from broker.session.window_growth import count_spare_slots
 from broker.store.budget import CLIENT_RESERVE_BYTES
 
 # Beyond this backlog, a connected client's unawaited messages queue at QoS 0, which needs no window.
-BURST_BYTES = 256 * 1024
+BURST_BYTES: Final = 256 * 1024
 
 
 def maximum_count(session: BacklogOwner) -> int:
