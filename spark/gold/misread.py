@@ -1,7 +1,7 @@
 """Keep the figures of misread series out of the sensor tables.
 
 A finding names the misread series of a topic, and the field that shows the misreading. `gold/misread`
-lists the days of arrival on which that field does so, so one stray message costs a series one day.
+lists the days of arrival with such evidence, so one stray message costs a series one day.
 The summaries of those days have a `count` of 0 and null figures. The readings stay as they are.
 """
 
@@ -18,7 +18,8 @@ from spark.gold.readings import SERIES, with_sql
 KEY = (*SERIES, "date")
 # No other code is known to be good: 192 is that of OPC DA, and 3 that of Siemens' databus.
 HAS_BAD_QUALITY = """if(numbers > 0,
-    min_number NOT IN (3, 192), exists(texts, text -> text RLIKE '(?i)^(bad|uncertain|stale)'))"""
+    min_number < max_number OR min_number NOT IN (3, 192),
+    exists(texts, text -> text RLIKE '(?i)^(bad|uncertain|stale)'))"""
 OF_DAY_BEFORE = f"OVER (PARTITION BY {', '.join(SERIES)} ORDER BY date)"
 HAS_EVIDENCE = f"""CASE
     WHEN _of.reason = 'clock' THEN {fields.STALLED} > 0

@@ -24,6 +24,7 @@ MISREAD = {
     "stuck": lambda n: {"device": "ab"[n % 2], "ts": T if n % 2 else NOW + 60 * n, "energy": 7.5 + n},
     "list": lambda n: air_sensor(has_dust=n != 5),
     "opc": lambda n: {"quality": 24 if n == 7 else 192, "t": 0.5 if n == 7 else 20.5 + n},
+    "code 3": lambda n: {"quality": 3 if n == 7 else 192, "t": 20.5 + n},
     "flags": lambda n: {"a": {"qc": 0 if n == 7 else 3, "v": 1.5 + n}, "b": {"qc": 3, "v": 2.5 + n}},
     "power": lambda n: {"power": 400.5 if n < 20 else 0.4, "unit": "W" if n < 20 else "kW", "rssi": -70.5},
     "tele/x/SENSOR": lambda n: {"DS": {"Temperature": 21.5}, "Lux": 5.5, "TempUnit": "CF"[n // 20]},
@@ -31,7 +32,7 @@ MISREAD = {
 }
 REASONS = {AWKWARD: "sensors", "partly named": "sensors", "stuck": "clock"}
 REASONS |= dict.fromkeys(("units", "senml", "list", "power", "tele/x/SENSOR"), "units")
-REASONS |= dict.fromkeys(("opc", "flags", "words"), "quality")
+REASONS |= dict.fromkeys(("opc", "code 3", "flags", "words"), "quality")
 # Each of these draws a warning too, but its figures are right.
 RIGHT = {
     "moved": lambda n: {"room": "ab"[n // 15 % 2], "battery": 90.5 - n},
@@ -72,6 +73,7 @@ def lake(shared_session, tmp_path_factory):
         ("opc", {("", "quality")}),
         ("flags", {("", "a.qc"), ("", "b.qc"), ("", "b.v")}),
         ("words", set()),
+        ("code 3", {("", "quality")}),
         ("power", set()),
         ("tele/x/SENSOR", {("", "Lux")}),
     ],
