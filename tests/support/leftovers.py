@@ -70,11 +70,11 @@ def no_leftover_threads(request):
         if not isinstance(thread, threading._DummyThread)
     ]
     deadline = time.monotonic() + THREAD_END_SECONDS
-    for thread in started:
-        if thread.is_alive():
-            thread.join(max(0, deadline - time.monotonic()))
-    if running := sorted(thread.name for thread in started if thread.is_alive()):
-        pytest.fail(f"the test left threads running: {', '.join(running)}", pytrace=False)
+    # A thread that another is just starting is listed already, but is not alive yet and cannot be joined.
+    while running := sorted(thread.name for thread in threading.enumerate() if thread in started):
+        if time.monotonic() > deadline:
+            pytest.fail(f"the test left threads running: {', '.join(running)}", pytrace=False)
+        time.sleep(0.001)
 
 
 @pytest.fixture(autouse=True)
