@@ -14,8 +14,8 @@ has no sender, so those messages go as far as they can. For the others, the chec
 because a subscriber cannot give a message back.
 
 An *unawaited* message comes from `Broker.publish` without `qos`. Sessions keep it as they keep any QoS 1
-message, but its publisher is treated as at QoS 0: a recipient without room to spare drops its copy. A
-connected one that is far behind gets it at QoS 0, in the order of such messages.
+message, but its publisher is treated as at QoS 0: a recipient without room to spare drops its copy. See
+session/unawaited.py.
 
 These methods run for every message, so they return an awaitable only when a hook has to wait.
 """

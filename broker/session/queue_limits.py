@@ -7,15 +7,9 @@ in memory, but a payload that several sessions hold only once.
 
 from __future__ import annotations
 
-from typing import Final
-
 from broker.packet.message import Message
 from broker.session.owner import BacklogOwner
 from broker.session.window_growth import count_spare_slots
-from broker.store.budget import CLIENT_RESERVE_BYTES
-
-# Beyond this backlog, a connected client's unawaited messages queue at QoS 0, which needs no window.
-BURST_BYTES: Final = 256 * 1024
 
 
 def maximum_count(session: BacklogOwner) -> int:
@@ -173,28 +167,6 @@ def may_overflow(session: BacklogOwner, message: Message) -> bool:
     if message.is_unawaited:  # nothing would stop its publisher
         return False
     return context.flow.is_consuming(session)
-
-
-def find_crowding(session: BacklogOwner) -> str:
-    """Return the reason not to queue an unawaited message, or "" if the backlog has room to spare.
-
-    Nothing slows its publisher, so such messages leave half of the room to those that are acknowledged.
-    """
-    context = session.context
-    backlog_bytes = session.backlog_bytes
-    if 2 * backlog_bytes > maximum_bytes(session):
-        return "queue_full"
-    if session.queued_count and 2 * session.queued_count >= maximum_count(session):
-        return "queue_full"
-    if backlog_bytes <= CLIENT_RESERVE_BYTES:  # a small backlog has not caused a shortage
-        return ""
-    if 2 * backlog_bytes > congestion_bytes(session):
-        return "disk_full" if is_limited_by_disk(session) else "memory"
-    if session.client is not None and backlog_bytes <= context.maximum_outbound_bytes:
-        return ""  # as much could wait for its socket at QoS 0
-    if context.shortage.excess_bytes(session.uses_disk) > 0:
-        return "disk_full" if is_limited_by_disk(session) else "memory"
-    return "disk_full" if session.state_recorder is not None and context.is_cluster_short() else ""
 
 
 def drop_reason(session: BacklogOwner, limit_bytes: int) -> str:

@@ -1,0 +1,53 @@
+"""How a session takes an unawaited message, which comes from `Broker.publish` without `qos`.
+
+Nothing slows its publisher, so such messages leave half of the room to those that are acknowledged.
+An offline session without room to spare drops them. A connected client gets them at QoS 0 rather than not at
+all, and always in their own order.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.session.backlog import Backlog
+from broker.session.owner import BacklogOwner
+from broker.session.queue_limits import congestion_bytes, is_limited_by_disk, maximum_bytes, maximum_count
+from broker.store.budget import CLIENT_RESERVE_BYTES
+
+BURST_BYTES: Final = 256 * 1024
+
+
+def is_burst(session: BacklogOwner, backlog: Backlog | None) -> bool:
+    """Return True if the message should queue behind its like at QoS 0, which needs no window."""
+    return backlog is not None and backlog.has_unawaited and session.backlog_bytes > BURST_BYTES
+
+
+def passes_backlog(session: BacklogOwner, backlog: Backlog | None) -> bool:
+    """Return True if the message should be sent now, at QoS 0. It then overtakes none of its like."""
+    return (backlog is None or not backlog.has_unawaited) and bool(find_crowding(session, backlog))
+
+
+def find_crowding(session: BacklogOwner, backlog: Backlog | None) -> str:
+    """Return the reason not to queue the message, or "". A crowded backlog first loses what has expired."""
+    reason = _find_shortage(session)
+    if reason and backlog is not None and backlog.drop_expired_if_due():
+        return _find_shortage(session)
+    return reason
+
+
+def _find_shortage(session: BacklogOwner) -> str:
+    context = session.context
+    backlog_bytes = session.backlog_bytes
+    if 2 * backlog_bytes > maximum_bytes(session):
+        return "queue_full"
+    if session.queued_count and 2 * session.queued_count >= maximum_count(session):
+        return "queue_full"
+    if backlog_bytes <= CLIENT_RESERVE_BYTES:  # a small backlog has not caused a shortage
+        return ""
+    if 2 * backlog_bytes > congestion_bytes(session):
+        return "disk_full" if is_limited_by_disk(session) else "memory"
+    if session.client is not None and backlog_bytes <= context.maximum_outbound_bytes:
+        return ""  # as much could wait for its socket at QoS 0
+    if context.shortage.excess_bytes(session.uses_disk) > 0:
+        return "disk_full" if is_limited_by_disk(session) else "memory"
+    return "disk_full" if session.state_recorder is not None and context.is_cluster_short() else ""
