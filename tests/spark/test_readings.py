@@ -46,7 +46,7 @@ def random_stream(rng, fleet_size):
     for series in (*"abc", *KINDS):
         level = rng.randrange(100)
         starts = [SUMMER_ENDS + shift for shift in (-2 * DAY, -4200, -600, 3000, DAY - 4200, 3 * DAY)]
-        times = (start + rng.randrange(0, 1200, 100) for start in rng.sample(starts, 5) for _ in range(8))
+        times = [start + rng.randrange(0, 1200, 100) for start in rng.sample(starts, 5) for _ in range(8)]
         dusk = rng.randrange(20)
         for index, time in enumerate(sorted(times)):
             is_night = series in ("c", "total", "counter") and dusk <= index < dusk + 15
@@ -59,7 +59,9 @@ def random_stream(rng, fleet_size):
                 "seq": rng.randrange(2),
             }
             # In the hour that will repeat, only a prompt arrival shows which time is meant.
-            delays = [1] if -3600 <= time - SUMMER_ENDS < 0 else [1, 1, 1, 3000, 6 * DAY]
+            # Several numbers for one time that arrive far apart would show a stuck clock.
+            is_prompt = -3600 <= time - SUMMER_ENDS < 0 or times.count(time) > 1
+            delays = [1] if is_prompt else [1, 1, 1, 3007, 6 * DAY + 13]
             for _ in range(rng.choice([1, 1, 2, 3])):
                 messages.append(message | {"arrival": time + rng.choice(delays), "client": rng.choice("xxy")})
     for turn, device in product(range(3), range(fleet_size)):
@@ -204,12 +206,6 @@ def check(lake, messages, has_lost_days=False):
     assert sum(row["sum"] for row in lake.rows("gold/values")) == sum(each[3] for each in intervals)
 
 
-@pytest.fixture
-def keeps_all_figures(monkeypatch):
-    """The random meters send several numbers for one time, some of them late, as a stuck clock does."""
-    monkeypatch.setattr("spark.gold.facts.Facts._find_misread_days", lambda self: None)
-
-
 def check_batches(lake, seed, batches, fleet_size=3):
     rng = random.Random(seed)
     messages = random_stream(rng, fleet_size)
@@ -226,7 +222,6 @@ def check_batches(lake, seed, batches, fleet_size=3):
     ("seed", "batches", "fleet_size"),
     [(0, 2, 3), *(pytest.param(*case, marks=FULL) for case in ((1, 1, 300), (2, 3, 3000), (3, 8, 50)))],
 )
-@pytest.mark.usefixtures("keeps_all_figures")
 def test_tables_agree_with_pandas_after_each_batch(spark, tmp_path, seed, batches, fleet_size):
     lake = Lake(spark, tmp_path)
     check_batches(lake, seed, batches, fleet_size)
@@ -234,7 +229,6 @@ def test_tables_agree_with_pandas_after_each_batch(spark, tmp_path, seed, batche
 
 
 @FULL
-@pytest.mark.usefixtures("keeps_all_figures")
 def test_functions_deletions_and_rebuilt_tables_agree_with_pandas(spark, tmp_path):
     lake = Lake(spark, tmp_path)
     with jvm.as_if_large(spark):

@@ -1,6 +1,6 @@
 """Neither the report nor the tables have figures of a misread series, and both say why."""
 
-from datetime import date
+from datetime import UTC, date, datetime
 
 import pytest
 
@@ -56,6 +56,8 @@ def lake(shared_session, tmp_path_factory):
     payloads = {topic: run(make) for topic, make in (MISREAD | RIGHT).items()}
     for n in range(40):
         lake.publish(*((topic, each[n]) for topic, each in payloads.items()), at=NOON + 60 * n * SECOND)
+        clock = datetime.fromtimestamp(NOW + 60 * n if n % 7 else 0, UTC).isoformat()
+        lake.publish(("reboots", {"ts": clock, "t": 20.5 + n}), at=NOON + 60 * n * SECOND)
     lake.publish(*(("burst", {"ts": NOW + n, "kwh": 1000 + 50 * (n % 2) + n / 64}) for n in range(100)))
     lake.report = lake.decode().report(format="html")
     return lake
@@ -99,6 +101,11 @@ def test_a_series_that_may_be_right_stays(lake, topic):
     for rows in (lake.report["explorer"]["series"], lake.rows("gold/intervals"), lake.rows("gold/values")):
         kept = [row for row in rows if row["series"].startswith(topic) and row["field"] in ("t", "battery")]
         assert sum(row["count"] for row in kept) == 40
+
+
+def test_a_clock_that_is_unset_at_times_does_not_stand_still(lake):
+    rows = [row for row in lake.rows("gold/intervals") if (row["topic"], row["field"]) == ("reboots", "t")]
+    assert sum(row["count"] for row in rows) == 40
 
 
 def test_a_misread_meter_has_no_consumption(lake):
