@@ -133,10 +133,31 @@ class Cover:
 def covers(history: History) -> list[Cover]:
     """The subscriptions that are there at the end, each from its first SUBACK on."""
     since: dict[tuple[str, str], int] = {}
+    renewals = set(unseen_renewals(history))
     for at, event in enumerate(history):
-        note_subscriptions(since, event, at)
+        note_subscriptions(since, Connected(event.client, False) if at in renewals else event, at)
     return [Cover(share_of(topic_filter) or client, topic_filter, at)
             for (client, topic_filter), at in since.items()]  # fmt: skip
+
+
+def unseen_renewals(history: History) -> Iterator[int]:
+    """Yield the position of each CONNECT that may have replaced an expired session, and got no CONNACK.
+
+    The next CONNACK reports the new session as present, so the client never hears that the old one ended.
+    """
+    left_at: dict[str, float] = {}
+    unanswered: dict[str, int] = {}
+    for at, event in enumerate(history):
+        if isinstance(event, Gone):
+            left_at.setdefault(event.client, event.at)
+        elif isinstance(event, Connected):
+            left_at.pop(event.client, None)
+            unanswered.pop(event.client, None)
+        elif isinstance(event, Connecting):
+            if event.client in unanswered:
+                yield unanswered.pop(event.client)
+            if event.at - left_at.get(event.client, event.at) > event.expiry - 0.1:
+                unanswered[event.client] = at
 
 
 def receivers(history: History) -> Callable[[str, str], list[str]]:

@@ -69,6 +69,11 @@ def back(client: str = "sub", present: bool = True, at: float = 0.0) -> list[Eve
     return [gone(client, at), *joined(client, present, at=at)]
 
 
+def unanswered(at: float) -> list[Event]:
+    """The subscriber leaves, and its next CONNECT gets no CONNACK."""
+    return [gone(), Connecting("sub", False, HOUR, at)]
+
+
 def found(tag: Tag | None) -> Found:
     return Found("look", "t/a", tag)
 
@@ -88,6 +93,7 @@ BAD: dict[str, dict[str, list[Event]]] = {
         "QoS 2": [*START, sent(qos=2), *completed(), END],
         "one of two": [*START, sent(), sent(TWO), acked(), acked(TWO), came(), END],
         "after a crash": [*START, sent(), acked(), CRASH, *back("pub"), *back(), END],
+        "after a lost CONNACK": [*START, sent(), acked(), *unanswered(at=1), *back(at=2), END],
         "to nobody of a group": [*GROUP, sent(), acked(), END],
     },
     "acknowledged_flows_end": {
@@ -193,6 +199,9 @@ BAD: dict[str, dict[str, list[Event]]] = {
 GOOD: dict[str, list[Event]] = {
     "QoS 1": [*START, sent(), acked(), came(), END],
     "QoS 2": [*START, sent(qos=2), *completed(), came(qos=2), Freed("sub", 1), END],
+    "expired, but the CONNACK that said so was lost": [
+        *START, sent(), acked(), *unanswered(at=2 * HOUR), *back(at=2 * HOUR), END,
+    ],
     "not acknowledged and not sent again": [*START, sent(), gone("pub"), *joined("pub", clean=True), END],
     "sent again after a crash": [
         *START, sent(), came(), CRASH, *back("pub"), *back(), sent(dup=True), came(packet_id=2), acked(), END,
