@@ -52,12 +52,12 @@ BOMBS: dict[str, Callable[[int], str]] = {
 
 @pytest.mark.parametrize("kind", BOMBS)
 def test_more_filters_than_the_memory_has_room_for(kind: str) -> None:
-    """What they take is counted, and beyond the budget, or 10,000 of them, they are refused one by one."""
+    """What they take is counted, and beyond the budget, or 100,000 of them, they are refused one by one."""
     with scene(capacity__maximum_bytes=64 * MIB, newcomers=False) as s:
         codes: list[int] = []
         line = s.line().connect("bomb")
         at_a_time = 1 if kind == "long" else 100
-        for start in range(0, 12_000, at_a_time):
+        for start in range(0, 102_000, at_a_time):
             line.send(wire.subscribe(1, *map(BOMBS[kind], range(start, start + at_a_time))))
             codes += line.until("SUBACK")[0].reason_codes
             if codes[-1] and len(codes) > 1000:

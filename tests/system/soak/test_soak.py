@@ -24,6 +24,8 @@ from broker.core.sink import MAX_CACHED_TOPICS
 from broker.errors import ReasonCode
 from broker.mqtt.client_state import MAX_INTERNED_OPTIONS
 from broker.mqtt.fastlane.properties import MAX_CACHED_PROPERTY_BLOCKS
+from broker.operations.admin.drops import MAX_ENTRIES
+from broker.operations.admin.rates import COUNTERS, SERIES
 from broker.packet.properties import PropertyBlocks
 from broker.packet.reader import SPARE
 from broker.packet.wire import TopicNames
@@ -43,6 +45,7 @@ WARM_UP = 0.25  # of all the time: caches fill, and the interpreter takes what i
 CALM = 20.0  # seconds for sessions, messages and connections to end; they need two or three
 GROWTH = 24 << 20  # bytes that the process may grow
 DEVICE_FIELDS = 10  # in each entry of the history
+RATE_SAMPLES = sum(count + 1 for _, count in SERIES.values())
 MEMORY = "resident"  # bytes, among the sizes
 
 # What may be larger than at the start, and by how much at most.
@@ -88,6 +91,12 @@ BOUNDED: dict[str, int] = {
     "SubscriptionTree._common_routes": MAX_COMMON_ROUTES,
     "SqliteStore._message_pages": CHECKPOINT_PAGES,  # until the next checkpoint
     "rows of meta": 10,
+    "DropHistory._entries": MAX_ENTRIES,
+    **dict.fromkeys(("DropHistory._entries[]", "Drops", "all Drops"), 20 * MAX_ENTRIES),  # reasons
+    "ProblemFinder._last_drops": 20,
+    "ProblemFinder._last_drops[]": 2 * 20,
+    "RateHistory._samples[]": RATE_SAMPLES,
+    "RateHistory._samples[][]": (1 + len(COUNTERS)) * RATE_SAMPLES,
 }
 
 
