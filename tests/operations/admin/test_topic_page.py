@@ -71,7 +71,7 @@ def test_large_tree(site, browser, tmp_path, width, scheme):
     with page.expect_event("dialog"):
         page.once("dialog", lambda question: (questions.append(question.message), question.dismiss()))
         delete.click()
-    assert "400 retained messages in home/room 7/#" in questions[0]
+    assert '400 retained messages in "home/room 7/#"' in questions[0]
     assert site.get("status")["values"]["retained messages/count"] == 100_000
 
     node("home").click()
