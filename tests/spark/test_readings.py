@@ -189,12 +189,16 @@ def as_intervals(rows):
     )
 
 
-def check(lake, messages, has_lost_days=False):
+def check(lake, messages, before_deletion=None):
     counts, intervals, latest = reference(messages)
     quality = lake.rows("gold/quality")
     assert [sum(row[name] for row in quality) for name in ("used", "repeated", "bad", "by_arrival")] == counts
     rows = lake.rows("gold/intervals")
-    if has_lost_days:
+    if before_deletion:
+        # A step that only the deleted readings explain keeps its earlier result.
+        settled = {(row["series"], row["event_time"].timestamp()) for row in rows if row["carried"] == 0}
+        earlier = {each[:2]: each for each in reference(before_deletion)[1]}
+        intervals = [earlier[each[:2]] if each[:2] in settled else each for each in intervals]
         rows = [
             row | {"increase": row["increase"] - row["carried"]} if row["carried"] else row for row in rows
         ]
@@ -239,8 +243,8 @@ def test_functions_deletions_and_rebuilt_tables_agree_with_pandas(spark, tmp_pat
     messages = [each for each in messages if each["client"] != "y"]
     check(lake, messages)
     lake.pipeline().delete(before="2021-10-31")
-    messages = [each for each in messages if each["arrival"] >= SUMMER_ENDS - 3600]
-    check(lake, messages, has_lost_days=True)
+    earlier, messages = messages, [each for each in messages if each["arrival"] >= SUMMER_ENDS - 3600]
+    check(lake, messages, before_deletion=earlier)
     shutil.rmtree(lake.out / "gold" / "sensor_days")
     lake.pipeline().update_sensors()
     check(lake, messages)
