@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from broker import HookBase, MessageLog, Version
+from broker.config import Capacity
 from broker.message_log import recorder
 from broker.packet.packets import Puback, Publish, Pubrec, Will
 from broker.store import stall
@@ -94,7 +95,7 @@ async def test_pipelined_messages_are_logged_in_runs_and_wait_for_the_sync(tmp_p
         disk.held.set()
         for _ in range(100):
             await peer.expect(Puback)
-    assert runs[-1] == 100
+    assert runs[-1:] == ([100] if Capacity().fast_lane else [])
 
 
 @pytest.mark.parametrize("fault", ["full", "failing", "hanging"])
