@@ -1,8 +1,8 @@
 """How a session takes an unawaited message, which comes from `Broker.publish` without `qos`.
 
 Nothing slows its publisher, so such messages leave half of the room to those that are acknowledged.
-An offline session without room to spare drops them. A connected client gets them at QoS 0 rather than not at
-all, and always in their own order.
+A session without room to spare drops them. The exception is a connected client whose backlog has only other
+messages: it gets them at once, at QoS 0. Unawaited messages never overtake each other.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ BURST_BYTES: Final = 256 * 1024
 
 
 def is_burst(session: BacklogOwner, backlog: Backlog | None) -> bool:
-    """Return True if the message should queue behind its like at QoS 0, which needs no window."""
+    """Return True if the message should be queued at QoS 0, so that it needs no acknowledgement."""
     return backlog is not None and backlog.has_unawaited and session.backlog_bytes > BURST_BYTES
 
 
 def passes_backlog(session: BacklogOwner, backlog: Backlog | None) -> bool:
-    """Return True if the message should be sent now, at QoS 0. It then overtakes none of its like."""
+    """Return True if the message should be sent now at QoS 0, ahead of a crowded backlog."""
     return (backlog is None or not backlog.has_unawaited) and bool(find_crowding(session, backlog))
 
 
