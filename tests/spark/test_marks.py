@@ -182,6 +182,11 @@ def test_shelly_declares_its_energy(topic, payload, kinds):
     assert [each["tags"].get("_meter") for each in points_of(row)] == kinds
 
 
+def test_other_device_on_a_topic_like_shellys_keeps_its_tags():
+    [row] = decode([("app/events/rpc", {"device": "a", "latency": 3})])
+    assert [each["tags"]["device"] for each in points_of(row)] == ["a"]
+
+
 @pytest.mark.parametrize(("rates", "of_b"), [(3, "3.0"), ({"a": 3}, None)])
 def test_a_rate_marks_only_totals(rates, of_b):
     rule = RULE | {"meters": {"a": "total", "b": "total", "c": "counter"}, "max_per_hour": rates}
