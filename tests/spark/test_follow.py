@@ -71,7 +71,7 @@ def test_follow_ingests_reloads_rules_retries_compacts_and_reports(
         assert "will try again" in capsys.readouterr().err
         rules.write_text(RULES.format("a", "text") + RULES.format("b", "number"))
         yield False
-        assert counts() == (4, 0) and "changed rules: a. " in capsys.readouterr().err
+        assert counts() == (4, 0) and "earlier messages are decoded again" in capsys.readouterr().err
         assert len(list(lake.out.glob("bronze/messages/**/part-*"))) == 3
 
     publish("a", "b")
