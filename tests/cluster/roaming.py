@@ -11,6 +11,7 @@ from tests.conformance import wire
 PASSWORD = b"tulip"
 RETRY_SECONDS = 0.2
 CONNACK_SECONDS = 30
+SUBACK = b"\x90\x03\x00\x01\x01"
 
 
 class Roamer:
@@ -36,6 +37,7 @@ class Roamer:
         self._random = random.Random(client_id)
         self._packet_ids = itertools.cycle(range(1, 60_000))
         self._writer = None
+        self._unread = b""
 
     def publish(self, topic_name, payload):
         packet_id = next(self._packet_ids)
@@ -84,7 +86,8 @@ class Roamer:
                 assert has_session or not (self._is_persistent and self.connections), "the session is lost"
                 if self._topic_filter and not has_session:
                     self._writer.write(wire.subscribe(1, (self._topic_filter, 1), version=4))
-                    await reader.readexactly(5)
+                    # A message may precede the SUBACK.
+                    self._unread = (await reader.readuntil(SUBACK)).removesuffix(SUBACK)
                 return reader
         if self._writer is not None:
             self._writer.close()
@@ -109,8 +112,10 @@ class Roamer:
 
     async def _read(self, reader):
         buffer = b""
+        unread, self._unread = self._unread, b""
         with contextlib.suppress(OSError):
-            while data := await reader.read(1 << 16):
+            while data := unread or await reader.read(1 << 16):
+                unread = b""
                 buffer += data
                 while parts := wire.split(buffer):
                     raw, buffer = parts

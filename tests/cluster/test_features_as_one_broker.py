@@ -49,6 +49,8 @@ SINGLE_BROKER_ONLY = {
     # These look into the store file.
     "test_qos_0_message_is_written_only_if_it_is_not_handled_promptly",
     "test_dead_letter_outlives_the_expiry_of_its_job",
+    # This sets the size of a single broker's window.
+    "test_backlog_on_many_topics_is_refilled_in_few_passes_with_pauses",
 }
 OTHER_DATABASES = re.compile("postgresql|mariadb")
 
