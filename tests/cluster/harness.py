@@ -57,9 +57,11 @@ class Node:
         client.connect(client_id, **self.login | options)
         return client
 
-    def get(self, path) -> tuple[int, str]:
+    def get(self, path, token="") -> tuple[int, str]:
         """Return the status and body of an HTTP request. The node needs `http.listen`."""
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        if token:
+            opener.addheaders = [("Authorization", f"Bearer {token}")]
         try:
             response = opener.open(self.http_address + path, timeout=WAIT_SECONDS)
         except urllib.error.HTTPError as error:
