@@ -38,6 +38,8 @@ CREATION_ADVICE = {
 }
 
 PURGE_FREES_ROOM_FROM = (2, 10, 0)  # older servers count purged records against their limits until a restart
+# When an older server purges one subject, consumers with a wildcard jump to that subject's first record.
+PURGE_SPARES_CONSUMERS_FROM = (2, 10, 0)
 NANOSECONDS = 1_000_000_000
 DUPLICATE_WINDOW_SECONDS = 120
 IGNORED_SECONDS = 4.0  # after this long, an earlier attempt that is unfinished counts as lost
@@ -374,16 +376,24 @@ class Stream:
         except NoAnswer:
             return
         count = 0
+        is_wildcard = "*" in subject or ">" in subject
+        may_skip = is_wildcard and self.nats.server_version < PURGE_SPARES_CONSUMERS_FROM
         while "error" not in answer:
             replies = await self._pull(answer["name"], count)
             if not replies:
                 return
+            expected_remaining = None
             for reply in replies:
                 count += 1
                 sequence, number, remaining = _delivery_numbers(reply)
                 if number != count or sequence > end:
                     return
+                is_doubtful = may_skip and sequence > start and remaining != expected_remaining
+                if is_doubtful and _sequence_of(await self.next(subject, start)) != sequence:
+                    return
                 yield Stored(reply.subject, sequence, reply.data)
+                start = sequence + 1
+                expected_remaining = remaining - 1
                 if not remaining or sequence == end:
                     return
 

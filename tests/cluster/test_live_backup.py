@@ -41,6 +41,26 @@ def test_data_of_every_kind_is_saved_while_its_node_runs(make_cluster, tmp_path,
     check(start_node(target), facts, is_restored=True)
 
 
+def test_purge_of_one_subject_hides_no_other_records_from_a_reader(make_cluster):
+    """A backup reads a whole stream, while retention purges some of its subjects."""
+    node = make(make_cluster, 1, "2.9").node()
+    stream = node.broker._core.cluster.streams.state
+    kept, purged = stream.subject("test.kept"), stream.subject("test.purged")
+
+    async def read_during_purge():
+        sequences = {kept: [], purged: []}
+        for number, prefix in enumerate([kept, purged] * 100):
+            sequences[prefix].append(await stream.append(f"{prefix}.{number}", bytes(30_000)))
+        found = []
+        async for stored in stream.read(stream.subject("test.*.*"), 1, sequences[purged][-1]):
+            found.append(stored.sequence)
+            if len(found) == 40:  # a consumer has taken over from the single reads
+                await stream.purge(f"{purged}.*", sequences[purged][-10])
+        return set(sequences[kept]) - set(found)
+
+    assert not node.run(read_during_purge())
+
+
 def read_until_end(client, topic_name, publisher):
     """Return the numbers that are waiting, in the order of their first deliveries."""
     client.auto_ack = True
