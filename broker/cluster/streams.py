@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import json
@@ -39,7 +40,7 @@ CREATION_ADVICE = {
 
 PURGE_FREES_ROOM_FROM = (2, 10, 0)  # older servers count purged records against their limits until a restart
 # When an older server purges one subject, consumers with a wildcard jump to that subject's first record.
-PURGE_SPARES_CONSUMERS_FROM = (2, 10, 0)
+PURGE_SPARES_CONSUMERS_FROM = (2, 9, 12)
 NANOSECONDS = 1_000_000_000
 DUPLICATE_WINDOW_SECONDS = 120
 IGNORED_SECONDS = 4.0  # after this long, an earlier attempt that is unfinished counts as lost
@@ -376,26 +377,29 @@ class Stream:
         except NoAnswer:
             return
         count = 0
-        is_wildcard = "*" in subject or ">" in subject
-        may_skip = is_wildcard and self.nats.server_version < PURGE_SPARES_CONSUMERS_FROM
         while "error" not in answer:
             replies = await self._pull(answer["name"], count)
-            if not replies:
+            if not replies or await self._has_skipped(subject, start, replies):
                 return
-            expected_remaining = None
             for reply in replies:
                 count += 1
                 sequence, number, remaining = _delivery_numbers(reply)
                 if number != count or sequence > end:
                     return
-                is_doubtful = may_skip and sequence > start and remaining != expected_remaining
-                if is_doubtful and _sequence_of(await self.next(subject, start)) != sequence:
-                    return
                 yield Stored(reply.subject, sequence, reply.data)
                 start = sequence + 1
-                expected_remaining = remaining - 1
                 if not remaining or sequence == end:
                     return
+
+    async def _has_skipped(self, subject: str, start: int, replies: list[Msg]) -> bool:
+        """Return True if a consumer has jumped over a record. Only a read of each gap can show that."""
+        is_wildcard = "*" in subject or ">" in subject
+        if not is_wildcard or self.nats.server_version >= PURGE_SPARES_CONSUMERS_FROM:
+            return False
+        sequences = [start - 1, *(_delivery_numbers(reply)[0] for reply in replies)]
+        gaps = [range(a + 1, b) for a, b in itertools.pairwise(sequences) if b > a + 1]
+        records = await asyncio.gather(*(self.next(subject, gap.start) for gap in gaps))
+        return any(_sequence_of(stored) in gap for stored, gap in zip(records, gaps, strict=True))
 
     async def _pull(self, consumer: str, count: int) -> list[Msg]:
         def is_last(reply: Msg) -> bool:

@@ -1,11 +1,13 @@
 """`pybroker cluster backup` beside running nodes."""
 
+import asyncio
 import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from broker.runtime.futures import cancel_and_wait
 from tests.cluster.commands import check, leave_subscribed, populate, run, start_node
 from tests.cluster.sessions import resume
 from tests.cluster.support import ACCOUNT, kill_leaders, receive, watch
@@ -41,24 +43,33 @@ def test_data_of_every_kind_is_saved_while_its_node_runs(make_cluster, tmp_path,
     check(start_node(target), facts, is_restored=True)
 
 
-def test_purge_of_one_subject_hides_no_other_records_from_a_reader(make_cluster):
+@pytest.mark.parametrize("pattern", ["test.*", ">"])
+def test_purges_of_one_subject_hide_no_other_records_from_a_reader(make_cluster, pattern):
     """A backup reads a whole stream, while retention purges some of its subjects."""
     node = make(make_cluster, 1, "2.9").node()
-    stream = node.broker._core.cluster.streams.state
+    stream = node.broker._core.cluster.streams.logs
     kept, purged = stream.subject("test.kept"), stream.subject("test.purged")
 
-    async def read_during_purge():
-        sequences = {kept: [], purged: []}
-        for number, prefix in enumerate([kept, purged] * 100):
-            sequences[prefix].append(await stream.append(f"{prefix}.{number}", bytes(30_000)))
-        found = []
-        async for stored in stream.read(stream.subject("test.*.*"), 1, sequences[purged][-1]):
-            found.append(stored.sequence)
-            if len(found) == 40:  # a consumer has taken over from the single reads
-                await stream.purge(f"{purged}.*", sequences[purged][-10])
-        return set(sequences[kept]) - set(found)
+    async def fill():
+        for _ in range(20):
+            await asyncio.gather(*(stream.append(kept, b"1") for _ in range(100)))
+        return await stream.append(purged, b"1")
 
-    assert not node.run(read_during_purge())
+    async def purge_again_and_again(before):
+        while True:
+            await stream.purge(purged, before)
+            await asyncio.sleep(0.003)
+
+    async def read_during_purges(last):
+        purging = asyncio.create_task(purge_again_and_again(last))
+        try:
+            return [stored.sequence async for stored in stream.read(stream.subject(pattern), 1, last)]
+        finally:
+            await cancel_and_wait([purging])
+
+    last = node.run(fill())
+    for _ in range(10):  # a purge has to arrive while the server sends a batch
+        assert node.run(read_during_purges(last)) == list(range(1, last + 1))
 
 
 def read_until_end(client, topic_name, publisher):
