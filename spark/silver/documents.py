@@ -177,7 +177,10 @@ class DocumentReader(JsonReader):
 class AutoReader(DocumentReader):
     """Reads JSON, JSON Lines, Influx lines, numbers, switch states and text. The value stays text."""
 
-    _is_one_record = False  # of the current message
+    def __init__(self, rule: Rule, kind: Type) -> None:
+        super().__init__(rule, kind)
+        self.is_local = self.is_local or rule.event_time is None
+        self._is_one_record = False  # of the current message
 
     def read(self, points: Points, topic: str, payload: bytes, received_at: int) -> Reading:
         reading = self._read(points, payload, received_at)

@@ -120,7 +120,7 @@ class ScalarReader(PayloadReader):
 class JsonReader(PayloadReader):
     def __init__(self, rule: Rule, kind: Type) -> None:
         super().__init__(rule, kind)
-        zone = rule.event_time.zone if rule.event_time else LOCAL_ZONE
+        zone = rule.event_time.zone if rule.event_time else rule.zone or "UTC"
         self.is_local = zone == LOCAL_ZONE
         self.zone = parse_zone((rule.zone or "UTC") if self.is_local else zone)
         self.time_path = rule.event_time.path if rule.event_time else None

@@ -4,7 +4,7 @@ import pytest
 
 from spark.errors import Refused
 from spark.silver.messages import check_rules, points_of
-from spark.silver.rules import DEFAULT, RulesError, load_rules, rules_of
+from spark.silver.rules import DEFAULT, RulesError, load_rules, rules_of, with_zone
 from tests.spark.decoding import NOON, RULE, SECOND, decode, decoded
 
 NOW = NOON // SECOND
@@ -96,6 +96,15 @@ def test_the_zone_option_yields_to_the_zone_of_a_users_rule(tmp_path):
 def test_a_local_time_counts_only_in_a_zone_that_fits(topic, zone, stated, age):
     points = decoded({"Time": f"2026-11-27T{stated}", "t": 1}, *load_rules(DEFAULT, zone), topic=topic)
     assert points[-1] == (topic, "t", 1, age and NOW - age)
+
+
+@pytest.mark.parametrize("keys", [{"records": {"time": "t"}}, {"records": {}, "event_time": {"path": "t"}}])
+@pytest.mark.parametrize(("zone", "ages"), [(None, [7200, 600]), ("+01:00", [10_800, 4200])])
+def test_a_time_that_a_users_rule_names_is_in_the_given_zone_or_utc(keys, zone, ages):
+    [rule] = rules_of({"rule": [RULE | keys]})
+    upload = [{"t": "2026-11-27T10:00:00", "e": 1}, {"t": "2026-11-27T11:50:00", "e": 2}]
+    points = decoded(upload, with_zone(rule, zone) if zone else rule)
+    assert [point[-1] for point in points] == [NOW - age for age in ages]
 
 
 def test_a_copy_of_a_built_in_rule_guesses_no_zone(tmp_path):
