@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import reduce
 from operator import or_
 
-from pyspark.sql import Column, DataFrame
+from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from spark.silver.frame import Decoded
@@ -19,7 +19,10 @@ from spark.silver.rules import Rule
 from spark.silver.times import LOCAL_ZONE
 from spark.tables.base import IDENTITY
 
-HAS_NULL_FIELD = "to_json(struct(value)) != to_json(struct(value), map('ignoreNullFields', 'false'))"
+JSON_NULL = r"[:,\[]null[,\]}]"
+LOSES_FIELD = "size(array_except(old.fields, new.fields)) > 0"
+GAINS_TAG_OR_TIME = "size(new.tags) + new.times > size(old.tags) + old.times"  # which the field may now be
+NO_POINTS = "struct(array() AS fields, array() AS tags, 0 AS times, 0 AS numbers)"
 
 
 def find_poorer(rule: Rule, decoded: Decoded, stored: DataFrame, lacks_times: bool) -> DataFrame | None:
@@ -35,14 +38,16 @@ def find_poorer(rule: Rule, decoded: Decoded, stored: DataFrame, lacks_times: bo
         lacks_tag = F.size(F.array_except(named, "new.tags")) > 0
         losses.append(lacks_tag & F.expr("size(old.tags) > size(new.tags)"))
     if rule.schema is not None:
-        lacks_field = F.expr("has_null_field AND old.fields > new.fields")
-        losses.append(lacks_field & (_count_values("old") > _count_values("new")))
+        lacks_field = F.to_json(F.struct("value"), {"ignoreNullFields": "false"}).rlike(JSON_NULL)
+        losses.append(lacks_field & F.expr(f"{LOSES_FIELD} AND NOT {GAINS_TAG_OR_TIME}"))
+    if rule.fallback:
+        losses.append(F.expr("new.fields = array('value') AND new.numbers = 0 AND old.numbers > 0"))
     if not losses:
         return None
-    has_null_field = F.lit(False) if rule.schema is None else F.expr(HAS_NULL_FIELD)
-    rows = decoded.stored_rows(rule.name).withColumn("has_null_field", has_null_field)
+    rows = decoded.stored_rows(rule.name)
     rows = rows.join(_summarize(stored, rule, "old"), IDENTITY)
-    rows = rows.join(_summarize(decoded.points, rule, "new"), IDENTITY)
+    rows = rows.join(_summarize(decoded.points, rule, "new"), IDENTITY, "left")
+    rows = rows.withColumn("new", F.coalesce("new", F.expr(NO_POINTS)))
     return rows.where(reduce(or_, losses)).drop("value")  # so that the rows of all rules have one type
 
 
@@ -55,13 +60,9 @@ def _summarize(points: DataFrame, rule: Rule, name: str) -> DataFrame:
     """Return a row for each message of *rule*. The column *name* says what its points have."""
     marks = F.array(*map(F.lit, (*MARK_TAGS, SERIES_TAG)))
     summary = F.struct(
-        F.size(F.collect_set("field")).alias("fields"),
+        F.collect_set("field").alias("fields"),
         F.array_except(F.flatten(F.collect_set(F.map_keys("tags"))), marks).alias("tags"),
         F.max(F.col("event_time").isNotNull().cast("int")).alias("times"),
+        F.count("number").alias("numbers"),
     )
     return points.where(F.col("rule") == rule.name).groupBy(*IDENTITY).agg(summary.alias(name))
-
-
-def _count_values(summary: str) -> Column:
-    """A field that has become a tag or the time is not lost."""
-    return F.expr(f"{summary}.fields + size({summary}.tags) + {summary}.times")
