@@ -39,6 +39,7 @@ RELEASES = {
     "0.13.0": "31534cce",
     "0.14.0": "84ef5fa1",
     "0.15.0": "14e40641",
+    "0.16.0": "44b25940",
 }
 *OLDER_RELEASES, LAST_RELEASE = RELEASES
 READINGS_PER_STEP = 20
