@@ -1,4 +1,4 @@
-"""The rows of the table: everything that holds acknowledged messages for a consumer."""
+"""The consumers of a site, and so the rows of the table: everything that holds acknowledged messages."""
 
 import asyncio
 import gzip
@@ -7,13 +7,15 @@ import re
 import sqlite3
 from contextlib import closing, suppress
 from functools import partial
+from types import MappingProxyType
 
 import aiohttp
+from aiohttp import web
 
 from broker import Broker, BrokerError, MessageLog, RemoteBroker, RemoteQueues
-from tests.system.outages.cell import port_of
-from tests.system.outages.links import Client
+from tests.system.outages.site import port_of
 
+LONG_KEEP_ALIVE = 60000
 # A rule gives each job its own topic, so that no cached answer hides a failure.
 RULE = {"settings": 'queues.rules = ["data/#=jobs"]', "intruder_filter": "$queue/jobs", "kind": "queue"}
 DIRECT = {"topic": "$queue/jobs", "intruder_filter": "$queue/jobs", "kind": "queue"}
@@ -33,54 +35,67 @@ class Row:
         vars(self).update(attributes)
         self.has_own_topics = "{" in self.topic
 
-    async def prepare(self, cell):
+    async def prepare(self, site):
         """Start what must exist before the broker."""
 
-    def make_hooks(self, cell):
+    def make_hooks(self, site):
         return []
 
-    def define(self, cell, broker):
+    def define(self, site, broker):
         """Add handlers to a broker that is about to start."""
 
-    async def run_program(self, cell, broker):
+    async def run_program(self, site, broker):
         """Run the part of the consumer that ends with this broker."""
 
-    async def consume(self, cell):
+    async def consume(self, site):
         """Run the part of the consumer that outlives each broker."""
 
-    def is_ready(self, cell):
+    def is_ready(self, site):
         return True
 
-    def pause(self, cell):
-        """Hold up a consumer that does not wait for the cell's gate."""
+    def link(self, site):
+        """Return the link between the broker and the consumer, if that is another process."""
+        return site.front
 
-    def poll(self, cell):
-        """Add to `cell.done`, for a consumer that does not call `cell.work`."""
+    def origin(self, site):
+        """Return the broker on which messages are published."""
+        return site.broker
+
+    def pause(self, site):
+        """Hold up a consumer that does not wait for the site's gate."""
+
+    def poll(self, site):
+        """Call `site.record`, for a consumer that does not call `site.work`."""
 
 
 class Mqtt(Row):
     is_clean = False
+    qos = 1
     clients = ()
 
-    async def consume(self, cell):
-        options = {"version": self.version, "is_clean": self.is_clean}
+    async def consume(self, site):
+        options = {"version": self.version, "qos": self.qos, "is_clean": self.is_clean}
         self.clients = [
-            Client(link, f"reader{number}", self.topic_filter, cell.work, **options)
-            for number, link in enumerate((cell.front, cell.back)[: self.members])
+            site.make_client(link, f"reader{number}", self.topic_filter, site.work, **options)
+            for number, link in enumerate((site.front, site.back)[: self.members])
         ]
         await asyncio.gather(*(each.run() for each in self.clients))
 
-    def is_ready(self, cell):
+    def is_ready(self, site):
         return self.clients and all(each.is_subscribed for each in self.clients)
 
 
 class Workers(Row):
-    async def work(self, cell, queues, inside=None):
+    async def work(self, site, queues, inside=None):
         async def run(name):
             async with queues.subscribe(name, "jobs", group="g" if self.members > 1 else "") as jobs:
                 async for job in jobs:
-                    await cell.work(job.message.payload, inside=inside)
-                    await job.ack()
+                    try:
+                        await site.work(job.message.payload, inside=inside)
+                    except Exception:  # as the guide to queues advises
+                        await (job.retry(delay=60) if job.redelivered < 5 else job.reject(requeue=False))
+                    else:
+                        await job.ack()
 
         workers = [asyncio.create_task(run(f"reader{number}")) for number in range(self.members)]
         try:
@@ -92,44 +107,50 @@ class Workers(Row):
 
 
 class EmbeddedWorkers(Workers):
-    async def run_program(self, cell, broker):
+    async def run_program(self, site, broker):
         with suppress(BrokerError):  # at a stop; the oracle notices an earlier end
-            await self.work(cell, broker.queues, inside=broker)
+            await self.work(site, broker.queues, inside=broker)
 
 
 class RemoteWorkers(Workers):
-    async def consume(self, cell):
-        async with RemoteQueues(cell.front.url, user_name="reader", keep_alive=60000) as queues:
-            await self.work(cell, queues)
+    async def consume(self, site):
+        options = {"keep_alive": LONG_KEEP_ALIVE} if site.has_jumping_clock else {}
+        async with RemoteQueues(site.front.url, user_name="reader", **options) as queues:
+            await self.work(site, queues)
 
 
 class Handler(Row):
     kind = "queue"
+    options = MappingProxyType({"concurrency": 1})
 
-    def define(self, cell, broker):
-        @broker.on("data/+", concurrency=1)
+    def define(self, site, broker):
+        @broker.on("data/+", **self.options)
         async def save(number: int):
-            await cell.work(number, inside=broker)
+            await site.work(number, inside=broker)
 
 
 class BatchHandler(Handler):
-    def define(self, cell, broker):
-        @broker.on("data/+", concurrency=1, batch=3)
+    options = MappingProxyType({"concurrency": 1, "batch": 3})
+
+    def define(self, site, broker):
+        @broker.on("data/+", **self.options)
         async def save(numbers: list[int]):
-            await cell.work(*numbers, inside=broker)
+            await site.work(*numbers, inside=broker)
 
 
 class RemoteHandler(Row):
     kind = "queue"
+    options = Handler.options
     has_started = False
 
-    async def consume(self, cell):
-        worker = RemoteBroker(cell.front.url, user_name="reader", grace_time=0.1)
-        worker._make_queues = partial(worker._make_queues, keep_alive=60000)  # the broker's clock jumps
+    async def consume(self, site):
+        worker = RemoteBroker(site.front.url, user_name="reader", grace_time=0.1)
+        if site.has_jumping_clock:
+            worker._make_queues = partial(worker._make_queues, keep_alive=LONG_KEEP_ALIVE)
 
-        @worker.on("data/+", concurrency=1)
+        @worker.on("data/+", **self.options)
         async def save(number: int):
-            await cell.work(number)
+            await site.work(number)
 
         try:
             await worker.start()
@@ -138,7 +159,7 @@ class RemoteHandler(Row):
         finally:
             await worker.stop()
 
-    def is_ready(self, cell):
+    def is_ready(self, site):
         return self.has_started
 
 
@@ -147,58 +168,95 @@ class Forward(Row):
 
     kind = "queue"
     settings = '[[forwards]]\nname = "history"\ntopic = "data/+"\nto = "sqlite:///rows.db"\ntable = "history"'
+    last_row = 0
 
-    def pause(self, cell):
+    def pause(self, site):
         async def unlock(database):
             with closing(database):
-                await cell.gate.wait()
+                await site.gate.wait()
 
-        database = sqlite3.connect(cell.folder / "rows.db", timeout=60)
+        database = sqlite3.connect(site.folder / "rows.db", timeout=60)
         database.execute("BEGIN IMMEDIATE")
-        cell.spawn(unlock(database))
+        site.spawn(unlock(database))
 
-    def poll(self, cell):
-        if (file := cell.folder / "rows.db").exists():
+    def poll(self, site):
+        if (file := site.folder / "rows.db").exists():
             with suppress(sqlite3.OperationalError), closing(sqlite3.connect(file, timeout=0)) as database:
-                cell.done.update(int(row[0]) for row in database.execute("SELECT payload FROM history"))
+                query = "SELECT rowid, payload FROM history WHERE rowid > ? ORDER BY rowid"
+                for row, payload in database.execute(query, [self.last_row]):
+                    self.last_row = row
+                    site.record([int(payload)])
+
+
+class Webhook(Row):
+    """Answers with the `status_code` of the site's error, or closes the connection if it has none."""
+
+    kind = "queue"
+
+    async def prepare(self, site):
+        async def receive(request):
+            try:
+                await site.work((await request.json())["payload"])
+            except Exception as error:
+                if not hasattr(error, "status_code"):
+                    request.transport.abort()
+                return web.Response(status=getattr(error, "status_code", 500))
+            return web.Response()
+
+        server = web.ServerRunner(web.Server(receive), shutdown_timeout=0.1)
+        await server.setup()
+        site.cleanup.push_async_callback(server.cleanup)
+        await web.TCPSite(server, "127.0.0.1", 0).start()
+        self._link = await site.add_link()
+        self._link.target = server.addresses[0][1]
+        url = f"http://127.0.0.1:{self._link.port}/"
+        self.settings = f'[[forwards]]\nname = "alarms"\ntopic = "data/+"\nto = "{url}"'
+
+    def link(self, site):
+        return self._link
 
 
 class Bridge(Row):
-    async def prepare(self, cell):
+    async def prepare(self, site):
         self.remote = Broker(listen="tcp://127.0.0.1:0")
         if self.direction == "out":
-            self._collect(cell, self.remote, None)
+            self._collect(site, self.remote, None)
         await self.remote.start()
-        cell.cleanup.push_async_callback(self.remote.stop)
-        link = await cell.add_link(cell.gate)
+        site.cleanup.push_async_callback(self.remote.stop)
+        link = self._link = await site.add_link(site.gate)
         link.target = port_of(self.remote)
         if self.direction == "in":
-            cell.publisher.link = await cell.add_link()
-            cell.publisher.link.target = link.target
-        self.settings = (
-            f'[[bridges]]\nname = "cloud"\naddress = "{link.url}"\nkeep_alive = 60000\n'
-            "retry_delay = 0.1\nmaximum_retry_delay = 0.2\n"
-            f'[[bridges.topics]]\nfilter = "data/#"\ndirection = "{self.direction}"'
-        )
+            site.publisher.link = await site.add_link()
+            site.publisher.link.target = link.target
+        self.settings = f'[[bridges]]\nname = "cloud"\naddress = "{link.url}"\n'
+        if site.has_jumping_clock:
+            self.settings += f"keep_alive = {LONG_KEEP_ALIVE}\nretry_delay = 0.1\nmaximum_retry_delay = 0.2\n"
+        self.settings += f'[[bridges.topics]]\nfilter = "data/#"\ndirection = "{self.direction}"'
 
-    def define(self, cell, broker):
+    def link(self, site):
+        return self._link
+
+    def origin(self, site):
+        return self.remote if self.direction == "in" else site.broker
+
+    def define(self, site, broker):
         if self.direction == "in":
-            self._collect(cell, broker, broker)
+            self._collect(site, broker, broker)
 
-    def _collect(self, cell, broker, inside):
+    def _collect(self, site, broker, inside):
         @broker.on("data/+")
         async def arrive(number: int):
-            await cell.work(number, inside=inside)
+            await site.work(number, inside=inside)
 
-    def is_ready(self, cell):
+    def is_ready(self, site):
         links = [each for name, each in self.remote.clients.items() if name != "publisher"]
         return any(self.direction == "out" or each.session.subscriptions for each in links)
 
 
 class BroadcastNode(Row):
-    async def run_program(self, cell, broker):
+    async def run_program(self, site, broker):
         async def apply(_, data):
-            await cell.work(data, inside=broker)
+            await site.work(data, inside=broker)
 
         with suppress(BrokerError):
             await broker.broadcast.follow("reader", apply)
@@ -212,18 +270,18 @@ class Cable(Row):
     position = None
     is_confirmed = False
 
-    async def consume(self, cell):
-        url = f"ws://127.0.0.1:{cell.web.port}/cable?username=reader"
+    async def consume(self, site):
+        url = f"ws://127.0.0.1:{site.web.port}/cable?username=reader"
         async with aiohttp.ClientSession() as http:
-            while await cell.gate.wait():
+            while await site.gate.wait():
                 with suppress(aiohttp.ClientError, OSError):
                     async with http.ws_connect(url, protocols=["actioncable-v1-ext-json"]) as socket:
-                        await self._read(cell, socket)
+                        await self._read(site, socket)
                 await asyncio.sleep(0.05)
 
-    async def _read(self, cell, socket):
+    async def _read(self, site, socket):
         async for frame in socket:
-            if frame.type is not aiohttp.WSMsgType.TEXT or not cell.gate.is_set():
+            if frame.type is not aiohttp.WSMsgType.TEXT or not site.gate.is_set():
                 return
             fields = frame.json()
             assert fields.get("type") not in ("reject_subscription", "reject_history"), fields
@@ -234,22 +292,22 @@ class Cable(Row):
                 history = {"history": {"streams": {self.topic: self.position}}} if self.position else {}
                 await socket.send_json({"command": "subscribe", "identifier": identifier, **history})
             elif "offset" in fields:
-                await cell.work(fields["message"])
+                await site.work(fields["message"])
                 self.position = {"offset": fields["offset"], "epoch": fields["epoch"]}
 
-    def is_ready(self, cell):
+    def is_ready(self, site):
         return self.is_confirmed
 
 
 class Log(Row):
-    def make_hooks(self, cell):
-        return [MessageLog(cell.folder / "log", fsync="ack")]
+    def make_hooks(self, site):
+        return [MessageLog(site.folder / "log", fsync="ack")]
 
-    def poll(self, cell):
-        for file in cell.folder.glob("log/**/kind=messages/**/*"):
+    def poll(self, site):
+        for file in site.folder.glob("log/**/kind=messages/**/*"):
             with suppress(OSError, EOFError):  # a folder, or a file that is being replaced
                 data = gzip.decompress(file.read_bytes()) if file.suffix == ".gz" else file.read_bytes()
-                cell.done.update(map(int, re.findall(rb'"t":"data/(\d+)"', data)))
+                site.record(map(int, re.findall(rb'"t":"data/(\d+)"', data)))
 
 
 SESSION = {"kind": "session", "window": 2}
@@ -269,6 +327,7 @@ ROWS = {
     "handler-batch": BatchHandler,
     "handler-remote": RemoteHandler,
     "forward": Forward,
+    "webhook": Webhook,
     "bridge-in": partial(Bridge, direction="in"),
     "bridge-out": partial(Bridge, direction="out"),
     "broadcast": partial(BroadcastNode, **BROADCAST),

@@ -1,6 +1,7 @@
 """A passing failure costs no message: every consumer meets every hook's outage, and restarts.
 
 `rows.py` has the consumers, `columns.py` the failures, and `cell.py` the one oracle.
+`make compare` plays generated sites with the same consumers, on the same `site.py`.
 """
 
 import ast
