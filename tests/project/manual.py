@@ -37,5 +37,17 @@ def blocks_under(path: Path, heading: str, language: str) -> list[str]:
     return _find_blocks(section(path, heading), language)
 
 
+def save_block(folder: Path, text: str) -> None:
+    """Save a block in the file that its first line names: `# NAME`, `# add to NAME` or `# extend in NAME`."""
+    if extension := re.match(r"# extend in (\S+)\n(.*\n)", text):
+        name, heading = extension.groups()
+        before, after = (folder / name).read_text().split(heading)
+        (folder / name).write_text(before + text + after)
+        return
+    is_addition, name = re.match(r"# (add to )?(\S+)\n", text).groups()
+    with open(folder / name, "a" if is_addition else "w") as file:
+        file.write(text)
+
+
 def _find_blocks(text: str, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", text, re.MULTILINE | re.DOTALL)

@@ -28,11 +28,11 @@ class Volume:
     def free_bytes(self) -> int:
         return shutil.disk_usage(self.outside).free
 
-    def fill(self) -> None:
-        """Take every free byte, as another program would."""
+    def fill(self, leave_bytes: int = 0) -> None:
+        """Take every free byte but *leave_bytes*, as another program would."""
         with (self.outside / "filler").open("ab", buffering=0) as file:
             try:
-                while True:
+                while not leave_bytes or self.free_bytes > leave_bytes:
                     file.write(bytes(1 << 16))
             except OSError as error:
                 if error.errno != errno.ENOSPC:
