@@ -37,7 +37,8 @@ def hash_harness():
     digest.update(str(sorted((each.name, each.version) for each in distributions())).encode())
     for path in (ROOT / "tests" / name for name in HARNESS):
         for file in sorted(path.glob("*.py")) if path.is_dir() else [path]:
-            digest.update(file.read_bytes())
+            if not file.name.startswith("test_"):
+                digest.update(file.read_bytes())
     return digest.hexdigest()
 
 
