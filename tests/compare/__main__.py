@@ -74,12 +74,12 @@ def summarize(counts, intended, seconds):
     for line, reason in intended.reasons.items():
         print(f"  {line}: {reason}{'' if line in intended.used else ' (not met in this run)'}")
     print(
-        f"\nSites: {counts['sites']}, installations: {counts['installations']}, seconds: {seconds:.0f}. "
-        f"Worse: {counts['worse']}, intended: {counts['intended']}, better: {counts['better']}, "
-        f"failing in both: {counts['failing']}, not confirmed by a replay: {counts['unconfirmed']}."
+        f"\nSites: {counts['sites']:d}, installations: {counts['installations']:d}, seconds: {seconds:.0f}. "
+        f"Worse: {counts['worse']:d}, intended: {counts['intended']:d}, better: {counts['better']:d}, "
+        f"failing in both: {counts['failing']:d}, not confirmed by a replay: {counts['unconfirmed']:d}."
     )
     if counts["unplayed"] > MAX_UNPLAYED_SHARE * (counts["sites"] + counts["installations"]):
-        raise CompareError(f"{counts['unplayed']} runs of the old version broke off; see its errors.log")
+        raise CompareError(f"{counts['unplayed']:d} runs of the old version broke off; see its errors.log")
     return int(counts["worse"] > 0)
 
 

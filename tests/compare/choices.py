@@ -52,7 +52,7 @@ CHOICES = {
     "call_seconds": {"0": 3, "0.1": 3, "2": 1},
     # Traffic
     "source": {"mqtt5": 3, "mqtt3": 3, "publish": 1, "publish-without-qos": 1},
-    "qos": {"1": 6, "2": 2, "0": 1},
+    "qos": {"1": 5, "2": 2, "0": 1, "mixed": 2},
     "topics": {"1": 3, "2": 1, "3": 2, "6": 2, "30": 1, "ever-new": 1},
     "heartbeat": {"no": 3, "yes": 1},
     "period": {"10": 2, "3": 2, "120": 1},
@@ -70,7 +70,7 @@ CHOICES = {
     "lasts": {"150": 3, "10": 1, "60": 2, "300": 3, "1200": 2, "3600": 1},
     "bad": {"none": 8, "one": 3, "every-tenth": 1, "run-of-30": 1, "run-of-100": 1, "one-topic": 1},
     "bad_as": {},
-    "uplink": {"steady": 5, "flapping": 1},
+    "uplink": {"steady": 4, "flapping": 1},
     "volume": {"roomy": 7, "nearly-full": 1, "full": 2},
     "restart": {"no": 5, "stop-during": 1, "kill-during": 2, "stop-after": 1, "kill-after": 1},
     "luck": dict.fromkeys(map(str, range(100)), 1),

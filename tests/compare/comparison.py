@@ -37,7 +37,10 @@ def find_changed_rights(old, new):
         {(label, right) for label, rights in each["rights"].items() for right in rights}
         for each in (old, new)
     )
-    return {("gains", *each) for each in after - before} | {("losses", *each) for each in before - after}
+    changes = {("gains", *each) for each in after - before} | {("losses", *each) for each in before - after}
+    if FIGURES["calls"].is_worse(old["calls"], new["calls"]):
+        changes.add(("calls", "", ""))
+    return changes
 
 
 class Comparison:
@@ -150,12 +153,12 @@ class Comparison:
             if shows_rights:
                 print(f"\n{each['name']}: {shlex.join(each['command'])}")
                 print_rights(new.get("rights", {}))
-            self._report_installation(source, each, new, changes)
+            self._report_installation(source, each, old, new, changes)
         if unstarted:
             print("\nThe old version does not start these, so they were not compared:")
             print(*(f"  {each[:160]}" for each in unstarted), sep="\n", flush=True)
 
-    def _report_installation(self, source, installation, new, changes):
+    def _report_installation(self, source, installation, old, new, changes):
         rights = defaultdict(list)
         for figure, label, right in sorted(changes, key=lambda each: (each[2] != "connect", each)):
             if not self.intended.excuses(figure, {"file": source, "client": label.partition(" ")[0]}):
@@ -167,6 +170,8 @@ class Comparison:
         for (figure, label), each in list(rights.items())[:MAX_SHOWN]:
             if figure == "start":
                 print("  start: it no longer starts:", *new["notes"])
+            elif figure == "calls":
+                print(f"  calls: {old['calls']} -> {new['calls']} calls to the login service")
             else:
                 print(f"  {figure}: {label}: {shorten(each)}")
         if len(rights) > MAX_SHOWN:

@@ -84,7 +84,7 @@ OWN_ROWS = {
 def make_row(site):
     row = (ROWS | OWN_ROWS)[site["consumer"]]()
     if site["consumer"].startswith("session"):
-        row.qos = max(1, int(site["qos"]))
+        row.qos = 2 if site["qos"] in ("2", "mixed") else 1
     if site["consumer"].startswith("group"):
         row.topic = "data/{}"
         row.has_own_topics = True

@@ -33,6 +33,7 @@ OUTSIDE_FOLDER = re.compile(r"[ =]/|[~$]\w*/(?<!\$SYS/)(?<!\$queue/)")
 USER = re.compile(r"^user (\S+)$|(?:user add|passwd \w+|init \S+\.json|-u) ([\w-]+)", re.MULTILINE)
 
 TOKEN_SECRET = "a key that only these probes sign with"
+LOGIN_PORT = 8999  # of the service that the probes run in place of the manual's callback
 WRITER = "writer"  # may publish everywhere, so that the rights to read show
 SAMPLE_ACL = "user ann\ntopic readwrite house/#\ntopic deny house/lock\n\npattern write devices/%u/#\n"
 ACL_SETTINGS = {
@@ -137,6 +138,7 @@ class Reader:
     def _keep_settings(self, block, place):
         block = re.sub(r'(file = ")/.*/', r"\1", block)
         block = re.sub("jwks_url = .*", f'secret = "{TOKEN_SECRET}"', block)
+        block = re.sub(r'(\[auth.http]\nurl = ")https://[^/]*', rf"\1http://127.0.0.1:{LOGIN_PORT}", block)
         command = ["pybroker", "-c", "settings.toml"]
         if not re.search(r"^listen = \[|\[\[listeners", block, re.MULTILINE):
             command += ["--listen", "tls://0.0.0.0:8883" if "client_ca" in block else "tcp://0.0.0.0:1883"]

@@ -11,6 +11,9 @@ class Figure(NamedTuple):
     slack: int = 0
     is_price: bool = False  # it may rise if more messages arrive in return
 
+    def is_worse(self, old, new):
+        return new > self.factor * old + self.slack
+
 
 FIGURES = {
     "errors": Figure("errors that ended a part of the site"),
@@ -20,7 +23,7 @@ FIGURES = {
     "refused": Figure("good messages that the publisher could not hand over"),
     "stuck": Figure("topics on which a new message does not arrive in the end"),
     "stale": Figure("topics on which the consumer ends with an old value"),
-    "retained": Figure("topics with an old retained value, or none"),
+    "retained": Figure("old or absent retained values, after a restart and in the end"),
     "live": Figure("QoS 0 messages lost between the publisher and a bystander", slack=4),
     "twice": Figure("messages that arrived twice at QoS 2"),
     "overtaken": Figure("messages that first arrived after a later one of their topic", 1.5, 3, True),
@@ -38,7 +41,7 @@ class Ledger:
         self.refused = set()
         self.dead = set()
         self.arrivals = []  # of numbers, with their times
-        self.retained = None  # the numbers that a new subscriber gets in the end
+        self.old_retained = 0
         self.live_sent = 0
         self.live_arrived = 0
         self.first_open = 0  # earlier messages are no longer awaited
@@ -57,6 +60,10 @@ class Ledger:
         last = self._find_last(found)
         return sum(last.get(topic, -1) < number for topic, number in self._find_last(sorted(wanted)).items())
 
+    def check_retained(self, numbers, acknowledged):
+        """Note which messages a subscriber has got that came after the *acknowledged* ones."""
+        self.old_retained += self._count_older(numbers, acknowledged)
+
     def count(self):
         story = self.story
         good = self._find_good()
@@ -74,7 +81,7 @@ class Ledger:
             "undelivered": len(good - first_times.keys()),
             "refused": len(good & self.refused),
             "stale": self._count_older([number for number, _ in arrivals], good & self.acknowledged),
-            "retained": 0 if self.retained is None else self._count_older(self.retained, self.acknowledged),
+            "retained": self.old_retained,
             "live": self.live_sent - self.live_arrived,
             "overtaken": self._count_overtaken(first_times),
             "twice": repeats * (story.site["qos"] == "2" and story.site["consumer"].startswith("session")),
@@ -101,7 +108,7 @@ def find_worse(old, new):
     return [
         name
         for name, figure in FIGURES.items()
-        if new[name] > figure.factor * old[name] + figure.slack and not (figure.is_price and delivers_more)
+        if figure.is_worse(old[name], new[name]) and not (figure.is_price and delivers_more)
     ]
 
 

@@ -6,6 +6,7 @@ import os
 import random
 import shutil
 import subprocess
+from contextlib import suppress
 
 from broker import BrokerError, MqttError
 from tests.compare.clock import CLOCK, OTHER_THREADS, pause
@@ -24,6 +25,7 @@ SMALL_LIMITS = {
 }
 FLAP_SECONDS = 7
 DOWN_SECONDS = 3  # of a restart
+VISIT_SECONDS = 2  # for a client to connect, subscribe and get what is retained
 PATIENCE_SECONDS = 2400  # after the last message, before anything counts as lost
 PROBE_SECONDS = 900
 MAX_PROBES = 30
@@ -42,7 +44,6 @@ class Play(Site):
         self.store = self.volume.folder / "broker.db"
         self._began = CLOCK.now
         self._is_up = asyncio.Event()
-        self._has_answer = asyncio.Event()
         self._program_messages = asyncio.Queue()
 
     @property
@@ -109,7 +110,7 @@ class Play(Site):
             if self._is_flooded():
                 break
         await self._wait_for_rest(PATIENCE_SECONDS)
-        self.ledger.retained = await self._read_retained() if self.choices["retain"] == "yes" else None
+        await self._check_retained()
         figures = self.ledger.count()
         figures["stuck"] = await self._count_stuck_topics()
         return figures | {"errors": len(self.faults), "notes": self.faults[:3]}
@@ -121,22 +122,18 @@ class Play(Site):
             subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", self.volume.folder], check=True)
         await self.open()
         self._is_up.set()
-        self.operator = await self._connect("operator", "live", self._note_live, qos=0)
+        self.operator = self.make_client(self.publisher.link, "operator", "live", self._note_live, qos=0)
+        self.spawn(self.operator.run())
         if self.choices["forgotten_session"] == "yes":
-            forgotten = await self._connect("forgotten", "data/#")
-            forgotten.task.cancel()
+            await self._visit(self.make_client(self.publisher.link, "forgotten", "data/#"))
         self.spawn(self._publish_as_program())
-        await pause(2)
+        await pause(VISIT_SECONDS)
         self._began = CLOCK.now
 
-    async def _connect(self, name, *arguments, **options):
-        client = self.make_client(self.publisher.link, name, *arguments, **options)
-        client.task = self.spawn(client.run())
-        for _ in range(600):
-            await pause(0.1)
-            if client.is_subscribed:
-                return client
-        raise AssertionError(f"the client {name} cannot subscribe")
+    async def _visit(self, client):
+        connection = self.spawn(client.run())
+        await pause(VISIT_SECONDS)
+        connection.cancel()
 
     async def _take_step(self, seconds):
         self.row.poll(self)
@@ -144,18 +141,21 @@ class Play(Site):
         await self.operator.send("command", b"on", qos=0)
         await self.publisher.send("live", b"on", qos=0)
         await pause(0.01)
-        self._has_answer.clear()
+        self.publisher.has_answer.clear()
         self._send(self.story.add_step(seconds))
         is_restart = self.story.is_first_step(seconds, self.story.restart_seconds)
-        is_flap = self.choices["uplink"] == "flapping" and random.Random(seconds).random() < 0.2
+        is_flap = self.story.is_flapping(seconds)
         if is_restart or is_flap:  # the worst moment is just after an acknowledgement
-            await asyncio.wait([self.spawn(self._has_answer.wait())], timeout=1)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await self.publisher.has_answer.wait()
         if is_restart:
             self._is_up.clear()
             await self.stop(kill=self.choices["restart"].startswith("kill"))
             await pause(DOWN_SECONDS)
             await self.start()
             self._is_up.set()
+            await self._check_retained()
         elif is_flap:
             self.publisher.link.cut()
 
@@ -194,7 +194,7 @@ class Play(Site):
         """Return the arguments of both kinds of `publish`."""
         options = {"retain": self.choices["retain"] == "yes"}
         if self.choices["source"] != "publish-without-qos":
-            options["qos"] = int(self.choices["qos"])
+            options["qos"] = self.story.choose_qos(reading.number)
         if self.choices["expiry"] == "yes":
             options["properties"] = {"message_expiry_interval": 86400}
         return (self.row.topic.format(reading.topic), self._make_payload(reading.number)), options
@@ -219,7 +219,7 @@ class Play(Site):
                 self._note_answer(reading, options, is_accepted=is_accepted)
 
     def _note_answer(self, reading, options, *, is_accepted):
-        self._has_answer.set()
+        self.publisher.has_answer.set()
         if not is_accepted:
             self.ledger.refused.add(reading.number)
         elif options.get("qos"):
@@ -245,16 +245,17 @@ class Play(Site):
             if before != (before := (len(dict(self.ledger.arrivals)), len(self.ledger.dead))):
                 deadline = self.seconds + patience_seconds
 
-    async def _read_retained(self):
+    async def _check_retained(self):
         numbers = []
 
         async def note(payload):
             numbers.append(int(payload))
 
-        viewer = await self._connect("viewer", "data/#", note, is_clean=True)
-        await pause(10)
-        viewer.task.cancel()
-        return numbers
+        if self.choices["retain"] == "yes":
+            acknowledged = set(self.ledger.acknowledged)
+            viewer = self.make_client(self.publisher.link, "viewer", "data/#", note, is_clean=True)
+            await self._visit(viewer)
+            self.ledger.check_retained(numbers, acknowledged)
 
     async def _count_stuck_topics(self):
         """Send one more good message on each topic, and count those that do not arrive."""

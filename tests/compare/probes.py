@@ -9,33 +9,37 @@ import base64
 import http.client
 import io
 import itertools
+import json
 import os
 import re
 import socket
 import ssl
 import tarfile
+import threading
 from collections import defaultdict
 from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple
 
 import jwt
 from websockets.exceptions import WebSocketException
 from websockets.sync.client import connect
 
-from tests.compare.installations import TOKEN_SECRET, find_users
+from tests.compare.installations import LOGIN_PORT, TOKEN_SECRET, find_users
 from tests.compare.programs import PASSWORD, Program
 from tests.conformance import wire
 
 WAIT_SECONDS = 20
 MAX_USERS = 6
 MAX_TOPICS = 24
+RECONNECTIONS = 200
 FAILURES = (OSError, WebSocketException, http.client.HTTPException)
 ORIGINS = {"this machine": "127.0", "another machine": "198.18"}  # the beginnings of their addresses
 HTTP_PATHS = ("/api/v1/status", "/api/v1/clients", "/metrics")
 TOPIC = re.compile(r"""(?<![\w/:.-])[$%{]?[\w{}.+-]+(?:/(?:[\w%+#{}.-]+)?)+(?=["'\s])""")
 COMMON_TOPICS = ("other/topic", "$SYS/broker/version", "$queue/jobs")
 SPECIAL_FILTERS = ("$queue/jobs", "$share/workers/$queue/jobs", "$share/group/other/topic")
-TOKEN_RULES = [{"permission": "allow", "action": "all", "topic": "other/#"}]
+LOGIN_RULES = [{"permission": "allow", "action": "all", "topic": "other/#"}]
 
 
 class Login(NamedTuple):
@@ -43,6 +47,23 @@ class Login(NamedTuple):
     user_name: str | None = None
     password: str | None = None
     has_certificate: bool = False
+
+
+class LoginService(BaseHTTPRequestHandler):
+    """Gives ann permissions, and admits the other users of the installation without any."""
+
+    calls = 0
+
+    def do_POST(self):
+        LoginService.calls += 1
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        is_known = request["username"] != "stranger" and request["password"] == PASSWORD
+        answer = {"result": "allow" if is_known else "deny"}
+        body = json.dumps(answer | ({"acl": LOGIN_RULES} if request["username"] == "ann" else {})).encode()
+        self.send_response_only(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
 
 
 def list_logins(installation, folder):
@@ -61,7 +82,7 @@ def list_logins(installation, folder):
         claims = {"sub": "ann", "exp": 2**32, "iss": "https://login.example.org", "aud": "mqtt"}
         for label, more in {
             "token": {},
-            "token-with-acl": {"acl": TOKEN_RULES},
+            "token-with-acl": {"acl": LOGIN_RULES},
             "expired": {"exp": 1},
         }.items():
             logins.append(Login(label, "ann", jwt.encode(claims | more, TOKEN_SECRET)))
@@ -88,8 +109,8 @@ class Listener:
         self._counter = itertools.count(257)
         self.is_tls = self.is_websocket = self.is_http = False
 
-    def open(self, origin="this machine", *, has_certificate=False):
-        source = "{}.{}.{}".format(ORIGINS[origin], *divmod(next(self._counter), 256))
+    def open(self, origin="this machine", *, has_certificate=False, host_number=None):
+        source = "{}.{}.{}".format(ORIGINS[origin], *divmod(host_number or next(self._counter), 256))
         line = socket.create_connection((self.host, self.port), WAIT_SECONDS, (source, 0))
         line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if not self.is_tls:
@@ -192,6 +213,16 @@ def admit(listener, logins):
     return list(visitors.values())
 
 
+def reconnect_often(listener):
+    """Act as a device that connects for each reading."""
+    for _ in range(RECONNECTIONS):
+        with suppress(*FAILURES), listener.open(host_number=2) as line:
+            line.sendall(wire.connect("sleeper", user_name="ann", password=PASSWORD.encode()))
+            line.recv(1 << 16)
+            line.sendall(wire.disconnect())
+            line.recv(1)
+
+
 def try_topics(program, visitors, topics):
     plain = [topic for topic in topics if not topic.startswith("$queue")]
     for visitor, topic_filter in itertools.product(visitors, ["#", *plain]):
@@ -223,6 +254,8 @@ def probe(folder, installation):
     [home] = folder.iterdir()
     program = Program(home, installation["command"])
     addresses = program.wait_until_idle()
+    service = ThreadingHTTPServer(("127.0.0.1", LOGIN_PORT), LoginService)
+    threading.Thread(target=service.serve_forever, daemon=True).start()
     rights = defaultdict(set)
     visitors = []
     logins = list_logins(installation, home)
@@ -236,11 +269,14 @@ def probe(folder, installation):
                         rights[f"anonymous over HTTP from {origin} on {port}"].add(f"get {path}")
         else:
             visitors += admit(listener, logins)
+            if LoginService.calls:
+                reconnect_often(listener)
     users = list(dict.fromkeys(each.user_name for each in logins[2:] if each.user_name))
     rights |= try_topics(program, visitors, list_topics(installation["text"], users[:3]))
     has_started = bool(addresses) and program.wait(os.WNOHANG) is None
     return {
         "has_started": has_started,
+        "calls": LoginService.calls,
         "rights": {label: sorted(each) for label, each in rights.items()},
         "notes": [] if has_started else program.output.strip().splitlines()[-1:],
     }

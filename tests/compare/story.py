@@ -66,6 +66,12 @@ class Story:
             self.add(HEARTBEAT, seconds)
         return self.readings[first:]
 
+    def choose_qos(self, number):
+        return int(3 * self._roll("qos", number) if self.site["qos"] == "mixed" else self.site["qos"])
+
+    def is_flapping(self, seconds):
+        return self.site["uplink"] == "flapping" and self._roll("flap", seconds) < 0.2
+
     def _choose_topic(self, index):
         return f"t{index}" + (f"-{len(self.readings)}" if self.site["topics"] == "ever-new" else "")
 

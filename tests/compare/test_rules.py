@@ -61,9 +61,6 @@ def test_mistake_in_a_site_is_named(text, message):
         ([0, 1], {"acknowledged": {0, 1}, "refused": {2}}, {"undelivered": 1, "refused": 1}),
         ([0, 2, 1], {}, {"overtaken": 1, "stale": 1}),
         ([0, 1, 2, 0], {}, {"repeats": 1, "stale": 1}),
-        ([0, 1, 2], {"retained": [1]}, {"retained": 1}),
-        ([0, 1, 2], {"retained": []}, {"retained": 1}),
-        ([0, 1, 2], {"retained": [2]}, {}),
     ],
 )
 def test_figures_of_three_good_messages_and_a_bad_one(arrivals, others, figures):
@@ -75,6 +72,16 @@ def test_figures_of_three_good_messages_and_a_bad_one(arrivals, others, figures)
     ledger.arrivals = [(number, 1) for number in arrivals]
     vars(ledger).update({"acknowledged": {0, 1, 2}} | others)
     assert {name: value for name, value in ledger.count().items() if value} == {"good": 3} | figures
+
+
+@pytest.mark.parametrize(("found", "old"), [([], 1), ([0], 1), ([1], 0), ([2], 0)])
+def test_retained_value_may_be_newer_than_the_acknowledged_one(found, old):
+    story = Story(choices.parse(""))
+    for _ in range(3):
+        story.add("tank", 0)
+    ledger = Ledger(story)
+    ledger.check_retained(found, acknowledged={0, 1})
+    assert ledger.count()["retained"] == old
 
 
 @pytest.mark.parametrize(

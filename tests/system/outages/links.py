@@ -84,6 +84,7 @@ class Client:
         self.link = link
         self.name = name
         self.is_subscribed = False
+        self.has_answer = asyncio.Event()  # set at each answer, also in the middle of a QoS 2 exchange
         self._topic_filter = topic_filter
         self._work = work
         self._retry_seconds = retry_seconds
@@ -161,6 +162,7 @@ class Client:
     def _take_answer(self, packet):
         code = max([packet.reason_code or 0, *packet.reason_codes])
         answer = self._answers[packet.packet_id]
+        self.has_answer.set()
         if packet.name == "PUBREC" and code < 0x80:
             self._unanswered[packet.packet_id] = wire.pubrel(packet.packet_id, version=self._version)
             self._write(self._unanswered[packet.packet_id])
