@@ -18,7 +18,7 @@ class Figure(NamedTuple):
 FIGURES = {
     "errors": Figure("errors that ended a part of the site"),
     "lost": Figure("acknowledged good messages that never arrived"),
-    "missing": Figure("of the lost messages are not even dead letters"),
+    "missing": Figure("lost messages that are not even dead letters"),
     "undelivered": Figure("good messages that never arrived, acknowledged or not", slack=3),
     "refused": Figure("good messages that the publisher could not hand over"),
     "stuck": Figure("topics on which a new message does not arrive in the end"),
