@@ -72,7 +72,7 @@ def summarize(counts, intended, seconds):
     if intended.reasons:
         print("\nIntended differences:")
     for line, reason in intended.reasons.items():
-        print(f"  {line}: {reason}{'' if line in intended.used else ' (not met in this run)'}")
+        print(f"  {line}: {reason}{'' if line in intended.used else ' (not needed in this run)'}")
     print(
         f"\nSites: {counts['sites']:d}, installations: {counts['installations']:d}, seconds: {seconds:.0f}. "
         f"Worse: {counts['worse']:d}, intended: {counts['intended']:d}, better: {counts['better']:d}, "
