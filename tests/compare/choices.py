@@ -147,7 +147,10 @@ def check_choice(name, value, consumers=CONSUMERS):
         raise ValueError(f"unknown choice {name!r}; the choices are {', '.join(CHOICES)}")
     values = dict.fromkeys(each for consumer in consumers for each in list_values(name, consumer))
     if value not in values:
-        raise ValueError(f"{name} cannot be {value!r}; its values are {', '.join(values)}")
+        subject = (
+            f" for consumer={consumers[0]}" if len(consumers) == 1 and name in ("outage", "bad_as") else ""
+        )
+        raise ValueError(f"{name} cannot be {value!r}{subject}; its values are {', '.join(values)}")
 
 
 def parse(text):

@@ -9,6 +9,8 @@ from tests.compare.ledger import FAILURES, FIGURES, find_worse, has_failed
 
 SOURCES = ("README.md", "docs/**/*.md", "examples/*.py", "examples/*/*.py")
 MAX_SHOWN = 6  # clients of an installation, and rights of a client
+RIGHTS_LEGEND = """These are the clients that the new version admits.
+`subscribe` lists the filters that it accepts, and `read` the topics that it then delivers."""
 
 
 def shorten(items):
@@ -76,12 +78,13 @@ class Comparison:
         for site, ((old, new), worse) in zip(sites, played, strict=True):
             self.counts.update(sites=1, unplayed="good" not in old, better=bool(find_worse(new, old)))
             if not self._report_site(site, old, new, worse) and has_failed(old) and has_failed(new):
-                failing.append((site, new))
+                failing.append((site, old, new))
         self.counts["failing"] = len(failing)
         if failing:
             print("\nBoth versions lose or stick at these sites, which SITE replays too:")
-        for site, new in sorted(failing, key=lambda each: describe(each[0])):
-            figures = [f"{name} {new[name]}" for name in (*FAILURES, "missing") if new.get(name)]
+        for site, old, new in sorted(failing, key=lambda each: describe(each[0])):
+            names = [name for name in (*FAILURES, "missing") if new.get(name)]
+            figures = [f"{name} {old.get(name, 0)} -> {new[name]}" for name in names]
             print(f"  {', '.join(figures + new['notes'][:1])}: {describe(site)}")
 
     def _report_site(self, site, old, new, worse):
@@ -140,6 +143,8 @@ class Comparison:
             return self._confirm(lane, find_changed_rights, "probe", installation=pair[1])
 
         print("\nStarting the old version's programs and files on both versions.", flush=True)
+        if shows_rights:
+            print(RIGHTS_LEGEND)
         pairs = []
         unstarted = []
         for source, result in zip(sources, self.lanes.map(prepare, sources), strict=True):

@@ -18,7 +18,7 @@ class Figure(NamedTuple):
 FIGURES = {
     "errors": Figure("errors that ended a part of the site"),
     "lost": Figure("acknowledged good messages that never arrived"),
-    "missing": Figure("lost messages that are not even dead letters"),
+    "missing": Figure("lost messages that are no dead letters, and do not wait on a stuck topic"),
     "undelivered": Figure("good messages that never arrived, acknowledged or not", slack=3),
     "refused": Figure("good messages that the publisher could not hand over"),
     "stuck": Figure("topics on which a new message does not arrive in the end"),
@@ -64,7 +64,7 @@ class Ledger:
         """Note which messages a subscriber has got that came after the *acknowledged* ones."""
         self.old_retained += self._count_older(numbers, acknowledged)
 
-    def count(self):
+    def count(self, stuck_topics=()):
         story = self.story
         good = self._find_good()
         arrivals = [(number, seconds) for number, seconds in self.arrivals if number in good]
@@ -72,14 +72,20 @@ class Ledger:
         for number, seconds in arrivals:
             first_times.setdefault(number, seconds)
         lost = (good & self.acknowledged) - first_times.keys()
+        last = self._find_last(sorted(first_times))
+        topics = {number: story.readings[number].topic for number in lost}
+        waiting = {
+            each for each, topic in topics.items() if topic in stuck_topics and each > last.get(topic, -1)
+        }
         delays = [when - max(story.ends, story.readings[each].seconds) for each, when in first_times.items()]
         repeats = len(arrivals) - len(first_times)
         return {
             "good": len(good),
             "lost": len(lost),
-            "missing": len(lost - self.dead),
+            "missing": len(lost - self.dead - waiting),
             "undelivered": len(good - first_times.keys()),
             "refused": len(good & self.refused),
+            "stuck": len(stuck_topics),
             "stale": self._count_older([number for number, _ in arrivals], good & self.acknowledged),
             "retained": self.old_retained,
             "live": self.live_sent - self.live_arrived,

@@ -1,6 +1,7 @@
 """Play one site against the broker that this process has imported, in simulated time."""
 
 import asyncio
+import copy
 import logging
 import os
 import random
@@ -111,8 +112,8 @@ class Play(Site):
                 break
         await self._wait_for_rest(PATIENCE_SECONDS)
         await self._check_retained()
-        figures = self.ledger.count()
-        figures["stuck"] = await self._count_stuck_topics()
+        before_probes = copy.deepcopy(self.ledger)
+        figures = before_probes.count(await self._find_stuck_topics())
         return figures | {"errors": len(self.faults), "notes": self.faults[:3]}
 
     async def _set_up(self):
@@ -257,14 +258,15 @@ class Play(Site):
             await self._visit(viewer)
             self.ledger.check_retained(numbers, acknowledged)
 
-    async def _count_stuck_topics(self):
-        """Send one more good message on each topic, and count those that do not arrive."""
+    async def _find_stuck_topics(self):
+        """Send one more good message on each topic, and return the topics on which it does not arrive."""
         topics = list(dict.fromkeys(each.topic for each in self.story.readings))[:MAX_PROBES]
         self.ledger.first_open = len(self.story.readings)
         probes = [self.story.add(topic, self.seconds) for topic in topics]
         self._send(probes)
         await self._wait_for_rest(PROBE_SECONDS)
-        return len({each.number for each in probes} - {number for number, _ in self.ledger.arrivals})
+        arrived = dict(self.ledger.arrivals)
+        return {each.topic for each in probes if each.number not in arrived}
 
 
 def play(folder, site, log=None):

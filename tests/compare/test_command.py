@@ -135,12 +135,17 @@ def test_client_that_is_no_longer_admitted_is_printed(compare, faulty):
     assert "losses: ada" not in output
 
 
-def test_version_that_cannot_run_is_an_error(compare, faulty):
-    (faulty / "broker/__init__.py").write_text("import no_such_module")
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [("broker/__init__.py", "import no_such_module"), ("broker/forwards/webhook.py", "def f(:")],
+)
+def test_version_that_cannot_run_is_an_error(compare, faulty, file, text):
+    (faulty / file).write_text(text)
     status, output = compare("--new", faulty, "--sites", "1")
     assert status == 2
     assert "the new version cannot run" in output
-    assert "no_such_module" in output
+    assert text in output
+    assert str(faulty / file) in output
 
 
 @pytest.mark.parametrize(

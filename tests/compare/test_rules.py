@@ -42,7 +42,10 @@ def test_printed_site_is_the_site_that_was_played():
     [
         ("topic=3", "unknown choice 'topic'; the choices are consumer, "),
         ("consumer=hook", "consumer cannot be 'hook'; its values are handler, "),
-        ("consumer=session outage=503", "outage cannot be '503'; its values are none, cut, "),
+        (
+            "consumer=session outage=503",
+            "outage cannot be '503' for consumer=session; its values are none, cut, ",
+        ),
         ("retain", "retain cannot be ''; its values are no, yes"),
     ],
 )
@@ -72,6 +75,17 @@ def test_figures_of_three_good_messages_and_a_bad_one(arrivals, others, figures)
     ledger.arrivals = [(number, 1) for number in arrivals]
     vars(ledger).update({"acknowledged": {0, 1, 2}} | others)
     assert {name: value for name, value in ledger.count().items() if value} == {"good": 3} | figures
+
+
+def test_messages_that_wait_on_a_stuck_topic_do_not_hide_a_loss():
+    story = Story(choices.parse(""))
+    ledger = Ledger(story)
+    ledger.acknowledged = {story.add("tank", 0).number for _ in range(5)}
+    ledger.arrivals = [(1, 1)]
+    stuck = ledger.count({"tank"})
+    assert (stuck["lost"], stuck["missing"], stuck["stuck"]) == (4, 1, 1)
+    ledger.arrivals = [(1, 1), (4, 1)]
+    assert find_worse(stuck | {"errors": 0}, ledger.count() | {"errors": 0}) == ["missing"]
 
 
 @pytest.mark.parametrize(("found", "old"), [([], 1), ([0], 1), ([1], 0), ([2], 0)])

@@ -95,7 +95,8 @@ class Lane:
             return json.loads(worker.stdout.readline())
         except (OSError, ValueError):
             lines = (version.tree / "errors.log").read_text().splitlines()[-10:]
-            raise CompareError("\n".join([f"the {version.tree.name} version cannot run:", *lines])) from None
+            text = "\n".join([f"the {version.tree.name} version cannot run:", *lines])
+            raise CompareError(text.replace(str(version.packages), str(version.files))) from None
 
     def _start(self, version, kind):
         command = ["taskset", "--cpu-list", str(self._core), "unshare", "--map-root-user", "--mount", "--net"]

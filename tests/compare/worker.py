@@ -34,9 +34,13 @@ def import_broker(packages):
     package = import_module("broker")
     assert Path(package.__file__).is_relative_to(packages), f"{packages} has no package `broker`"
     for module in pkgutil.walk_packages(package.__path__, "broker.", onerror=lambda _: None):
-        with suppress(Exception):  # a job that needs the module reports the error
+        try:
             if not module.name.endswith("__main__"):
                 import_module(module.name)
+        except SyntaxError:
+            raise
+        except Exception:
+            continue  # a job that needs the module reports the error
 
 
 def run_in_child(job, output):
