@@ -157,7 +157,7 @@ def add_forward_service(core: Core, config: Config, host: Router) -> None:
     if not any(isinstance(each, ForwardService) for each in services):
         is_started = next(each for each in services if isinstance(each, Listeners)).is_started
         queues = next(each for each in services if isinstance(each, QueueService)).handler_queues
-        services.insert(-1, ForwardService(core, host, queues.describe_forward, is_started))
+        services.insert(-1, ForwardService(core, host, queues, is_started))
 
 
 def add_bridge_service(core: Core, config: Config) -> None:

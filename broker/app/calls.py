@@ -11,6 +11,7 @@ from typing import Any
 
 from broker.app.application import Application
 from broker.app.conversion import InvalidValue
+from broker.app.failures import RejectedByOperator, describe_error
 from broker.app.handler import Handler
 from broker.app.loops import MAX_HOPS, count_hops, current_call
 from broker.app.middleware import SKIPPED, Around, Call
@@ -21,9 +22,9 @@ from broker.app.sessions import Delivery, WorkerLink
 from broker.app.threads import HandlerThreads
 from broker.app.timers import Timers
 from broker.app.turns import Lane
-from broker.errors import DestinationRejected, Reject, Unavailable
+from broker.errors import Reject, Unavailable
 from broker.packet.message import Message
-from broker.queues.handlers.reports import WorkerReport
+from broker.queues.handlers.reports import REJECTED_BY_OPERATOR, WorkerReport
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.misspellings import advise_user_name
 from broker.runtime.outages import unwrap_group
@@ -73,7 +74,6 @@ class Calls:
         self._is_ending = is_ending
         self._warnings = LogLimiter(log)
         self.worked_at = 0.0  # when the latest call that succeeded began
-        self.last_rejectable_offset = 0  # up to here, an operator has made a destination's refusals final
         self.threads = HandlerThreads(f"handler-{handler.name}")
 
     async def handle(self, items: list[Item], is_probe: bool) -> None:
@@ -84,7 +84,7 @@ class Calls:
             if lane in blocked:
                 continue
             try:
-                entries.append(self.prepare(lane, delivery))
+                entries.append(self._prepare(lane, delivery))
             except Exception as error:
                 if lane.deliveries[0] is not delivery:  # it has its turn after those before it
                     blocked.add(lane)
@@ -96,7 +96,7 @@ class Calls:
         if entries:
             await self._attempt(entries, is_probe)
 
-    def prepare(self, lane: Lane, delivery: Delivery) -> Entry:
+    def _prepare(self, lane: Lane, delivery: Delivery) -> Entry:
         if count_hops(delivery.message) >= MAX_HOPS:
             raise Reject(f"a loop: handlers have published {MAX_HOPS} messages in a row to their own topics")
         message = delivery.message.copy()
@@ -104,17 +104,26 @@ class Calls:
 
     async def _attempt(self, entries: list[Entry], is_probe: bool) -> None:
         schedule = self._schedule
-        started_at = monotonic()
-        result, error = await self.try_call(entries)
+        result, error = await self._try_call(entries)
         if error is None:
             if is_probe and result is not SKIPPED:
                 schedule.outage.end()
             await self.finish(entries, result)
             return
         lanes = list(dict.fromkeys(entry.lane for entry in entries))
-        await self._policy.handle_failure(self, Failure(lanes, len(entries), error, started_at))
+        await self._policy.handle_failure(self, Failure(lanes, len(entries), error))
 
-    async def try_call(self, entries: list[Entry]) -> tuple[Any, BaseException | None]:
+    async def try_alone(
+        self, lane: Lane, delivery: Delivery
+    ) -> tuple[Entry | None, Any, BaseException | None]:
+        """Return the entry, the result and the error of one message. One that does not fit has no entry."""
+        try:
+            entry = self._prepare(lane, delivery)
+        except Exception as error:
+            return None, None, error
+        return entry, *await self._try_call([entry])
+
+    async def _try_call(self, entries: list[Entry]) -> tuple[Any, BaseException | None]:
         try:
             return await self._call(entries), None
         except (KeyboardInterrupt, GeneratorExit):
@@ -123,13 +132,18 @@ class Calls:
             if self._is_ending() and isinstance(error, asyncio.CancelledError):
                 raise
             self._reporter.pending.failures += 1
-            if is_rejectable(error) and any(
-                0 < entry.delivery.offset <= self.last_rejectable_offset for entry in entries
-            ):
-                return None, DestinationRejected(str(error))
             cause = unwrap_group(error)
             advise_user_name(cause)
-            return None, cause
+            return None, self._apply_rejection([entry.delivery for entry in entries], cause)
+
+    def _apply_rejection(self, deliveries: list[Delivery], error: BaseException) -> BaseException:
+        """Return a Reject in place of *error*, if an operator has given up one of these messages."""
+        if isinstance(error, asyncio.CancelledError) and any(each.is_recalled for each in deliveries):
+            return RejectedByOperator(deliveries[0].error or REJECTED_BY_OPERATOR)  # its call was hanging
+        last_offset = self._schedule.last_rejectable_offset
+        if any(0 < each.offset <= last_offset for each in deliveries) and is_rejectable(error):
+            return RejectedByOperator(describe_error(error))
+        return error
 
     async def _call(self, entries: list[Entry]) -> Any:
         handler = self._handler
@@ -189,7 +203,7 @@ class Calls:
     async def finish(self, entries: list[Entry], result: Any) -> None:
         if result is SKIPPED:
             for entry in entries:
-                self.skip(entry.lane)
+                self._skip(entry.lane)
             return
         if result is not None and not self._handler.options.batch:
             await self._answer(entries[0].message, result)
@@ -197,7 +211,7 @@ class Calls:
             entry.delivery.ack()
         self._schedule.record_success([entry.lane for entry in entries])
 
-    def skip(self, lane: Lane) -> None:
+    def _skip(self, lane: Lane) -> None:
         """Finish the lane's first message. That is no success, because the function has not run."""
         lane.deliveries[0].ack()
         self._schedule.remove_first(lane)
@@ -205,7 +219,11 @@ class Calls:
     async def _refuse(self, lane: Lane, error: Exception) -> None:
         """Judge a lane's first message, for which the function cannot be called."""
         is_new = not lane.has_failed and self._handler.middleware()
-        if not (is_new and isinstance(error, InvalidValue) and await self._show_unfit(lane, error)):
+        if is_new and isinstance(error, InvalidValue) and await self._show_unfit(lane, error):
+            return
+        if self._apply_rejection([lane.deliveries[0]], error) is not error:
+            self._policy.give_up(lane, error)
+        else:
             await self._policy.handle_unfit(self, lane, error)
 
     async def _show_unfit(self, lane: Lane, error: InvalidValue) -> bool:
@@ -230,7 +248,7 @@ class Calls:
                 raise
             return False
         if result is SKIPPED:
-            self.skip(lane)
+            self._skip(lane)
         return result is SKIPPED
 
     async def _answer(self, request: Message, result: Any) -> None:

@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import logging
-import traceback
 from collections.abc import Callable
 
 from broker.app.conversion import InvalidValue
 from broker.app.turns import Lane
 from broker.errors import DestinationRefused, Reject, Unavailable
-from broker.queues.handlers.reports import printable
+from broker.queues.handlers.reports import describe_exception, printable
 from broker.runtime.diagnostics import LogLimiter, quote
 
 log = logging.getLogger("broker.handlers")
 
 
+class RejectedByOperator(Reject):
+    """Its text describes the error of the message's last call."""
+
+
 def describe_error(error: BaseException) -> str:
+    if isinstance(error, RejectedByOperator):
+        return str(error)
     if isinstance(error, InvalidValue):
         return printable(f"invalid message: {error}")
-    text = "".join(traceback.format_exception_only(error)).removeprefix("broker.errors.")
-    return printable(" ".join(text.split()))
+    return describe_exception(error)
 
 
 def quote_topic(lane: Lane) -> str:
@@ -64,6 +68,8 @@ class FailureLog:
         topic = quote_topic(lane)
         if isinstance(error, DestinationRefused):
             self._report_refusal(lane, error, "%s has a dead letter on %s%s")
+        elif isinstance(error, RejectedByOperator):
+            self._report_refusal(lane, error, "an operator has made %s give up the message on %s%s")
         elif isinstance(error, InvalidValue):
             self.notify(lane, error)
             text = "the message on %s does not fit handler %s, and is a dead letter: %s"

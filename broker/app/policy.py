@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import OrderedDict
 from functools import partial
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
 from broker.app.conversion import InvalidValue
@@ -16,6 +17,7 @@ from broker.app.sessions import Delivery
 from broker.app.turns import Lane
 from broker.errors import Reject, Unavailable
 from broker.packet.message import Message
+from broker.queues.handlers.reports import HOLDUP_SECONDS
 
 WAIT_REMEDY = (
     'to set such messages aside, remove on_failure="wait"; or run the `pybroker ctl dead ... --reject` '
@@ -35,13 +37,11 @@ class Caller(Protocol):
 
     worked_at: float
 
-    def prepare(self, lane: Lane, delivery: Delivery) -> Entry: ...
-
-    async def try_call(self, entries: list[Entry]) -> tuple[Any, BaseException | None]: ...
+    async def try_alone(
+        self, lane: Lane, delivery: Delivery
+    ) -> tuple[Entry | None, Any, BaseException | None]: ...
 
     async def finish(self, entries: list[Entry], result: Any) -> None: ...
-
-    def skip(self, lane: Lane) -> None: ...
 
 
 class Failure(NamedTuple):
@@ -50,7 +50,6 @@ class Failure(NamedTuple):
     lanes: list[Lane]
     message_count: int
     error: BaseException
-    started_at: float  # in real time
 
 
 class Holdup(NamedTuple):
@@ -66,7 +65,6 @@ class FailurePolicy(LaneObserver, ABC):
         self._log = log
         self._schedule = schedule
         self._timers = schedule.timers
-        self._problem = ""  # why a lane was last stalled
 
     @abstractmethod
     async def handle_failure(self, calls: Caller, failure: Failure) -> None: ...
@@ -80,21 +78,44 @@ class FailurePolicy(LaneObserver, ABC):
         self._log.report_dead_letter(lane, error, self._handler.options.attempts)
         self._schedule.reject_first(lane, describe_error(error))
 
+    def end_rest(self, lane: Lane) -> None:
+        if lane in self._timers:
+            self._timers.cancel(lane)
+            self._schedule.wake(lane)
+
     def find_holdup(self) -> Holdup | None:
-        """Return the entry for the problem list, if messages wait for a dependency or for a fix."""
-        return Holdup(self._problem) if self._schedule.outage.is_confirmed else None
+        """Return the entry for the problem list, if messages wait for a dependency or for a retry.
+
+        It names the longest wait. During an outage, that is the longest with the outage's present error.
+        """
+        schedule = self._schedule
+        failed = schedule.list_failed()
+        stalled = [lane for lane in failed if lane.is_stalled and schedule.outage.is_confirmed]
+        lanes = [lane for lane in stalled if lane.error_type is schedule.outage_type] or stalled or failed
+        if (lane := min(lanes, key=attrgetter("failing_since"), default=None)) is None:
+            return None
+        first = lane.deliveries[0]
+        if stalled:
+            return Holdup(self._describe_outage(lane), first.offset)
+        if self._timers.clock() - lane.failing_since < HOLDUP_SECONDS:
+            return None
+        text = f"handler {self._handler.name} retries a message, and its topic waits: {first.error}"
+        return Holdup(text, first.offset)
+
+    def find_searched_offset(self) -> int:
+        """Return a waiting message if all that the worker holds behind it have failed too, or else 0."""
+        return 0
 
     # ---- for subclasses
+
+    def _describe_outage(self, lane: Lane) -> str:
+        error = lane.deliveries[0].error
+        return f"handler {self._handler.name} keeps its messages until an outage ends: {error}"
 
     def _shrink_batches(self, failure: Failure, is_outage: bool) -> None:
         may_be_too_large = is_outage or isinstance(failure.error, TimeoutError)
         if may_be_too_large and self._schedule.batch.record_outage(failure.message_count, failure.error):
             self._log.report_smaller_batches(failure.message_count)
-
-    def _report_outage(self, lane: Lane, error: BaseException) -> None:
-        name = self._handler.name
-        self._problem = f"handler {name} keeps its messages until an outage ends: {describe_error(error)}"
-        self._log.report_outage(lane, error)
 
 
 class StatedPolicy(FailurePolicy):
@@ -120,7 +141,7 @@ class StatedPolicy(FailurePolicy):
             self.give_up(lane, error)
         elif isinstance(error, Unavailable):
             self._schedule.stall(lane, error)
-            self._report_outage(lane, error)
+            self._log.report_outage(lane, error)
         else:
             lane.attempts += 1
             self._handle_attempt(lane, error)
@@ -135,7 +156,7 @@ class DeadLetterPolicy(StatedPolicy):
         if isinstance(error, InvalidValue) or lane.attempts >= attempts:
             self.give_up(lane, error)
         else:
-            self._schedule.rest(lane)
+            self._schedule.rest(lane, error)
             self._log.report_retry(lane, error, attempts)
 
     def release(self, lane: Lane) -> None:
@@ -151,9 +172,8 @@ class WaitPolicy(StatedPolicy):
         self._waiting: OrderedDict[Lane, None] = OrderedDict()  # the longest wait comes first
 
     def _handle_attempt(self, lane: Lane, error: BaseException) -> None:
-        lane.deliveries[0].error = describe_error(error)
         self._waiting[lane] = None
-        self._schedule.rest(lane)
+        self._schedule.rest(lane, error)
         self._log.report_problem(lane, error, f"{self._describe(lane)}; {WAIT_REMEDY}")
 
     def _describe(self, lane: Lane) -> str:
@@ -172,11 +192,9 @@ class WaitPolicy(StatedPolicy):
 
     def release(self, lane: Lane) -> None:
         self._retries.release(lane)
-        self.record_recall(lane)  # one may have come during the call
 
-    def record_recall(self, lane: Lane) -> None:
-        if lane.is_resting and lane.deliveries[0].is_recalled:
-            self._retries.wake_now(lane)
+    def end_rest(self, lane: Lane) -> None:
+        self._retries.wake_now(lane)
 
     def forget(self, lane: Lane) -> None:
         self._waiting.pop(lane, None)

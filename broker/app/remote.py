@@ -33,7 +33,7 @@ from broker.errors import BrokerError
 from broker.packet.message import Message
 from broker.packet.packets import Properties
 from broker.queues.handlers.names import SHARED, handler_log_name
-from broker.queues.handlers.reports import WorkerReport
+from broker.queues.handlers.reports import MAX_REPORTED_QUEUES, WorkerReport, queue_key
 from broker.queues.remote import RemoteQueues
 from broker.runtime.payloads import Payload
 from broker.runtime.threads import (
@@ -188,7 +188,11 @@ class RemoteBroker(Router):
     def _describe(self, handler: Handler) -> WorkerReport:
         self._log_name(handler)  # raises ValueError if the service makes it too long
         origin = "" if self._service or handler.options.name else handler.function.origin
-        return handler.describe(self._application.filters_of(handler.name), origin)
+        report = handler.describe(self._application.filters_of(handler.name), origin)
+        report.service = self._service
+        if len(handlers := tuple(self._application.handlers.values())) <= MAX_REPORTED_QUEUES:
+            report.queues = [queue_key(self._log_name(each)) for each in handlers]
+        return report
 
     def _add(self, handler: Handler) -> None:
         runners = self._runners

@@ -20,6 +20,7 @@ from broker.app.schedule import Item, Schedule
 from broker.app.timers import Timers
 from broker.config.schema import Default
 from broker.errors import BrokerError
+from broker.queues.handlers.reports import HANGING_SECONDS
 from broker.queues.storage.lanes import UNORDERED
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import cancel_and_wait, fail, resolve, start_task
@@ -29,7 +30,6 @@ from broker.runtime.timing import monotonic, sleep
 log = logging.getLogger("broker.handlers")
 
 RESUBSCRIBE_SECONDS = 2.0
-HANGING_SECONDS = 60.0
 LAST_REPORT_SECONDS = 1.0
 COLLECT = "collect"
 POLICIES: dict[str, Callable[[Handler, FailureLog, Schedule], FailurePolicy]] = {
@@ -104,12 +104,6 @@ class Runner:
         """Start a batch that is waiting for more messages."""
         self._start_calls(has_collected=True)
 
-    def reject_refused(self, last_offset: int) -> None:
-        """Try the stalled messages again, and give up each up to this offset that its destination refuses."""
-        self._calls.last_rejectable_offset = last_offset
-        self.schedule.outage.end()
-        self._start_calls()
-
     def pause(self) -> None:
         self._is_paused = True
 
@@ -149,6 +143,8 @@ class Runner:
                 while deliveries := await session.receive():
                     for delivery in deliveries:
                         self.schedule.add(delivery)
+                    if self._hanging:
+                        self._cancel_recalled()
                     self._has_work.set()
                     self._start_calls()
                 return
@@ -224,6 +220,13 @@ class Runner:
             self.schedule.outage.repeat_probe()
         self._start_calls(has_collected=_has_leftovers(running))
 
+    def _cancel_recalled(self) -> None:
+        """End each hanging call that has a message which an operator has rejected."""
+        for running in self._hanging:
+            task = self._running[running]
+            if not task.cancelling() and any(delivery.is_recalled for _, delivery in running.items):
+                task.cancel()
+
     # ---- watching
 
     async def _watch(self) -> None:
@@ -243,11 +246,14 @@ class Runner:
                 self._warnings.log(
                     logging.WARNING, "hanging", running.items[0][0].name, "%s", self._describe(running)
                 )
-        problem = self._describe(next(iter(self._hanging))) if self._hanging else ""
-        holdup = self._policy.find_holdup() or Holdup(problem)
+        holdup = self._policy.find_holdup() or Holdup("")
+        if (hanging := next(iter(self._hanging), None)) and not self.schedule.outage.is_confirmed:
+            holdup = Holdup(self._describe(hanging), hanging.items[0][1].offset)
         self._reporter.pending.problem = holdup.problem
         self._reporter.pending.waiting_offset = holdup.offset
+        self._reporter.pending.searched_offset = self._policy.find_searched_offset()
         if self._hanging:
+            self._cancel_recalled()
             self._start_calls()
         await self._reporter.send()
 

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from itertools import islice
 
 from broker.app.batch_size import BatchSize
+from broker.app.failures import describe_error
 from broker.app.handler import Handler
 from broker.app.outage import Outage
 from broker.app.sessions import Delivery
@@ -40,8 +41,8 @@ class LaneObserver:
     def record_arrival(self, lane: Lane, is_new: bool) -> None:
         """Note that the lane has got a message."""
 
-    def record_recall(self, lane: Lane) -> None:
-        """Note that the broker has recalled a message of the lane."""
+    def end_rest(self, lane: Lane) -> None:
+        """Wake the lane now, if it has been released and is resting."""
 
     def record_success(self, lanes: list[Lane]) -> None:
         """Note a successful call, before its messages leave their lanes."""
@@ -64,6 +65,8 @@ class Schedule:
         self.outage = Outage(self._ready, timers, self.retry_delay, on_ready)
         self.batch = BatchSize(options.batch or 1)
         self.observer = LaneObserver()
+        self.outage_type: type[BaseException] | None = None  # of the latest error that has stalled a lane
+        self.last_rejectable_offset = 0  # up to here, an operator has made the next failure final
 
     @property
     def has_ready(self) -> bool:
@@ -79,12 +82,19 @@ class Schedule:
     def deliveries(self) -> list[Delivery]:
         return [delivery for lane in self._lanes.values() for delivery in lane.deliveries]
 
+    def list_failed(self) -> list[Lane]:
+        """Return the lanes whose first message has failed."""
+        return [lane for lane in self._lanes.values() if lane.has_failed and lane.deliveries[0].error]
+
     def add(self, delivery: Delivery) -> None:
         order = self._options.order
         name = str(delivery.message.id) if order == (UNORDERED,) else lane_name(delivery.message, order)
         lane = self._lanes.get(name)
         if delivery.is_recall:
-            self._recall(lane, delivery.offset)
+            if delivery.last_rejectable_offset:
+                self._retry_all(delivery.last_rejectable_offset)
+            elif lane is not None:
+                self._recall(lane, delivery.offset)
             delivery.ack()
             return
         is_new = lane is None
@@ -96,14 +106,28 @@ class Schedule:
         if is_new:
             self._ready.add(lane)
 
-    def _recall(self, lane: Lane | None, offset: int) -> None:
-        """Have a message rejected at its next turn. A call that is running may still succeed."""
-        if lane is not None:
-            for delivery in lane.deliveries:
-                if delivery.offset == offset:
-                    delivery.is_recalled = True
-                    self.observer.record_recall(lane)
-                    return
+    def _recall(self, lane: Lane, offset: int) -> None:
+        """Have a message rejected now, or else at its turn. A call that is running may still succeed."""
+        for delivery in lane.deliveries:
+            if delivery.offset == offset:
+                delivery.is_recalled = True
+                self._reject_recalled(lane)
+                return
+
+    def _reject_recalled(self, lane: Lane) -> None:
+        if not lane.deliveries[0].is_recalled:
+            return
+        self.observer.end_rest(lane)
+        if lane in self.outage:
+            self.outage.free([lane])
+        if lane in self._ready and lane.deliveries[0].discard_if_unwanted():
+            self.remove_first(lane)
+
+    def _retry_all(self, last_rejectable_offset: int) -> None:
+        self.last_rejectable_offset = last_rejectable_offset
+        for lane in self.list_failed():
+            self.observer.end_rest(lane)
+        self.outage.end()
 
     def take(self) -> list[Item]:
         """Return the messages of the next call, if any. Pass each of their lanes to `release` afterwards.
@@ -147,6 +171,8 @@ class Schedule:
             self._ready.add(lane)
         self.outage.release(lane)
         self.observer.release(lane)
+        if lane.has_failed:  # a recall may have come during the call
+            self._reject_recalled(lane)
 
     def wake(self, lane: Lane) -> None:
         """End the rest of a lane that has been released."""
@@ -193,14 +219,17 @@ class Schedule:
             for index, lane in enumerate(lanes):
                 lane.group = halves[2 * index // len(lanes)]
 
-    def rest(self, lane: Lane) -> None:
+    def rest(self, lane: Lane, error: BaseException) -> None:
         """Let the lane's first message wait for a retry, in a call of its own."""
+        lane.deliveries[0].error = describe_error(error)
         lane.is_resting = True
         lane.is_stalled = False
         lane.isolate(1)
 
     def stall(self, lane: Lane, error: BaseException) -> None:
         """Let the lane wait for the end of an outage."""
+        lane.deliveries[0].error = describe_error(error)
+        lane.error_type = self.outage_type = type(error)
         lane.is_resting = False
         lane.is_stalled = True
         if isinstance(error, Unavailable) and error.stops_all:

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from broker.app.application import Application
 from broker.core.service import Service, SettingsChange
-from broker.errors import BrokerError, NotFound
-from broker.queues.handlers.names import EMBEDDED, SHARED, forward_name, handler_log_name
+from broker.errors import BrokerError
+from broker.queues.handlers.names import EMBEDDED, SHARED, handler_log_name
 from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
 from broker.runtime.threads import call_in_loop, runs_in_other_thread, submit, wait_for_result
@@ -136,16 +136,6 @@ class HandlerService(Service):
                 await self._runners.settle(config.capacity.grace_time + SUBSCRIBE_SECONDS)
 
         return SettingsChange(lambda: None, finish)
-
-    def reject_refused(self, log_name: str) -> None:
-        """Have a forward give up the waiting messages that its destination refuses. Raise NotFound."""
-        backlog = self._queues.logs.get(log_name) if forward_name(log_name) else None
-        for runner in self.runners:
-            if backlog is not None and self.log_name(runner.handler) == log_name and runner.schedule.size:
-                runner.reject_refused(backlog.newest)
-                return
-        queue = log_name.removeprefix(QUEUE)
-        raise NotFound(f"nothing waits to be rejected: no running forward holds messages of {queue!r}")
 
     def leftovers(self) -> Iterator[str]:
         for log_name in sorted(self._removed):

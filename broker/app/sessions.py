@@ -11,7 +11,7 @@ from typing import Protocol
 
 from broker.embedding.program import AddedProperty
 from broker.packet.message import Arrival, Message
-from broker.queues.handlers.reports import CROWDING, RECALL, WorkerReport
+from broker.queues.handlers.reports import CROWDING, RECALL, REJECT_UP_TO, REJECTED_BY_OPERATOR, WorkerReport
 
 PRIVATE_FIELDS = frozenset({"sender-qos", "sender-retain", "may-share", "microseconds", CROWDING})
 
@@ -56,8 +56,9 @@ class Delivery(ABC):
         self.is_crowding = CROWDING in fields
         self.was_announced = False  # as a suspect, in a batch
         self.is_recall = RECALL in fields  # only asks the worker to reject the message with this offset
+        self.last_rejectable_offset = int(fields.get(REJECT_UP_TO, 0))  # or each that fails, up to this one
         self.is_recalled = False
-        self.error = ""  # of its latest call, for the dead letter after a recall
+        self.error = ""  # of its latest call
         identity = fields.get("message-id")
         if identity is None:
             identity = f"{fields['epoch']}-{self.offset}" if self.offset else os.urandom(12).hex()
@@ -82,7 +83,7 @@ class Delivery(ABC):
     def discard_if_unwanted(self) -> bool:
         """Return True, and settle the message, if it is recalled or outdated."""
         if self.is_recalled:
-            self.reject(self.error or "rejected by an operator")
+            self.reject(self.error or REJECTED_BY_OPERATOR)
         return self.is_recalled or self.discard_if_outdated()
 
     @abstractmethod

@@ -32,6 +32,7 @@ class Lane:
     is_stalled: bool = False
     has_failed: bool = False
     failing_since: float = 0.0
+    error_type: type[BaseException] | None = None
     tried_alone_at: float = -inf
 
     def record_failure(self, now: float) -> None:
@@ -70,6 +71,9 @@ class Turns:
 
     def __bool__(self) -> bool:
         return bool(self._groups)
+
+    def __contains__(self, lane: Lane) -> bool:
+        return lane in self._order or lane in self._groups.get(lane.group, ())
 
     def add(self, lane: Lane) -> None:
         group = lane if lane.is_stalled else lane.group  # a probe goes alone

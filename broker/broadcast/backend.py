@@ -44,7 +44,7 @@ class FeedBacklog:
 
     mark: int
     oldest: int
-    """The first number that the node can still get, or `newest + 1` if the queue is empty."""
+    """The first number that the node has not missed, or `newest + 1` if the queue is empty."""
     newest: int
     """Below *mark* only if the counter and all stored numbers are."""
     unread: Sequence[int]
@@ -73,6 +73,15 @@ class Feed(Protocol):
     async def read(self, number: int) -> bytes | None:
         """Confirm the lock and return a message of the backlog, or None if it has been deleted."""
 
+    async def list_later(self, number: int, limit: int) -> list[int]:
+        """Return some of the numbers that the node gets after this one, or none without dead letters."""
+
+    async def read_later(self, number: int) -> bytes | None:
+        """Return such a message, or None if it has been deleted."""
+
+    async def set_aside(self, error: str) -> bool:
+        """Make a dead letter of the message that was read last. Return False if there are no dead letters."""
+
     async def write_mark(self, number: int) -> bool:
         """Store the mark. Return False if something else has changed it since `poll`."""
 
@@ -93,6 +102,9 @@ class Backend(Protocol):
     def feed(self, node: str) -> Feed: ...
 
     async def inventory(self) -> Inventory: ...
+
+    async def count_excess(self, inventory: Inventory) -> int:
+        """Return how many of the oldest messages must go although a node has not read them."""
 
     async def delete(self, numbers: Sequence[int]) -> None:
         """Delete *numbers*, which are the oldest stored ones."""

@@ -15,6 +15,7 @@ from broker.broadcast.backend import (
     ReceiverActive,
     Start,
 )
+from broker.broadcast.log import BroadcastLog
 from broker.config.broadcast import QUEUE_NAME
 from broker.errors import LeaseLost, SessionActive, StoreUnavailable
 from broker.queues.api import Queues
@@ -27,8 +28,9 @@ PUBLISHER_ID = "$local/broadcast"
 class EmbeddedBackend:
     """Implements Backend."""
 
-    def __init__(self, queues: Queues) -> None:
+    def __init__(self, queues: Queues, log: BroadcastLog) -> None:
         self._queues = queues
+        self._log = log
 
     async def open(self) -> None:
         """The broker opens the store."""
@@ -41,7 +43,7 @@ class EmbeddedBackend:
             yield (await self._queues.publish(PUBLISHER_ID, QUEUE_NAME, message))[QUEUE_NAME]
 
     def feed(self, node: str) -> Feed:
-        return EmbeddedFeed(self._queues, node)
+        return EmbeddedFeed(self._queues, self._log, node)
 
     async def inventory(self) -> Inventory:
         clients = await self._queues.list_clients(QUEUE_NAME)
@@ -50,6 +52,9 @@ class EmbeddedBackend:
         return Inventory(
             numbers.stop - 1, numbers, marks, {client.name for client in clients if client.active}
         )
+
+    async def count_excess(self, inventory: Inventory) -> int:
+        return await self._log.count_excess()
 
     async def delete(self, numbers: Sequence[int]) -> None:
         await self._queues.trim(QUEUE_NAME, before=numbers[-1] + 1)
@@ -62,8 +67,9 @@ class EmbeddedBackend:
 class EmbeddedFeed:
     """Implements Feed with a queue session, so each backlog holds the one message in flight."""
 
-    def __init__(self, queues: Queues, node: str) -> None:
+    def __init__(self, queues: Queues, log: BroadcastLog, node: str) -> None:
         self._queues = queues
+        self._log = log
         self._node = node
         self._mark = 0
         self._session: QueueSession | None = None
@@ -89,17 +95,37 @@ class EmbeddedFeed:
             if self._delivery is None:
                 raise BrokerStopped
             stored = await _stored_numbers(self._queues)
-        number = self._delivery.index
-        # The queue has passed over any earlier numbers, which were deleted, have expired or are damaged.
-        return FeedBacklog(self._mark, number, max(stored.stop - 1, number), [number])
+            number = self._delivery.index
+            # The queue has passed over any earlier numbers, which were deleted, have expired or are damaged.
+            has_missed = number > self._mark + 1 and await self._log.has_missed(
+                self._node, self._mark, number
+            )
+        oldest = number if has_missed else min(number, self._mark + 1)
+        return FeedBacklog(self._mark, oldest, max(stored.stop - 1, number), [number])
 
     async def read(self, number: int) -> bytes | None:
         assert self._delivery is not None
         return self._delivery.message.payload
 
-    async def write_mark(self, number: int) -> bool:
+    async def list_later(self, number: int, limit: int) -> list[int]:
+        with _translate_errors(self._node):
+            return await self._log.list_later(self._node, number, limit)
+
+    async def read_later(self, number: int) -> bytes | None:
+        with _translate_errors(self._node):
+            return await self._log.read(number)
+
+    async def set_aside(self, error: str) -> bool:
         assert self._delivery is not None
-        if number == self._delivery.index:  # otherwise this is a reset, and the cursor has restarted already
+        self._delivery._assignment.error = error
+        with _translate_errors(self._node):
+            await self._delivery.reject(requeue=False)
+        self._delivery = None  # the cursor moves once the dead letter is stored
+        return True
+
+    async def write_mark(self, number: int) -> bool:
+        # With another number, this is a reset, and the cursor has restarted already.
+        if self._delivery is not None and number == self._delivery.index:
             with _translate_errors(self._node):
                 await self._delivery.ack(durable=True)
             self._delivery = None

@@ -38,8 +38,9 @@ class BroadcastQueue:
     def __init__(self, backend: Backend, settings: Broadcast) -> None:
         self._backend = backend
         self._settings = settings
+        self._receivers: set[Receiver] = set()
         self.skipped = 0
-        """The number of messages that `follow` marked as read although their handler failed."""
+        """The number of messages that `follow` has passed although their handler failed."""
 
     @classmethod
     def consul(
@@ -113,8 +114,9 @@ class BroadcastQueue:
         Run until cancelled, until the broker stops, or for *count* messages. *start* applies to a node
         without a mark. Raise ReceiverActive if the node's lock is still taken after *wait* seconds.
 
-        If the handler raises, *on_error* retries the message, skips it, or stops by re-raising. With
-        *maximum_attempts*, a retried message is skipped after that many calls. `on_gap(first, last)` reports
+        If the handler raises, *on_error* retries the message, skips it, or stops by re-raising. A retried
+        message becomes a dead letter if the handler raises Reject, or succeeds with a later message. With
+        *maximum_attempts*, it is skipped after that many calls instead. `on_gap(first, last)` reports
         unread numbers that are gone, and `on_reset(mark, counter)` a queue that is behind the mark.
         Callbacks may be async.
         """
@@ -138,7 +140,11 @@ class BroadcastQueue:
             wait=wait,
             remaining=count,
         )
-        await receiver.run(start)
+        self._receivers.add(receiver)
+        try:
+            await receiver.run(start)
+        finally:
+            self._receivers.discard(receiver)
 
     def _count_skip(self) -> None:
         self.skipped += 1
@@ -161,14 +167,17 @@ class BroadcastQueue:
         """Delete old messages and return how many. The newest message always stays.
 
         Delete those that every node has read, except the newest *keep*, and all but the newest
-        *maximum_messages*, read or not. A large *keep* raises the default of *maximum_messages*.
+        *maximum_messages*, read or not. A large *keep* raises `broadcast.maximum_messages`. Without either
+        maximum, the broker keeps unread messages up to `queues.maximum_bytes`. Consul then keeps all for a
+        node that is receiving, and 10,000 for any other.
         """
-        if maximum_messages is None:
+        if maximum_messages is None and self._settings.maximum_messages:
             maximum_messages = max(self._settings.maximum_messages, keep or 0)
         if keep is None:
             keep = self._settings.keep
         _check_minimum("keep", keep, 0)
-        _check_minimum("maximum_messages", maximum_messages, 1)
+        if maximum_messages is not None:
+            _check_minimum("maximum_messages", maximum_messages, 1)
         inventory = await self._backend.inventory()
         if not inventory.counter:  # nothing was published, so any numbered keys are another program's
             return 0
@@ -179,7 +188,11 @@ class BroadcastQueue:
             mark = inventory.marks.get(node, 0)
             # A mark beyond the newest number predates a reset, so that node will read everything.
             deletable = min(deletable, bisect_right(numbers, mark) if mark <= newest else 0)
-        count = max(deletable, len(numbers) - maximum_messages, 0)
+        if maximum_messages is None:
+            excess = min(await self._backend.count_excess(inventory), len(numbers) - max(keep, 1))
+        else:
+            excess = len(numbers) - maximum_messages
+        count = max(deletable, excess, 0)
         if count:
             await self._backend.delete(numbers[:count])
         return count

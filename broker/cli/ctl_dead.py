@@ -28,7 +28,7 @@ def add_actions(add_action: AddAction, table: Table) -> None:
         "--reject",
         metavar="INDEX|all",
         type=index_or_all,
-        help="give up a handler's waiting message, or all that a forward's destination refuses",
+        help="give up a message that waits for a retry, or all that fail once more",
     )
     add("--delete", action="store_true", help="delete all of them")
     add("--limit", metavar="N", type=index_or_all, default=0, help="list only this many")
@@ -62,7 +62,8 @@ def _reject(broker: AdminClient, args: argparse.Namespace) -> Output:
     result = broker.call("POST", path, {"index": args.reject})
     if not args.reject:
         return result, [
-            f"{args.queue} tries each waiting message once more; those that are refused become dead letters"
+            f"{args.queue} tries each waiting message once more; those that fail become dead letters",
+            "those that fail on a connection, a lock or the like keep waiting; reject them by their index",
         ]
     if result["rejected"]:
         return result, [f"moved message {args.reject} to the dead letters of {args.queue}"]
@@ -84,7 +85,12 @@ def _dead(table: Table, broker: AdminClient, args: argparse.Namespace) -> Output
         return result, [f"deleted {_count_letters(result['deleted'])} of {args.queue}"]
     if args.retry is not None:
         result = broker.call("POST", path, {"index": args.retry, "consumer": args.consumer})
-        return result, [f"moved {_count_letters(result['retried'])} back to {args.queue}"]
+        lines = [f"moved {_count_letters(result['retried'])} back to {args.queue}"]
+        if result["retried"]:
+            lines.append(
+                "newer messages of those topics may have been handled since, and these come after them"
+            )
+        return result, lines
     selected = (each for each in broker.items(path) if args.consumer in ("", each["consumer"]))
     letters = list(islice(selected, args.limit or None))
     columns = list(COLUMNS)

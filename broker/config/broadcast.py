@@ -17,5 +17,6 @@ class Broadcast(Section):
     """ClientIDs that may publish to the queue. If empty, every client may."""
     keep: Annotated[int, Between(0, 1_000_000_000)] = 1000
     """Number of recent messages to keep after every node has read them."""
-    maximum_messages: Annotated[int, Between(1, 1_000_000_000)] = 10_000
-    """Number of messages above which the oldest are deleted, even if a node has not read them."""
+    maximum_messages: Annotated[int, Between(0, 1_000_000_000)] = 0
+    """Number of messages above which the oldest are deleted, even if a node has not read them.
+    With 0, `queues.maximum_bytes` is the limit instead."""

@@ -12,6 +12,7 @@ from typing import Any
 
 from broker.app.application import Router
 from broker.config.forward import HANDLER_PREFIX, Forward
+from broker.core.forward_backlog import ForwardQueues
 from broker.errors import ConfigError, Reject, TopicFilterInvalid
 from broker.forwards.values import is_text, to_text
 from broker.outgoing.secrets import hide
@@ -39,6 +40,7 @@ class Destination(ABC):
     No error or text of a destination contains a secret, or has a cause that could.
 
     Attributes:
+        queues: Keeps its notes, once the forward runs.
         router: Has the forward's handler.
         saved: The messages that the destination has taken.
         skipped: The messages that had nothing to save.
@@ -60,6 +62,7 @@ class Destination(ABC):
     def __init__(self, forward: Forward, secret: str) -> None:
         self.forward = forward
         self.secret = secret
+        self.queues: ForwardQueues | None = None
         self.router = Router()
         self.saved = 0
         self.skipped = 0

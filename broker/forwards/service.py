@@ -14,7 +14,7 @@ from broker.app.application import Router
 from broker.config import Config, Forward
 from broker.config.forward import resolve_destination
 from broker.config.urls import sqlite_path
-from broker.core.forward_backlog import ForwardBacklog
+from broker.core.forward_backlog import ForwardQueues
 from broker.core.service import Problem, Service, SettingsChange
 from broker.core.slices import Step
 from broker.core.state import Core
@@ -35,11 +35,9 @@ GROWTH_SAMPLES = 600  # one for each sweep
 class ForwardService(Service):
     """Includes the router of each destination in *host* while that runs. Raises ConfigError."""
 
-    def __init__(
-        self, core: Core, host: Router, read_backlog: Callable[[str, float], ForwardBacklog], is_started: bool
-    ) -> None:
+    def __init__(self, core: Core, host: Router, queues: ForwardQueues, is_started: bool) -> None:
         self._core = core
-        self._read_backlog = read_backlog
+        self._queues = queues
         self._clock = core.clock
         self._host = host
         self._is_started = is_started
@@ -104,6 +102,7 @@ class ForwardService(Service):
             self._samples.pop(destination, None)
         for destination in added:
             destination.is_closed = False
+            destination.queues = self._queues
             self._host.include(destination.router)
             self._included.append(destination)
             self._begin_inspection(destination)
@@ -171,7 +170,7 @@ class ForwardService(Service):
     def statuses(self) -> Iterator[Status]:
         now = self._clock()
         for destination in self._included:
-            backlog = self._read_backlog(destination.forward.name, now)
+            backlog = self._queues.describe_forward(destination.forward.name, now)
             since, share = next(iter(self._samples.get(destination, ())), (now, 0.0))
             yield Status(destination, backlog, (backlog.share - share) / (now - since) if now > since else 0)
 

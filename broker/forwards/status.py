@@ -52,6 +52,11 @@ class Status(NamedTuple):
         backlog = self.backlog
         if outage := self.outage:
             parts = [f"the forward {name} is failing: {outage}", *self._describe_backlog()]
+            if waiting := backlog.longest_wait:
+                parts.append(
+                    f"the message on {quote(waiting.topic_name)} has waited longest, and "
+                    f"`pybroker ctl dead {name} --reject {waiting.offset}` makes it a dead letter"
+                )
             if self.destination.is_refusal and outage == self.destination.failure:
                 command = f"pybroker ctl dead {name} --reject all"
                 remedy = f"make dead letters of the refused messages with `{command}`"

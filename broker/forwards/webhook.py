@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 from base64 import b64encode
+from contextlib import suppress
 
 from broker.config.forward import Forward
-from broker.errors import DestinationSuspected, Reject, Unavailable
+from broker.errors import DestinationInDoubt, DestinationSuspected, MqttError, Reject, Unavailable
 from broker.forwards.answers import Answer
 from broker.forwards.body import Body
 from broker.forwards.destination import Destination
@@ -17,9 +19,11 @@ from broker.web.json_text import dump, is_json
 
 UNCLEAR_STATUSES = (302, 303)  # from login pages, but also from some receivers that have stored the message
 MAX_302_SECONDS = 24 * 3600.0  # ends the repeats if a receiver has begun to store and then redirect
+SUCCESS_NOTE = "accepted_by"  # a digest of the URL that has accepted a message
 REJECTION_STATUSES = (400, 422)  # by which a receiver says that it will never accept the message
 # All requests have the same URL and headers, so these statuses say nothing against a message.
-OUTAGE_STATUSES = (401, 403, 404, 405, 407, 408, 410, 421, 425, 429)
+OUTAGE_STATUSES = (401, 405, 407, 408, 421, 425, 429, 502, 503)
+DOUBTFUL_STATUSES = (403, 404, 410)  # like 500, they can concern the receiver, or just one message
 PAUSE_STATUSES = (401, 407, 429)  # trying other topics would only make it worse
 
 
@@ -36,6 +40,7 @@ class Webhook(Destination):
         )
         body = Body(forward, secret)
         self._encode = body.encode if forward.body else encode_message
+        self._receiver = hashlib.sha256(forward.to.encode()).hexdigest()[:8]
         self._has_succeeded = False
         self._redirected_at: float | None = None  # the first 302 or 303 since the latest success
         self.skip_empty_calls(body.sources.read)
@@ -64,12 +69,23 @@ class Webhook(Destination):
         with self.record_call(1):
             body = self._encode(forwarded_message)
             await self._endpoint.post(body, {"Idempotency-Key": forwarded_message.id}, self._judge)
+        if not self._has_succeeded:
+            await self._note_success()
+
+    async def _note_success(self) -> None:
+        with suppress(MqttError):  # the next success tries again
+            if self.queues is not None and not self._has_ever_succeeded():
+                await self.queues.write_forward_note(self.forward.name, SUCCESS_NOTE, self._receiver)
+            self._has_succeeded = True
+
+    def _has_ever_succeeded(self) -> bool:
+        stored = self.queues and self.queues.read_forward_note(self.forward.name, SUCCESS_NOTE)
+        return self._has_succeeded or stored == self._receiver
 
     def _judge(self, answer: Answer) -> None:
         may_be_echo = "ok" in self.forward.body
         if not self._is_done(answer.status) or (answer.denies_success and not may_be_echo):
             raise self._failure(answer)
-        self._has_succeeded = True
         self._redirected_at = None
 
     def _is_done(self, status: int) -> bool:
@@ -88,8 +104,9 @@ class Webhook(Destination):
             return DestinationSuspected(text)
         if status in UNCLEAR_STATUSES:
             return self._judge_redirect(text)
-        if 400 <= status < 500 and status not in OUTAGE_STATUSES:
-            return DestinationSuspected(text)
+        if status >= 400 and status not in OUTAGE_STATUSES:
+            is_doubtful = status >= 500 or status in DOUBTFUL_STATUSES
+            return DestinationInDoubt(text) if is_doubtful else DestinationSuspected(text)
         if 300 <= status < 400:
             text += "; redirects are not followed, so set `to` to the final URL"
         return Unavailable(text, stops_all=status in PAUSE_STATUSES)
@@ -101,7 +118,7 @@ class Webhook(Destination):
         text += '; set on_302 = "done" if it has stored the message, or "retry" if that is a login page'
         if self._redirected_at is None:
             self._redirected_at = monotonic()
-        may_wait = self._has_succeeded and monotonic() - self._redirected_at < MAX_302_SECONDS
+        may_wait = self._has_ever_succeeded() and monotonic() - self._redirected_at < MAX_302_SECONDS
         return DestinationSuspected(text) if may_wait else Reject(text)
 
 

@@ -74,6 +74,7 @@ class QueueService(Service):
         self._provider = QueueProvider(context, self.membership, self.handler_queues, self._prefixes)
         self._status = StatusTopics(core, self.logs, self.waiting_jobs)
         self._sink = self.make_sink()
+        self._sink.former_queues = self.handler_queues.former
         if settings.enabled:
             core.sinks.add(self._sink)
 

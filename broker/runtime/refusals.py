@@ -1,8 +1,9 @@
-"""The failures of a forward that `pybroker ctl dead NAME --reject all` turns into dead letters."""
+"""The failures that `pybroker ctl dead NAME --reject all` turns into dead letters."""
 
 from __future__ import annotations
 
 from broker.errors import DestinationRefused, Unavailable
+from broker.runtime.outages import is_from_dependency
 
 
 class RejectableOutage(Unavailable):
@@ -13,4 +14,4 @@ class RejectableOutage(Unavailable):
 
 
 def is_rejectable(error: BaseException) -> bool:
-    return isinstance(error, DestinationRefused | RejectableOutage)
+    return isinstance(error, DestinationRefused | RejectableOutage) or not is_from_dependency(error)

@@ -85,7 +85,9 @@ def test_deploy_that_fails_as_bad_data_does_makes_dead_letters_for_a_retry(app, 
     stored = defaultdict(list)
     bad = deploy(app, stored, mistake)
     publish(mqtt, [(device, {"n": number}) for number in range(20) for device in "abcd"])
-    mqtt.clock.advance(95)
+    mqtt.clock.advance(14 * 60)
+    assert dead_letters(mqtt) == [] or mistake == "model"  # it could still be an outage
+    mqtt.clock.advance(8 * 60)
     assert len(dead_letters(mqtt)) == 80
     app.exclude(bad)
     deploy(app, stored)
@@ -144,6 +146,51 @@ def test_dead_letters_use_all_their_room_and_then_stop_no_good_message(overflow,
             assert kept >= min(100, 50 * (number + 1))
             assert kept + mqtt.broker.stats.drops == 50 * (number + 1)
     assert "[queue_trimmed" in caplog.text
+
+
+@pytest.mark.parametrize("app", ["embedded", "remote"], indirect=True)
+@pytest.mark.parametrize("others_work", [False, True])
+def test_topic_with_only_bad_data_waits_once_and_then_keeps_up(app, mqtt, others_work):
+    deploy(app, defaultdict(list))
+    for _ in range(8 if others_work else 50):
+        publish(mqtt, [("broken", {})] + [("healthy", {"n": 0})] * others_work)
+        mqtt.clock.advance(20)
+    count = len(dead_letters(mqtt))
+    assert count == (8 if others_work else 50)
+    publish(mqtt, [("broken", {})] * 5)
+    assert len(dead_letters(mqtt)) == count + 5
+
+
+@pytest.mark.parametrize("error", [KeyError, InvalidOrder])
+def test_bad_messages_on_many_topics_delay_the_good_ones_by_one_series_of_retries(app, mqtt, error):
+    handled = []
+
+    @app.on("d/{device}")
+    async def save(is_good: bool):
+        if not is_good:
+            raise error
+        handled.append(is_good)
+
+    publish(mqtt, [("first", True)] + [(device, each) for each in (False, True) for device in range(200)])
+    mqtt.clock.advance(130)
+    assert (len(handled), dead_letters(mqtt)) == (201, [False] * 200)
+
+
+def test_outage_that_ends_while_later_messages_are_tried_makes_no_dead_letter(app, mqtt):
+    handled = []
+    is_down = True
+
+    @app.on("d/+")
+    async def save(number: int):
+        nonlocal is_down
+        is_down &= number != 20
+        if is_down:
+            raise json.JSONDecodeError("Expecting value", "<html>", 0)
+        handled.append(number)
+
+    publish(mqtt, [("a", number) for number in range(50)])
+    mqtt.clock.advance(95)
+    assert (dead_letters(mqtt), handled) == ([], [20, *range(50)])
 
 
 @pytest.mark.parametrize(("devices", "stagger"), [(1, 0), (4, 0), (4, 3)])

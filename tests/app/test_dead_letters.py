@@ -71,7 +71,9 @@ async def test_operator_deletes_dead_letters_by_the_name_of_the_handler(tmp_path
         assert "no queue or handler 'safe'" in (await ctl("safe")).stderr
         assert "takes no --retry" in (await ctl("save", "--delete", "--limit", "1")).stderr
         queue = f"{embedded_prefix(broker)}/save/b/**"
-        assert (await ctl(queue, "--retry", "all")).stdout == f"moved 1 dead letter back to {queue}\n"
+        moved, warning = (await ctl(queue, "--retry", "all")).stdout.splitlines()
+        assert moved == f"moved 1 dead letter back to {queue}"
+        assert "newer messages of those topics may have been handled since" in warning
         assert (await ctl("save", "--delete")).stdout == "deleted 2 dead letters of save\n"
         assert problems(broker) == ""
 

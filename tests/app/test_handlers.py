@@ -102,34 +102,6 @@ async def test_failing_message_becomes_a_dead_letter_that_can_be_retried(form, c
 
 
 @FORMS
-@pytest.mark.parametrize("is_alone", [False, True])
-@run_async
-async def test_topic_with_bad_data_does_not_pile_up(form, is_alone):
-    calls = []
-    released = asyncio.Event()
-    async with application(form) as (broker, app):
-
-        @app.on("{name}")
-        async def handle(name: str):
-            calls.append(name)
-            if name == "broken":
-                if calls.count(name) == 2:
-                    await released.wait()
-                raise KeyError(name)
-
-        await start_application(app)
-        for _ in range(5):
-            await broker.publish("broken", qos=1)
-        await until(lambda: len(calls) == 2)
-        if not is_alone:
-            await broker.publish("healthy", qos=1)
-            await until(lambda: "healthy" in calls)
-        released.set()
-        await dead_letters(broker, 5)
-    assert calls.count("broken") == 8 + 3 + 1 + 1 + 1
-
-
-@FORMS
 @run_async
 async def test_blocked_function_holds_up_neither_the_broker_nor_other_topics(form):
     released = threading.Event()

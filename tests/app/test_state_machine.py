@@ -234,6 +234,8 @@ class Machine:
             await until(lambda: not self.backlog("a"))
         self.outage = None
         await self.check_progress()
+        while last - 1 not in await self.dead_letters():  # the last message may have had its turn early
+            await asyncio.sleep(0.01)
         self.check_order()
 
     async def deploy_with_backlog(self):

@@ -1,18 +1,14 @@
 """The comparison plays the working tree, and finds the faults that are planted in a copy of it."""
 
-import os
 import shlex
 import subprocess
 import sys
-from contextlib import closing
 
 import pytest
 
 from tests.compare import choices
-from tests.compare.versions import Lane, Version
 from tests.project.previous_release import replace_packages
 from tests.support.releases import ROOT
-from tests.support.tools import require, require_tool
 
 # This is added to the copy's `broker/__init__.py`.
 FAULTS = """
@@ -30,21 +26,10 @@ Broker.__init__ = add_faults
 """
 EXAMPLE = "examples/auth_and_acl.py"
 
-pytestmark = pytest.mark.xdist_group("compare")  # they share a worker that has imported the broker
-
-
-@pytest.fixture(autouse=True, scope="module")
-def namespaces():
-    require_tool("ip", install="iproute2")
-    command = [require_tool("unshare", install="util-linux"), "--map-root-user", "--mount", "--net", "true"]
-    require(subprocess.call(command) == 0, "a kernel that allows user namespaces")
-
-
-@pytest.fixture(scope="module")
-def run_job(tmp_path_factory):
-    version = Version(str(ROOT), tmp_path_factory.mktemp("version"))
-    with closing(Lane(max(os.sched_getaffinity(0)), tmp_path_factory.mktemp("mount"))) as lane:
-        yield lambda name, **arguments: lane.run(version, name, **arguments)
+pytestmark = [
+    pytest.mark.usefixtures("namespaces"),
+    pytest.mark.xdist_group("compare"),  # they share a worker that has imported the broker
+]
 
 
 @pytest.mark.parametrize("consumer", choices.CONSUMERS)

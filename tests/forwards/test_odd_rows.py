@@ -152,7 +152,7 @@ def test_command_in_the_problem_passes_a_row_with_an_unknown_error(request, name
         for count in range(2, 5):  # another topic does not wait, and does not hide the problem
             plant.send("$", machine="lathe")
             assert count_rows(database) == count
-            [command] = re.findall("`pybroker ctl (.*?)`", plant.problems())
+            [command] = re.findall("`pybroker ctl ([^`]* all)`", plant.problems())
         ctl(plant, *command.split())
         plant.wait_for_handlers()
         assert (count_rows(database), len(plant.errors())) == (6, 2)
@@ -230,7 +230,7 @@ def test_error_that_fails_every_row_waits_and_loses_nothing(database, statement,
 def expect_no_rejection(plant, ctl):
     plant.send("one", "two")
     plant.expect_problem("is failing")
-    assert "--reject" not in plant.problems()
+    assert "--reject all" not in plant.problems()
     ctl(plant, "dead", "history", "--reject", "all")
     plant.wait()
     assert not plant.errors()

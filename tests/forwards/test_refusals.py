@@ -91,12 +91,14 @@ def test_command_in_the_problem_passes_the_rows_that_block(request, name, cause,
     before = count_rows(database)
     with Plant(forward(database.url, columns=COLUMNS), http=HTTP) as plant:
         for machine in range(3):
-            plant.send(*[-127] * 12, machine, machine=machine)
+            plant.send(*[-127] * 12, machine=machine)
         plant.use_up_retries()
         assert count_rows(database) == before and not plant.errors()
-        [command] = re.findall("`pybroker ctl (.*?)`", plant.problems())
+        [command] = re.findall("`pybroker ctl ([^`]* all)`", plant.problems())
         ctl(plant, *command.split())
         plant.wait_for_handlers()
+        for machine in range(3):
+            plant.send(machine, machine=machine)
         assert (count_rows(database) - before, len(plant.errors())) == (3, 36)
         assert "--reject" not in plant.problems()
 
@@ -104,15 +106,26 @@ def test_command_in_the_problem_passes_the_rows_that_block(request, name, cause,
         assert len(plant.errors()) == 36
 
 
+@with_mariadb
+def test_run_of_rows_that_a_key_refuses_holds_up_no_good_row(database):
+    database.query(TABLE.format("int UNIQUE"))
+    database.query("INSERT INTO states VALUES ('old', -127)")
+    with Plant(forward(database.url, columns=COLUMNS)) as plant:
+        for machine in range(3):
+            plant.send(*[-127] * 12, machine, machine=machine)
+        plant.use_up_retries()
+        assert (count_rows(database), len(plant.errors())) == (4, 36)
+
+
 def test_reject_gives_up_nothing_in_an_outage(sqlite, ctl, capsys):
     sqlite.query("CREATE TABLE states (machine text)")
     with Plant(forward(sqlite.url, columns=COLUMNS), http=HTTP) as plant:
         plant.send(1, 2)
-        assert "is failing" in plant.problems() and "--reject" not in plant.problems()
+        assert "is failing" in plant.problems() and "--reject all" not in plant.problems()
         ctl(plant, "dead", "history", "--reject", "all")
         plant.wait()
         sqlite.query("ALTER TABLE states ADD celsius real")
         catch_up(plant, sqlite, 2)
-        for index, cause in [("all", "no running forward holds"), ("1", "--reject all")]:
+        for index, cause in [("all", "nothing waits to be rejected"), ("1", "no running worker holds")]:
             assert main(["ctl", "--url", plant.broker.http_address, "dead", "history", "--reject", index])
             assert cause in capsys.readouterr().err

@@ -7,7 +7,7 @@ import pytest
 import trustme
 
 from broker.forwards.service import ForwardService
-from tests.forwards.support import MockWebhook, Plant, forward
+from tests.forwards.support import HTTP, MockWebhook, Plant, forward
 from tests.support.ports import free_port
 
 
@@ -183,7 +183,7 @@ def test_refusal_is_a_dead_letter_only_once_another_message_succeeds(webhook):
         assert plant.errors() == []
         plant.send(b"2")
         plant.use_up_retries()
-        assert len(plant.errors("history")) == 1 and webhook.payloads[-1] == 2
+        assert len(plant.errors("history")) == 1 and webhook.payloads.count(2) == 1
 
 
 def test_body_keeps_values_as_data(webhook, monkeypatch):
@@ -253,3 +253,34 @@ def test_redirect_can_be_stated_to_be_an_outage(webhook, status):
         webhook.answer = lambda request: 200
         plant.wait()
         assert plant.errors() == [] and not plant.problems()
+
+
+@pytest.mark.parametrize(("path", "dead_letters"), [("/", 0), ("/another", 3)])
+def test_backlog_behind_a_login_page_survives_a_restart(webhook, tmp_path, path, dead_letters):
+    """Another URL may store a message and then redirect, so it gets no repeats."""
+    store = {"path": str(tmp_path / "db")}
+    with Plant(forward(f"{webhook.url}/"), store=store) as plant:
+        plant.send(b"0")
+        webhook.answer = lambda request: 303
+        plant.send(b"1", b"2", b"3")
+    with Plant(forward(webhook.url + path), store=store) as plant:
+        plant.wait()
+        webhook.answer = lambda request: 200
+        webhook.requests.clear()
+        plant.wait()
+        assert len(plant.errors()) == dead_letters
+    assert webhook.payloads == ([] if dead_letters else [1, 2, 3])
+
+
+@pytest.mark.parametrize(("status", "index"), [(500, "all"), (404, "all"), (500, "2"), (401, "2")])
+def test_operator_sees_and_rejects_the_message_that_holds_up_a_topic(webhook, ctl, status, index):
+    webhook.answer = lambda request: status if request.body["payload"] == "bad" else 200
+    with Plant(forward(webhook.url), http=HTTP) as plant:
+        plant.send(b"1", b"bad", b"3")
+        plant.wait()
+        plant.expect_problem("the message on 'plant/press/state' has waited longest")
+        assert f"`pybroker ctl dead history --reject {index}`" in plant.problems()
+        ctl(plant, "dead", "history", "--reject", index)
+        plant.wait()
+        [error] = plant.errors()
+        assert str(status) in error and webhook.payloads[-1] == 3

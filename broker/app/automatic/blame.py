@@ -1,7 +1,8 @@
 """Decide from the other calls of a handler whether a message is to blame for its failure.
 
-An error that is typical of bad data is the message's fault, and that of a dependency is not. For any other,
-only the other messages can tell: if several lanes fail and none succeeds, the handler is at fault.
+The error of a dependency is not the message's fault. For any other, only the other messages can tell: if
+several lanes fail and none succeeds, the handler is at fault. But all messages that a worker holds may be
+bad, so a wait on weaker evidence ends after `PATIENCE_SECONDS`.
 """
 
 from __future__ import annotations
@@ -11,17 +12,17 @@ from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
-from broker.app.automatic.shared_errors import SharedErrors, is_unrecognized, may_be_shared
+from broker.app.automatic.shared_errors import SharedErrors, may_be_shared
 from broker.app.conversion import InvalidValue
 from broker.app.turns import Lane
-from broker.errors import DestinationSuspected, Reject
+from broker.errors import DestinationInDoubt, DestinationSuspected, Reject
 from broker.queues.handlers.reports import WINDOW_PLACES
-from broker.runtime.outages import is_from_dependency
+from broker.runtime.look_ahead import BRIEF_RETRIES, PATIENCE_SECONDS, RECURRING_SECONDS, is_doubtful
+from broker.runtime.outages import is_from_dependency, is_unrecognized
 
 SEVERAL_LANES = 3
 WORKING_SECONDS = 120.0  # a success shows for this long that the handler works; it outlasts all retries
-RECURRING_SECONDS = 3600.0  # for which a lane remembers its dead letter
-BRIEF_ATTEMPTS = 3
+BRIEF_ATTEMPTS = 1 + BRIEF_RETRIES
 
 
 class Verdict(Enum):
@@ -51,6 +52,8 @@ class Blame:
         self._shared = shared
         self.successes = 0
         self._worked_at = -inf
+        self._witnessed_at = -inf  # when looking ahead last found a bad message
+        self._failing_since = inf  # the first failure since the latest success
         self._failing: set[str] = set()  # some of the lanes that have failed since the latest success
         self._broken: dict[str, int] = {}  # by lane: the dead letters of failed calls since its last success
         self._successes_before: dict[Lane, int] = {}  # the count when the lane's message first failed
@@ -81,7 +84,13 @@ class Blame:
         self._shared.record_success(lanes)
         self.successes += 1
         self._worked_at = self._clock()
+        self._failing_since = inf
         self._failing.clear()
+
+    def record_witness(self, lane: Lane) -> None:
+        """Note that the lane's first message has failed again, after a later one has succeeded."""
+        self._witnessed_at = self._clock()
+        self._shared.blame_data(lane)
 
     def find_excuse(self, lane: Lane, error: BaseException) -> Verdict | None:
         """Return why a failed call that began with *lane* should wait, or None if a message may be bad."""
@@ -89,14 +98,36 @@ class Blame:
             return None
         if is_from_dependency(error):
             return Verdict.OUTAGE
-        may_wait = may_be_shared(lane, error) or not lane.deliveries[0].can_be_dead_letter
-        is_unproven = (may_wait and self.is_handler_failing) or isinstance(error, TimeoutError)
-        return Verdict.UNPROVEN if is_unproven else None
+        if isinstance(error, TimeoutError):
+            return Verdict.UNPROVEN
+        is_last = self.is_last_attempt(lane)
+        now = self._clock()
+        if now - self._witnessed_at < WORKING_SECONDS and not is_last:  # more bad messages are likely
+            return None
+        first = lane.deliveries[0]
+        is_patient = not first.is_crowding and now - self._failing_since < PATIENCE_SECONDS
+        if self.is_handler_failing:
+            may_wait = is_patient or may_be_shared(lane, error) or not first.can_be_dead_letter
+        else:  # the messages behind it may fail too
+            may_wait = is_patient and is_last and len(lane.deliveries) > 1
+        return Verdict.UNPROVEN if may_wait else None
+
+    def is_last_attempt(self, lane: Lane) -> bool:
+        return lane.attempts + 1 >= self._attempts
+
+    def is_in_doubt(self, lane: Lane, error: BaseException) -> bool:
+        """Return True if it is too early for other messages to say anything about a doubtful error."""
+        if not is_doubtful(error) or self._find_dead_error(lane, error) is not None:
+            return False
+        return not lane.has_failed or self._clock() - lane.failing_since < PATIENCE_SECONDS
 
     def judge(self, lane: Lane, error: BaseException) -> Verdict:
         """Judge a failed call that had only the lane's first message."""
         if isinstance(error, Reject):
             return Verdict.GIVE_UP
+        if isinstance(error, DestinationInDoubt) and self.is_in_doubt(lane, error):
+            self.record_failure(lane)
+            return Verdict.OUTAGE
         self._shared.record_failure(lane, error)
         if self._shared.is_outage(lane):
             return Verdict.OUTAGE if self.record_failure(lane) else Verdict.UNPROVEN
@@ -137,6 +168,7 @@ class Blame:
             self._successes_before[lane] = self.successes
         elif previous < self.successes:
             return True
+        self._failing_since = min(self._failing_since, self._clock())
         if not self.is_handler_failing:
             self._failing.add(lane.name)
         return False
@@ -154,12 +186,18 @@ class Blame:
             del self._dead_errors[oldest]
             self._broken.pop(oldest[0], None)
 
+    def _find_dead_error(self, lane: Lane, error: BaseException) -> DeadError | None:
+        known = self._dead_errors.get(_dead_error_key(lane, error))
+        return known if known and self._clock() - known.seen_at < RECURRING_SECONDS else None
+
     def _is_recurring(self, lane: Lane, error: BaseException) -> bool:
         """Return True if the lane has had such a dead letter recently, and this is no outage."""
-        known = self._dead_errors.get(_dead_error_key(lane, error))
-        now = self._clock()
-        if known is None or now - known.seen_at >= RECURRING_SECONDS or is_from_dependency(error):
+        known = self._find_dead_error(lane, error)
+        if known is None or is_from_dependency(error):
             return False
+        now = self._clock()
+        is_working = now - self._worked_at < WORKING_SECONDS
         if lane.deliveries[0].can_be_dead_letter and not is_unrecognized(error):
-            return True
-        return known.successes < self.successes and now - self._worked_at < WORKING_SECONDS
+            has_waited = now - self._failing_since >= PATIENCE_SECONDS
+            return is_working or has_waited or isinstance(error, InvalidValue)
+        return is_working and known.successes < self.successes

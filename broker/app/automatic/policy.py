@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from math import inf
+from operator import attrgetter
+from typing import Any
 
 from broker.app.automatic.blame import BRIEF_ATTEMPTS, Blame, Verdict
 from broker.app.automatic.shared_errors import SharedErrors
@@ -13,18 +15,19 @@ from broker.app.conversion import InvalidValue
 from broker.app.failures import FailureLog, describe_error
 from broker.app.handler import Handler
 from broker.app.middleware import SKIPPED
-from broker.app.policy import Caller, Failure, FailurePolicy
+from broker.app.policy import Caller, Entry, Failure, FailurePolicy
 from broker.app.schedule import Schedule
+from broker.app.sessions import Delivery
 from broker.app.turns import Lane
+from broker.errors import Reject
 from broker.queues.handlers.reports import printable
+from broker.runtime.look_ahead import BRIEF_RETRIES, LookAhead
 from broker.runtime.outages import is_from_dependency
 from broker.runtime.timing import monotonic
 
 FAILING = "fails on several topics and succeeds on none, so it keeps its messages until it works again"
 BRIEF_DELAY_SHARE = 0.25  # of the usual delays, so that the brief retries take less than a second
-LOOK_AHEAD_PROBES = 5  # half a minute
-LOOK_AHEAD_MESSAGES = 10
-LOOK_AHEAD_SECONDS = 1.0  # an outage could end between slower calls, and good messages would get the blame
+LOOK_AHEAD_PROBES = 5  # they take LOOK_AHEAD_SECONDS
 
 
 class AutomaticPolicy(FailurePolicy):
@@ -35,6 +38,7 @@ class AutomaticPolicy(FailurePolicy):
         self._blame = Blame(handler.options.attempts, self._shared, self._timers.clock)
         self._verdicts: dict[Lane, Verdict] = {}  # the latest about each lane's first message
         self._unproven: OrderedDict[Lane, None] = OrderedDict()  # some may have left the outage since
+        self._searches: dict[Lane, LookAhead] = {}
 
     # ---- events of the schedule
 
@@ -66,17 +70,18 @@ class AutomaticPolicy(FailurePolicy):
     def forget(self, lane: Lane) -> None:
         self._blame.forget(lane)
         self._verdicts.pop(lane, None)
+        self._searches.pop(lane, None)
 
     # ---- failures
 
     async def handle_failure(self, calls: Caller, failure: Failure) -> None:
-        lanes, count, error, started_at = failure
+        lanes, count, error = failure
         excuse = self._blame.find_excuse(lanes[0], error)
         self._schedule.regroup(lanes, count, is_outage=excuse is not None)
         if count == 1:
             self._carry_out(calls, lanes[0], self._blame.judge(lanes[0], error), error)
-            if self._should_look_ahead(lanes[0]):
-                await self._look_ahead(calls, lanes[0], error, started_at)
+            if self._should_look_ahead(lanes[0], error):
+                await self._look_ahead(calls, lanes[0])
             return
         self._shrink_batches(failure, is_outage=excuse is Verdict.OUTAGE)
         if excuse is None:
@@ -92,7 +97,7 @@ class AutomaticPolicy(FailurePolicy):
             return
         self._carry_out(calls, lane, self._blame.judge_unfit(lane, error), error)
         if lane.is_stalled and self._blame.must_keep(lane):
-            await self._look_ahead(calls, lane, error, monotonic())
+            await self._look_ahead(calls, lane)
 
     def give_up(self, lane: Lane, error: BaseException) -> None:
         self._blame.record_dead_letter(lane, error)
@@ -104,7 +109,7 @@ class AutomaticPolicy(FailurePolicy):
             return
         self._verdicts[lane] = verdict
         if verdict in (Verdict.RETRY, Verdict.BRIEF_RETRY):
-            self._schedule.rest(lane)
+            self._schedule.rest(lane, error)
             attempts = self._handler.options.attempts if verdict is Verdict.RETRY else BRIEF_ATTEMPTS
             self._log.report_retry(lane, error, attempts)
             return
@@ -112,13 +117,17 @@ class AutomaticPolicy(FailurePolicy):
         if self._give_up_for_room(calls, lane, error):
             return
         if verdict is Verdict.UNPROVEN and self._blame.is_handler_failing:
-            self._report_failing(lane, error)
+            self._log.report_problem(lane, error, self._describe_failing(lane))
         else:
-            self._report_outage(lane, error)
+            self._log.report_outage(lane, error)
 
-    def _report_failing(self, lane: Lane, error: BaseException) -> None:
-        self._problem = f"handler {self._handler.name} {FAILING}: {describe_error(error)}"
-        self._log.report_problem(lane, error, self._problem)
+    def _describe_failing(self, lane: Lane) -> str:
+        return f"handler {self._handler.name} {FAILING}: {lane.deliveries[0].error}"
+
+    def _describe_outage(self, lane: Lane) -> str:
+        if self._verdicts.get(lane) is Verdict.UNPROVEN and self._blame.is_handler_failing:
+            return self._describe_failing(lane)
+        return super()._describe_outage(lane)
 
     def _give_up_for_room(self, calls: Caller, lane: Lane, error: BaseException) -> bool:
         """Reject a message that endangers all queues, if others succeeded between its failures."""
@@ -134,48 +143,58 @@ class AutomaticPolicy(FailurePolicy):
 
     # ---- later messages as evidence
 
-    def _should_look_ahead(self, lane: Lane) -> bool:
-        """Return True if the messages behind a failed probe should be tried too.
+    def find_searched_offset(self) -> int:
+        lanes = (
+            lane for lane, search in self._searches.items() if search.has_tried(len(lane.deliveries) - 1)
+        )
+        latest = max(lanes, key=attrgetter("tried_alone_at"), default=None)
+        return 0 if latest is None else latest.deliveries[0].offset
 
-        If a dependency seems to be down, spare it these calls, except at the 5th, 10th, 20th probe and so on.
-        """
-        rounds, rest = divmod(self._outage.probes, LOOK_AHEAD_PROBES)
-        if self._shared.is_outage(lane):
-            return lane.is_stalled and not rest and rounds.bit_count() == 1
-        return lane.is_stalled and rounds > 0
+    def _should_look_ahead(self, lane: Lane, error: BaseException) -> bool:
+        if not lane.is_stalled or is_from_dependency(error) or self._blame.is_in_doubt(lane, error):
+            return False
+        return self._outage.probes >= LOOK_AHEAD_PROBES or self._blame.is_last_attempt(lane)
 
-    async def _look_ahead(self, calls: Caller, lane: Lane, first_error: BaseException, since: float) -> None:
-        """Try the messages behind a failed one. If one succeeds, those before it are dead letters.
+    async def _look_ahead(self, calls: Caller, lane: Lane) -> None:
+        """Otherwise a bad message at the front of every lane would look like a failing handler for ever."""
+        behind = takewhile(lambda each: not each.crashes, islice(lane.deliveries, 1, None))
+        later = {
+            place: each for place, each in enumerate(behind, 1) if not (each.is_outdated or each.is_recalled)
+        }
+        successes: list[tuple[Entry, Any]] = []
 
-        Otherwise a bad message at the front of every lane would look like a failing handler for ever.
-        """
-        errors: list[BaseException | None] = [first_error]  # None for a message that was skipped
-        end = None if self._blame.must_keep(lane) else 1 + LOOK_AHEAD_MESSAGES
-        calls_left = LOOK_AHEAD_MESSAGES
-        for delivery in list(islice(lane.deliveries, 1, end)):
-            latest = errors[-1]
-            is_outage = latest is not None and (
-                isinstance(latest, TimeoutError) or is_from_dependency(latest)
-            )
-            is_over = not calls_left or monotonic() > since + LOOK_AHEAD_SECONDS
-            if is_outage or is_over or delivery.crashes or delivery.is_outdated:
-                return
-            try:
-                entries = [calls.prepare(lane, delivery)]
-            except Exception as unfit:
-                errors.append(unfit)
+        async def call(place: int) -> BaseException | None:
+            entry, result, error = await calls.try_alone(lane, later[place])
+            if entry is not None and error is None and result is not SKIPPED:
+                successes.append((entry, result))
+                return None
+            return error or Reject("skipped")  # which is no success, because the function has not run
+
+        await self._searches.setdefault(lane, LookAhead()).find_witness(list(later), call)
+        for witness, result in successes:
+            if await self._clear_way(calls, lane, witness.delivery):
+                await calls.finish([witness], result)
+
+    async def _clear_way(self, calls: Caller, lane: Lane, witness: Delivery) -> bool:
+        """Make dead letters of the messages before *witness*. Return False if one turns out to be good."""
+        while (first := lane.deliveries[0]) is not witness:
+            if first.discard_if_unwanted():
+                self._schedule.remove_first(lane)
                 continue
-            calls_left -= 1
-            result, error = await calls.try_call(entries)
-            if error is None and result is not SKIPPED:
-                self._shared.blame_data(lane)
+            for _ in range(BRIEF_RETRIES):
+                entry, result, error = await calls.try_alone(lane, first)
+                if entry is None or error is None or isinstance(error, Reject):
+                    break
+                if is_from_dependency(error):
+                    self._carry_out(calls, lane, self._blame.judge(lane, error), error)
+                    return False
+            if error is not None:
+                self._blame.record_witness(lane)
                 if not self._outage.is_suspended:
                     self._outage.end()
-                for each in errors:
-                    if each is None:
-                        calls.skip(lane)
-                    else:
-                        self.give_up(lane, each)
-                await calls.finish(entries, result)
-                return
-            errors.append(error)
+                self.give_up(lane, error)
+            elif entry is not None:
+                await calls.finish([entry], result)
+                if result is not SKIPPED:
+                    return False
+        return True

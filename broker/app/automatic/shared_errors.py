@@ -11,15 +11,7 @@ from collections import Counter
 from broker.app.turns import Lane
 from broker.errors import DestinationSuspected
 from broker.queues.handlers.reports import WINDOW_PLACES
-from broker.runtime.outages import MESSAGE_NAMES, is_from_dependency, is_named
-
-MESSAGE_TYPES = (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, AssertionError)
-
-
-def is_unrecognized(error: BaseException) -> bool:
-    """Return True if *error* hints neither at bad data nor at a dependency."""
-    is_from_data = isinstance(error, MESSAGE_TYPES) or is_named(error, MESSAGE_NAMES)
-    return not (is_from_data or is_from_dependency(error))
+from broker.runtime.outages import is_unrecognized
 
 
 def may_be_shared(lane: Lane, error: BaseException) -> bool:

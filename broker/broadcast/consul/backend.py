@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import TypeVar
@@ -16,6 +17,8 @@ from broker.broadcast.consul.publisher import ConsulPublisher
 from broker.broadcast.retry import retry
 
 T = TypeVar("T")
+
+MAX_MESSAGES = 10_000  # that are kept for a node that is away, because Consul holds them all in memory
 
 
 class ConsulBackend:
@@ -84,6 +87,11 @@ class ConsulBackend:
             {node: mark.number() for node, mark in marks.items()},
             {node for node, lock in locks.items() if lock.session},
         )
+
+    async def count_excess(self, inventory: Inventory) -> int:
+        numbers = inventory.numbers
+        read = (bisect_right(numbers, inventory.marks.get(node, 0)) for node in inventory.active)
+        return min([len(numbers) - MAX_MESSAGES, *read])
 
     async def delete(self, numbers: Sequence[int]) -> None:
         for start in range(0, len(numbers), MAX_OPERATIONS):

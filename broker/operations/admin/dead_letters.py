@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from broker.app.service import HandlerService
+from broker.broadcast.service import BroadcastService
+from broker.config.broadcast import QUEUE_NAME as BROADCAST_QUEUE
 from broker.errors import NotFound
 from broker.operations.admin.messages import PREVIEW_BYTES, describe_payload
 from broker.operations.admin.openapi import BOOLEAN, DATE_TIME, INTEGER, STRING, record
@@ -16,6 +17,7 @@ from broker.queues.dead_letters import (
     end_of_dead_letters,
     find_dead_letter,
 )
+from broker.queues.handlers.holdups import reject_failing, reject_message
 from broker.queues.names import INTEGER as DIGITS
 from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
@@ -66,7 +68,7 @@ def _check_found(count: int, position: str, index: int = 0) -> None:
 
 
 def _merge_rejections(answers: Answers) -> Json:
-    """One node holds a handler's message, but each holds some of a forward's topics."""
+    """One node holds a handler's message, but each may hold others that fail."""
     is_rejected = any(answer["rejected"] for _, answer in answers.found)
     if answers.unreachable and not is_rejected:
         done = ", ".join(quote(name) for name, _ in answers.found)
@@ -150,25 +152,28 @@ class DeadLetterRoutes:
         "POST",
         API + "/handler-rejections/{name}",
         record(rejected=BOOLEAN),
-        Field("index", "The message's index, from the problem list. 0 is for a forward.", 0),
+        Field("index", "The message's index, from the problem list. 0 is for all that fail.", 0),
         scope="merged",
         merge=_merge_rejections,
     )
     async def reject_waiting_message(self, name: str, index: int) -> Json:
-        """Make a dead letter of a message that a handler with `on_failure="wait"` keeps retrying.
+        """Make a dead letter of a message that a handler, a forward or a follower of `bq` keeps retrying.
 
         `rejected` is false if the worker is busy. It then rejects the message instead of the next retry.
-        With the index 0, a forward begins to do so with each waiting message that its destination refuses.
+        With the index 0, each waiting message is tried once more, and is rejected if it fails. Those stay
+        that fail on a connection or another error of a dependency.
         """
         self._queues._check(writing=True)
+        service = self._service
         try:
-            queue = await self._queues._find_queue(name, only_handlers=True)
-            if not index:
-                services = self._service.core.services
-                next(each for each in services if isinstance(each, HandlerService)).reject_refused(
-                    QUEUE + queue
-                )
-                return {"rejected": False}
-            return {"rejected": await self._service.handler_queues.reject(QUEUE + queue, index)}
+            if name == BROADCAST_QUEUE and name not in service.handler_queues.by_name():
+                broadcast = next(each for each in service.core.services if isinstance(each, BroadcastService))
+                return {"rejected": await broadcast.reject(index)}
+            if index:
+                queue = await self._queues._find_queue(name, only_handlers=True)
+                return {"rejected": await reject_message(service.membership, QUEUE + queue, index)}
+            queues = await self._queues._find_queues(name, only_handlers=True)
+            reject_failing(service.membership, [QUEUE + each for each in queues])
+            return {"rejected": False}
         except NotFound as error:
             raise HttpError(404, str(error)) from None  # in a cluster, another node may hold it

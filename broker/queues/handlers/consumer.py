@@ -19,7 +19,14 @@ from broker.packet.message import Message
 from broker.queues.consumer import MAX_SKIPS_PER_TAKE, Assignment, BaseConsumer, ConsumerContext, Member
 from broker.queues.handlers.held_room import count_held_bytes, holds_much
 from broker.queues.handlers.lane_window import Lane, LaneWindow
-from broker.queues.handlers.reports import CROWDING, LANE_PLACES, RECALL, HandlerCounts, WorkerReport
+from broker.queues.handlers.reports import (
+    CROWDING,
+    LANE_PLACES,
+    RECALL,
+    REJECT_UP_TO,
+    HandlerCounts,
+    WorkerReport,
+)
 from broker.queues.messages import handler_message, with_stamp
 from broker.queues.names import QUEUE
 from broker.queues.policy import QueuePolicy
@@ -29,6 +36,7 @@ from broker.queues.storage.handler_cursor import HandlerCursor
 from broker.runtime.diagnostics import quote
 
 CROWDED_SHARE = 0.9  # of the window, or of a remote worker's session
+WIDENING_SHARE = 0.25  # of a remote worker's session, which working lanes need too
 DEAD_FIELDS_BYTES = 4096  # more than a dead letter adds to its message
 
 
@@ -89,6 +97,8 @@ class HandlerConsumer(BaseConsumer):
         self._counts.failures += report.failures
         self._counts.microseconds += report.microseconds
         report.calls = report.failures = report.microseconds = 0  # a member that rejoins brings it again
+        if report.searched_offset in member.assigned and member.measure_use(0) < WIDENING_SHARE:
+            self._backlog.widen(report.searched_offset)
         before = self._running.get(member, set())
         running = self._running[member] = member.assigned.keys() & report.running
         for offset in running - before:
@@ -149,7 +159,7 @@ class HandlerConsumer(BaseConsumer):
             self._update_workers()
             return None
         if recalls := self._recalls.get(member):
-            return self._build_recall(member, recalls.popitem()[1])
+            return recalls.popitem()[1]
         turns = self._turns[member]
         for _ in range(MAX_SKIPS_PER_TAKE):
             if not turns or self.room(member) <= 0:
@@ -207,23 +217,31 @@ class HandlerConsumer(BaseConsumer):
     # ---- recalling
 
     def recall(self, offset: int) -> Assignment | None:
-        """Ask the worker to reject a message. Return None if no worker that takes recalls holds it.
-
-        A worker with `on_failure="wait"` would otherwise retry its own copy for ever.
-        """
+        """Ask the worker to reject a message. Return None if no worker that can do so holds it."""
         assignment = self._assigned.get(offset)
-        if assignment is None or not (assignment.member.report and assignment.member.report.takes_recalls):
+        report = assignment and assignment.member.report
+        if not (assignment and report and (report.takes_rejections or report.takes_recalls)):
             return None
-        self._recalls.setdefault(assignment.member, {})[offset] = assignment
-        assignment.member.wake(assignment.member)
+        self._send_recall(assignment, [])
         return assignment
 
-    def _build_recall(self, member: Member, recalled: Assignment) -> Assignment:
-        """Return a delivery without a payload. It belongs to no generation, so its answer settles nothing."""
-        record = recalled.record
-        empty = without_expiry(record.message).with_(topic_name=recalled.message.topic_name, payload=b"")
-        message = handler_message(self.log, record._replace(message=empty), member.qos, [(RECALL, "true")])
-        return Assignment(self, member, record, message, redelivered=0, dropped=None, generation=-1)
+    def recall_failing(self, member: Member) -> bool:
+        """Ask a worker to reject each message so far that fails once more. Return False if it holds none."""
+        if not (member.assigned and member.report and member.report.takes_rejections):
+            return False
+        self._send_recall(next(iter(member.assigned.values())), [(REJECT_UP_TO, str(self.log.newest))])
+        return True
+
+    def _send_recall(self, held: Assignment, pairs: list[tuple[str, str]]) -> None:
+        """Send a delivery without a payload. It belongs to no generation, so its answer settles nothing."""
+        member = held.member
+        record = held.record
+        empty = without_expiry(record.message).with_(topic_name=held.message.topic_name, payload=b"")
+        pairs = [(RECALL, "true"), *pairs]
+        message = handler_message(self.log, record._replace(message=empty), member.qos, pairs)
+        recall = Assignment(self, member, record, message, redelivered=0, dropped=None, generation=-1)
+        self._recalls.setdefault(member, {})[record.offset] = recall
+        member.wake(member)
 
     # ---- settling
 
@@ -257,7 +275,9 @@ class HandlerConsumer(BaseConsumer):
         if oldest != self._known_oldest:
             self._known_oldest = oldest
             for offset in [each for each in self._assigned if each < oldest]:
-                self.recall(offset)
+                dropped = self._assigned[offset]
+                if dropped.member.report and dropped.member.report.takes_recalls:
+                    self._send_recall(dropped, [])  # or the worker would retry its own copy for ever
                 self._unassign(offset)
                 self.cursor.ack(self.lease, offset)
             self._backlog.refresh()

@@ -13,10 +13,11 @@ from broker.core.forward_backlog import ForwardBacklog
 from broker.core.service import Problem
 from broker.errors import Conflict, MqttError, NotFound, StoreUnavailable
 from broker.queues.handlers.consumer import HandlerConsumer
+from broker.queues.handlers.former import WORKERS, FormerQueues
+from broker.queues.handlers.holdups import describe_holdups, find_waiting
 from broker.queues.handlers.lateness import Lateness
 from broker.queues.handlers.names import (
     EMBEDDED,
-    HANDLER_GROUP,
     embedded_log_name,
     forward_name,
     handler_filter,
@@ -26,10 +27,9 @@ from broker.queues.handlers.names import (
 from broker.queues.handlers.reports import WorkerReport
 from broker.queues.handlers.waiting_dead import WaitingDeadLetters
 from broker.queues.membership import Membership
-from broker.queues.names import GROUP, QUEUE, dead_log_name
+from broker.queues.names import QUEUE, dead_log_name
 from broker.queues.storage import Log, Logs
 from broker.queues.storage.handler_cursor import HandlerCursor
-from broker.runtime.timing import monotonic, sleep
 from broker.topic.match import filters_overlap
 
 logger = logging.getLogger("broker.queues")
@@ -39,8 +39,6 @@ STUCK_SECONDS = 60.0  # a queue with waiting messages and no progress for this l
 WARNING_SHARE = 0.5  # of a queue's size limit
 DEPLOY_SECONDS = 3600.0  # the longest that the old and new workers of a deploy run together
 REMIND_SECONDS = 3600.0
-RECALL_SECONDS = 1.5  # for the worker's answer
-RECALL_POLL_SECONDS = 0.02
 MAX_SUCCESSORS = 100  # a client names them, and each moved message is compared with all
 SPEED_ADVICE = (
     "make its calls quicker, use `batch`, or raise `concurrency`, which is 1 for a plain function unless you "
@@ -72,6 +70,7 @@ class HandlerQueues:
         self._warned_at: dict[str, float] = {}
         self._due = 0.0
         self.dead_letters = WaitingDeadLetters(logs)
+        self.former = FormerQueues(logs, membership, self._existing)
 
     def add_embedded(self, log_name: str) -> None:
         self._embedded[log_name] = handler_filter(log_name) or ""
@@ -99,6 +98,7 @@ class HandlerQueues:
                 table.pop(log_name, None)
             self._lateness.pop(log_name, None)
             self.dead_letters.forget(log_name)
+            self.former.names.discard(log_name)
         return True
 
     def rules(self) -> list[tuple[str, str]]:
@@ -119,6 +119,7 @@ class HandlerQueues:
 
     async def load(self) -> None:
         self._left_over = self._existing.keys() - self._embedded
+        self.former.refresh()
         await self.dead_letters.refresh(tuple(self._existing))
 
     def find_end(self, log_name: str) -> int:
@@ -132,7 +133,7 @@ class HandlerQueues:
         if log is None:
             return 0
         end = end or log.newest + 1
-        cursor = self._logs.clients.get_cursor(GROUP + HANDLER_GROUP, log_name)
+        cursor = self._logs.clients.get_cursor(WORKERS, log_name)
         if cursor is None or cursor.log is not log:
             return max(0, end - log.oldest)
         return cursor.count_unread(end)
@@ -153,9 +154,8 @@ class HandlerQueues:
             waiting=waiting,
             share=max(used / limit if limit else 0 for used, limit in uses),
             maximum_age=log.retention.maximum_age,
-            is_held_up=any(
-                each.report and each.report.problem for each in self._membership.members_of(log_name)
-            ),
+            is_held_up=any(each.problem for each in self._reports(log_name)),
+            longest_wait=next(filter(None, map(find_waiting, self._membership.members_of(log_name))), None),
             is_stuck=settled == log.newest - waiting and now - since >= STUCK_SECONDS,
             is_late=waiting > 0 and self._is_late(log_name),
             held_room=self._describe_held_room(log_name),
@@ -163,12 +163,21 @@ class HandlerQueues:
             dead_details=tuple(self.dead_letters.details(log_name)),
         )
 
+    def read_forward_note(self, name: str, key: str) -> str:
+        """Return what a forward has stored with its queue, or ""."""
+        log_name = min(self._forward_logs.get(name, ()), default="")
+        return self._logs.clients.read_note(WORKERS, log_name, key)
+
+    async def write_forward_note(self, name: str, key: str, value: str) -> None:
+        for log_name in tuple(self._forward_logs.get(name, ())):
+            await self._logs.clients.write_note(WORKERS, log_name, key, value)
+
     def problems(self, forwards: Container[str]) -> Iterator[Problem]:
         """Leave out the *forwards*, which report their own."""
         skipped = self.forward_logs(forwards)
         names = [name for name in self._existing if name not in skipped]
         yield from (Problem(text, "queues") for name, text in self._problems.items() if name not in skipped)
-        texts = {text for name in names for text in self._describe_workers(name)}
+        texts = {text for name in names for text in describe_holdups(self._membership, name)}
         texts |= {
             _describe_late(name) for name in names if self._is_late(name) and name not in self._problems
         }
@@ -177,28 +186,6 @@ class HandlerQueues:
 
     def _reports(self, log_name: str) -> list[WorkerReport]:
         return [each.report for each in self._membership.members_of(log_name) if each.report]
-
-    def _describe_workers(self, log_name: str) -> Iterator[str]:
-        for report in self._reports(log_name):
-            if report.waiting_offset:
-                queue = shlex.quote(log_name.removeprefix(QUEUE))
-                command = f"pybroker ctl dead {queue} --reject {report.waiting_offset}"
-                yield f"{report.problem}; fix the cause, or make that message a dead letter with `{command}`"
-            elif report.problem:
-                yield report.problem
-
-    async def reject(self, log_name: str, offset: int) -> bool:
-        """Have a worker reject a message. Return False if it has not done so yet. Raise NotFound."""
-        for member in self._membership.members_of(log_name):
-            if isinstance(member.consumer, HandlerConsumer) and (held := member.consumer.recall(offset)):
-                deadline = monotonic() + RECALL_SECONDS
-                while held.is_current and monotonic() < deadline:
-                    await sleep(RECALL_POLL_SECONDS)
-                return bool(held.error)
-        queue = log_name.removeprefix(QUEUE)
-        if forward_name(log_name):
-            raise NotFound("a forward takes no index; `--reject all` gives up the messages that are refused")
-        raise NotFound(f'no running handler with on_failure="wait" holds message {offset} of {queue!r}')
 
     # ---- moving backlogs
 
@@ -219,12 +206,19 @@ class HandlerQueues:
         Only a new queue inherits from another filter. Two such queues that have long existed together belong
         to different handlers.
         """
+        await self._review(target, report, may_read)
         imported = embedded_log_name(target)
         if self._is_cluster and imported != target and imported in self._existing and may_read(imported):
             await self._try_move(imported, [target])
-        if self._logs.clients.get_cursor(GROUP + HANDLER_GROUP, target) is None:
+        if self._logs.clients.get_cursor(WORKERS, target) is None:
             for source in filter(may_read, self._predecessors(target, report)):
                 await self._try_move(source, self._successors(source, target, report, may_read))
+
+    async def _review(self, log_name: str, report: WorkerReport, may_read: Callable[[str], bool]) -> None:
+        try:
+            await self.former.review(log_name, report, may_read)
+        except MqttError as error:
+            logger.debug("cannot note the program of %s: %s", log_name, error)  # the next sweep tries again
 
     def find_heir(self, source: str) -> str | None:
         """Return the queue here that will take over the backlog of *source* once that has no workers."""
@@ -248,7 +242,7 @@ class HandlerQueues:
         found = []
         for name, topic_filter in self._existing.items():
             if name.startswith(prefixes) and name != target and topic_filter not in report.filters:
-                cursor = self._logs.clients.get_cursor(GROUP + HANDLER_GROUP, name)
+                cursor = self._logs.clients.get_cursor(WORKERS, name)
                 is_same = isinstance(cursor, HandlerCursor) and cursor.lanes.origin == report.origin
                 if is_same and filters_overlap(topic_filter, handler_filter(target) or ""):
                     found.append(name)
@@ -318,9 +312,13 @@ class HandlerQueues:
         if now < self._due:
             return
         self._due = now + CHECK_SECONDS
+        self.former.refresh()
         for log_name in tuple(self._existing):
             if self._membership.has_workers(log_name):
                 self._read_at[log_name] = now
+                for member in self._membership.members_of(log_name):
+                    if member.report and member.report.queues:
+                        yield self._review(log_name, member.report, member.may_read)
                 yield from self._adopt_after_overlap(log_name, now)
             log = self._logs.get(log_name)
             if log is None:  # deleted since the previous step
@@ -341,7 +339,7 @@ class HandlerQueues:
             self._report(log_name, "; ".join(filter(None, texts)), now)
 
     def _record_lateness(self, log: Log, waiting: int, now: float) -> None:
-        cursor = self._logs.clients.get_cursor(GROUP + HANDLER_GROUP, log.name)
+        cursor = self._logs.clients.get_cursor(WORKERS, log.name)
         if cursor is None or not self._is_in_use(log.name):
             self._lateness.pop(log.name, None)
             return
@@ -387,12 +385,19 @@ class HandlerQueues:
                 f"@broker.on(..., name={handler_name(log.name)!r}). Otherwise move them with "
                 "broker.queues.move_backlog or `pybroker ctl move`, or delete the queue"
             )
+        if log.name in self.former.names:
+            return (
+                f"{waiting} messages wait in the queue {queue}, but its program now runs without that "
+                "handler, so the queue takes no more once it is full. If the handler was renamed, run "
+                f"`pybroker ctl move {shlex.quote(queue)} NEW`; "
+                f"if it was removed, `pybroker ctl delete queue {shlex.quote(queue)}`"
+            )
         settled = log.newest - waiting
         known, since = self._progress.get(log.name, (-1, now))
         if settled != known or not waiting:
             self._progress[log.name] = (settled, now)
         elif now - since >= STUCK_SECONDS and not any(
-            each.waiting_offset for each in self._reports(log.name)
+            each.waiting_offset and each.takes_recalls for each in self._reports(log.name)
         ):
             advice = (
                 "No worker is attached, so start one. If the handler was renamed, use `pybroker ctl move`; "

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import json
+import traceback
+import zlib
 from dataclasses import dataclass, field
 from typing import Any
 
 REPORT_OPTION = "handler"
 RECALL = "recall"  # marks a delivery that asks the worker to reject a message which it holds
+REJECT_UP_TO = "reject-up-to"  # makes a recall concern each message that fails again, up to this offset
+REJECTED_BY_OPERATOR = "rejected by an operator"  # the error of a dead letter that has no other
 CROWDING = "crowding"  # marks a delivery that leaves hardly any room for the messages of further lanes
 WINDOW_PLACES = 10_000  # the messages of one handler that are in memory
 LANE_PLACES = 64  # those of one lane, unless batches need more
+HOLDUP_SECONDS = 5.0  # a message that is retried for this long is in the problem list
+HANGING_SECONDS = 60.0  # so is a call that takes this long
 MAX_TEXT_CHARACTERS = 500
+MAX_REPORTED_QUEUES = 1000  # they must fit into one User Property
 
 
 @dataclass(slots=True)
@@ -33,10 +40,14 @@ class WorkerReport:
     filters: list[str] = field(default_factory=list)  # of the program's handlers with this name
     keeps_expired: bool = False
     batch_wait_ms: int = 0  # how long the worker collects messages before a call
-    takes_recalls: bool = False
+    takes_recalls: bool = False  # of messages that the queue has dropped
+    takes_rejections: bool = False  # the recalls of an operator
+    service: str = ""
+    queues: list[int] = field(default_factory=list)  # the `queue_key` of each handler of a remote program
     running: list[int] = field(default_factory=list)  # the offsets to blame if the worker ends now
     problem: str = ""
     waiting_offset: int = 0  # of the message that the problem names
+    searched_offset: int = 0  # of a message behind which the worker needs more, because all have failed
     # Since the previous report:
     calls: int = 0
     failures: int = 0
@@ -52,9 +63,11 @@ class WorkerReport:
             given = json.loads(text)
             report = cls(**{name: given[name] for name in vars(cls()) if name in given})
             numbers: list[Any] = [report.batch, report.calls, report.failures, report.microseconds]
-            numbers += [report.batch_wait_ms, report.waiting_offset]
-            numbers = numbers + report.running + ([] if report.order is None else report.order)
-            texts = [report.origin, report.problem] + report.filters  # noqa: RUF005
+            numbers += [report.batch_wait_ms, report.waiting_offset, report.searched_offset]
+            numbers = (
+                numbers + report.running + report.queues + ([] if report.order is None else report.order)
+            )
+            texts = [report.origin, report.problem, report.service] + report.filters  # noqa: RUF005
         except (TypeError, RecursionError) as error:
             raise ValueError(error) from None
         if not all(type(each) is int and 0 <= each < 1 << 62 for each in numbers):
@@ -64,6 +77,15 @@ class WorkerReport:
         report.origin = printable(report.origin)
         report.problem = printable(report.problem)
         return report
+
+
+def queue_key(log_name: str) -> int:
+    return zlib.crc32(log_name.encode())
+
+
+def describe_exception(error: BaseException) -> str:
+    text = "".join(traceback.format_exception_only(error)).removeprefix("broker.errors.")
+    return printable(" ".join(text.split()))
 
 
 def printable(text: str) -> str:

@@ -193,6 +193,18 @@ class QueueClients:
         return None if client is None else client.cursors.get(log_name)
 
     @replaceable
+    def read_note(self, name: str, log_name: str, key: str) -> str:
+        """Return what is stored with the cursor of a handler, or ""."""
+        cursor = self.get_cursor(name, log_name)
+        return cursor.lanes.notes.get(key, "") if isinstance(cursor, HandlerCursor) else ""
+
+    @replaceable
+    async def write_note(self, name: str, log_name: str, key: str, value: str) -> None:
+        """Store a note with the cursor of a handler, if that exists. An empty value deletes the note."""
+        if isinstance(cursor := self.get_cursor(name, log_name), HandlerCursor):
+            cursor.set_note(key, value)
+
+    @replaceable
     def with_cursor_on(self, log_name: str) -> list[QueueClient]:
         """Return the clients that have a cursor on that log."""
         clients = (self._clients.get(cursor.client_name) for cursor in self._cursors.get(log_name, ()))

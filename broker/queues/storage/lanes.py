@@ -61,6 +61,10 @@ class Lanes:
     origin: str = ""  # see `WorkerReport`
     parked: dict[int, Parked] = field(default_factory=dict)
     crashes: dict[int, int] = field(default_factory=dict)  # by offset: calls that began and never ended
+    notes: dict[str, str] = field(default_factory=dict)  # what is known about the handler
+
+    def set_note(self, key: str, value: str) -> None:
+        self.notes = {name: each for name, each in (self.notes | {key: value}).items() if each}
 
     def apply(self, advance: Advance) -> None:
         for key, parked in advance.parked.items():
@@ -83,6 +87,7 @@ class Lanes:
             "origin": self.origin,
             "parked": [(key, *each) for key, each in self.parked.items()],
             "crashes": list(self.crashes.items()),
+            "notes": self.notes,
         }
         order = {} if self.order is None else {"order": self.order}
         return {name: value for name, value in fields.items() if value} | order
@@ -95,4 +100,5 @@ class Lanes:
             fields.get("origin", ""),
             {key: Parked(*each) for key, *each in fields.get("parked", ())},
             dict(fields.get("crashes", ())),
+            dict(fields.get("notes", ())),
         )

@@ -1,0 +1,87 @@
+"""Recognize the queues of handlers that a remote program has renamed or removed.
+
+Each worker reports all handlers of its program. A queue of that program is *former* if it has no worker, and
+is missing from such a report. It stays so, also through a restart, until it has a worker again. It is still
+fed, because the older version may come back, but it never refuses a publisher.
+
+A program is known by its `service`. Without one, it is known by the handlers that it has run together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from broker.queues.handlers.held_room import SHORTAGE_SHARE
+from broker.queues.handlers.names import HANDLER_GROUP, SHARED, handler_name
+from broker.queues.handlers.reports import WorkerReport, queue_key
+from broker.queues.membership import Membership
+from broker.queues.names import GROUP
+from broker.queues.storage import Logs
+
+WORKERS = GROUP + HANDLER_GROUP
+PROGRAM_NOTE = "program"
+FORMER_NOTE = "former"
+FULL_SHARE = 0.95  # of its limits, so that the messages on their way in a cluster still fit
+
+
+class FormerQueues:
+    """The methods take the names of logs. *existing* has those of all handlers."""
+
+    def __init__(self, logs: Logs, membership: Membership, existing: Collection[str]) -> None:
+        self._logs = logs
+        self._membership = membership
+        self._existing = existing
+        self.names: set[str] = set()
+
+    def refresh(self) -> None:
+        """Read what this broker has stored earlier, or what another node has."""
+        read_note = self._logs.clients.read_note
+        self.names = {name for name in self._list_idle() if read_note(WORKERS, name, FORMER_NOTE)}
+
+    def is_full(self, log_name: str, size: int) -> bool:
+        """Return True if a former queue must go without a message, to leave the others their room."""
+        log = self._logs.get(log_name) if log_name in self.names else None
+        if log is None:
+            return False
+        is_short = 0 < SHORTAGE_SHARE * log.policy.maximum_total_bytes <= log.policy.size
+        return is_short or self._logs.would_exceed(log_name, size, FULL_SHARE)
+
+    async def review(self, log_name: str, report: WorkerReport, may_read: Callable[[str], bool]) -> None:
+        """Note what a worker of this queue says about its program. Raise MqttError."""
+        if not log_name.startswith(SHARED):
+            return
+        self.names.discard(log_name)
+        await self._write(log_name, FORMER_NOTE, "")
+        if not report.queues:
+            return
+        keys = set(report.queues)
+        program = self._identify(log_name, report, keys, may_read)
+        if program != self._find_program(log_name):
+            await self._write(log_name, PROGRAM_NOTE, program)
+        for name in self._list_idle():
+            is_missing = name != log_name and name not in self.names and queue_key(name) not in keys
+            if is_missing and self._find_program(name) == program:
+                self.names.add(name)
+                await self._write(name, FORMER_NOTE, "true")
+
+    def _identify(
+        self, log_name: str, report: WorkerReport, keys: set[int], may_read: Callable[[str], bool]
+    ) -> str:
+        if report.service and handler_name(log_name).startswith(f"{report.service}."):
+            return report.service
+        own = (name for name in self._existing if queue_key(name) in keys and may_read(name))
+        known = (program for program in map(self._find_program, own) if program.startswith(SHARED))
+        return min(known, default=log_name)
+
+    def _find_program(self, log_name: str) -> str:
+        """Workers of version 0.16.0 report no program, but their service begins the handler's name."""
+        stored = self._logs.clients.read_note(WORKERS, log_name, PROGRAM_NOTE)
+        return stored or handler_name(log_name).rpartition(".")[0]
+
+    def _list_idle(self) -> list[str]:
+        shared = (name for name in self._existing if name.startswith(SHARED))
+        return [name for name in shared if not self._membership.has_workers(name)]
+
+    async def _write(self, log_name: str, key: str, value: str) -> None:
+        if self._logs.clients.read_note(WORKERS, log_name, key) != value:
+            await self._logs.clients.write_note(WORKERS, log_name, key, value)
