@@ -109,10 +109,11 @@ class LogAdministration:
         if log is None:
             return 0
         oldest = log.oldest
+        removed = log.removed.offsets
         # Dead letters wait for an operator, so deleting them is no loss unless a consumer reads them.
         is_discarded = self._is_queues and name.endswith(DEAD_SUFFIX)
         await log.trim(before, is_moved=is_discarded and not self._logs.clients.cursors_on([log.name]))
-        deleted = log.oldest - oldest
+        deleted = removed.count_outside(oldest, log.oldest)
         self._service.membership.discard_dropped()
         await self._service.sync(log.name)
         return deleted
@@ -298,6 +299,9 @@ class Queues(LogAdministration):
         *index* and *consumer* select some of them, and a letter's *position* selects just that one.
         Raise QuotaExceeded if the queue fills up meanwhile, or Conflict if a consumer has been deleted.
         The dead letters that cannot be given back are kept.
+
+        The letters go to the end of their queue, oldest first. Newer messages of their topics may have been
+        handled since, so a handler or forward that keeps a topic's latest value can get an older one last.
         """
         self._check(writing=True)
         check_positions(position)

@@ -1,14 +1,15 @@
 """Read the dead letters of a queue, give them back to the consumers for which they failed, or delete them.
 
 A *position* is `EPOCH-OFFSET` of a record in a dead-letter queue. Unlike a job's index or a bare offset, it
-never names another letter, even after a queue has been deleted and made again.
+never names another letter, even after a queue has been deleted and made again. A letter keeps its
+position, and so its place in the order, whatever happens to the others; see `storage/removed.py`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -19,7 +20,6 @@ from broker.queues.messages import (
     DEAD_ERROR,
     DEAD_TIME,
     STAMP,
-    moved_dead_letter,
     read_dead_letter,
     retry_copy,
     without_pairs,
@@ -29,6 +29,7 @@ from broker.queues.storage import Append, Cursor, Log, Logs, Record
 from broker.queues.storage.generations import Origin
 from broker.queues.storage.policy import Unread
 from broker.runtime.diagnostics import quote
+from broker.runtime.timing import sleep
 
 POSITION = re.compile(r"[^,]+-[0-9]{1,18}")
 NO_POSITION = "0-0"  # is in no queue
@@ -46,7 +47,7 @@ class DeadLetter:
         message: The message as it was published, but without an expiry.
         offset: Its offset in the dead-letter queue.
         error: The exception of a handler, or the Reason String of a consumer's refusal.
-        position: Selects this letter and no other. It changes when a later letter is retried or deleted.
+        position: Selects this letter and no other. Retrying or deleting other letters does not change it.
     """
 
     index: int
@@ -135,13 +136,18 @@ async def read_dead_letters(logs: Logs, queue: str, start: int, limit: int) -> l
     return letters[:limit]
 
 
+async def _find_record(log: Log, position: str) -> Record | None:
+    if (offset := _find_offset(log, position)) < log.oldest:
+        return None
+    return next((each for each in await log.read(offset, 1) if _position(log, each.offset) == position), None)
+
+
 async def find_dead_letter(logs: Logs, queue: str, position: str) -> DeadLetter | None:
     """Return the dead letter at *position*, or None if this queue has none there."""
     log = await _dead_log(logs, queue)
-    if log is None or (offset := _find_offset(log, position)) < log.oldest:
+    if log is None or (record := await _find_record(log, position)) is None:
         return None
-    letters = await read_dead_letters(logs, queue, offset, 1)
-    return next((each for each in letters if each.position == position), None)
+    return _describe(record, queue, log)
 
 
 def end_of_dead_letters(logs: Logs, queues: Iterable[str]) -> str:
@@ -153,42 +159,7 @@ def end_of_dead_letters(logs: Logs, queues: Iterable[str]) -> str:
 def count_dead_letters(logs: Logs, queue: str) -> int:
     """Return the number of records in the dead-letter queue."""
     log = logs.get(dead_log_name(queue))
-    return 0 if log is None or log.name == QUEUE + queue else log.newest + 1 - log.oldest
-
-
-async def _pages_up_to_matches(log: Log, is_match: Callable[[Record], object]) -> AsyncIterator[list[Record]]:
-    """Yield the oldest records until no match is left. The caller must delete each page before the next.
-
-    Records that are added meanwhile are left alone.
-    """
-    end = log.newest + 1
-    start = log.oldest
-    while start < end and (records := [each for each in await log.read(start) if each.offset < end]):
-        matches = [record.offset for record in records if is_match(record)]
-        start = records[-1].offset + 1
-        while matches and log.oldest <= matches[-1] and not log.deleted:
-            page = [each for each in await log.read(log.oldest) if each.offset <= matches[-1]]
-            yield page
-            if not page or log.oldest <= page[-1].offset:
-                break
-
-
-async def _delete_originals(
-    log: Log,
-    copies: Iterable[tuple[int, Append | None]],
-    on_stored: Callable[[Append], None] = lambda append: None,
-) -> None:
-    """Delete the records at these offsets, up to the first that has a copy which is not stored."""
-    end = 0
-    try:
-        for offset, append in copies:
-            if append is not None:
-                await append.wait()
-                on_stored(append)
-            end = offset + 1
-    finally:
-        if end:
-            await log.trim(end, is_moved=True)
+    return 0 if log is None or log.name == QUEUE + queue else log.count
 
 
 async def delete_dead_letters(logs: Logs, queue: str, before: str | None) -> int:
@@ -200,35 +171,25 @@ async def delete_dead_letters(logs: Logs, queue: str, before: str | None) -> int
     if log is None:
         return 0
     oldest = log.oldest
+    removed = log.removed.offsets
     end = log.newest + 1
     if before is not None:
         end = min(end, _find_offset(log, before))
     if end > oldest:
-        await log.trim(end, is_moved=True)  # so it is not reported as a loss
-    return log.oldest - oldest
+        await log.trim(removed.advance(end), is_moved=True)  # so it is not reported as a loss
+    return removed.count_outside(oldest, log.oldest)
 
 
 async def delete_dead_letter(logs: Logs, queue: str, position: str) -> bool:
-    """Delete one dead letter. Return False if this queue has none at *position*. Raise MqttError.
-
-    As in a retry, the records before it move to the end of the dead-letter queue.
-    """
+    """Delete one dead letter. Return False if this queue has none at *position*. Raise MqttError."""
     async with logs.claim(QUEUE + queue):
         log = await _dead_log(logs, queue)
-        if log is None or (letter := await find_dead_letter(logs, queue, position)) is None:
+        if log is None or (record := await _find_record(log, position)) is None:
             return False
-        async for page in _pages_up_to_matches(log, lambda record: record.offset == letter.offset):
-            copies: list[tuple[int, Append | None]] = []
-            try:
-                for record in page:
-                    copy = None
-                    if record.offset != letter.offset:
-                        moved = moved_dead_letter(record, log.storage.time)
-                        copy = logs.append([log.name], moved, owned=True)
-                    copies.append((record.offset, copy))
-            finally:  # the store may have refused one
-                await _delete_originals(log, copies)
-        await logs.sync()  # another node must find the new start before it gets the claim
+        if _describe(record, queue, log) is None:
+            return False
+        await log.remove([record], logs.save_removed)
+        await logs.sync()
         return True
 
 
@@ -237,8 +198,7 @@ async def retry_dead_letters(
 ) -> int:
     """Move the matching dead letters back to their queue. Return their number. Raise MqttError.
 
-    A log has no holes, so the records before a match move to the end of the dead-letter queue. Each page is
-    stored before it is deleted, so an interruption can repeat a dead letter but not lose one.
+    Each page is stored before it is removed, so an interruption can repeat a dead letter but not lose one.
     """
     async with logs.claim(QUEUE + queue):
         log = await _dead_log(logs, queue)
@@ -275,7 +235,7 @@ class DeadLetterRetry:
         self.count = 0
 
     async def run(self) -> None:
-        async for page in _pages_up_to_matches(self._log, self._make_retry):
+        async for page in self._read_pages():
             await self._move_page(page)
         if self._deleted_consumer:
             raise Conflict(
@@ -283,14 +243,24 @@ class DeadLetterRetry:
                 "subscribe with that name, and retry again"
             )
 
+    async def _read_pages(self) -> AsyncIterator[list[Record]]:
+        """Yield the records that may match. Those that are added meanwhile are left alone."""
+        log = self._log
+        if self._position is not None:
+            if record := await _find_record(log, self._position):
+                yield [record]
+            return
+        start = log.oldest
+        end = log.newest + 1
+        while start < end and (page := [each for each in await log.read(start) if each.offset < end]):
+            yield page
+            start = page[-1].offset + 1
+            await sleep(0)  # without a store, nothing else waits
+
     def _make_retry(self, record: Record) -> Message | None:
         """Return the copy for the queue and note its consumer. Return None for a record that stays."""
         letter = _describe(record, self._queue, self._log)
-        if (
-            letter is None
-            or self._index not in (None, letter.index)
-            or self._position not in (None, letter.position)
-        ):
+        if letter is None or self._index not in (None, letter.index):
             return None
         name = letter.consumer or self._unnamed
         if not name or self._consumer not in (None, name):
@@ -307,30 +277,37 @@ class DeadLetterRetry:
         return retry_copy(stamped.with_(topic_name=letter.message.topic_name), name, 0, origin)
 
     async def _move_page(self, page: list[Record]) -> None:
-        """Move the records that fit. Room is checked first, because a cluster refuses an append too late."""
+        """Move the matches that fit. Room is checked first, because a cluster refuses an append too late."""
         target = self._logs.get(QUEUE + self._queue)
-        moves: list[tuple[Record, Message | None]] = []
-        count = size = 0
+        moves: list[tuple[Record, Message]] = []
+        size = 0
         try:
             for record in page:
-                retry = self._make_retry(record)
-                if retry is not None and target is not None and self._unread is not None:
-                    count += 1
-                    size += record.size
-                    target.check_room_after(self._unread, count, size)
+                if (retry := self._make_retry(record)) is None:
+                    continue
+                size += record.size
+                if target is not None and self._unread is not None:
+                    target.check_room_after(self._unread, len(moves) + 1, size)
                 moves.append((record, retry))
         finally:
             await self._move(moves)
 
-    async def _move(self, moves: list[tuple[Record, Message | None]]) -> None:
-        appends: list[tuple[int, Append]] = []
+    async def _move(self, moves: list[tuple[Record, Message]]) -> None:
+        appends: list[tuple[Record, Append]] = []
         try:
             for record, retry in moves:
-                name = self._log.name if retry is None else QUEUE + self._queue
-                message = moved_dead_letter(record, self._log.storage.time) if retry is None else retry
-                appends.append((record.offset, self._logs.append([name], message, owned=retry is None)))
+                appends.append((record, self._logs.append([QUEUE + self._queue], retry)))
         finally:  # the queue may have refused one
-            await _delete_originals(self._log, appends, self._count_stored)
+            await self._remove_originals(appends)
 
-    def _count_stored(self, append: Append) -> None:
-        self.count += not append.owned
+    async def _remove_originals(self, appends: list[tuple[Record, Append]]) -> None:
+        """Remove the dead letters, up to the first whose copy is not stored."""
+        stored: list[Record] = []
+        try:
+            for record, append in appends:
+                await append.wait()
+                stored.append(record)
+        finally:
+            self.count += len(stored)
+            if stored:
+                await self._log.remove(stored, self._logs.save_removed)

@@ -21,7 +21,7 @@ OFFSET_PAIR_BYTES = 11  # without the digits
 BLOCK_LENGTHS = tuple(map(varint_bytes, range(400)))  # enough for the longest name of a queue
 
 DEAD_FIELDS = ("dead-queue", "dead-index", "dead-reason", "dead-consumer")
-DEAD_TIME = "dead-timestamp"  # only in a dead letter that has moved within its queue
+DEAD_TIME = "dead-timestamp"  # only in a dead letter that has been moved
 DEAD_ERROR = "dead-error"
 # The broker's own notes on a stored record. Each is the last User Property, and no subscriber sees it.
 RETRY = "$retry"
@@ -219,7 +219,7 @@ def withheld_job(message: Message) -> Message | None:
 
 
 def moved_dead_letter(record: Record, time: StoreTime) -> Message:
-    """Return the copy for the end of the dead-letter queue, which remembers when the job failed."""
+    """Return the copy for another dead-letter queue, which remembers when the job failed."""
     message = without_pairs(record.message)
     if DEAD_TIME not in dict(_pairs(message)):
         _add_pairs(message, [(DEAD_TIME, str(time.to_unix_ms(record.timestamp_ms)))])

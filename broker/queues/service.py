@@ -91,6 +91,7 @@ class QueueService(Service):
         storage = LogStorage(core.journal, core.budget, core.store_time, core.shortage)
         logs = Logs(storage, core.config.queues.cursor_interval, core.config.queues.maximum_clients)
         logs.deleted_streams = DeletedStreams(core.notes)
+        logs.notes = core.notes
         logs.clients.notes = core.notes
         core.shortage.history = logs.history
         return logs

@@ -18,6 +18,7 @@ from tests.cluster import commands
 from tests.cluster.commands import check, leave_subscribed, populate, receive, run, single_broker, start_node
 from tests.cluster.sessions import expect_only, resume
 from tests.conformance import wire
+from tests.queues.test_dead_letter_order import delete, fail_jobs, listed
 from tests.store.contents import CENTURY, FORMATS, NOTED, write_store
 from tests.support.nats import find_server
 from tests.support.waiting import wait_until
@@ -148,6 +149,17 @@ def test_removals_are_imported_and_the_identity_for_bridges_is_no_loss(cluster, 
     node.connect("edge", user_name="bob", reason=0x8A)
     node.run(node.broker.unban(user_name="bob"))
     node.connect("edge", user_name="bob")
+
+
+def test_deleted_dead_letter_stays_deleted(cluster, store):
+    async def prepare():
+        async with Broker(listen=[], store=store) as broker:
+            await delete(broker, (await fail_jobs(broker, 5))[2])
+
+    asyncio.run(prepare())
+    run(cluster, "import", store)
+    node = cluster.node()
+    assert node.run(listed(node.broker)) == [1, 2, 4, 5]
 
 
 def test_trimmed_stream_keeps_its_offsets(cluster, store):

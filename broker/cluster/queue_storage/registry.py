@@ -22,12 +22,14 @@ from broker.cluster.queue_storage.follower import BlockFollower
 from broker.cluster.queue_storage.log import SharedLog
 from broker.cluster.queue_storage.storage import SharedStorage
 from broker.cluster.queue_storage.writer import BlockWriter
+from broker.cluster.records import Record
 from broker.errors import StoreUnavailable
 from broker.packet.message import Message
 from broker.queues.handlers.names import handler_filter
 from broker.queues.names import QUEUE
 from broker.queues.storage import Append, Log, LogPolicy, Logs
 from broker.queues.storage.registry import LOGS_PER_STEP
+from broker.queues.storage.removed import NOTHING_REMOVED, Removed, decode_removed
 from broker.queues.storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES
 from broker.runtime.locks import KeyedLocks
 from broker.runtime.timing import sleep
@@ -42,6 +44,12 @@ FILLING_UP = "the store of NATS is filling up"
 PURGE_BYTES = 256 << 10  # less than this waits for the periodic retention
 TOMBSTONE_SECONDS = 600.0
 STOP_SECONDS = 2.0
+REMOVED_KIND = "removed"
+
+
+def removed_name(stored_epoch: str, log_name: str) -> str:
+    """Return the name of the shared record that lists a log's removed records."""
+    return f"{stored_epoch} {log_name}"
 
 
 class SharedLogs(Logs):
@@ -72,6 +80,7 @@ class SharedLogs(Logs):
         self._tombstones: dict[str, tuple[int, float]] = {}  # by subject: its sequence, and when to purge it
         self._giving_way: asyncio.Task[None] | None = None
         node.quota.on_excess = self._start_giving_way
+        node.shared.watch(REMOVED_KIND, self._apply_removed)
         node.on_rejoin.append(self.start)
         node.on_sync.append(self._catch_up_if_serving)
         node.on_flush.append(self.appender.flush)
@@ -178,6 +187,8 @@ class SharedLogs(Logs):
         log = SharedLog(
             self._storage, next(self._row_ids), block, epoch, self._policy_for(block.name), self._compact
         )
+        if record := self._node.shared.copy(REMOVED_KIND).get(removed_name(block.epoch, block.name)):
+            log.removed = decode_removed(record.value)
         self._storage.logs[log.row_id] = log
         self._add(log)
         self._pending_names[log.policy].discard(log.name)
@@ -186,6 +197,17 @@ class SharedLogs(Logs):
             self._deleting_idle = self._node.spawn(self._delete_idle_streams())
         self._report_change(log.name)
         return log
+
+    def _apply_removed(self, record: Record) -> None:
+        stored_epoch, _, log_name = record.name.partition(" ")
+        if (log := self.get(log_name)) is not None and log.stored_epoch == stored_epoch:
+            log.removed = decode_removed(record.value)
+
+    async def save_removed(self, log: Log, removed: Removed) -> None:
+        shared = self._node.shared
+        name = removed_name(log.stored_epoch, log.name)
+        with store_errors():
+            await shared.reach(await shared.put(REMOVED_KIND, name, removed.encode()))
 
     def _forget(self, log: SharedLog) -> None:
         del self._storage.logs[log.row_id]
@@ -264,6 +286,8 @@ class SharedLogs(Logs):
         await self._writer.write(log.name, fill)
         if log.deleted:
             await self._purge(self._storage.subject(log.name), log.sequence + 1)
+            if removed_name(log.stored_epoch, log.name) in self._node.shared.copy(REMOVED_KIND):
+                await self.save_removed(log, NOTHING_REMOVED)
 
     # ---- appending
 

@@ -18,6 +18,7 @@ from broker.cluster.capacity import Capacity
 from broker.cluster.entries import Codec
 from broker.cluster.errors import ClusterError, NoAnswer
 from broker.cluster.queue_storage import deleted_streams
+from broker.cluster.queue_storage.registry import REMOVED_KIND, removed_name
 from broker.cluster.sessions.adoption import MAX_FILL
 from broker.cluster.tools.filling import Filling
 from broker.cluster.tools.import_logs import LogImport
@@ -30,6 +31,7 @@ from broker.config import Config
 from broker.core.ban_service import NOTE_PREFIX as BAN_NOTES
 from broker.core.ban_service import REMOVAL_KIND, REMOVAL_PREFIX
 from broker.queues.storage.deleted_streams import decode_entry
+from broker.queues.storage.removed import NOTE_PREFIX as REMOVED_NOTES
 from broker.runtime.diagnostics import quote
 from broker.runtime.futures import start_task
 from broker.store.base import Row, Table
@@ -203,8 +205,9 @@ def _in_unix_time(note: bytes, field: str, lead_ms: int) -> bytes:
 
 
 async def _copy_notes(store: StoreReader, target: Target) -> None:
-    """Copy the cable sessions, bans, removals and deleted streams. A node stores no other notes."""
+    """Copy the cable sessions, bans, removals, deleted streams and removed records. A node has no others."""
     others: Counter[str] = Counter()
+    logs = {str(row_id): row.values[:2] for row_id, row in store.rows(Table.LOG)}
 
     async def copy(row_id: int, row: Row) -> None:
         owner, _, name = row.values[0].partition("/")
@@ -226,6 +229,12 @@ async def _copy_notes(store: StoreReader, target: Target) -> None:
         elif f"{owner}/" == DELETED_STREAMS_PREFIX:
             value = b"%d" % max(0, decode_entry(row.blobs[0]) + store.lead_ms)
             await target.put(target.streams.shared, deleted_streams.KIND, name, value)
+        elif f"{owner}/" == REMOVED_NOTES:
+            if name in logs:
+                log_name, epoch = logs[name]
+                what = f"the list of letters that were deleted from {quote(log_name)}"
+                record_name = removed_name(epoch, log_name)
+                await target.put_if_fits(target.streams.shared, REMOVED_KIND, record_name, row.blobs[0], what)
         elif owner not in UNNEEDED_NOTES:
             others[owner] += 1
 

@@ -34,7 +34,7 @@ TRIM_SCHEMA = record(deleted=INTEGER)
 
 
 def describe(log: Log, jobs: WaitingJobs | None = None) -> Json:
-    return describe_log(log, jobs).to_json() | {"messages": log.newest + 1 - log.oldest}
+    return describe_log(log, jobs).to_json() | {"messages": log.count}
 
 
 class LogRoutes:
@@ -82,7 +82,7 @@ class LogRoutes:
 
     async def _trim(self, name: str, before: int, keep: int) -> Json:
         log = await self._find(name)
-        return {"deleted": await self._api.trim(name, min(before, log.newest + 1 - keep))}
+        return {"deleted": await self._api.trim(name, min(before, log.offset_keeping(keep)))}
 
     async def _delete(self, name: str) -> None:
         if not await self._api.delete(name):

@@ -39,7 +39,7 @@ class WaitingDeadLetters:
 
     def _find(self, log_name: str) -> Log | None:
         dead = self._logs.get(dead_log_name(log_name.removeprefix(QUEUE)))
-        return dead if dead is not None and dead.newest >= dead.oldest else None
+        return dead if dead is not None and dead.count else None
 
     def is_outdated(self, log_name: str) -> bool:
         dead = self._find(log_name)
@@ -57,8 +57,9 @@ class WaitingDeadLetters:
                 continue
             with suppress(MqttError):  # the store reports its own failure
                 position = _position(dead)
-                first = await dead.read(dead.oldest)
-                last = await dead.read(dead.newest)
+                _, first_offset, last_offset = position
+                first = await dead.read(first_offset, 1)
+                last = await dead.read(last_offset, 1)
                 if first and last:
                     is_new = log_name not in self._ends
                     _, fields = read_dead_letter(last[-1].message)
@@ -69,7 +70,7 @@ class WaitingDeadLetters:
 
     def count(self, log_name: str) -> int:
         dead = self._find(log_name)
-        return 0 if dead is None else dead.newest + 1 - dead.oldest
+        return 0 if dead is None else dead.count
 
     def details(self, log_name: str) -> Iterator[str]:
         if (dead := self._find(log_name)) is not None and (ends := self._ends.get(log_name)):
@@ -95,4 +96,5 @@ class WaitingDeadLetters:
 
 
 def _position(log: Log) -> tuple[str, int, int]:
-    return log.epoch, log.oldest, log.newest
+    removed = log.removed.offsets
+    return log.epoch, removed.advance(log.oldest), removed.last_before(log.newest + 1)

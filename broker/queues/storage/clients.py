@@ -255,7 +255,8 @@ class QueueClients:
     def report_unread(self, log: Log, end: int) -> None:
         """Report the loss, if there is one, of the records below offset *end*, which are about to go."""
         cursors = self.cursors_on([log.name])
-        without_cursor = (0 if log.readers else end - log.oldest, "")  # streams may read it instead
+        kept = log.removed.offsets.count_outside(log.oldest, end)
+        without_cursor = (0 if log.readers else kept, "")  # streams may read it instead
         losses = ((cursor.count_unread(end), cursor.client_name) for cursor in cursors)
         count, client_name = max(losses, default=without_cursor)
         if count:

@@ -23,6 +23,7 @@ from functools import partial
 from broker.errors import StoreUnavailable
 from broker.packet.message import Message
 from broker.queues.storage.policy import LogPolicy, Unread, check_fits
+from broker.queues.storage.removed import NOTHING_REMOVED, Removed
 from broker.queues.storage.storage import (
     RECORD_OVERHEAD_BYTES,
     TRIM_STEP_BYTES,
@@ -64,6 +65,7 @@ class Log:
         self.used_at = self.defined_at  # when it was last seen with a record, reader or cursor
         self.oldest = 1
         self.newest = 0  # the last committed offset
+        self.removed = NOTHING_REMOVED  # from the middle, which happens only to dead letters
         self.last_ms = 0  # no later record gets an earlier timestamp
         self.readers = 0
         self.reader_wait_seconds = 0.0  # how long its readers collect records before they use them
@@ -99,6 +101,27 @@ class Log:
     def size(self) -> int:
         """The stored size of the committed records, in bytes."""
         return self._end_position - self._start_position
+
+    @property
+    def count(self) -> int:
+        """The number of committed records, without the removed ones."""
+        return self.removed.offsets.count_outside(self.oldest, self.newest + 1)
+
+    @property
+    def staged_extent(self) -> tuple[int, int]:
+        """The records and bytes that count against the limits once all staged records commit."""
+        return (
+            self.removed.offsets.count_outside(self.oldest, self.staged_newest + 1),
+            self.removed.positions.count_outside(self._start_position, self._staged_position),
+        )
+
+    @property
+    def _kept_size(self) -> int:
+        return self.removed.positions.count_outside(self._start_position, self._end_position)
+
+    def offset_keeping(self, count: int) -> int:
+        """Return the offset at which the newest *count* records begin, without the removed ones."""
+        return self.removed.offsets.advance(self.oldest, max(0, self.count - count))
 
     @property
     def staged_newest(self) -> int:
@@ -143,10 +166,22 @@ class Log:
         return None if index < 0 else self._tail[index : index + limit]
 
     async def read(self, start: int, limit: int = READ_RECORDS) -> list[Record]:
-        """Return consecutive records, beginning with the first one at or after *start*.
+        """Return records in order, beginning with the first one at or after *start* that is not removed.
 
         The list may be shorter than *limit*, but it is empty only if there is no such record.
         """
+        while True:
+            start = self.removed.offsets.advance(max(start, self.oldest))
+            records = await self.read_consecutive(start, limit)
+            gaps = self.removed.offsets
+            if not records or gaps.end <= start:
+                return records
+            if kept := [record for record in records if record.offset not in gaps]:
+                return kept
+            start = records[-1].offset + 1
+
+    async def read_consecutive(self, start: int, limit: int = READ_RECORDS) -> list[Record]:
+        """Like `read`, but include the removed records, which a cursor must pass one by one."""
         while True:
             start = max(start, self.oldest)
             records = self.read_tail(start, limit)
@@ -169,7 +204,7 @@ class Log:
         read_up_to = 0
         for offset in sorted(wanted):
             if offset > read_up_to:
-                records = await self.read(offset, min(READ_RECORDS, last + 1 - offset))
+                records = await self.read_consecutive(offset, min(READ_RECORDS, last + 1 - offset))
                 if not records:
                     break
                 found += [record for record in records if record.offset in wanted]
@@ -474,13 +509,25 @@ class Log:
         finished = max(0, unread.finished - (offset - unread.offset))
         if finished:
             deletable += (self.size - deletable) * finished // max(finished, self.newest + 1 - offset)
-        return self.staged_newest + 1 - offset - finished + count, self.staged_size - deletable + size
+        count += self.removed.offsets.count_outside(offset, self.staged_newest + 1)
+        size += self.removed.positions.count_outside(self._start_position + deletable, self._staged_position)
+        return count - finished, size
 
     @replaceable
     async def trim(self, before_offset: int, *, is_moved: bool = False) -> None:
         """Delete the records below *before_offset*. With *is_moved*, they live on elsewhere."""
         drop = self._drop_before if is_moved else self._drop_and_report
         await self._drop_in_steps(await self._find(LogPoint(before_offset, 0, 0)), drop)
+
+    async def remove(self, records: list[Record], save: Callable[[Log, Removed], Awaitable[None]]) -> None:
+        """Remove *records*, which are in offset order. *save* must store and set `removed`."""
+        removed = self.removed.adding(records, self.oldest, self._start_position)
+        first_kept = removed.offsets.advance(self.oldest)
+        if first_kept < records[-1].offset and not self.deleted:
+            await save(self, removed)
+        await self.trim(first_kept, is_moved=True)
+        if 0 < self.removed.offsets.end <= self.oldest:
+            await save(self, NOTHING_REMOVED)
 
     async def evict(self, size: int) -> tuple[int, int]:
         """Delete the oldest records with at least *size* bytes. Return the records and bytes deleted."""
@@ -574,12 +621,10 @@ class Log:
 
     def _size_point(self) -> LogPoint:
         retention = self.retention
-        offset = self.oldest
+        offset = self.offset_keeping(retention.maximum_messages or NO_OFFSET)
         position = 0
-        if retention.maximum_messages:
-            offset = max(offset, self.newest + 1 - retention.maximum_messages)
-        if retention.maximum_bytes:
-            position = max(0, self._end_position - retention.maximum_bytes)
+        if 0 < retention.maximum_bytes < (size := self._kept_size):
+            position = self.removed.positions.advance(self._start_position, size - retention.maximum_bytes)
         return LogPoint(offset, position, 0)
 
     def _age_point(self, maximum_age: float) -> LogPoint:
@@ -591,8 +636,8 @@ class Log:
         if 0 < retention.maximum_age * RETENTION_SLACK * 1000 < self.last_ms - self._oldest_ms:
             return True
         return (
-            0 < retention.maximum_messages * RETENTION_SLACK < self.newest + 1 - self.oldest
-            or 0 < retention.maximum_bytes * RETENTION_SLACK < self.size
+            0 < retention.maximum_messages * RETENTION_SLACK < self.count
+            or 0 < retention.maximum_bytes * RETENTION_SLACK < self._kept_size
         ) and self._first_protected().offset > self.oldest
 
     def _find_retention_point_in_memory(self) -> LogPoint | None:

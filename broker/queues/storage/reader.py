@@ -139,7 +139,7 @@ class Reader:
     async def _load_page(self) -> None:
         while True:
             try:
-                records = await self.log.read(self.position)
+                records = await self.log.read_consecutive(self.position)
                 break
             except StoreUnavailable as error:
                 if self.error is None:

@@ -16,6 +16,7 @@ from broker.queues.storage.history import StreamHistory
 from broker.queues.storage.lease import Leases
 from broker.queues.storage.log import Log
 from broker.queues.storage.policy import LogPolicy, Retention, check_fits
+from broker.queues.storage.removed import NOTE_PREFIX, NOTHING_REMOVED, Removed, decode_removed
 from broker.queues.storage.session_states import JournalSessionStates, SessionStates
 from broker.queues.storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, LogStorage
 from broker.runtime.extension import replaceable
@@ -23,6 +24,7 @@ from broker.runtime.locks import KeyedLocks
 from broker.runtime.timing import sleep
 from broker.store.base import Table
 from broker.store.chunks import encode_record
+from broker.store.notes import NoteStore
 
 logger = logging.getLogger("broker.store")
 
@@ -54,6 +56,7 @@ class Logs:
         self.session_states: SessionStates = self._journal_states  # a cluster keeps them with its sessions
         self.on_change: Callable[[str], object] = lambda name: None  # a log was defined or deleted
         self.deleted_streams: DeletedStreams | None = None  # a cluster keeps them in NATS
+        self.notes: NoteStore | None = None  # for removed records; a cluster keeps them in NATS
         storage.journal.participant = self._appender
 
     def set_policy(self, prefix: str, policy: LogPolicy) -> None:
@@ -77,7 +80,9 @@ class Logs:
         self._journal.mark_id_used(store.last_id(Table.CHUNK))
         async for row_id, row in self._storage.load(Table.LOG):
             name = row.values[0]
-            self._add(Log(self._storage, row_id, name, self._policy_for(name))).restore(row)
+            log = self._add(Log(self._storage, row_id, name, self._policy_for(name)))
+            log.restore(row)
+            self._restore_removed(log)
             self._report_change(name)
         await self.clients.load(self._logs)
         await self._journal_states.load()
@@ -115,8 +120,9 @@ class Logs:
         """Return True if another record of this size would fill more than *share* of a log that is in use."""
         count, total = self.measure_waiting(name)
         if (log := self._logs.get(name)) is not None:
-            count += log.staged_newest + 1 - log.oldest
-            total += log.staged_size
+            staged_count, staged_size = log.staged_extent
+            count += staged_count
+            total += staged_size
         elif not count:
             return False
         retention = self._policy_for(name).retention_for(name) if log is None else log.retention
@@ -220,6 +226,7 @@ class Logs:
         if log is None:
             return False
         log.destroy()
+        self._note_removed(log, NOTHING_REMOVED)
         if log.policy.is_history and self.deleted_streams is not None:
             self.deleted_streams.add(name, log.last_ms)
         del self._by_policy[log.policy][name]
@@ -249,6 +256,29 @@ class Logs:
         self._journal.require_fsync(log.fsync)
         self._report_change(name)
         return log
+
+    # ---- records that are removed from the middle of a log
+
+    @replaceable
+    async def save_removed(self, log: Log, removed: Removed) -> None:
+        """Store and set `log.removed`, for `Log.remove`. The caller holds the `claim`, and calls `sync`."""
+        self._note_removed(log, removed)
+        self._journal.require_fsync(log.fsync)
+
+    def _note_removed(self, log: Log, removed: Removed) -> None:
+        log.removed = removed
+        if self.notes is None or not self._storage.is_durable:
+            return
+        if value := removed.encode():
+            self.notes.put(f"{NOTE_PREFIX}{log.row_id}", value)
+        else:
+            self.notes.delete(f"{NOTE_PREFIX}{log.row_id}")
+
+    def _restore_removed(self, log: Log) -> None:
+        if self.notes is not None:
+            log.removed = decode_removed(self.notes.get(f"{NOTE_PREFIX}{log.row_id}"))
+        if log.removed.offsets.end > log.newest + 1:  # after a salvage, it would hide new records
+            self._note_removed(log, NOTHING_REMOVED)
 
     # ---- appending
 

@@ -308,6 +308,7 @@ def test_retry_that_fails_again_is_listed_again_and_can_be_deleted(operator, tmp
         operator.button("1 dead letter").click()
         expect(operator.dialog).to_contain_text("Index 1")
         operator.button("Retry").click()
+        expect(operator.dialog).to_contain_text("Newer messages of those topics may have been handled since.")
         expect(operator.dialog).to_contain_text("Index 2")
         operator.button("Delete").click()
         expect(operator.dialog).to_contain_text("There are no dead letters.")

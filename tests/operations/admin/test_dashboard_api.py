@@ -101,7 +101,7 @@ def test_one_dead_letter_is_read_whole_and_deleted(failed):
     for method in ("GET", "DELETE"):
         assert failed.request(method, f"dead-letters/mail?position={position}")[0] == 404
     assert failed.request("POST", "dead-letters/mail", {"position": position})[0] == 404
-    assert sorted(failed.column("dead-letters/mail", "index")) == [1, 2, 4]
+    assert failed.column("dead-letters/mail", "index") == [1, 2, 4]
     assert failed.request("POST", "dead-letters/mail", {"index": 1}) == (200, {"retried": 1})
 
 
@@ -180,4 +180,15 @@ def test_one_of_many_stored_dead_letters_is_deleted_from_a_full_queue(start, tmp
         site.reject_all("mail", "mailers", 10)
     position = position_of(site, 599)
     assert site.request("DELETE", f"dead-letters/mail?position={position}") == (200, {"deleted": 1})
-    assert sorted(site.column("dead-letters/mail", "index")) == [*range(1, 599), 600]
+    assert site.column("dead-letters/mail", "index") == [*range(1, 599), 600]
+
+
+def test_deleting_a_dead_letter_keeps_the_pages_and_the_counts(site):
+    site.publish_all(["$queue/mail"] * 120, qos=1)
+    for _ in range(12):
+        site.reject_all("mail", "mailers", 10)
+    site.request("DELETE", f"dead-letters/mail?position={position_of(site, 30)}")
+    page = site.get("dead-letters/mail", limit=50)
+    assert [each["index"] for each in page["items"]] == [*range(1, 30), *range(31, 52)]
+    assert page["total"] == site.get("queues/mail.dead")["messages"] == 119
+    assert site.request("DELETE", "queue-messages/mail.dead?keep=100") == (200, {"deleted": 19})

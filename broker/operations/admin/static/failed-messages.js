@@ -17,6 +17,8 @@ export function openDeadLetters(queue, owner = queue) {
     retryPath: pathOf("dead-letters", queue),
     emptyText: "There are no dead letters.",
     describe: number => `${counted(number, "dead letter")} of ${quoted(owner)}`,
+    // Only the queues of handlers and forwards begin with @.
+    retryWarning: queue.startsWith("@") ? " Newer messages of those topics may have been handled since." : "",
     select: ({ position }) => ({ position }),
     reason: ({ error, reason }) => error.replace(/^Reject: /, "") || reason.replaceAll("_", " "),
     details: ({ consumer, time }) => [dateTime(Date.parse(time) / 1000), consumer && nameOf(consumer)],
@@ -29,6 +31,7 @@ export function openSetAside(bridge) {
     retryPath: pathOf("bridge-retries", bridge),
     emptyText: "No message is set aside.",
     describe: number => `${counted(number, "set-aside message")} of ${quoted(bridge)}`,
+    retryWarning: "",
     select: ({ index }) => ({ index }),
     reason: ({ reason }) => reason,
     details: ({ qos, seconds_ago: age }) => [`${duration(age)} ago`, `QoS ${qos}`],
@@ -42,10 +45,8 @@ function open(title, next) {
   return dialog.open(subject, title);
 }
 
-// A position is no key, because it changes when a later dead letter is removed.
-// An index alone is none either, because a queue that was deleted and made again repeats its indexes.
-const keyOf = ({ index, consumer, time, topic, size, payload }) =>
-  JSON.stringify([index, consumer, time, topic, size, payload]);
+// An index alone is no key, because a queue that was deleted and made again repeats its indexes.
+const keyOf = ({ position, index, topic, size, payload }) => position ?? JSON.stringify([index, topic, size, payload]);
 
 async function showWholePayload(message) {
   const { items } = await get(subject.path, subject.select(message));
@@ -54,12 +55,12 @@ async function showWholePayload(message) {
 
 async function retry(selection) {
   const { retried } = await call("POST", subject.retryPath, selection);
-  return `Sent ${counted(retried, "message")} back for another try. A message that fails again returns to this list.`;
+  return `Sent ${counted(retried, "message")} back for another try. A message that fails again returns to this list.${subject.retryWarning}`;
 }
 
 async function retryAll() {
   const { total } = await get(subject.path, { limit: 1 });
-  return confirm(`Retry ${subject.describe(total)}?`) ? retry({}) : "";
+  return confirm(`Retry ${subject.describe(total)}?${subject.retryWarning}`) ? retry({}) : "";
 }
 
 async function remove(selection, question) {
@@ -100,8 +101,6 @@ const messages = new PagedTable(byId("failed-list"), () => ({
   path: subject.path,
   emptyText: subject.emptyText,
   key: keyOf,
-  // Removing a dead letter moves the older ones to the end of their queue, which should not move their rows.
-  compare: (a, b) => (a.time ?? "").localeCompare(b.time ?? "") || a.index - b.index,
   columns: [["Message", describeMessage, "wrap"]],
 }));
 

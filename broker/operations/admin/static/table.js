@@ -21,7 +21,7 @@ export class PagedTable {
   #cursors = [""]; // of each page up to the current one
   #requests = 0;
 
-  // `source()` returns { path, query, columns, emptyText, key }, and may add `compare` to sort each page.
+  // `source()` returns { path, query, columns, emptyText, key }.
   constructor(element, source) {
     this.#element = element;
     this.#source = source;
@@ -44,7 +44,7 @@ export class PagedTable {
 
   // Return the page, or nothing if the table shows an error instead.
   async refresh() {
-    const { path, query, columns, emptyText, key, compare } = this.#source();
+    const { path, query, columns, emptyText, key } = this.#source();
     const request = ++this.#requests;
     let page;
     let content;
@@ -52,7 +52,6 @@ export class PagedTable {
       page = await get(path, { ...query, limit: PAGE_SIZE, cursor: this.#cursors.at(-1) });
       if (request !== this.#requests) return page;
       if (!page.items.length && this.#cursors.length > 1) return this.#goTo(this.#cursors.slice(0, -1));
-      if (compare) page.items.sort(compare);
       const note = query?.search ? "Nothing matches the search." : emptyText;
       content = [page.items.length ? table(columns, page.items, key) : empty(note), ...this.#pager(page.next)];
       for (const name of page.unreachable ?? []) {
