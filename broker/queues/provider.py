@@ -15,8 +15,17 @@ from broker.packet.packets import Connect, Properties
 from broker.queues.consumer import ConsumerContext
 from broker.queues.handlers.names import handler_filter
 from broker.queues.handlers.queues import HandlerQueues
+from broker.queues.idle_workers import IdleWorkers, would_lose_jobs
 from broker.queues.membership import Membership
-from broker.queues.names import QUEUE, ReadOptions, Target, parse_filter, parse_options, refusal
+from broker.queues.names import (
+    QUEUE,
+    InvalidOption,
+    ReadOptions,
+    Target,
+    parse_filter,
+    parse_options,
+    refusal,
+)
 from broker.queues.restore import restore_feed
 from broker.queues.scheduler import Scheduler
 from broker.queues.session_feed import SessionFeed
@@ -46,6 +55,7 @@ class QueueProvider(FilterProvider):
         self._membership = membership
         self._prefixes = prefixes
         self.scheduler = Scheduler()
+        self.idle_workers = IdleWorkers(context.core)
         for prefix in prefixes:
             context.core.subscriptions.add_provider(prefix, self)
         if QUEUE in prefixes:
@@ -89,6 +99,11 @@ class QueueProvider(FilterProvider):
         if not self._may_create(source.session, target.log_name):
             topic_filter = quote(handler_filter(target.log_name))
             raise refusal(NotAuthorized, f"the client may not read all topics of {topic_filter}")
+        if would_lose_jobs(target, subscription.qos):
+            existing = source.session.subscriptions.get(subscription.topic_filter)
+            if existing is None or would_lose_jobs(target, existing.qos):
+                self.idle_workers.add(source.session, subscription.topic_filter, target)
+            raise refusal(InvalidOption, self.idle_workers.explain())
         if options.report is not None:
             await self._handlers.adopt(
                 target.log_name, options.report, partial(self._may_read, source.session)
@@ -119,10 +134,14 @@ class QueueProvider(FilterProvider):
             raise refusal(NotAuthorized, f"the client may not move group {quote(target.group)}")
 
     def subscribed(self, subscriber: Subscriber, subscription: Subscription, prepared: ReadOptions) -> None:
-        self._feed(subscriber).subscribe(subscription, parse_filter(subscription.topic_filter)[0], prepared)
+        feed = self._feed(subscriber)
+        feed.subscribe(subscription, parse_filter(subscription.topic_filter)[0], prepared)
+        self.idle_workers.discard(feed.client_id, subscription.topic_filter)
 
     def unsubscribed(self, subscriber: Subscriber, topic_filter: str) -> None:
-        self._feed(subscriber).unsubscribe(topic_filter)
+        feed = self._feed(subscriber)
+        feed.unsubscribe(topic_filter)
+        self.idle_workers.discard(feed.client_id, topic_filter)
 
     def _connected(self, session: Session, connect: Connect) -> None:
         """Remember what CONNECT says about the registration, if the session itself does not show it."""
@@ -166,7 +185,13 @@ class QueueProvider(FilterProvider):
         feed = self._feed(session)
         if subscription.topic_filter in feed.members:
             return
-        member = feed.member_for(subscription, parse_filter(subscription.topic_filter)[0])
+        target, _ = parse_filter(subscription.topic_filter)
+        if would_lose_jobs(target, subscription.qos):  # releases up to 0.16.0 granted it
+            self.idle_workers.add(session, subscription.topic_filter, target)
+            text = self.idle_workers.describe([session.client_id], target)
+            self._context.warnings.log(logging.WARNING, "qos", session.client_id, "%s", text)
+            return
+        member = feed.member_for(subscription, target)
         if member.target.is_stream:
             feed.save_member(member)
             feed.save()

@@ -8,6 +8,7 @@ from typing import Any
 
 from broker.packet.message import Message
 from broker.packet.raw import MAX_PACKET_ID
+from broker.queues.idle_workers import would_lose_jobs
 from broker.queues.membership import Membership, stream_cursor
 from broker.queues.names import QUEUE, parse_filter, parse_in_flight
 from broker.queues.session_feed import SessionFeed, SessionMember, Unacknowledged
@@ -52,7 +53,10 @@ def _restore_member(
     subscription = feed.session.subscriptions.get(entry["filter"])
     if subscription is None:
         return None
-    member = feed.member_for(subscription, parse_filter(subscription.topic_filter)[0])
+    target, _ = parse_filter(subscription.topic_filter)
+    if would_lose_jobs(target, subscription.qos):
+        return None
+    member = feed.member_for(subscription, target)
     member.in_flight = parse_in_flight(entry["in_flight"])
     member.requested_ack_wait = entry.get("ack_wait")
     if not member.target.is_stream:

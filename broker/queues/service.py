@@ -148,6 +148,7 @@ class QueueService(Service):
         for problem in self._context.problems.values():
             if self.core.clock() - problem.reported_at < RECENT_SECONDS and not problem.is_over():
                 yield Problem(problem.text, "queues")
+        yield from self._provider.idle_workers.problems()
         yield from self.handler_queues.problems([each.name for each in self.core.config.forwards])
 
     async def load(self) -> None:
@@ -185,6 +186,7 @@ class QueueService(Service):
 
     def sweep(self, now: float) -> Iterator[Coroutine[Any, Any, None]]:
         self.membership.sweep(now)
+        self._provider.idle_workers.sweep(now)
         yield from self.handler_queues.sweep(now)
         if self._delays is None and self.logs.under(DELAYS):
             from broker.queues.delays import Delays

@@ -4,8 +4,9 @@ import random
 
 import pytest
 
-from broker.config import Capacity
+from broker.config import Capacity, Config
 from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel
+from tests.app.support import problems
 from tests.bridge.conftest import full, gauge, topic
 from tests.bridge.support import TEN, hurry, let_pass, publish_all
 from tests.bridge.support import frequent_ticks as frequent_ticks
@@ -182,3 +183,11 @@ def test_loop_of_the_program_leaves_room_while_the_remote_broker_refuses_it(site
     publish_all(edge, "other", TEN)
     edge.publish("state", "on", qos=None, retain=True)
     hurry(edge, lambda: set(remote.accepted) == {*TEN, b"on"})
+
+
+def test_bridge_at_qos_0_takes_no_jobs_of_a_group(site, caplog):
+    hub = site.serve(Config(listen=["tcp://127.0.0.1:0"]))
+    hub.publish("$queue/q", "job", qos=1)
+    site.bridged(hub.port(), topic("$share/g/$queue/q", "in", qos=0))
+    wait_until(lambda: "cannot subscribe to '$share/g/$queue/q'" in caplog.text)
+    assert "gets no jobs of the queue 'q' in the group 'g'" in problems(hub.broker)

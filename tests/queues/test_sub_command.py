@@ -74,3 +74,12 @@ def test_jobs_that_were_not_printed_reach_a_worker_as_new(broker, sub):
 def test_only_a_queue_has_qos_1_by_default(broker, sub, words, qos):
     sub(*words.split(), "-c", "-i", "reader", "-E")
     assert [each.qos for each in broker.list_subscriptions()] == [qos]
+
+
+def test_group_at_qos_0_is_refused_with_the_remedy(broker, sub, capfd):
+    fill(broker, "jobs", 3)
+    words = ["-t", "$share/w/$queue/jobs", "-C", "1"]
+    port = broker.addresses[0].rpartition(":")[2]
+    assert main(["sub", "-h", "127.0.0.1", "-p", port, "-q", "0", *words]) == 1
+    assert "QoS 1" in capfd.readouterr().err
+    assert sub(*words) == [0]
