@@ -309,12 +309,12 @@ async def test_dead_letter_is_retried_for_its_consumer_only(tmp_path):
         queues = machine.broker.queues
         assert await queues.retry_dead_letters("q", consumer="$share/b") == 0
         assert await queues.retry_dead_letters("q", index=2) == 1
-        assert [letter.index for letter in await queues.dead_letters("q")] == [3, 1]
+        assert [letter.index for letter in await queues.dead_letters("q")] == [1, 3]
         assert await queues.retry_dead_letters("q") == 2
         assert await queues.dead_letters("q") == []
         await queues.publish("p", "q", "new")
         retried = await finish(await worker(machine, "a", "$share/a/$queue/q"), 4)
-        assert [job.payload for job in retried] == [b"2", b"3", b"1", b"new"]
+        assert [job.payload for job in retried] == [b"2", b"1", b"3", b"new"]
         assert set(pairs(retried[0])) == {"k", "offset", "epoch", "timestamp", "queue"}
         assert retried[0].topic_name == "$queue/q"
         assert [job.payload for job in await finish(await worker(machine, "b", "$share/b/$queue/q"), 1)] == [
