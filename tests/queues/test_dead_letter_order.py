@@ -202,6 +202,35 @@ async def test_deleted_letters_make_room_in_a_full_queue(tmp_path, caplog, limit
             assert "[queue_trimmed, 1 in all]" in caplog.text
 
 
+async def retry_that_fails_again(broker):
+    """The queue of dead letters is full, and the letter returns as soon as it can."""
+    queues = broker.queues
+    await fail_jobs(broker, 5)
+    async with queues.subscribe("w", "q") as jobs:
+
+        async def fail_again():
+            await (await anext(jobs)).reject(requeue=False)
+
+        for _ in range(20):
+            letters = await queues.dead_letters("q")
+            await asyncio.gather(queues.retry_dead_letters("q", position=letters[2].position), fail_again())
+            assert await listed(broker) == numbers(letters[index].message for index in (0, 1, 3, 4, 2))
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+@run_async
+async def test_retry_that_fails_again_displaces_nothing(tmp_path, is_stored):
+    store = tmp_path / "db" if is_stored else None
+    async with Broker(settings(maximum_messages=5), listen=[], store=store) as broker:
+        await retry_that_fails_again(broker)
+
+
+@pytest.mark.full
+def test_retry_that_fails_again_displaces_nothing_in_a_cluster(make_cluster):
+    node = make_cluster().node({"queues.maximum_messages": 5})
+    node.run(retry_that_fails_again(node.broker))
+
+
 @run_async
 async def test_problem_list_follows_the_letters_that_are_left():
     broker = Broker(listen=[])

@@ -15,6 +15,12 @@ KIND = "claim"
 POLL_SECONDS = 0.1
 
 
+def claimed_logs(node: Node) -> list[str]:
+    """Return the names of the logs that a live node has claimed."""
+    records = node.shared.copy(KIND).values()
+    return [record.name for record in records if node.members.is_live(record.value.decode())]
+
+
 async def take_claim(node: Node, log_name: str) -> None:
     """Wait for the claim. Only one task of a node may ask for it or hold it."""
     while True:

@@ -9,8 +9,10 @@ from contextlib import aclosing, suppress
 from broker.cluster.node import Node
 from broker.cluster.queue_storage.access import store_errors, unavailable
 from broker.cluster.queue_storage.blocks import Block, decode_block
+from broker.cluster.queue_storage.claims import claimed_logs
 from broker.cluster.queue_storage.log import SharedLog
 from broker.cluster.streams import name_hash
+from broker.queues.names import QUEUE, dead_log_name
 from broker.queues.storage import Record
 from broker.queues.storage.storage import LOW_MEMORY_READ_RECORDS, MAX_READ_BYTES, LogStorage, is_at_or_after
 from broker.runtime.bounded import BoundedCache
@@ -47,6 +49,9 @@ class SharedStorage(LogStorage):
     @property
     def is_short(self) -> bool:
         return self._node.quota.is_short
+
+    def is_being_retried(self, log_name: str) -> bool:
+        return any(log_name == dead_log_name(name.removeprefix(QUEUE)) for name in claimed_logs(self._node))
 
     @property
     def clock_offset(self) -> float:

@@ -621,6 +621,8 @@ class Log:
 
     def _size_point(self) -> LogPoint:
         retention = self.retention
+        if self.storage.is_being_retried(self.name):  # a letter that has failed again may count twice
+            return LogPoint(self.oldest, 0, 0)
         offset = self.offset_keeping(retention.maximum_messages or NO_OFFSET)
         position = 0
         if 0 < retention.maximum_bytes < (size := self._kept_size):

@@ -115,6 +115,11 @@ class LogStorage:
         """True if the room for stored data is three quarters full."""
         return self._shortage is not None and self._shortage.excess_bytes(self.is_durable) > 0
 
+    @replaceable
+    def is_being_retried(self, log_name: str) -> bool:
+        """Return True while this log can have dead letters that were given back but are not removed yet."""
+        return False
+
     def has_live_room(self, size: int) -> bool:
         """Return True if a record of *size* bytes can be written, even in the room of live traffic."""
         if self._shortage is not None:
