@@ -7,7 +7,7 @@ from itertools import islice
 from broker.app.sessions import Delivery
 from broker.queues.consumer import Assignment
 from broker.queues.handlers.consumer import HandlerConsumer
-from broker.queues.handlers.held_room import endangers_queues
+from broker.queues.handlers.held_room import endangers_queues, is_nearly_full
 from broker.queues.handlers.names import HANDLER_GROUP
 from broker.queues.handlers.reports import WINDOW_PLACES, WorkerReport
 from broker.queues.local import MESSAGES_PER_TURN, LocalFeed
@@ -34,6 +34,10 @@ class LocalDelivery(Delivery):
     @property
     def endangers_queues(self) -> bool:
         return endangers_queues(self._consumer.cursor, self.offset)
+
+    @property
+    def fills_queue(self) -> bool:
+        return is_nearly_full(self._consumer.cursor)
 
     def discard_if_outdated(self) -> bool:
         if self.is_outdated and self._assignment.is_current:

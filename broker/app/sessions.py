@@ -72,6 +72,11 @@ class Delivery(ABC):
         return False
 
     @property
+    def fills_queue(self) -> bool:
+        """True if its queue is about to refuse publishers."""
+        return False
+
+    @property
     @abstractmethod
     def is_outdated(self) -> bool:
         """True if the message has expired, was deleted, or is going to be delivered again."""

@@ -62,6 +62,10 @@ class FollowerPolicy:
         self._witness = 0
         return is_witness
 
+    @property
+    def has_witness(self) -> bool:
+        return self._witness > 0
+
     def forget_witness(self) -> None:
         self._witness = 0
 
@@ -73,7 +77,7 @@ class FollowerPolicy:
             self.forget_witness()
         elif self._witness:
             turn.calls_left -= 1
-            if not turn.calls_left:
+            if not turn.calls_left or isinstance(error, TimeoutError):
                 self._dead_letter_at = monotonic()
                 return True
         elif self._may_look_ahead(turn, error):
@@ -95,6 +99,6 @@ class FollowerPolicy:
             return Reject("deleted") if data is None else await self._call(number, data)
 
         self._witness = await turn.search.find_witness(later, call) or 0
-        turn.calls_left = BRIEF_RETRIES
+        turn.calls_left = turn.search.count_checks()
         if len(later) == turn.reach and turn.search.has_tried(later[-1]):
             turn.reach = min(2 * turn.reach, MAX_LOOK_AHEAD_MESSAGES)

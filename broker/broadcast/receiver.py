@@ -156,7 +156,7 @@ class Receiver:
                 return Outcome.GIVEN_UP
             text = "the handler of node %r failed on message %d, which is tried again"
             self.warnings.log(logging.WARNING, "failed", number, text, self.node, number, error=error)
-            await sleep(backoff.next_delay())
+            await sleep(0 if self._policy.has_witness else backoff.next_delay())
         return Outcome.DELETED
 
     async def _try_call(self, number: int, data: bytes) -> Exception | None:

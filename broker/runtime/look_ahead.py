@@ -17,6 +17,8 @@ PATIENCE_SECONDS = 900.0  # for which an error that may well be an outage counts
 RECURRING_SECONDS = 3600.0  # for which a topic remembers its dead letter
 ROUND_MESSAGES = 64
 BRIEF_RETRIES = 2  # as after a witness, so that bad luck alone makes no dead letter
+CHECKS_PER_FAILURE = 5
+MAX_CHECKS = 30
 
 
 def is_doubtful(error: BaseException) -> bool:
@@ -25,13 +27,21 @@ def is_doubtful(error: BaseException) -> bool:
 
 
 class LookAhead:
-    """The search behind one failing message. Messages are known by their numbers.
+    """The search in one line of messages. Messages are known by their numbers.
 
     To spare a failing dependency, a round tries the messages that are new, or else only one.
     """
 
     def __init__(self) -> None:
         self._calls: dict[int, int] = {}
+
+    def count_checks(self) -> int:
+        """Return how often the failing message is tried after a witness.
+
+        The more calls it took to find one, the likelier is a dependency that fails most calls by chance.
+        """
+        failures = sum(self._calls.values()) - 1
+        return min(BRIEF_RETRIES + CHECKS_PER_FAILURE * failures, MAX_CHECKS)
 
     def has_tried(self, number: int) -> bool:
         return number in self._calls
@@ -40,7 +50,7 @@ class LookAhead:
         self, numbers: Sequence[int], call: Callable[[int], Awaitable[BaseException | None]]
     ) -> int | None:
         """Make one round. *call* returns the error of a message, or None if that has succeeded."""
-        calls = self._calls
+        calls = self._calls = {number: self._calls[number] for number in numbers if number in self._calls}
         untried = [number for number in numbers if number not in calls]
         if not calls:  # bad luck with the next message would put the one behind it out of order
             untried = untried[:1] * BRIEF_RETRIES + untried

@@ -66,8 +66,7 @@ def test_an_hour_without_the_database_ends_by_itself(app, mqtt, error, devices):
     mqtt.clock.advance(31)
     assert errors(mqtt) == {}
     assert list(stored.values()) == [[0, 1, 2, 3]] * devices
-    looks_ahead = error is RuntimeError
-    assert 100 < len(probes) < devices + 140 + looks_ahead * 8 * devices
+    assert 100 < len(probes) < devices + 150
 
 
 @pytest.mark.parametrize(

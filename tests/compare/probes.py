@@ -188,7 +188,8 @@ class Visitor:
             self.seen.add(packet.payload.decode(errors="replace"))
 
     def subscribe(self, topic_filter):
-        if self._ask(wire.subscribe(1, (topic_filter, 0), version=self._version), "SUBACK"):
+        qos = int(topic_filter.startswith("$share/") and "/$queue/" in topic_filter)  # as a group requires
+        if self._ask(wire.subscribe(1, (topic_filter, qos), version=self._version), "SUBACK"):
             self.rights.add(f"subscribe {topic_filter}")
 
     def publish(self, topic):

@@ -284,3 +284,13 @@ def test_operator_sees_and_rejects_the_message_that_holds_up_a_topic(webhook, ct
         plant.wait()
         [error] = plant.errors()
         assert str(status) in error and webhook.payloads[-1] == 3
+
+
+def test_topic_that_is_refused_for_good_does_not_fill_the_queue(webhook):
+    webhook.answer = lambda request: 404 if "unknown" in request.body["topic"] else 200
+    with Plant(forward(webhook.url), queues={"maximum_messages": 100}) as plant:
+        for _ in range(30):
+            plant.send(*[b"0"] * 4, machine="unknown")
+            plant.send(b"1")
+            plant.wait(20)
+        assert webhook.payloads.count(1) == 30 and plant.errors()

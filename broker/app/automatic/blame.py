@@ -21,6 +21,7 @@ from broker.runtime.look_ahead import BRIEF_RETRIES, PATIENCE_SECONDS, RECURRING
 from broker.runtime.outages import is_from_dependency, is_unrecognized
 
 SEVERAL_LANES = 3
+MANY_LANES = 20  # too many to look ahead in one after the other, at two lanes a minute
 WORKING_SECONDS = 120.0  # a success shows for this long that the handler works; it outlasts all retries
 BRIEF_ATTEMPTS = 1 + BRIEF_RETRIES
 
@@ -102,8 +103,9 @@ class Blame:
             return Verdict.UNPROVEN
         is_last = self.is_last_attempt(lane)
         now = self._clock()
-        if now - self._witnessed_at < WORKING_SECONDS and not is_last:  # more bad messages are likely
-            return None
+        may_hurry = len(self._successes_before) > MANY_LANES or not is_unrecognized(error)
+        if may_hurry and not is_last and now - self._witnessed_at < WORKING_SECONDS:
+            return None  # more bad messages are likely
         first = lane.deliveries[0]
         is_patient = not first.is_crowding and now - self._failing_since < PATIENCE_SECONDS
         if self.is_handler_failing:

@@ -19,7 +19,7 @@ from broker.app.policy import Caller, Entry, Failure, FailurePolicy
 from broker.app.schedule import Schedule
 from broker.app.sessions import Delivery
 from broker.app.turns import Lane
-from broker.errors import Reject
+from broker.errors import DestinationInDoubt, Reject
 from broker.queues.handlers.reports import printable
 from broker.runtime.look_ahead import BRIEF_RETRIES, LookAhead
 from broker.runtime.outages import is_from_dependency
@@ -38,7 +38,7 @@ class AutomaticPolicy(FailurePolicy):
         self._blame = Blame(handler.options.attempts, self._shared, self._timers.clock)
         self._verdicts: dict[Lane, Verdict] = {}  # the latest about each lane's first message
         self._unproven: OrderedDict[Lane, None] = OrderedDict()  # some may have left the outage since
-        self._searches: dict[Lane, LookAhead] = {}
+        self._searches: dict[Lane, LookAhead] = {}  # each until its lane succeeds or is empty
 
     # ---- events of the schedule
 
@@ -50,6 +50,9 @@ class AutomaticPolicy(FailurePolicy):
 
     def record_success(self, lanes: list[Lane]) -> None:
         self._blame.record_success(lanes)
+        if self._searches:
+            for lane in lanes:
+                self._searches.pop(lane, None)
         unproven = self._unproven
         while unproven and next(iter(unproven)) not in self._outage:
             unproven.popitem(last=False)
@@ -59,6 +62,8 @@ class AutomaticPolicy(FailurePolicy):
     def release(self, lane: Lane) -> None:
         verdict = self._verdicts.get(lane)
         self._unproven.pop(lane, None)
+        if self._searches and not lane.deliveries:
+            self._searches.pop(lane, None)
         if lane.is_resting:
             seconds = self._schedule.retry_delay(lane.attempts)
             if verdict is Verdict.BRIEF_RETRY:
@@ -70,7 +75,6 @@ class AutomaticPolicy(FailurePolicy):
     def forget(self, lane: Lane) -> None:
         self._blame.forget(lane)
         self._verdicts.pop(lane, None)
-        self._searches.pop(lane, None)
 
     # ---- failures
 
@@ -105,6 +109,7 @@ class AutomaticPolicy(FailurePolicy):
 
     def _carry_out(self, calls: Caller, lane: Lane, verdict: Verdict, error: BaseException) -> None:
         if verdict is Verdict.GIVE_UP:
+            _pass_on_failure_time(lane)
             self.give_up(lane, error)
             return
         self._verdicts[lane] = verdict
@@ -130,64 +135,81 @@ class AutomaticPolicy(FailurePolicy):
         return super()._describe_outage(lane)
 
     def _give_up_for_room(self, calls: Caller, lane: Lane, error: BaseException) -> bool:
-        """Reject a message that endangers all queues, if others succeeded between its failures."""
+        """Reject a message that endangers the queues, if others succeeded between its failures.
+
+        A message in doubt must not fill its own queue either, which would admit no further evidence.
+        """
         delivery = lane.deliveries[0]
-        if not (delivery.failed_at < calls.worked_at and delivery.endangers_queues):
+        have_others_worked = delivery.failed_at < calls.worked_at
+        if have_others_worked and delivery.endangers_queues:
+            reason = "the queues are half full"
+        elif have_others_worked and isinstance(error, DestinationInDoubt) and delivery.fills_queue:
+            reason = "its queue is nearly full"
+            self._blame.record_dead_letter(lane, error)
+        else:
             delivery.failed_at = monotonic()
             return False
-        reason = "it kept failing while many later messages succeeded, and the queues are half full"
+        reason = f"it kept failing while many later messages succeeded, and {reason}"
+        _pass_on_failure_time(lane)
         self._schedule.reject_first(lane, printable(f"{reason}: {describe_error(error)}"))
-        if lane.deliveries:  # or a topic that always fails would advance by only one message for each probe
-            lane.deliveries[0].failed_at = delivery.failed_at
         return True
 
     # ---- later messages as evidence
 
     def find_searched_offset(self) -> int:
-        lanes = (
-            lane for lane, search in self._searches.items() if search.has_tried(len(lane.deliveries) - 1)
-        )
+        searches = ((lane, search) for lane, search in self._searches.items() if lane.is_stalled)
+        lanes = (lane for lane, search in searches if search.has_tried(_number(lane.deliveries[-1])))
         latest = max(lanes, key=attrgetter("tried_alone_at"), default=None)
         return 0 if latest is None else latest.deliveries[0].offset
 
     def _should_look_ahead(self, lane: Lane, error: BaseException) -> bool:
+        """Return True if the messages behind a failed probe should be tried too.
+
+        If most lanes share the error, that is only at the 5th, 10th, 20th probe and so on. A dependency
+        that fails most calls would soon give a false witness.
+        """
         if not lane.is_stalled or is_from_dependency(error) or self._blame.is_in_doubt(lane, error):
             return False
-        return self._outage.probes >= LOOK_AHEAD_PROBES or self._blame.is_last_attempt(lane)
+        rounds, rest = divmod(self._outage.probes, LOOK_AHEAD_PROBES)
+        if self._shared.is_outage(lane):
+            return not rest and rounds.bit_count() == 1
+        return rounds > 0 or self._blame.is_last_attempt(lane)
 
     async def _look_ahead(self, calls: Caller, lane: Lane) -> None:
         """Otherwise a bad message at the front of every lane would look like a failing handler for ever."""
         behind = takewhile(lambda each: not each.crashes, islice(lane.deliveries, 1, None))
-        later = {
-            place: each for place, each in enumerate(behind, 1) if not (each.is_outdated or each.is_recalled)
-        }
+        later = {_number(each): each for each in behind if not (each.is_outdated or each.is_recalled)}
         successes: list[tuple[Entry, Any]] = []
 
-        async def call(place: int) -> BaseException | None:
-            entry, result, error = await calls.try_alone(lane, later[place])
+        async def call(number: int) -> BaseException | None:
+            entry, result, error = await calls.try_alone(lane, later[number])
             if entry is not None and error is None and result is not SKIPPED:
                 successes.append((entry, result))
                 return None
             return error or Reject("skipped")  # which is no success, because the function has not run
 
-        await self._searches.setdefault(lane, LookAhead()).find_witness(list(later), call)
+        search = self._searches.setdefault(lane, LookAhead())
+        await search.find_witness(list(later), call)
         for witness, result in successes:
-            if await self._clear_way(calls, lane, witness.delivery):
+            if await self._clear_way(calls, lane, witness.delivery, search.count_checks()):
                 await calls.finish([witness], result)
 
-    async def _clear_way(self, calls: Caller, lane: Lane, witness: Delivery) -> bool:
+    async def _clear_way(self, calls: Caller, lane: Lane, witness: Delivery, checks: int) -> bool:
         """Make dead letters of the messages before *witness*. Return False if one turns out to be good."""
         while (first := lane.deliveries[0]) is not witness:
             if first.discard_if_unwanted():
                 self._schedule.remove_first(lane)
                 continue
-            for _ in range(BRIEF_RETRIES):
+            for _ in range(checks):
                 entry, result, error = await calls.try_alone(lane, first)
                 if entry is None or error is None or isinstance(error, Reject):
                     break
                 if is_from_dependency(error):
                     self._carry_out(calls, lane, self._blame.judge(lane, error), error)
                     return False
+                if isinstance(error, TimeoutError):  # each takes long, and may leave a thread behind
+                    break
+            checks = BRIEF_RETRIES
             if error is not None:
                 self._blame.record_witness(lane)
                 if not self._outage.is_suspended:
@@ -198,3 +220,13 @@ class AutomaticPolicy(FailurePolicy):
                 if result is not SKIPPED:
                     return False
         return True
+
+
+def _pass_on_failure_time(lane: Lane) -> None:
+    """Otherwise a topic that always fails would free the room of only one message for each probe."""
+    if len(lane.deliveries) > 1:
+        lane.deliveries[1].failed_at = lane.deliveries[0].failed_at
+
+
+def _number(delivery: Delivery) -> int:
+    return delivery.offset or id(delivery)  # another broker states no offset

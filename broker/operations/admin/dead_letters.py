@@ -62,7 +62,7 @@ def _check_positions(position: str, before: str = "") -> None:
 
 def _check_found(count: int, position: str, index: int = 0) -> None:
     if position and not count:
-        raise HttpError(404, "that dead letter is gone, or has moved to another position")
+        raise HttpError(404, "that dead letter is gone")
     if index and not count:
         raise HttpError(404, f"there is no such dead letter with the index {index}")
 

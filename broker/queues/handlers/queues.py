@@ -326,7 +326,7 @@ class HandlerQueues:
             waiting = self.count_waiting(log_name)
             is_abandoned = log_name.startswith(EMBEDDED) and not self._is_in_use(log_name)
             if is_abandoned and (dead := self._logs.get(dead_log_name(log_name.removeprefix(QUEUE)))):
-                waiting += dead.newest + 1 - dead.oldest
+                waiting += dead.count
             if is_abandoned and not waiting:
                 self._report(log_name, "", now)
                 if not log.readers:
