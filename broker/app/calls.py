@@ -117,6 +117,7 @@ class Calls:
         self, lane: Lane, delivery: Delivery
     ) -> tuple[Entry | None, Any, BaseException | None]:
         """Return the entry, the result and the error of one message. One that does not fit has no entry."""
+        lane.tried_alone_at = self._timers.clock()
         try:
             entry = self._prepare(lane, delivery)
         except Exception as error:

@@ -210,6 +210,9 @@ class Runner:
                     await self._reporter.send()
             else:
                 await self._calls.handle(running.items, running.is_probe)
+        except asyncio.CancelledError:
+            if self._is_ending():  # otherwise an operator has rejected its message, just after the call
+                raise
         finally:
             del self._running[running]
             self._hanging.pop(running, None)
@@ -241,7 +244,8 @@ class Runner:
         """Look for hanging calls, and report to the broker."""
         now = self._host.clock()
         for running in self._running:
-            if now - running.started_at >= HANGING_SECONDS and running not in self._hanging:
+            began_at = max(running.started_at, running.items[0][0].tried_alone_at)  # it may be looking ahead
+            if now - began_at >= HANGING_SECONDS and running not in self._hanging:
                 self._hanging[running] = None
                 self._warnings.log(
                     logging.WARNING, "hanging", running.items[0][0].name, "%s", self._describe(running)

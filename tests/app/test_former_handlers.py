@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from broker import Broker, Config, Queues, QuotaExceeded, RemoteBroker
-from tests.app.support import ANY_PORT, problems
+from tests.app.support import ANY_PORT, device, problems
 from tests.support.peer import run_async
 from tests.support.waiting import until
 
@@ -69,6 +69,20 @@ async def test_former_handler_keeps_its_backlog_and_refuses_nobody(tmp_path, ser
             assert handled["save"][:30] == list(range(-1, 29))
         with pytest.raises(QuotaExceeded):  # it is wanted again
             await publish(broker, 3 * LIMIT)
+
+
+@pytest.mark.parametrize("qos", [0, 1, 2])
+@run_async
+async def test_topic_that_only_a_former_handler_wanted_still_reaches_subscribers(tmp_path, qos):
+    async with make_broker(tmp_path) as broker, broker.subscribe("cam/+") as live:
+        await run_once(broker, "save")
+        worker = RemoteBroker(broker.addresses[0], service="billing")
+        worker.on("other", name="count")(lambda: None)
+        async with worker, device(broker) as camera:
+            for number in range(2 * LIMIT):
+                await camera.publish("cam/door", number, qos=qos, retain=number % 2)
+                assert (await anext(live)).json() == number
+        assert (await broker.queues.describe("@on/billing.save/cam/*")).oldest == 1
 
 
 @run_async

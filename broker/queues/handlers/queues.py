@@ -222,7 +222,7 @@ class HandlerQueues:
 
     def find_heir(self, source: str) -> str | None:
         """Return the queue here that will take over the backlog of *source* once that has no workers."""
-        for target in self._embedded:
+        for target in self._embedded | self._existing:
             for member in self._membership.members_of(target)[:1]:
                 report = member.report
                 if report and self._is_new(target) and source in self._former_queues(target, report):
@@ -385,7 +385,7 @@ class HandlerQueues:
                 f"@broker.on(..., name={handler_name(log.name)!r}). Otherwise move them with "
                 "broker.queues.move_backlog or `pybroker ctl move`, or delete the queue"
             )
-        if log.name in self.former.names:
+        if log.name in self.former.names and not self.find_heir(log.name):
             return (
                 f"{waiting} messages wait in the queue {queue}, but its program now runs without that "
                 "handler, so the queue takes no more once it is full. If the handler was renamed, run "
