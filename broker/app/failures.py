@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from broker.app.conversion import InvalidValue
 from broker.app.turns import Lane
-from broker.errors import DestinationRefused, Reject, Unavailable
+from broker.errors import DestinationRefused, DestinationSuspected, Reject, Unavailable
 from broker.queues.handlers.reports import describe_exception, printable
 from broker.runtime.diagnostics import LogLimiter, quote
 
@@ -19,8 +19,8 @@ class RejectedByOperator(Reject):
 
 
 def describe_error(error: BaseException) -> str:
-    if isinstance(error, RejectedByOperator):
-        return str(error)
+    if isinstance(error, RejectedByOperator | DestinationSuspected):
+        return printable(" ".join(str(error).split()))
     if isinstance(error, InvalidValue):
         return printable(f"invalid message: {error}")
     return describe_exception(error)

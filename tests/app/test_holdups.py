@@ -78,6 +78,19 @@ def test_command_in_the_problem_list_ends_the_wait(app, mqtt, error, options):
     assert "--reject" not in problems(mqtt.broker)
 
 
+def test_message_behind_the_failing_one_is_not_rejected(app, mqtt, capsys):
+    @app.on("d/+")
+    async def save(number: int):
+        return 1 / number
+
+    for number in range(2):
+        mqtt.publish("d/a", number, qos=1)
+    assert main(["ctl", "--url", mqtt.broker.http_address, "dead", "save", "--reject", "2"]) == 1
+    assert "it waits behind message 1" in capsys.readouterr().err
+    mqtt.clock.advance(95)
+    assert errors(mqtt).keys() == {0}
+
+
 @BOTH_FORMS
 def test_message_is_rejected_at_once_during_a_long_pause(app, mqtt):
     @app.on("d/+")

@@ -41,6 +41,31 @@ def test_former_handler_refuses_no_publisher_on_another_node(cluster, monkeypatc
             publish(number)
 
 
+@pytest.mark.parametrize("qos", [1, 2])
+def test_removed_handler_has_room_behind_its_finished_messages(cluster, monkeypatch, qos):
+    monkeypatch.setattr("broker.queues.handlers.queues.CHECK_SECONDS", 0.05)
+    node = cluster.node({"queues.maximum_messages": 40})
+    camera = node.connect()
+    handled = []
+
+    def make_worker(name):
+        worker = BackgroundRemoteBroker(node.url(), service="billing")
+        worker.on(name, name=name)(lambda payload: handled.append(int(payload)))
+        return worker
+
+    with make_worker("save"):
+        for number in range(39):
+            camera.publish("save", str(number), qos)
+        wait_until(lambda: len(handled) == 39)
+    with make_worker("other"):
+        wait_until(lambda: "runs without that handler" in problems(node.broker))
+        for number in range(39, 100):
+            node.run(node.broker.publish("save", number, qos=qos))
+        camera.publish("save", "100", qos)
+    with make_worker("save"):
+        wait_until(lambda: set(range(70)) <= set(handled))
+
+
 def test_webhook_that_has_worked_on_another_node_waits_behind_a_login_page(cluster, webhook):
     forward = Forward(name="hook", topic="t", to=webhook.url)
     first, second = cluster.node(), cluster.node()

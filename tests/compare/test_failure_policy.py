@@ -45,6 +45,7 @@ TABLE = [  # the outage, the error of the bad messages, and the rest of the site
     (None, BUG, "bad=run-of-100"),
     (None, OWN_ERROR, "bad=run-of-100"),
     (DOWN, BUG, "bad=one lasts=300"),
+    (("KeyError", "500", None, None), None, "topics=6 reach=half-of-messages burst=300 lasts=60"),
     (ERROR_PAGE, BUG, "bad=one begins=0 falls_silent=yes"),
 ]
 

@@ -101,18 +101,16 @@ class Blame:
             return Verdict.OUTAGE
         if isinstance(error, TimeoutError):
             return Verdict.UNPROVEN
-        is_last = self.is_last_attempt(lane)
-        now = self._clock()
-        may_hurry = len(self._successes_before) > MANY_LANES or not is_unrecognized(error)
-        if may_hurry and not is_last and now - self._witnessed_at < WORKING_SECONDS:
-            return None  # more bad messages are likely
         first = lane.deliveries[0]
+        now = self._clock()
+        is_last = self.is_last_attempt(lane)
+        if self.is_handler_failing and (may_be_shared(lane, error) or not first.can_be_dead_letter):
+            has_found_bad = now - self._witnessed_at < WORKING_SECONDS
+            has_many_bad = has_found_bad and len(self._successes_before) > MANY_LANES
+            return None if has_many_bad and not is_last else Verdict.UNPROVEN
+        may_others_fail = self.is_handler_failing or len(lane.deliveries) > 1
         is_patient = not first.is_crowding and now - self._failing_since < PATIENCE_SECONDS
-        if self.is_handler_failing:
-            may_wait = is_patient or may_be_shared(lane, error) or not first.can_be_dead_letter
-        else:  # the messages behind it may fail too
-            may_wait = is_patient and is_last and len(lane.deliveries) > 1
-        return Verdict.UNPROVEN if may_wait else None
+        return Verdict.UNPROVEN if is_last and may_others_fail and is_patient else None
 
     def is_last_attempt(self, lane: Lane) -> bool:
         return lane.attempts + 1 >= self._attempts

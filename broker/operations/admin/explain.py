@@ -28,6 +28,7 @@ from broker.operations.admin.routing import API, Field, Json, route
 from broker.operations.device_info import describe_device, is_denied
 from broker.packet.enums import Version
 from broker.packet.message import Message
+from broker.queues.idle_workers import would_lose_jobs
 from broker.queues.names import QUEUE, STREAM, parse_filter
 from broker.queues.service import QueueService
 from broker.queues.session_feed import SessionFeed
@@ -407,11 +408,25 @@ def _check_log_reader(core: Core, session: Session) -> Iterator[Finding]:
         yield _slow_client(core, session)
 
 
+def _is_idle_worker(session: Session, subscription: Subscription) -> bool:
+    """Return True for a group's subscription at QoS 0, which an earlier release has stored."""
+    if not (isinstance(session.optional.source, SessionFeed) and subscription.share_name):
+        return False
+    try:
+        return would_lose_jobs(parse_filter(subscription.topic_filter)[0], subscription.qos)
+    except MqttError:  # it is an ordinary filter
+        return False
+
+
 def _check_groups(session: Session, matching: list[Subscription]) -> Iterator[Finding]:
     feed = session.optional.source
     members = feed.members if isinstance(feed, SessionFeed) else {}
     barred = [members[each.topic_filter] for each in matching if each.topic_filter in members]
     barred = [member for member in barred if member.is_barred]
+    idle = [each for each in matching if _is_idle_worker(session, each)]
+    for each in idle:
+        text = f"Its filter {quote(each.topic_filter)} gets no jobs: a group would lose them at QoS 0."
+        yield Finding("problem" if idle == matching else "warning", "qos_0", text, "Subscribe with QoS 1.")
     for member in barred:
         text = f"The client may not be in group {quote(member.target.group)}, so it gets none of its jobs."
         advice = "Remove the rule that denies the group and reload, or change the may_join_group hook."

@@ -14,7 +14,7 @@ import logging
 import os
 from collections import OrderedDict, defaultdict
 
-from broker.errors import QuotaExceeded
+from broker.errors import Conflict, QuotaExceeded
 from broker.packet.message import Message
 from broker.queues.consumer import MAX_SKIPS_PER_TAKE, Assignment, BaseConsumer, ConsumerContext, Member
 from broker.queues.handlers.held_room import count_held_bytes, holds_much
@@ -33,6 +33,7 @@ from broker.queues.policy import QueuePolicy
 from broker.queues.storage import Cursor, Lease, Record
 from broker.queues.storage.copies import without_expiry
 from broker.queues.storage.handler_cursor import HandlerCursor
+from broker.queues.storage.lanes import UNORDERED
 from broker.runtime.diagnostics import quote
 
 CROWDED_SHARE = 0.9  # of the window, or of a remote worker's session
@@ -217,11 +218,15 @@ class HandlerConsumer(BaseConsumer):
     # ---- recalling
 
     def recall(self, offset: int) -> Assignment | None:
-        """Ask the worker to reject a message. Return None if no worker that can do so holds it."""
+        """Ask the worker to reject a message. Return None if no worker holds it. Raise Conflict."""
         assignment = self._assigned.get(offset)
-        report = assignment and assignment.member.report
-        if not (assignment and report and (report.takes_rejections or report.takes_recalls)):
+        if assignment is None or (report := assignment.member.report) is None:
             return None
+        if not (report.takes_rejections or report.takes_recalls):
+            raise Conflict(f"the worker that holds message {offset} is too old to reject it; upgrade it")
+        first = min(self._backlog.records[offset][0].held) if offset in self._backlog.records else offset
+        if offset not in (first, report.waiting_offset) and report.order != [UNORDERED]:
+            raise Conflict(f"message {offset} has not had its turn, because it waits behind message {first}")
         self._send_recall(assignment, [])
         return assignment
 

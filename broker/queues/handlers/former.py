@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from broker.queues.handlers.held_room import SHORTAGE_SHARE
+from broker.errors import QuotaExceeded
 from broker.queues.handlers.names import HANDLER_GROUP, SHARED, handler_name
 from broker.queues.handlers.reports import WorkerReport, queue_key
 from broker.queues.membership import Membership
@@ -21,7 +21,8 @@ from broker.queues.storage import Logs
 WORKERS = GROUP + HANDLER_GROUP
 PROGRAM_NOTE = "program"
 FORMER_NOTE = "former"
-FULL_SHARE = 0.95  # of its limits, so that the messages on their way in a cluster still fit
+SPARE_SHARE = 0.05  # of its limits, for the messages that other nodes are appending
+TOTAL_SHARE = 0.25  # of `queues.maximum_total_bytes`, for the backlogs of all former queues
 
 
 class FormerQueues:
@@ -31,26 +32,44 @@ class FormerQueues:
         self._logs = logs
         self._membership = membership
         self._existing = existing
-        self.names: set[str] = set()
+        self.names: dict[str, int] = {}  # with the number of messages that each has settled
 
     def refresh(self) -> None:
         """Read what this broker has stored earlier, or what another node has."""
         read_note = self._logs.clients.read_note
-        self.names = {name for name in self._list_idle() if read_note(WORKERS, name, FORMER_NOTE)}
+        former = [name for name in self._list_idle() if read_note(WORKERS, name, FORMER_NOTE)]
+        self.names = {name: self._count_settled(name) for name in former}
+
+    def _count_settled(self, log_name: str) -> int:
+        cursor = self._logs.clients.get_cursor(WORKERS, log_name)
+        return 0 if cursor is None else cursor.log.newest - cursor.count_unread(cursor.log.newest + 1)
 
     def is_full(self, log_name: str, size: int) -> bool:
         """Return True if a former queue must go without a message, to leave the others their room."""
         log = self._logs.get(log_name) if log_name in self.names else None
         if log is None:
             return False
-        is_short = 0 < SHORTAGE_SHARE * log.policy.maximum_total_bytes <= log.policy.size
-        return is_short or self._logs.would_exceed(log_name, size, FULL_SHARE)
+        if 0 < TOTAL_SHARE * log.policy.maximum_total_bytes <= sum(map(self._measure_backlog, self.names)):
+            return True
+        count, waiting_size = self._logs.measure_waiting(log_name)
+        count += 1 + int(SPARE_SHARE * log.retention.maximum_messages)
+        size += waiting_size + int(SPARE_SHARE * log.retention.maximum_bytes)
+        try:
+            log.check_room(count, size)
+        except QuotaExceeded:
+            return True
+        return False
+
+    def _measure_backlog(self, log_name: str) -> int:
+        if (log := self._logs.get(log_name)) is None:
+            return 0
+        return log.size * min(log.count, log.newest - self.names[log_name]) // max(1, log.count)
 
     async def review(self, log_name: str, report: WorkerReport, may_read: Callable[[str], bool]) -> None:
         """Note what a worker of this queue says about its program. Raise MqttError."""
         if not log_name.startswith(SHARED):
             return
-        self.names.discard(log_name)
+        self.names.pop(log_name, None)
         await self._write(log_name, FORMER_NOTE, "")
         if not report.queues:
             return
@@ -61,7 +80,7 @@ class FormerQueues:
         for name in self._list_idle():
             is_missing = name != log_name and name not in self.names and queue_key(name) not in keys
             if is_missing and self._find_program(name) == program:
-                self.names.add(name)
+                self.names[name] = self._count_settled(name)
                 await self._write(name, FORMER_NOTE, "true")
 
     def _identify(

@@ -43,7 +43,7 @@ async def wait_for_recall(is_done: Callable[[], bool]) -> None:
 
 
 async def reject_message(membership: Membership, log_name: str, offset: int) -> bool:
-    """Have a worker reject a message. Return False if it has not done so yet. Raise NotFound."""
+    """Have a worker reject a message. Return False if it has not done so yet. Raise NotFound or Conflict."""
     consumers = (member.consumer for member in membership.members_of(log_name))
     held = next((each.recall(offset) for each in consumers if isinstance(each, HandlerConsumer)), None)
     if held is None:

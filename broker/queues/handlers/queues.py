@@ -98,7 +98,7 @@ class HandlerQueues:
                 table.pop(log_name, None)
             self._lateness.pop(log_name, None)
             self.dead_letters.forget(log_name)
-            self.former.names.discard(log_name)
+            self.former.names.pop(log_name, None)
         return True
 
     def rules(self) -> list[tuple[str, str]]:

@@ -1,3 +1,5 @@
+from unittest import mock
+
 import pytest
 
 from broker import HookBase
@@ -106,6 +108,16 @@ def test_last_refusal_is_explained(start):
     site.run(connect())
     refusal, _ = site.get("explain", client="display", topic="t")["findings"]
     assert refusal["code"] == "connection_refused" and 'auth.anonymous = "never"' in refusal["text"]
+
+
+def test_member_that_an_earlier_release_admitted_at_qos_0(start):
+    site = start()
+    site.connect("w", "$share/g/t")
+    assert site.get("explain", client="w", topic="t")["verdict"] == "yes"
+    with mock.patch("broker.queues.provider.would_lose_jobs", return_value=False):
+        site.run(site.broker.subscribe_client("w", "$share/g/$queue/jobs", qos=0))
+    answer = site.get("explain", client="w", topic="$queue/jobs")
+    assert answer["verdict"] == "no" and "Subscribe with QoS 1" in str(answer)
 
 
 def test_member_that_is_denied_its_group(start, tmp_path):
