@@ -14,10 +14,9 @@ from broker.config.broadcast import QUEUE_NAME
 from broker.core.service import Problem, Service
 from broker.core.state import Core
 from broker.errors import BrokerError, NotFound
-from broker.queues.dead_letters import count_dead_letters
 from broker.queues.handlers.holdups import wait_for_recall
 from broker.queues.handlers.reports import HANGING_SECONDS, HOLDUP_SECONDS
-from broker.queues.names import queue_log_name
+from broker.queues.names import dead_log_name, queue_log_name
 from broker.queues.policy import QueuePolicy
 from broker.queues.service import QueueService
 from broker.runtime.diagnostics import quote
@@ -62,7 +61,8 @@ class BroadcastService(Service):
         return list(self.queue._receivers) if "queue" in vars(self) else []
 
     def problems(self) -> Iterator[Problem]:
-        if count := count_dead_letters(self._queues.logs, QUEUE_NAME):
+        dead = self._queues.logs.get(dead_log_name(QUEUE_NAME))
+        if dead is not None and (count := dead.count):
             letters = "1 dead letter" if count == 1 else f"{count} dead letters"
             advice = f"use `pybroker ctl dead {QUEUE_NAME}` with `--retry all` or `--delete`"
             yield Problem(f"the broadcast queue has {letters}; {advice}", "queues")
