@@ -98,6 +98,7 @@ class RemoteBroker(Router):
         self._runners: Runners | None = None
         self._stopping = asyncio.Event()
         self._taken_ids: set[str] = set()
+        self._queue_keys: list[int] = []  # all reports share it, so they include handlers that come later
         self._is_lent = False  # the test kit starts and stops it
         self._on_failure: Callable[[str, BaseException], None] = lambda name, error: None
 
@@ -191,7 +192,10 @@ class RemoteBroker(Router):
         report = handler.describe(self._application.filters_of(handler.name), origin)
         report.service = self._service
         if len(handlers := tuple(self._application.handlers.values())) <= MAX_REPORTED_QUEUES:
-            report.queues = [queue_key(self._log_name(each)) for each in handlers]
+            self._queue_keys[:] = [queue_key(self._log_name(each)) for each in handlers]
+        else:
+            self._queue_keys.clear()
+        report.queues = self._queue_keys
         return report
 
     def _add(self, handler: Handler) -> None:

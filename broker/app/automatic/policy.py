@@ -27,7 +27,7 @@ from broker.runtime.timing import monotonic
 
 FAILING = "fails on several topics and succeeds on none, so it keeps its messages until it works again"
 BRIEF_DELAY_SHARE = 0.25  # of the usual delays, so that the brief retries take less than a second
-LOOK_AHEAD_PROBES = 5  # they take LOOK_AHEAD_SECONDS
+LOOK_AHEAD_PROBES = 5  # half a minute
 
 
 class AutomaticPolicy(FailurePolicy):
@@ -109,7 +109,8 @@ class AutomaticPolicy(FailurePolicy):
 
     def _carry_out(self, calls: Caller, lane: Lane, verdict: Verdict, error: BaseException) -> None:
         if verdict is Verdict.GIVE_UP:
-            _pass_on_failure_time(lane)
+            if isinstance(error, DestinationInDoubt):
+                _pass_on_failure_time(lane)
             self.give_up(lane, error)
             return
         self._verdicts[lane] = verdict
@@ -176,7 +177,7 @@ class AutomaticPolicy(FailurePolicy):
         return rounds > 0 or self._blame.is_last_attempt(lane)
 
     async def _look_ahead(self, calls: Caller, lane: Lane) -> None:
-        """Otherwise a bad message at the front of every lane would look like a failing handler for ever."""
+        """Try the messages behind a failed one, so that bad first messages cannot pass for an outage."""
         behind = takewhile(lambda each: not each.crashes, islice(lane.deliveries, 1, None))
         later = {_number(each): each for each in behind if not (each.is_outdated or each.is_recalled)}
         successes: list[tuple[Entry, Any]] = []
@@ -223,7 +224,7 @@ class AutomaticPolicy(FailurePolicy):
 
 
 def _pass_on_failure_time(lane: Lane) -> None:
-    """Otherwise a topic that always fails would free the room of only one message for each probe."""
+    """Let the next message inherit the evidence, so that one probe can free the room of many."""
     if len(lane.deliveries) > 1:
         lane.deliveries[1].failed_at = lane.deliveries[0].failed_at
 
