@@ -13,7 +13,7 @@ from broker.app.application import Application
 from broker.app.conversion import InvalidValue
 from broker.app.failures import RejectedByOperator, describe_error
 from broker.app.handler import Handler
-from broker.app.loops import MAX_HOPS, count_hops, current_call
+from broker.app.loops import MAX_HOPS, HandlerCall, count_hops, current_call
 from broker.app.middleware import SKIPPED, Around, Call
 from broker.app.policy import Entry, Failure, FailurePolicy
 from broker.app.reporter import Reporter
@@ -154,7 +154,8 @@ class Calls:
             arguments = {name: [entry.arguments[name] for entry in entries] for name in arguments}
         label = (entries[0].lane.name, messages[0].id) if len(entries) == 1 else (None, None)
         started_at = monotonic()
-        token = current_call.set((messages, started_at))
+        call = HandlerCall(messages, started_at)
+        token = current_call.set(call)
         try:
             if self.threads.abandoned:
                 self._check_hanging_threads(label)
@@ -162,6 +163,7 @@ class Calls:
             self.worked_at = max(self.worked_at, started_at)
             return result
         finally:
+            call.is_running = False
             if current_call.get() is not None:  # otherwise the garbage collector is closing this coroutine
                 current_call.reset(token)
             self._reporter.pending.calls += 1

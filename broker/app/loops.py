@@ -1,9 +1,10 @@
-"""Stop handlers that keep calling each other, or themselves, through the messages that they publish."""
+"""What a handler's call means for the messages that it publishes: their safety, and the end of a loop."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextvars import ContextVar
+from dataclasses import dataclass
 
 from broker.app.application import Application
 from broker.packet.message import Message
@@ -15,8 +16,21 @@ HOPS = "handler-hops"
 MAX_HOPS = 32
 PACED_SECONDS = 0.5  # a handler that waits this long before it publishes repeats on purpose
 
-# The messages of the running call, and when it began.
-current_call: ContextVar[tuple[Sequence[Message], float] | None] = ContextVar("current_call", default=None)
+
+@dataclass(slots=True)
+class HandlerCall:
+    messages: Sequence[Message]
+    started_at: float
+    is_running: bool = True  # a task that the handler has started may outlast the call
+
+
+current_call: ContextVar[HandlerCall | None] = ContextVar("current_call", default=None)
+
+
+def handles_acknowledged_message() -> bool:
+    """Return True inside a handler's call for a message with QoS 1 or 2."""
+    call = current_call.get()
+    return call is not None and call.is_running and any(message.qos for message in call.messages)
 
 
 def count_hops(message: Message) -> int:
@@ -30,8 +44,8 @@ def count_hops(message: Message) -> int:
 def mark_hop(message: Message, application: Application) -> Message:
     """Return the message to publish. It carries a count if it goes from a handler to one of this program."""
     call = current_call.get()
-    if call is None or monotonic() - call[1] >= PACED_SECONDS:
+    if call is None or monotonic() - call.started_at >= PACED_SECONDS:
         return message
     if not any(match(each.topic_filter, message.topic_name) for each in tuple(application.handlers.values())):
         return message
-    return with_pair(message, HOPS, str(1 + min(map(count_hops, call[0]))))
+    return with_pair(message, HOPS, str(1 + min(map(count_hops, call.messages))))

@@ -54,7 +54,7 @@ class BridgeBacklog(TopicSink):
         self.differences = Differences(context)
         self.state_source = Sender("sys")  # the publisher on `local_state_topic`
         self.on_append: Callable[[], None] = lambda: None  # after an append that needs no commit
-        self.is_retrying: Callable[[], bool] = lambda: False  # which keeps the log from shrinking
+        self._left_out_topics: set[str] = set()  # the changed topics for which the backlog was too crowded
         self._names = (self.name,)
         self._may_refuse = settings.queue_full == "refuse"
         # The lowest QoS that is queued while the link is down.
@@ -150,17 +150,29 @@ class BridgeBacklog(TopicSink):
 
     async def add_changed(self) -> None:
         """Append the current value of each retained topic that changed while the link was down."""
-        core = self._context.core
         for count, topic_name in enumerate(list(self._changed_topics), 1):
-            found = [each for chunk in await core.router.find_retained(topic_name) for each in chunk]
-            if topic_name in self._changed_topics:
-                if found:
-                    self._add_retained(as_message(found[0]))
-                elif core.notes.get(self._changed_prefix + topic_name) == DELETED:
-                    self._add_retained(Message(topic_name))
-                self._forget_change(topic_name)
+            await self._add_change(topic_name)
             if count % TOPICS_PER_STEP == 0:
                 await sleep(0)
+
+    async def add_left_out(self) -> None:
+        """Append the current value of the retained topics that a crowded backlog has left out."""
+        for count, topic_name in enumerate(list(self._left_out_topics), 1):
+            if self._is_crowded():
+                break
+            await self._add_change(topic_name)
+            if count % TOPICS_PER_STEP == 0:
+                await sleep(0)
+
+    async def _add_change(self, topic_name: str) -> None:
+        core = self._context.core
+        found = [each for chunk in await core.router.find_retained(topic_name) for each in chunk]
+        if topic_name in self._changed_topics:
+            if found:
+                self._add_retained(as_message(found[0]))
+            elif core.notes.get(self._changed_prefix + topic_name) == DELETED:
+                self._add_retained(Message(topic_name))
+            self._forget_change(topic_name)
 
     def keep_deletions(self) -> None:
         """Call this before discarding the backlog. Sending the retained values again would clear no topic."""
@@ -176,7 +188,7 @@ class BridgeBacklog(TopicSink):
 
     def forget_changes(self) -> None:
         """Call this instead of `add_changed` if the backlog has the changes already."""
-        for topic_name in list(self._changed_topics):
+        for topic_name in self._changed_topics.keys() - self._left_out_topics:
             self._forget_change(topic_name)
 
     def add_current(self, topic_name: str) -> bool:
@@ -217,6 +229,7 @@ class BridgeBacklog(TopicSink):
     def _forget_change(self, topic_name: str) -> None:
         if topic_name in self._changed_topics:
             del self._changed_topics[topic_name]
+            self._left_out_topics.discard(topic_name)
             self._context.core.notes.delete(self._changed_prefix + topic_name)
 
     # ---- the sink
@@ -242,12 +255,14 @@ class BridgeBacklog(TopicSink):
         outgoing = self._outgoing(source, message)
         if outgoing is None:
             return message, UNMATCHED
-        is_crowding = message.is_unawaited and self._must_leave_room(message)
+        is_crowding = message.is_expendable and source.origin != "sys" and self._is_crowded()
         if is_crowding or not self.takes(outgoing.qos):
             if not message.retain:
                 self._context.drop(message, "bridge_full" if is_crowding else "bridge_offline")
                 return message, UNMATCHED
             if self._record_change(message):
+                if is_crowding:
+                    self._left_out_topics.add(message.topic_name)
                 self.differences.record_change(message)
                 return message, MATCHED
         can_retry = self._can_retry(source, message, outgoing)
@@ -335,11 +350,10 @@ class BridgeBacklog(TopicSink):
         is_waiting = source.origin in ("client", "program") and not message.is_unawaited
         return self._may_refuse and outgoing.qos > 0 and is_waiting
 
-    def _must_leave_room(self, message: Message) -> bool:
-        """Return True if the remaining room is for acknowledged messages, and not for this unawaited one."""
+    def _is_crowded(self) -> bool:
+        """Return True if the remaining room is for acknowledged messages."""
         log = self.log
-        # A retained value that is left out would be sent only after the next reconnection.
-        if log is None or (self.takes(0) and (message.retain or not self.is_retrying())):
+        if log is None:
             return False
         settings = self._context.settings
         if 0 < settings.maximum_messages <= 2 * self._count_queued(log):

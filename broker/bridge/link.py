@@ -323,6 +323,7 @@ class Link:
             await sleep(TICK_SECONDS)
             sender.tick()
             await self.backlog.trim()
+            await self.backlog.add_left_out()
 
     async def _publish_local_state(self) -> None:
         context = self.context

@@ -28,7 +28,6 @@ class Outbox:
         self.progress = backlog.progress
         self.pace = Pace(context)
         self.retries = Retries(context.settings.retry_delay, self.pace)
-        backlog.is_retrying = lambda: bool(self.retries.histories)
         self.retain_support = RetainSupport(context)
         self.watchdog = Watchdog()
         self.discard_watchdog = Watchdog(DISCARD_TIMEOUT_SECONDS)

@@ -25,6 +25,7 @@ DIRECT = 8  # the entry is for ordinary subscriptions too
 KEEP = 16  # the entry replaces or deletes the retained message of its topic
 WILL = 32  # see late_wills.py
 UNAWAITED = 64  # see `Message.is_unawaited`
+RESULT = 128  # an unawaited message that is not `Message.is_expendable`
 
 # A position is a batch's sequence and an entry's index in one number.
 INDEX_BITS = 16
@@ -115,7 +116,7 @@ class Codec:
         expiry = 0.0 if message.expires_at is None else message.expires_at - self._clock() + self._wall()
         flags |= message.qos | RETAIN if message.retain else message.qos
         if message.is_unawaited:
-            flags |= UNAWAITED
+            flags |= UNAWAITED if message.is_expendable else UNAWAITED | RESULT
         body = b"".join((topic, client_id, properties, names, message.payload))
         size = HEADER_BYTES + len(body)
         return (
@@ -148,6 +149,7 @@ class Codec:
         )
         if flags & UNAWAITED:
             message.is_unawaited = True
+            message.is_expendable = not flags & RESULT
         if properties_size:
             message.block = self._blocks[data[id_end : id_end + properties_size]]
             message.properties = copied(message.block)

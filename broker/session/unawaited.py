@@ -1,8 +1,9 @@
 """How a session takes an unawaited message, which comes from `Broker.publish` without `qos`.
 
-Nothing slows its publisher, so such messages leave half of the room to those that are acknowledged.
+Nothing slows its publisher, so an *expendable* one leaves half of the room to those that are acknowledged.
 A session without room to spare drops them. The exception is a connected client whose backlog has only other
 messages: it gets them at once, at QoS 0. Unawaited messages never overtake each other.
+The result of a handler is not expendable, and may use all of the room, like the message that it came from.
 """
 
 from __future__ import annotations

@@ -254,7 +254,7 @@ class MemoryRetainedStore:
         replaced = self._add_to_index(stored)
         if journal is None or self.rows is None:
             return
-        if message.is_unawaited:
+        if message.is_expendable:
             self.rows.put_unawaited(stored.topic_name, stored, size)
         elif self.rows.put(stored.topic_name, stored, size):
             if not journal.pending_batch:  # an earlier delayed value has been acknowledged without a commit

@@ -191,3 +191,17 @@ def test_bridge_at_qos_0_takes_no_jobs_of_a_group(site, caplog):
     site.bridged(hub.port(), topic("$share/g/$queue/q", "in", qos=0))
     wait_until(lambda: "cannot subscribe to '$share/g/$queue/q'" in caplog.text)
     assert "gets no jobs of the queue 'q' in the group 'g'" in problems(hub.broker)
+
+
+@pytest.mark.parametrize("retain", [False, True])
+def test_a_loop_of_publish_leaves_room_for_devices_while_connected(site, retain):
+    remote = site.scripted(lambda packet: "ignore")
+    edge = site.bridged(remote.port, topic("#"), maximum_bytes=200_000)
+    wait_until(lambda: gauge(edge, "connected") == 1)
+    for number in range(100):
+        edge.publish("state", b"%10000d" % number, qos=None, retain=retain)
+    publish_all(edge, "alarm", TEN, 1)
+    remote.judge = lambda packet: 0
+    hurry(edge, lambda: set(TEN) <= set(remote.accepted))
+    if retain:
+        hurry(edge, lambda: b"%10000d" % 99 in remote.accepted)

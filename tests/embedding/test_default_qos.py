@@ -200,11 +200,10 @@ async def test_loop_leaves_disk_space_for_acknowledged_messages(used_bytes, free
         assert not journal_of(broker).postponed.count
 
 
-async def connect_with_small_window(broker):
+async def connect_with_small_window(broker, expiry_interval=600):
     peer = Peer(broker)
-    await peer.connect(
-        "d", clean_start=False, properties={"session_expiry_interval": 600, "receive_maximum": 1}
-    )
+    properties = {"session_expiry_interval": expiry_interval, "receive_maximum": 1}
+    await peer.connect("d", clean_start=False, properties=properties)
     await peer.subscribe("cmd/d", qos=1)
     return peer
 
@@ -243,7 +242,7 @@ async def test_burst_is_not_held_to_the_pace_of_acknowledgements(is_stored, tmp_
     dropped = []
     counter = hook(on_dropped=lambda client_id, message, reason: dropped.append(reason))
     async with memory_broker(hooks=[counter], store=tmp_path / "db" if is_stored else None) as broker:
-        peer = await connect_with_small_window(broker)
+        peer = await connect_with_small_window(broker, expiry_interval=0)
         received = []
 
         async def read_until_acknowledgement(count):
