@@ -292,11 +292,14 @@ class PublishPipeline:
         """Return True if only memory would hold the message now, and `store.on_failure` forbids that."""
         if not self._journal.refuses_unstored:
             return False
-        is_retained = message.retain and bool(message.payload) and not self._hook_retains
-        if is_retained and not self._router.retained.can_store(message):
+        if self._cannot_retain(message):
             return True
         route = self._router.recipients(message.topic_name)
         return is_owed_offline(route, message, is_failing=self._journal.failure is not None)
+
+    def _cannot_retain(self, message: Message) -> bool:
+        is_retained = message.retain and bool(message.payload) and not self._hook_retains
+        return is_retained and self._journal.refuses_unstored and not self._router.retained.can_store(message)
 
     def promises_storage(self, message: Message) -> bool:
         """Return True if the message's acknowledgement must go on waiting for a stalled disk."""
@@ -413,11 +416,27 @@ class PublishPipeline:
         has_no_room = not journal.has_room(size) and bool(message.payload)
         cannot_store = has_no_room or journal.failure is not None
         is_short = cannot_store or not journal.disk.free_bytes
-        if is_short and self._must_refuse(message, is_stored, cannot_store):
+        # Retained messages reach the end of their room before the volume is full.
+        if self._must_refuse(message, is_stored, cannot_store) if is_short else self._cannot_retain(message):
             journal.check_writable()
             raise journal.full_error()
         if needs_check(self._context, size):
             check_room(self._context, self._router.recipients(message.topic_name), message, source)
+
+    def lacks_disk_for(self, source: Source, message: Message) -> bool:
+        """Return True if the store's disk is a reason to refuse the message now."""
+        journal = self._journal
+        if not self._has_store:
+            return False
+        is_short = journal.failure is not None or message.size > self._context.shortage.room(on_disk=True)
+        if is_short and self._sinks.promise_storage(message.topic_name):
+            return True
+        is_held = message.qos == 2 and isinstance(source.session, Session) and source.session.state_recorder
+        try:
+            self._check_recipients(source, message, is_stored=bool(is_held))
+        except MqttError as refusal:
+            return isinstance(refusal, StoreUnavailable)
+        return False
 
     def _must_refuse(self, message: Message, is_stored: bool, cannot_store: bool) -> bool:
         """Return True if a message must not be acknowledged, given that the disk is full or failing."""

@@ -35,7 +35,7 @@ class RecentEntry:
 
     __slots__ = (
         "batch", "content", "cost", "count", "entry", "is_first_holder", "message", "owner", "qos", "row_id",
-        "session", "successor",
+        "session", "successor", "was_connected",
     )  # fmt: skip
 
     def __init__(
@@ -52,6 +52,7 @@ class RecentEntry:
         self.content: Message | StoredRun | None = content
         self.successor: Delivery | StoredRunPart | None = None  # if it became resident before the commit
         self.is_first_holder = False
+        self.was_connected = session.connected
         self.row_id = 0
         self.batch = NO_BATCH
         self.message: Message | None = None  # see `Journal.revoke`
@@ -181,7 +182,12 @@ class RecentEntries:
         """Write the oldest postponed entry of a session. Return False if the disk cannot take it yet."""
         message = recent.message
         assert message is not None and isinstance(recent.entry, Delivery)
-        if self._journal.failure is not None or not queue_limits.fits_disk(recent.session, message):
+        journal = self._journal
+        # A forgotten session must not fill the volume at a stop, or the next start would refuse its topics.
+        may_use_headroom = journal.is_stopping and recent.was_connected and journal.has_room(message.size)
+        if journal.failure is not None:
+            return False
+        if not (may_use_headroom or queue_limits.fits_disk(recent.session, message)):
             return False
         self._end_postponement(recent)
         recent.entry.batch = 0  # its publisher has been acknowledged

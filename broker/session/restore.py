@@ -286,9 +286,7 @@ class Restore:
         if message_id not in self._messages:
             raise ValueError(f"the QoS 2 message with packet ID {packet_id} is missing")
         record.restore_held(row_id, packet_id)
-        message = self._reference_message(message_id)
-        session.ensure_inflight().hold(packet_id, message)
-        session.reserve_bytes(message.size + session.context.overhead)
+        session.add_held(packet_id, self._reference_message(message_id))
 
     def _read_retained_messages(self, rows: list[Any]) -> None:
         """Read rows of `read_retained`. Each message takes the form that it had before the restart."""

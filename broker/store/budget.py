@@ -186,7 +186,7 @@ class History(Protocol):
 class Shortage:
     """Decides how much stored data may grow. Pass *on_disk* for data that is not kept in memory."""
 
-    __slots__ = ("_budget", "_stored_memory_bytes", "disk", "history")
+    __slots__ = ("_budget", "_stored_memory_bytes", "disk", "held_retained_bytes", "history")
 
     def __init__(self, budget: ByteBudget, disk: DiskSpace | None = None) -> None:
         """*disk* is None without a store."""
@@ -194,6 +194,7 @@ class Shortage:
         self._stored_memory_bytes = budget.maximum * 5 // 8
         self.disk = disk
         self.history: History | None = None  # it is on the disk if there is one
+        self.held_retained_bytes = 0  # QoS 2 messages that have their PUBREC, and will need room at PUBREL
 
     def excess_bytes(self, on_disk: bool) -> int:
         """Return by how much the data exceeds three quarters of its room. It is negative otherwise."""
@@ -244,14 +245,16 @@ class Shortage:
             step_bytes = (disk.used_bytes + disk.free_bytes - ceiling) // 4
         return max(self.room(on_disk), ceiling + steps * step_bytes - used)
 
+    @property
+    def grace_bytes(self) -> int:
+        """What acknowledged messages may still use of the headroom, on a volume that others have filled."""
+        return 0 if self.disk is None else self.disk.grace_bytes - self.disk.unwritten_bytes
+
     def backlog_limit(self, on_disk: bool, is_connected: bool, size: int = 0) -> int:
         """Return the largest backlog to which *size* bytes may be added now. It is negative if none is."""
         if is_connected:
             return max(CLIENT_RESERVE_BYTES, BACKLOG_ROOM_FACTOR * (self.live_room(on_disk) - size))
-        room = self.room(on_disk)
-        disk = self.disk
-        if on_disk and disk is not None:
-            room = max(room, disk.grace_bytes - disk.unwritten_bytes)
+        room = max(self.room(on_disk), self.grace_bytes if on_disk else 0)
         limit = BACKLOG_ROOM_FACTOR * (room - size)
         if limit >= CLIENT_RESERVE_BYTES:
             return limit

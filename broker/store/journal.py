@@ -110,6 +110,8 @@ class Journal:
         self.committed_batch = 0  # all batches up to this one are committed
         self.pending_batch = 0  # the newest uncommitted batch with changes, or 0
         self.ready = False  # the store is open and restored
+        self.is_stopping = False  # the postponed messages have their last chance
+        self.lost_count = 0  # the messages that the stop could not write
         self.delivery_gate_batch = 0  # if set, messages routed now are sent after this batch commits
         self.failure: StoreError | None = None
         # The failure that operators were told of. On a full volume it outlasts the commits that still fit.
@@ -201,9 +203,11 @@ class Journal:
             raise
         except TimeoutError:
             log.error("the disk has not answered for %g s: stopped without it", STOP_TIMEOUT_SECONDS)
+        self.lost_count = max(self.postponed.count, self.unsynced()[0])
 
     async def write_postponed(self) -> None:
         """Call this before `stop`. The messages that the disk does not take are reported as lost."""
+        self.is_stopping = True
         await self.catch_up()
         if self.postponed.count:
             log.error("%s, and are lost because the disk does not take them", self.postponed.describe())

@@ -224,7 +224,9 @@ class MemoryRetainedStore:
 
     def can_store(self, message: Message) -> bool:
         """See RetainedStore."""
-        return self.rows is None or self.rows.can_write(message.topic_name, retained_size(message))
+        return self.rows is None or self.rows.can_write(
+            message.topic_name, message, message.size, is_new=True
+        )
 
     def free_slots(self, size: int) -> int:
         """Return how many messages that total *size* bytes `put_encoded` may store. If 0, use `put`."""

@@ -99,7 +99,7 @@ class RetainedRows:
             self._write(topic_name, message, retained_size(message))
 
     def _write_or_postpone(self, topic_name: str, message: Retained, size: int, may_postpone: bool) -> bool:
-        if self.can_write(topic_name, size) or not may_postpone:
+        if self.can_write(topic_name, message, size) or not may_postpone:
             self._write(topic_name, message, size)
             return True
         self._postponed[topic_name] = message
@@ -144,7 +144,7 @@ class RetainedRows:
     def write_next(self) -> bool:
         topic_name, message = next(iter(self._postponed.items()))
         size = retained_size(message)
-        if not self.can_write(topic_name, size):
+        if not self.can_write(topic_name, message, size):
             self._postponed.move_to_end(topic_name)  # the next may be smaller
             return False
         self._forget_waiting(topic_name)
@@ -154,14 +154,22 @@ class RetainedRows:
             self._journal.require_fsync(self._journal.fsync_policy.level_for(topic_name))
         return True
 
-    def can_write(self, topic_name: str, size: int) -> bool:
-        """Return False if a message of this size has to wait in memory."""
+    def can_write(self, topic_name: str, message: Retained, size: int, is_new: bool = False) -> bool:
+        """Return False if the message has to wait in memory. If it *is_new*, it can still be refused."""
         journal = self._journal
+        shortage = self._shortage
         if journal.failure is not None or not journal.has_room(size):
             return False
         if size <= SMALL_MESSAGE_BYTES and topic_name in self._row_ids:  # it hardly takes more room
             return True
-        return self._shortage.is_ample(size) or size <= self._shortage.live_room(on_disk=True)
+        if is_new:
+            size += shortage.held_retained_bytes
+        if shortage.is_ample(size) or size <= shortage.live_room(on_disk=True):
+            return True
+        if not isinstance(message, Message) or not message.qos or message.is_expendable:
+            return False
+        was_promised = not is_new and (journal.is_stopping or (message.qos == 2 and journal.refuses_unstored))
+        return was_promised or size <= shortage.grace_bytes
 
     def _forget_waiting(self, topic_name: str) -> None:
         if topic_name in self._delayed:

@@ -244,8 +244,7 @@ class Loader:
             packet_id, unique_id = key.split()
             message = decode_message(value, clock_offset)
             recorder.held_ids[int(packet_id)] = unique_id
-            session.ensure_inflight().hold(int(packet_id), message)
-            session.reserve_bytes(message.size + session.context.overhead)
+            session.add_held(int(packet_id), message)
         rules = items[Kind.SOURCE].get(RULES_KEY) if head.has_rules else None
         if rules and restore_grant(core, session, rules):
             recorder.rules = rules
