@@ -34,7 +34,7 @@ from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_receipts
 from broker.core.router import MessageRouter
 from broker.core.sink import NO_SINKS, SinkRegistry, Sinks, apply_retain_policy
 from broker.core.source import Source
-from broker.errors import AcknowledgeOnly, Conflict, MqttError, QuotaExceeded, ReasonCode
+from broker.errors import AcknowledgeOnly, Conflict, MqttError, QuotaExceeded, ReasonCode, StoreUnavailable
 from broker.hook.base import Hold
 from broker.hook.hooks import Hooks
 from broker.hook.validation import combine_futures, combine_holds, future_error

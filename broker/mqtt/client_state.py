@@ -15,6 +15,7 @@ from typing import Final
 
 from broker.core.rate_limits import InputRate
 from broker.errors import MqttError
+from broker.mqtt.put_off_close import PutOffClose
 from broker.packet.message import Message
 from broker.session.alias import InboundAliases, OutboundAliases
 
@@ -72,7 +73,8 @@ class OptionalClientState:
     __slots__ = (
         "auth_exchange", "connect_hooks_task", "detach_task", "dropped", "inbound_aliases",
         "inbound_qos2_ids", "input_finished", "input_rate", "is_rate_limited", "outbound_aliases",
-        "partial_reserved_bytes", "partial_since", "prechecked", "takeover_count", "write_task",
+        "partial_reserved_bytes", "partial_since", "prechecked", "put_off_close", "takeover_count",
+        "write_task",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -84,6 +86,7 @@ class OptionalClientState:
         self.partial_reserved_bytes = 0  # that packet's share of the memory budget
         self.input_finished: asyncio.Future[None] | None = None  # see `Client.finish_input`
         self.takeover_count = 0  # the takeovers that are waiting for this connection's input
+        self.put_off_close: PutOffClose | None = None
         self.input_rate: InputRate | None = None
         self.is_rate_limited = False  # a packet is waiting for `input_rate`
         self.inbound_aliases: InboundAliases | None = None

@@ -101,7 +101,8 @@ def _handle_packets(
             if not is_first and client.output.should_pause_reading:
                 return Pause(client.output.wait_to_resume_reading(), data, offset, step_end)
             is_pipelined = end < len(data) and end - offset <= MAX_FAST_LANE_PACKET_BYTES
-            if is_pipelined and data[offset] in FIRST_BYTES and client.session is not None:
+            may_use_lane = client.session is not None and client.optional.put_off_close is None
+            if is_pipelined and may_use_lane and data[offset] in FIRST_BYTES:
                 data = context.fast_lane(client, data[offset:])
                 offset = 0
                 first_offset = 0

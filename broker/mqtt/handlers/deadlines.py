@@ -41,7 +41,7 @@ def is_at_rest(client: Client) -> bool:
         return False
     if client.optional.partial_since is not None or client.output.backpressure is not NO_BACKPRESSURE:
         return False
-    return client.session.is_at_rest
+    return client.session.is_at_rest and client.optional.put_off_close is None
 
 
 def keep_alive_deadline(client: Client) -> float:
@@ -65,12 +65,15 @@ def _check_connected(client: Client, limits: Limits, now: float) -> None:
     if client.handler_running:
         return
     partial_since = client.optional.partial_since
+    put_off = client.optional.put_off_close
     silence = now - client.last_packet_at
     max_silence = KEEP_ALIVE_FACTOR * client.options.keep_alive
     if silence >= IDLE_RELEASE_SECONDS:
         client.release_idle_state()
     if max_silence and silence >= max_silence:
         client.end(KeepAliveTimeout(f"no packet for {max_silence:g} s (1.5 times the Keep Alive)"))
+    elif put_off is not None and put_off.is_due(now):
+        client.end(put_off.error)
     elif partial_since is not None and now - partial_since >= limits.partial_packet_timeout:
         client.end(ProtocolError("a packet was not completed in time (limits.partial_packet_timeout)"))
     elif (

@@ -71,7 +71,7 @@ def test_durable_requests_are_refused_until_the_disk_recovers(
 
 
 @faults
-def test_a_client_of_3_1_1_is_closed_without_an_acknowledgement(
+def test_a_client_of_3_1_1_is_closed_without_an_acknowledgement_when_room_returns(
     scene: Trouble, fault: Fault, code: int
 ) -> None:
     scene.session("holder", "t")
@@ -79,8 +79,9 @@ def test_a_client_of_3_1_1_is_closed_without_an_acknowledgement(
     fault(scene.disk)
     sender.until(code)
     old.send(wire.publish("t", b"from 3.1.1", qos=1, packet_id=1, version=4))
-    old.expect_close(timeout=WAIT)
+    old.publish("other", b"goes on", qos=1)
     scene.disk.free()
+    old.expect_close(timeout=WAIT)
     sender.until(0, within=BACK)
     assert scene.holder(len(sender.taken)) == sender.taken
 
