@@ -245,6 +245,7 @@ def build_core(
         maximum_stored_bytes=maximum_stored_bytes(limits),
         maximum_qos2_3x=maximum_qos2_3x(limits),
         maximum_outbound_bytes=limits.maximum_outbound_bytes,
+        maximum_outbound_packets=limits.maximum_outbound_packets,
         queue_full=limits.queue_full,
         may_postpone=journal.may_postpone,
         queue_qos_0=limits.queue_qos_0,

@@ -96,7 +96,7 @@ def recheck_session(core: Core, session: Session, *, is_named: bool = False) -> 
     try:
         if session.will is not None:
             save_will_permission(core, session)
-        if session.backlog_bytes and _checks_reads(core):
+        if (session.backlog_bytes or session.queued_qos_0) and _checks_reads(core):
             optional = session.ensure_optional()
             optional.recheck |= Recheck.ALL_HOOKS
             optional.allowed_topics = None

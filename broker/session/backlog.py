@@ -19,6 +19,7 @@ from broker.session.context import NEVER
 from broker.session.delivery import Delivery, DeliveryState
 from broker.session.disk_queue import DiskQueue
 from broker.session.inflight import NO_DELIVERIES
+from broker.session.live_queue import LiveQueue
 from broker.session.owner import BacklogOwner
 from broker.session.runs import PUBLISHER_SEPARATOR, QueuedRun, RunRecorder, SentRun
 from broker.session.window_growth import Lag, widen_window
@@ -33,13 +34,14 @@ class Backlog:
 
     __slots__ = (
         "_extra_run_messages", "_qos_0_span", "added_count", "disk", "entries", "expires_at",
-        "lag", "qos_0_count", "session", "shared_filters", "unawaited_place",
+        "lag", "live", "qos_0_count", "session", "shared_filters", "unawaited_place",
     )  # fmt: skip
 
     def __init__(self, session: BacklogOwner) -> None:
         self.session = session
         self.entries: deque[Delivery | QueuedRun] = NO_DELIVERIES  # those in memory
         self.disk: DiskQueue | None = None  # for this package and for a cluster's pager only
+        self.live: LiveQueue | None = None  # of the current connection; no total includes it
         self.added_count = 0  # all messages ever appended, which lets a caller mark a place in the order
         self.unawaited_place = 0  # `added_count` after the latest unawaited message, or 0
         self.qos_0_count = 0  # including those on disk; later QoS 0 messages must not overtake them
@@ -63,8 +65,17 @@ class Backlog:
         return not self.entries and self.disk is None
 
     @property
+    def taken_count(self) -> int:
+        """The place of the front, on the scale of `added_count`."""
+        return self.added_count - self.count
+
+    @property
     def has_unawaited(self) -> bool:
-        return self.unawaited_place > max(0, self.added_count - self.count)
+        return self.unawaited_place > max(0, self.taken_count)
+
+    @property
+    def has_live(self) -> bool:
+        return self.live is not None and bool(self.live.entries)
 
     # ---- adding messages
 
@@ -105,6 +116,17 @@ class Backlog:
             return True
         context.dropped(session.client_id, delivery.message, "memory")
         return False
+
+    def append_live(self, delivery: Delivery) -> None:
+        """Keep a QoS 0 delivery until the client's socket takes it. See live_queue.py."""
+        if self.live is None:
+            self.live = LiveQueue(self.session.client_id, self.session.context)
+        self.live.append(delivery, self.added_count)
+
+    def end_live(self) -> None:
+        if self.live is not None:
+            self.live.drop_all()
+            self.live = None
 
     def append_accepted(self, delivery: Delivery) -> None:
         """Keep a delivery to which the limits do not apply, because the session had already accepted it."""
@@ -349,7 +371,7 @@ class Backlog:
 
     def topic_names(self, topic_of: Callable[[Delivery], str]) -> set[str]:
         """Return the topics of the messages in memory."""
-        topic_names = set()
+        topic_names = set() if self.live is None else {topic_of(each) for _, each in self.live.entries}
         for entry in self.entries:
             if isinstance(entry, Delivery):
                 topic_names.add(topic_of(entry))
@@ -367,7 +389,11 @@ class Backlog:
                 expanded.extend(self._expand_run(entry))
         self.entries = expanded
         self._qos_0_span = len(expanded)
-        return self._remove(lambda delivery: topic_of(delivery) in topic_names)
+
+        def matches(delivery: Delivery) -> bool:
+            return topic_of(delivery) in topic_names
+
+        return self._remove(matches) + ([] if self.live is None else self.live.pop_matching(matches))
 
     def recheck_later(self, recheck: int) -> None:
         """Have the permissions of the messages on disk checked as they are read. See `Recheck`."""
@@ -413,6 +439,7 @@ class Backlog:
 
     def clear(self) -> None:
         """Discard all messages without reporting them as dropped. Those on disk are deleted in steps."""
+        self.end_live()
         for entry in self.entries:
             self.release_entry(entry)
         self.entries = NO_DELIVERIES

@@ -214,7 +214,8 @@ class SessionContext:
     # message or from any next one.
     must_spill: Callable[[Any, Message | None], bool] | None = None
     maximum_qos2_3x: int = 65535  # unfinished QoS 2 messages to an MQTT 3 client, which cannot set a limit
-    maximum_outbound_bytes: int = 1 << 22  # the backlog behind which a connected client loses QoS 0
+    maximum_outbound_bytes: int = 1 << 22  # what may wait in a client's output queue
+    maximum_outbound_packets: int = 0
     queue_full: str = "drop_newest"
     queue_qos_0: bool = False
     connection_generation: int = 0  # incremented when a subscriber attaches or detaches, to expire caches

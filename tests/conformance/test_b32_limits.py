@@ -191,7 +191,7 @@ def test_b32__write_buffer(serve: Serve) -> None:
         client = slow_reader(server)
         assert ("slow", "outbound_full") in dropped.events
         assert int(server.sys_value("dropped/outbound_full")) == len(dropped.events)
-        assert len(client.drain()) + len(dropped.events) == 64
+        assert len(client.drain() + client.drain()) + len(dropped.events) == 64
 
 
 @pytest.mark.parametrize("version", [4, 5])

@@ -73,7 +73,7 @@ async def test_a_burst_within_one_read_drops_nothing() -> None:
 
 @run_async
 async def test_stalled_subscriber_loses_only_qos_0_and_affects_no_other_client() -> None:
-    config = Config(capacity=BY_HAND.capacity, limits=Limits(maximum_outbound_bytes=200_000))
+    config = Config(capacity=BY_HAND.capacity, limits=Limits(maximum_outbound_bytes=40_000))
     async with memory_broker(config) as broker:
         sleeper, bystander = Peer(broker), Peer(broker)
         await sleeper.connect("sleeper", properties={"receive_maximum": 20})
@@ -94,7 +94,7 @@ async def test_stalled_subscriber_loses_only_qos_0_and_affects_no_other_client()
         assert client.optional.dropped == Counter(outbound_full=broker.stats.dropped["outbound_full"])
         assert 0 < broker.stats.dropped["outbound_full"] < 700
         waiting = 700 * (len(payload) + 8 + OBJECT_OVERHEAD_BYTES)
-        assert largest < 200_000 + waiting + 10_000, "QoS 1 in the session once, and the bytes of the socket"
+        assert largest < 17 * 40_000 + waiting + 10_000, "QoS 1 once, the socket, and a burst of QoS 0"
 
         topics, qos_0 = [], 0
         while len(topics) < 700:

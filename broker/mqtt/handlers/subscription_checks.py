@@ -92,7 +92,7 @@ async def reauthorize_subscriptions(
             if session.subscriptions.get(topic_filter) is subscription:  # the hook may have waited
                 log.info("filter %s of %s removed: %s", quote(topic_filter), quote(client.client_id), refusal)
                 remove_subscription(core, session, subscription.requested_filter)
-                if session.backlog_bytes:
+                if session.backlog_bytes or session.queued_qos_0:
                     optional = session.ensure_optional()
                     optional.withdrawn_filters += (topic_filter,)
                     optional.recheck |= Recheck.USER

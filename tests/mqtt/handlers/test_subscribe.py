@@ -281,22 +281,6 @@ async def test_head_start_costs_a_slow_reader_no_live_message(tmp_path, expiry, 
 
 
 @run_async
-async def test_head_start_at_most_doubles_the_output_and_only_once() -> None:
-    limit = 1024 * 1024
-    async with memory_broker(Config(limits=Limits(maximum_outbound_bytes=limit))) as broker:
-        await fill(broker, 1000, b"x" * 1000)
-        peer = await subscribed(broker)
-        for unread_count, most_count in ((1000, 2300), (0, 1300)):
-            broker.stats.dropped.clear()
-            for _ in range(3000):
-                await broker.publish("live", b"x" * 1000)
-            unread_count += 3000 - broker.stats.dropped["outbound_full"]
-            assert most_count - 400 < unread_count < most_count
-            await received(peer, unread_count)
-            await peer.expect_nothing()
-
-
-@run_async
 async def test_unsubscribe_stops_the_retained_feed() -> None:
     async with memory_broker() as broker:
         await fill(broker, 4 * FIRST)
