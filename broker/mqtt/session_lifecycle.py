@@ -244,7 +244,7 @@ async def end_session(core: MqttState, session: Session, state: SessionState = "
         core.subscriptions.remove_session(session)
         if state == "expired" and (count := session.queued_count + session.inflight.count_messages()):
             core.stats.drop("session_expired", count)
-            core.publishing.drop_reporter.session_expired(session.client_id, count)
+            core.publishing.drop_reporter.dropped(session.client_id, None, "session_expired", count=count)
     session.clear()
     session.save()  # only the will stays in the store
     core.journal.require_commit(ALL_CHANGES)  # sets the fsync level now, as a later CONNACK may rely on it

@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 
 from broker.app.conversion import InvalidValue
 from broker.config import Config
-from broker.core.drop_reporter import REFUSAL_REASONS, drop_explanations
+from broker.core.drop_reporter import drop_explanations, look_up_drop
 from broker.errors import MqttError, ReasonCode
 from broker.hook.base import ClientInfo, HookBase, Origin
 from broker.packet.message import Message
@@ -228,7 +228,7 @@ class History(HookBase):
             self.note(f"{shorten(client.client_id)} unsubscribed from {shorten(topic_filter)}")
 
     def on_dropped(self, client_id: str, message: Message | None, reason: str) -> None:
-        if reason in REFUSAL_REASONS:  # `record_refusal` has noted it with its cause
+        if look_up_drop(reason).stage == "admission":  # `record_refusal` has noted it with its cause
             return
         topic = "" if message is None else f" on {shorten(message.topic_name)}"
         cause = f": {self._explanations[reason]}" if reason in self._explanations else ""

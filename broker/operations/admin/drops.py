@@ -6,32 +6,11 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from broker.config import Config
-from broker.core.drop_reporter import drop_explanations
+from broker.core.drop_reporter import look_up_drop
 from broker.packet.message import Message
 
 MAX_ENTRIES = 10_000
 MAX_CLIENT_ID_CHARACTERS = 100
-# These drops happen before a recipient is chosen, so they concern every subscriber of the topic.
-BEFORE_DELIVERY = frozenset(
-    (
-        "refused",
-        "will_refused",
-        "cut_off",
-        "not_routed",
-        "no_shared_member",
-        "retained_full",
-        "retained_failed",
-    )
-)
-
-
-def drop_causes(config: Config) -> dict[str, str]:
-    """Return the explanation of each drop reason."""
-    return drop_explanations(config) | {
-        "refused": "an access rule, a hook or a limit refused the publisher's message",
-        "will_refused": "an access rule, a hook or a limit refused a will",
-    }
 
 
 @dataclass(slots=True)
@@ -52,7 +31,7 @@ class DropHistory:
     def record(self, client_id: str, message: Message | None, reason: str) -> None:
         if message is None:
             return
-        key = hash(("" if reason in BEFORE_DELIVERY else client_id, message.topic_name))
+        key = hash((client_id if look_up_drop(reason).stage == "delivery" else "", message.topic_name))
         by_reason = self._entries.setdefault(key, {})
         self._entries.move_to_end(key)
         drops = by_reason.get(reason)

@@ -8,6 +8,7 @@ from typing import get_args
 
 from broker.config.limits import SMALL_CLIENT_WINDOW
 from broker.config.queues import parse_rule
+from broker.core.drop_reporter import look_up_drop
 from broker.core.state import Core
 from broker.errors import MqttError
 from broker.hook.answers import ALLOWED
@@ -15,7 +16,7 @@ from broker.mqtt.client import Client
 from broker.mqtt.falling_behind import advise_slow_client, name_disk, waits_for_disk
 from broker.mqtt.window import describe_full_window
 from broker.operations.admin.bridges import find_links
-from broker.operations.admin.drops import DropHistory, drop_causes
+from broker.operations.admin.drops import DropHistory
 from broker.operations.admin.explain_publisher import (
     advise_rule,
     describe_user,
@@ -43,25 +44,12 @@ from broker.transport.http11 import HttpError
 
 MAX_LISTED_FILTERS = 5
 MAX_PACKET_BYTES = 268_435_455
+QOS_0_ADVICE = "Reconnect the client. To queue meanwhile, use QoS 1 on both sides or set limits.queue_qos_0."
 SUMMARIES = {
     "yes": "The client receives this topic.",
     "later": "The client will receive new messages on this topic later.",
     "no": "The client does not receive this topic.",
 }
-ADVICE = {
-    "queue_full": "Let the client catch up, or raise that limit.",
-    "outbound_full": "Make the client read faster, or publish and subscribe at QoS 1.",
-    "memory": "Delete unused sessions and retained messages, or raise capacity.maximum_bytes.",
-    "disk_full": "Free disk space, or delete what `pybroker ctl capacity` and `ctl queues --largest` list.",
-    "offline": "Reconnect the client. To queue meanwhile, use QoS 1 on both sides or set limits.queue_qos_0.",
-    "expired": "Publish with a longer Message Expiry Interval, or let the client read sooner.",
-    "packet_too_large": "Raise the client's Maximum Packet Size, or publish smaller messages.",
-    "not_authorized": "Grant read access in the ACL and reload, or change the can_read hook.",
-    "bridge_refused": "See `pybroker ctl set-aside BRIDGE` or the dashboard's Bridges page.",
-    "refused": "Check the publisher's permissions. The broker's log names the cause.",
-}
-
-
 EXPLANATION = record(
     verdict={**STRING, "enum": list(SUMMARIES)},
     summary=STRING,
@@ -77,7 +65,7 @@ class Explainer:
         self._queues = queues
         self._history = history
         self._rules = [parse_rule(rule) for rule in core.config.queues.rules]
-        self._causes = drop_causes(core.config)
+        self._explain_drop = core.publishing.drop_reporter.explain
 
     @route(
         "GET",
@@ -211,14 +199,16 @@ class Explainer:
             text = f"The client is offline, with {_count_messages(session.queued_count)} queued."
             yield Finding("delay", "offline", text, "Reconnect the client without Clean Start.")
         else:
-            yield _problem("offline", "The client is offline, and deliveries at QoS 0 are not queued.")
+            text = "The client is offline, and deliveries at QoS 0 are not queued."
+            yield Finding("problem", "offline", text, QOS_0_ADVICE)
             return
         if client is None or qos:
             yield from self._check_queue(session, message_size + session.context.overhead)
         elif client.full:
-            yield _problem("outbound_full", f"The client is behind: {self._causes['outbound_full']}.")
+            text = f"The client is behind: {self._explain_drop('outbound_full')}."
+            yield _drop_finding("problem", "outbound_full", text)
         if not self._core.budget.allows(Action.KEEP_QOS_0):
-            yield Finding("warning", "memory", "The broker is short of memory.", ADVICE["memory"])
+            yield _drop_finding("warning", "memory", "The broker is short of memory.")
 
     def _check_queue(self, session: Session, cost: int) -> Iterator[Finding]:
         context = session.context
@@ -240,7 +230,7 @@ class Explainer:
             state = "is full" if is_at_maximum else "cannot grow"
             text = f"Its queue {state} ({session.describe_full_limit(cost)}, limits.queue_full = {policy})"
             text += f"{describe_full_window(self._core, session.client_id)}."
-            yield Finding("delay" if slows or evicts else "problem", code, text, ADVICE[code])
+            yield _drop_finding("delay" if slows or evicts else "problem", code, text)
         elif session.connected and not session.can_send:
             yield _slow_client(self._core, session)
 
@@ -254,7 +244,7 @@ class Explainer:
         if isinstance(client, Client) and (maximum := client.options.maximum_packet_size):
             text = f"The client accepts packets of up to {maximum} bytes"
             if packet_size > maximum:
-                yield _problem("packet_too_large", f"{text}, and this has {packet_size}.")
+                yield _drop_finding("problem", "packet_too_large", f"{text}, and this has {packet_size}.")
             else:
                 yield Finding("ok", "size_limit", f"{text}.")
 
@@ -354,11 +344,11 @@ class Explainer:
     def _recent_drops(self, client_id: str, topic_name: str) -> Iterator[Finding]:
         for reason, drops in self._history.find(client_id, topic_name).items():
             last = f"{self._core.clock() - drops.last_at:.0f} s ago"
-            if reason in ("refused", "will_refused"):
+            if look_up_drop(reason).stage == "admission":
                 last += f" from {quote(drops.last_client_id)}"
-            cause = self._causes.get(reason, reason)
+            cause = self._explain_drop(reason)
             text = f"Dropped {_count_messages(drops.count)} on this topic, most recently {last}: {cause}."
-            yield Finding("warning", reason, text, ADVICE.get(reason, "See the broker's log."))
+            yield _drop_finding("warning", reason, text)
 
 
 def _explain_publisher(findings: list[Finding], writing: Finding) -> Json:
@@ -371,8 +361,8 @@ def _explain_publisher(findings: list[Finding], writing: Finding) -> Json:
     return {"verdict": "no", "summary": summary, "findings": [each._asdict() for each in findings]}
 
 
-def _problem(reason: str, text: str) -> Finding:
-    return Finding("problem", reason, text, ADVICE[reason])
+def _drop_finding(level: Level, reason: str, text: str) -> Finding:
+    return Finding(level, reason, text, look_up_drop(reason).advice)
 
 
 def _count_messages(count: int) -> str:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from math import inf
 
 from broker.config.http import placeholder_warnings
-from broker.core.drop_reporter import EXPECTED_REASONS, FORWARD_CLIENT, FORWARD_FULL, REFUSAL_REASONS
+from broker.core.drop_reporter import look_up_drop
 from broker.core.service import Problem
 from broker.core.state import Core
 from broker.errors import MqttError, ReasonCode
 from broker.mqtt.window import describe_full_window
-from broker.operations.admin.drops import drop_causes
 from broker.operations.device_info import is_denied
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
@@ -24,7 +24,6 @@ class ProblemFinder:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._drop_causes = drop_causes(core.config)
         self._last_drops: dict[str, tuple[float, str]] = {}  # the time and the ClientID, by reason
         self._last_refusal = ""
         self._was_denial = False  # of the last refusal
@@ -36,7 +35,7 @@ class ProblemFinder:
         self._was_denial = error.reason == ReasonCode.NOT_AUTHORIZED
 
     def _record_drop(self, client_id: str, message: Message | None, reason: str) -> None:
-        if reason not in EXPECTED_REASONS:
+        if look_up_drop(reason).level != logging.INFO:
             self._last_drops[reason] = (self._core.clock(), client_id)
 
     def find(self) -> Iterator[Problem]:
@@ -52,16 +51,12 @@ class ProblemFinder:
         denial = ""
         for reason, (dropped_at, client_id) in self._last_drops.items():
             if now - dropped_at < RECENT_SECONDS:
-                cause = self._drop_causes.get(reason, reason)
-                if reason in REFUSAL_REASONS:
+                cause = core.publishing.drop_reporter.explain(reason, client_id)
+                if look_up_drop(reason).stage == "admission":
                     if self._was_denial and self._is_listed_as_denied(client_id):
                         denial = self._last_refusal
                         continue
                     cause = self._last_refusal or cause
-                elif reason == "queue_full" and client_id.startswith(FORWARD_CLIENT):
-                    cause = FORWARD_FULL
-                elif reason == "queue_full":
-                    cause += describe_full_window(core, client_id)
                 text = f"most recently for {quote(client_id)}: {cause} [{reason}]"
                 yield Problem(f"messages were dropped in the last minute, {text}")
         yield from self._denied_devices(denial)

@@ -16,7 +16,6 @@ from broker.mqtt.packet_text import describe_packet, describe_payload
 from broker.mqtt.refusal import describe
 from broker.mqtt.server import MqttServer
 from broker.mqtt.tracing import Trace, Tracer
-from broker.operations.admin.drops import drop_causes
 from broker.operations.admin.openapi import BOOLEAN, NUMBER, STRING, array, record
 from broker.operations.admin.routing import API, Field, Json, route
 from broker.packet.message import Message
@@ -69,7 +68,7 @@ class LiveTrace(Trace):
 
     def __init__(self, core: Core, client_id: str, topic_filter: str, pause: Callable[[Trace], None]) -> None:
         self._wall = partial(unix_time, core.store_time)
-        self._drop_causes = drop_causes(core.config)
+        self._explain_drop = core.publishing.drop_reporter.explain
         self._client_id = client_id
         self._filter = topic_filter
         self._pause = pause
@@ -176,7 +175,7 @@ class LiveTrace(Trace):
     def on_drop(self, client_id: str, message: Message | None, reason: str) -> None:
         topic_name = "" if message is None else message.topic_name
         if self._client_id in ("", client_id) and (not self._filter or match(self._filter, topic_name)):
-            self._add(client_id, "dropped", f"{quote(topic_name)}: {self._drop_causes.get(reason, reason)}")
+            self._add(client_id, "dropped", f"{quote(topic_name)}: {self._explain_drop(reason)}")
 
     def add_closed(self) -> None:
         """Report and forget the connections that have ended."""

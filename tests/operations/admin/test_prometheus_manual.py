@@ -7,9 +7,8 @@ import subprocess
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 
-from broker import Config
 from broker.cli.main import main
-from broker.operations.admin.drops import drop_causes
+from broker.core.drop_reporter import DROP_REASONS
 from tests.operations.admin.prometheus import unpacked_prometheus as unpacked_prometheus
 from tests.project.manual import ROOT, blocks
 from tests.support.ports import free_port
@@ -32,7 +31,7 @@ def test_alert_for_lost_messages_decides_on_every_reason():
     rules = (ROOT / "docs/operations/monitoring.md").read_text()
     alerted = re.search(r'alert: MessagesLost.*\n.*reason=~"([\w|]+)"', rules)[1].split("|")
     left_out = [reason for reasons in NO_LOSS.values() for reason in reasons]
-    assert sorted(alerted + left_out) == sorted(drop_causes(Config()))
+    assert sorted(alerted + left_out) == sorted(DROP_REASONS)
 
 
 def test_prometheus_scrapes_after_init_and_alerts_when_the_broker_dies(tmp_path):
