@@ -419,8 +419,7 @@ def report_lost_backlog(core: MqttState, session: Session, client: Client) -> No
     session.expand_runs()
     count = session.queued_count + len(session.inflight.entries)
     if count:
-        core.stats.dropped["not_authorized"] += count
-        core.stats.drops += count
+        core.stats.drop("not_authorized", count)
         log.warning(
             "session %s: dropped %d waiting message%s of %s, because the ClientID has passed to %s, "
             "who gets a new session [not_authorized]",

@@ -6,7 +6,6 @@ import math
 from operator import itemgetter
 
 from broker.config import VERSION
-from broker.core.drop_reporter import DROP_REASONS
 from broker.core.service import Problem
 from broker.core.state import Core
 from broker.mqtt.listeners import Listeners
@@ -84,7 +83,6 @@ class StatusRoutes:
         self._capacity = capacity
         self._access_files = access_files
         self._listeners = next(each for each in core.services if isinstance(each, Listeners))
-        self._explain_drop = core.publishing.drop_reporter.explain
         self._problem_finder = ProblemFinder(core)
 
     @route("GET", "/health", record(status=STRING), public=True, scope="node")
@@ -129,7 +127,7 @@ class StatusRoutes:
     async def get_metrics(self) -> Response:
         """Return the statistics in the Prometheus text format."""
         lags = await lags_by_queue(self._queues.logs)
-        text = metrics.render(self._values(), DROP_REASONS, lags, self._core.budget.maximum)
+        text = metrics.render(self._values(), lags, self._core.budget.maximum)
         waiting = self._queues.waiting_jobs.totals()
         text += metrics.render_waiting_jobs({name.removeprefix(QUEUE): waiting[name] for name in waiting})
         text += metrics.render_forwards([each.destination for each in read_statuses(self._core)])
@@ -159,7 +157,7 @@ class StatusRoutes:
             "memory_limit": core.budget.maximum,
             "values": self._values(),
             "drops": [
-                {"reason": reason, "count": count, "cause": self._explain_drop(reason)}
+                {"reason": reason, "count": count, "cause": core.publishing.drop_reporter.explain(reason)}
                 for reason, count in core.stats.dropped.most_common()
             ],
         }
