@@ -255,9 +255,10 @@ def every_setting() -> dict[str, Setting]:
 def changed_settings(config: Config) -> dict[str, Any]:
     """Return the values in *config* that differ from the defaults, by dotted key."""
     default = Config(listen=()) if config.listeners else Config()
-    values = {key: attrgetter(key)(config) for key in every_setting()}
-    return {key: value for key, value in values.items() if _differs(value, attrgetter(key)(default))}
+    return {key: attrgetter(key)(config) for key in differing_settings(default, config)}
 
 
-def _differs(value: Any, default: Any) -> bool:
-    return bool(value != default) or isinstance(value, Default) != isinstance(default, Default)
+def differing_settings(first: Config, second: Config) -> list[str]:
+    """Return the keys of the settings that have another value in *second*."""
+    pairs = ((key, attrgetter(key)(first), attrgetter(key)(second)) for key in every_setting())
+    return [key for key, a, b in pairs if a != b or isinstance(a, Default) != isinstance(b, Default)]

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Any
 
-from broker.config import Config, every_setting
-from broker.config.schema import Default, with_absolute_paths
+from broker.config import Config, differing_settings
+from broker.config.schema import with_absolute_paths
 from broker.core.absent_members import RemovedMembers
 from broker.core.grants import RuleSources
 from broker.core.listener_policy import ListenerPolicy
@@ -65,12 +65,6 @@ def merge_settings(running: Config, wanted: Config, keys: Iterable[str]) -> Conf
     for section, values in inner_changes.items():
         changes[section] = replace(getattr(running, section), **values)
     return replace(running, **changes)
-
-
-def differing_settings(first: Config, second: Config) -> list[str]:
-    """Return the keys of the settings that have another value in *second*."""
-    pairs = ((key, attrgetter(key)(first), attrgetter(key)(second)) for key in every_setting())
-    return [key for key, a, b in pairs if a != b or isinstance(a, Default) != isinstance(b, Default)]
 
 
 class Reloader:
