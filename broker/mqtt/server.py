@@ -484,11 +484,10 @@ def build_client_context(
     read: Callable[[Client, bytes], Pause | None],
     serve: Callable[[Client, Pause | None, bool], None],
 ) -> ClientContext:
-    use_fast_lane = core.config.capacity.fast_lane and not core.config.cluster.enabled
+    use_fast_lane = fast_lane.enabled and core.config.capacity.fast_lane and not core.config.cluster.enabled
     dispatch = make_dispatcher(core)
     if limits_input(core.config.limits):
         dispatch = paced(dispatch, core.config.limits)
-        use_fast_lane = False
     readers = Readers(core.config.limits.maximum_packet_size, names)
     return ClientContext(
         limits=core.config.limits,
@@ -503,8 +502,8 @@ def build_client_context(
         dispatch=dispatch,
         read=read,
         serve=serve,
-        fast_lane=fast_lane.consume if fast_lane.enabled and use_fast_lane else no_fast_lane,
-        fast_lane_first_bytes=fast_lane.uniform_first_bytes if fast_lane.enabled and use_fast_lane else (),
+        fast_lane=fast_lane.consume if use_fast_lane else no_fast_lane,
+        fast_lane_first_bytes=fast_lane.uniform_first_bytes if use_fast_lane else (),
         on_delivered=core.hooks.on_delivered if core.hooks.on_delivered.is_handled else None,
         promises_storage=core.publishing.promises_storage,
         reject_unstored=partial(reject_unstored_publish, core),

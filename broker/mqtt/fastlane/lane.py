@@ -24,6 +24,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from broker.config import changed_settings
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
 from broker.mqtt.fastlane.acks import AckPath
@@ -60,6 +61,36 @@ PINGRESP: Final = b"\xd0\0"
 MAX_WORK_PER_READ: Final = 20_000
 PERMISSION_CHECK_WORK: Final = 50
 
+# The rules that the fast lane follows, or that do not concern it. It would skip any other, so a hook with
+# another event, or another setting that has been changed, turns it off. ARCHITECTURE.md has the steps.
+KNOWN_EVENTS: Final = """get_retained may_join_group may_move_group may_publish on_accepted on_auth on_connack
+    on_connect on_connected on_disconnect on_dropped on_publish on_publish_received on_session
+    on_session_created on_session_ended on_session_resumed on_store_failed on_store_recovered on_subscribe
+    on_subscribed on_taken on_taken_back on_taken_run on_unsubscribe on_unsubscribed still_held store_retained
+    sys_values user_may_receive"""
+KNOWN_SECTIONS: Final = """listen hooks routers uvloop user transport listeners auth proxy tls websocket acl
+    dynamic_security http store cluster cable channels queues streams broadcast bridges forwards dedup
+    message_log log"""
+KNOWN_SETTINGS: Final = {
+    "limits": """receive_maximum maximum_packet_size maximum_payload_size topic_alias_maximum maximum_qos
+        retain_available wildcard_subscription_available subscription_identifier_available
+        shared_subscription_available session_expiry_interval session_expiry_interval_3x server_keep_alive
+        server_keep_alive_3x maximum_client_id_bytes zero_length_client_id maximum_topic_bytes
+        maximum_topic_levels maximum_subscriptions maximum_user_properties maximum_filters maximum_takeovers
+        takeover_period outbound_receive_maximum default_receive_maximum outbound_topic_alias_maximum
+        maximum_outbound_packets maximum_outbound_bytes maximum_queued_messages maximum_queued_bytes
+        queue_full stall_timeout queue_qos_0 connect_timeout authentication_timeout partial_packet_timeout
+        send_timeout""",
+    "protocol": """mqtt_3_1 mqtt_3_1_1 mqtt_5 bridge_bit anonymous strict_acl takeover re_authentication
+        re_check_subscriptions silent_refusal disallowed_code_points dollar_topics sys_topics sys_format
+        authorize_will refused_filter_3_1 shared_subscriptions_3x overlap validate_payload_format
+        refused_publish_3x refused_publish_qos_0 shared_choice shared_unacknowledged reason_strings
+        response_information""",
+    "capacity": """maximum_connections maximum_connections_per_address maximum_connections_per_user
+        maximum_connect_rate maximum_sessions maximum_retained_messages maximum_retained_bytes maximum_bytes
+        hook_timeout fast_lane stay_awake wakeup_interval grace_time sweep_interval sys_interval""",
+}
+
 
 class FastLane:
     """The entry point of the fast lane. It is shared by all clients and runs in the event loop's thread."""
@@ -91,12 +122,13 @@ class FastLane:
         self.uniform_first_bytes: tuple[int, ...] = ()
         if not hooks.inspects_publish:
             self.uniform_first_bytes = (PUBLISH_0, PUBLISH_1) if self._maximum_qos else (PUBLISH_0,)
-        # Each of these requires looking at every message.
-        self.enabled = not (
-            hooks.inspects_delivery
-            or hooks.observes_each_message
-            or limits.message_expiry_interval
-            or limits.maximum_packet_size < MAX_FAST_LANE_PACKET_BYTES
+        changed = [key.partition(".") for key in changed_settings(core.config)]
+        by_name = [(section, name) for section, _, name in changed if section not in KNOWN_SECTIONS.split()]
+        self.enabled = (
+            all(name in KNOWN_SETTINGS.get(section, "").split() for section, name in by_name)
+            and all(hook.provides.issubset(KNOWN_EVENTS.split()) for hook in hooks.all)
+            and not hooks.observes_each_message
+            and limits.maximum_packet_size >= MAX_FAST_LANE_PACKET_BYTES
         )
 
     def consume(self, client: Client, data: bytes) -> bytes:
