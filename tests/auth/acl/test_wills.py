@@ -56,6 +56,16 @@ async def test_restored_will_follows_the_current_file(tmp_path, rules, count, lo
     assert await wills_after_restart(tmp_path, rules, hooks) == (count or login_hook == "grants")
 
 
+@pytest.mark.parametrize(("denied_topic", "count"), [("will", 0), ("other", 1)])
+@run_async
+async def test_new_denial_stops_a_restored_will_that_its_login_grants(tmp_path, denied_topic, count):
+    hooks = [hook(on_connect=lambda client, packet: Permissions(publish="will", subscribe="#"))]
+    async with serving(tmp_path, READ, store=True, hooks=hooks) as broker:
+        await login(broker, "ann", will=DELAYED, **KEEP)
+    rules = f"{READ}user ann\ntopic write own/#\ntopic deny {denied_topic}\n"
+    assert await wills_after_restart(tmp_path, rules, hooks) == count
+
+
 @pytest.mark.parametrize("allowed", [True, False])
 @pytest.mark.parametrize("crash", [True, False])
 @run_async
