@@ -114,6 +114,11 @@ def test_every_setting_has_been_judged():
     assert set(TRUSTED_SETTINGS) <= set(KNOWN_SECTIONS.split())
 
 
+@pytest.mark.parametrize("key", sorted(SETTINGS_THAT_TURN_IT_OFF))
+def test_rule_that_the_fast_lane_does_not_follow_is_off_by_default(key):
+    assert not every_setting()[key].default, "only a changed setting turns the fast lane off"
+
+
 def test_unknown_event_turns_the_fast_lane_off():
     class Newer(HookBase):
         provides = frozenset({"on_something_new"})
