@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Protocol
 
 from broker.hook.validation import future_error
 from broker.packet.message import Message
-from broker.session.record import StoredRun
+from broker.session.runs.stored import StoredRun
 from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget
 from broker.store.journal import Journal
 

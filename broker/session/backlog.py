@@ -5,6 +5,7 @@ of many messages. A stored session keeps only its *resident* messages there, and
 `DiskQueue`. A removal takes effect in memory at once. The `Pager` applies it to the disk a page at a time.
 
 A backlog can have hundreds of thousands of entries, so nothing that happens once per message may scan it.
+A first reading can skip everything about runs: they give the same results as deliveries, only faster.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from broker.session.disk_queue import DiskQueue
 from broker.session.inflight import NO_DELIVERIES
 from broker.session.live_queue import LiveQueue
 from broker.session.owner import BacklogOwner
-from broker.session.runs import PUBLISHER_SEPARATOR, QueuedRun, RunRecorder, SentRun
+from broker.session.runs.memory import PUBLISHER_SEPARATOR, QueuedRun, RunRecorder, SentRun
 from broker.session.window_growth import Lag, widen_window
 from broker.store.budget import CLIENT_RESERVE_BYTES, MAX_RESIDENT_BYTES
 

@@ -11,7 +11,7 @@ from broker.packet.message import Message
 from broker.packet.packets import Properties, Pubrel
 from broker.session.delivery import Delivery
 from broker.session.flow_control import FlowControl
-from broker.session.runs import QueuedRun, RunRecorder
+from broker.session.runs.memory import QueuedRun, RunRecorder
 from broker.store.budget import ByteBudget, Shortage
 from broker.topic.subscription import Subscription
 

@@ -20,10 +20,11 @@ from typing import Final
 from broker.packet.message import Message
 from broker.session.backlog import Backlog
 from broker.session.delivery import Delivery
-from broker.session.record import ALL_CHANGES, SessionRecord, StoredRunPart
-from broker.session.runs import QueuedRun
+from broker.session.record import SessionRecord
+from broker.session.runs.memory import QueuedRun
+from broker.session.runs.stored import StoredRunPart
 from broker.session.session import Session
-from broker.store.journal import Journal
+from broker.store.journal import ALL_CHANGES, Journal
 
 MAX_AHEAD: Final = 1000  # messages of one session
 AHEAD_PER_SENT: Final = 50  # for each recently sent message, so a slow client gets few

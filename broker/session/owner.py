@@ -8,7 +8,7 @@ from broker.session.context import SessionClient, SessionContext, SessionRecorde
 from broker.session.delivery import Delivery
 from broker.session.flow_control import PacedSubscriber
 from broker.session.inflight import Inflight
-from broker.session.runs import QueuedRun, SentRun
+from broker.session.runs.memory import QueuedRun, SentRun
 
 
 class BacklogOwner(PacedSubscriber, Protocol):

@@ -7,17 +7,19 @@ A row refers to a `message` or a `run` row, which all sessions share. When an en
 from __future__ import annotations
 
 import logging
-from itertools import islice
 from typing import Final
 
 from broker.errors import MqttError
 from broker.packet.enums import Version
-from broker.packet.message import Message, numbered_packets
-from broker.packet.raw import convert_publishes
+from broker.packet.message import Message
 from broker.session.context import SessionContext
 from broker.session.delivery import Delivery
-from broker.session.record import SessionRecord, StoredRun
-from broker.session.runs import MAX_RUN_BYTES, MAX_RUN_MESSAGES, PUBLISHER_SEPARATOR, QueuedRun, publishers_of
+from broker.session.record import SessionRecord
+from broker.session.runs.memory import (
+    QueuedRun,
+)
+from broker.session.runs.merging import RunMerger
+from broker.session.runs.stored import StoredRun
 from broker.session.session import Session
 from broker.store.backlog_queries import BacklogRow, Page
 from broker.store.base import Table
@@ -30,11 +32,6 @@ log = logging.getLogger("broker.store")
 BACKLOG: Final = Table.BACKLOG
 MAX_MERGED_COST: Final = 4096  # cheaper rows are merged into runs, which are much faster to send
 INVALID_ROW_ERRORS: Final = (LookupError, TypeError, ValueError, MqttError)
-
-
-def run_values(session_row_id: int, run: StoredRun, cost: int) -> tuple[object, ...]:
-    """Return the columns of the `backlog` row for a whole run."""
-    return (session_row_id, run.id, run.count, cost, 1, 0, 0, "", "", "", "", None)
 
 
 def delivery_values(session_row_id: int, delivery: Delivery, cost: int) -> tuple[object, ...]:
@@ -183,53 +180,3 @@ class EntryLoader:
                 stored = self._journal.referenced[row_id] = StoredRun(self._journal, run, row_id)
             run.stored_part = recorder.add_acknowledged_run(run, stored)
         session.ensure_backlog().enqueue_run(run, is_shared=row_id > 0)
-
-
-class RunMerger:
-    """Joins small runs and plain QoS 1 messages, from any publishers, into one run."""
-
-    def __init__(self, is_v5: bool, overhead: int) -> None:
-        self._is_v5 = is_v5
-        self._overhead = overhead
-        self._packets: list[bytes] = []
-        self._publishers: list[str] = []  # one for each message
-        self.cost = 0
-        self.count = 0
-
-    @property
-    def is_full(self) -> bool:
-        return self.count >= MAX_RUN_MESSAGES or self.cost >= MAX_RUN_BYTES
-
-    def add(self, entry: Delivery | QueuedRun) -> bool:
-        """Append the entry's messages. Return False if a run cannot represent them."""
-        if isinstance(entry, QueuedRun):
-            packets = entry.packets
-            if entry.is_v5 != self._is_v5:
-                packets = convert_publishes(packets, entry.is_v5, 1, self._is_v5, 1)
-            self._publishers += islice(publishers_of(entry.client_id), entry.count)
-            self.cost += entry.cost
-        else:
-            message = entry.message
-            is_plain = message.qos == 1 and not (message.retain or message.properties)
-            if not (entry.can_join_run and is_plain) or message.mark is not None or message.original:
-                return False
-            packets = numbered_packets([message], Version.MQTT_5 if self._is_v5 else Version.MQTT_3_1_1, 1)
-            self._publishers.append(message.client_id)
-            self.cost += message.size + self._overhead
-        self._packets.append(packets)
-        self.count = len(self._publishers)
-        return True
-
-    def take(self) -> QueuedRun:
-        """Return the run, and begin another."""
-        publishers = self._publishers
-        has_one_publisher = publishers.count(publishers[0]) == self.count
-        client_id = publishers[0] if has_one_publisher else PUBLISHER_SEPARATOR.join(publishers)
-        run = QueuedRun(
-            b"".join(self._packets), self.count, self._is_v5, client_id, self.cost, self._overhead
-        )
-        self._packets = []
-        self._publishers = []
-        self.cost = 0
-        self.count = 0
-        return run

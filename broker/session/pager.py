@@ -30,8 +30,8 @@ from broker.session.disk_queue import NO_LIMIT, DiskQueue, Handover
 from broker.session.optional import Recheck
 from broker.session.paged_entries import INVALID_ROW_ERRORS, EntryLoader
 from broker.session.recent_entries import RecentEntries, disk_queue_of
-from broker.session.record import StoredRun
-from broker.session.runs import QueuedRun
+from broker.session.runs.memory import QueuedRun
+from broker.session.runs.stored import StoredRun
 from broker.session.session import Session
 from broker.store import backlog_queries
 from broker.store.backlog_queries import BacklogRow, BacklogTotal, Page, Span

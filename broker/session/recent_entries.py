@@ -14,14 +14,15 @@ from typing import Final
 
 from broker.packet.message import Message
 from broker.session import queue_limits
-from broker.session.compaction import Compactor
 from broker.session.context import SessionContext
 from broker.session.delivery import Delivery
 from broker.session.disk_queue import DiskQueue
 from broker.session.inflight import NO_DELIVERIES
-from broker.session.paged_entries import BACKLOG, MAX_MERGED_COST, EntryLoader, delivery_values, run_values
-from broker.session.record import SessionRecord, StoredRun, StoredRunPart
-from broker.session.runs import QueuedRun
+from broker.session.paged_entries import BACKLOG, MAX_MERGED_COST, EntryLoader, delivery_values
+from broker.session.record import SessionRecord
+from broker.session.runs.memory import QueuedRun
+from broker.session.runs.merging import Compactor
+from broker.session.runs.stored import StoredRun, StoredRunPart, run_values
 from broker.session.session import Session
 from broker.store.base import Row
 from broker.store.journal import Journal, MessageRecord

@@ -11,7 +11,6 @@ import heapq
 import logging
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator
-from itertools import islice
 from operator import itemgetter
 from sys import intern
 from typing import Any
@@ -19,13 +18,12 @@ from typing import Any
 from broker.errors import MqttError
 from broker.packet.enums import Version
 from broker.packet.message import Message, encode_retained_packet
-from broker.packet.raw import measure_publish
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery, DeliveryState, parse_identifiers
 from broker.session.manager import SessionManager
 from broker.session.numbering import is_long_lived
-from broker.session.record import SessionRecord, StoredRun, StoredRunPart
-from broker.session.runs import PUBLISHER_SEPARATOR, QueuedRun, publishers_of
+from broker.session.record import SessionRecord
+from broker.session.runs.stored import RestoredRun, StoredRunPart
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.session.will import PendingWill
 from broker.store.backlog_queries import RESTORED_CONTENTS
@@ -344,33 +342,3 @@ class Restore:
 
     def _read_note(self, row_id: int, row: Row) -> None:
         self._notes.restore(row_id, row.values[0], row.blobs[0])
-
-
-class RestoredRun:
-    """A stored run with an index of its packets, so that each part can be cut out without parsing again."""
-
-    def __init__(self, journal: Journal, row_id: int, row: Row) -> None:
-        (packets,) = row.blobs
-        count, client_id, is_v5, packet_size, packet_id_offset = row.values
-        self._offsets = [0]  # the start of each packet, then the end of the last
-        self._sizes_before = [0]  # the total message size before each of those offsets
-        for _ in range(count):
-            end, message_size = measure_publish(packets, self._offsets[-1], bool(is_v5))
-            self._offsets.append(end)
-            self._sizes_before.append(self._sizes_before[-1] + message_size)
-        run = QueuedRun(packets, count, bool(is_v5), client_id, 0, 0, packet_size, packet_id_offset)
-        self.stored_run = StoredRun(journal, run, row_id)
-        self.messages: list[Message] = []  # see SharedSentRun
-
-    def to_queued_run(self, first_index: int, count: int, overhead: int) -> QueuedRun:
-        """Return the *count* messages that start at *first_index*."""
-        run = self.stored_run
-        end_index = first_index + count
-        packets = run.packets[self._offsets[first_index] : self._offsets[end_index]]
-        cost = self._sizes_before[end_index] - self._sizes_before[first_index] + count * overhead
-        client_id = run.client_id
-        if PUBLISHER_SEPARATOR in client_id:
-            client_id = PUBLISHER_SEPARATOR.join(islice(publishers_of(client_id, first_index), count))
-        return QueuedRun(
-            packets, count, run.is_v5, client_id, cost, overhead, run.packet_size, run.packet_id_offset
-        )

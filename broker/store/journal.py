@@ -40,6 +40,7 @@ log = logging.getLogger("broker.store")
 
 MAX_UNAWAITED_BYTES: Final = 32 << 20  # in batches that have not been committed
 
+ALL_CHANGES: Final = -1  # makes `Journal.require_commit` cover every change so far
 SMALL_ROW_BYTES: Final = 256  # an estimate for a session or a subscription, without its names
 RETRY_SECONDS = 1.0  # between attempts while the store cannot be written
 CLOCK_RECORD_SECONDS: Final = 1.0  # the clock is stored at most this often

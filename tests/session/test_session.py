@@ -13,7 +13,7 @@ from broker.packet.packets import Pubrel
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery
 from broker.session.inflight import NO_HELD, Inflight
-from broker.session.runs import SentRun
+from broker.session.runs.memory import SentRun
 from broker.session.session import NEVER_EXPIRES_INTERVAL
 from broker.topic.subscription import Subscription
 from tests.session.make import Bench, FakeLink, Sent, message

@@ -26,7 +26,7 @@ from broker.session.backlog import Backlog
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery
 from broker.session.record import attach_recorder
-from broker.session.runs import QueuedRun, SentRun
+from broker.session.runs.memory import QueuedRun, SentRun
 from broker.session.session import Session
 from broker.session.will import PendingWill
 from broker.store import journal as journals

@@ -34,7 +34,7 @@ from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery
-from broker.session.runs import QueuedRun, RunRecorder
+from broker.session.runs.memory import QueuedRun, RunRecorder
 from broker.session.session import Session
 from broker.session.will import PendingWill
 from broker.topic.subscription import Subscription

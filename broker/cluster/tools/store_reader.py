@@ -18,7 +18,7 @@ from broker.packet.message import Message
 from broker.queues.storage.session_states import PART_ENCODING
 from broker.runtime import system
 from broker.runtime.store_time import NOTE_KEY, STEP_SECONDS, decode_note
-from broker.session.runs import decode_publishes, publishers_of
+from broker.session.runs.memory import decode_publishes, publishers_of
 from broker.store.base import Row, Table
 from broker.store.database import check_format, damaged_error, read_meta, read_rows, run_check, tables_in
 from broker.store.reopening import detect_rewind

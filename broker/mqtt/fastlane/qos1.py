@@ -18,8 +18,8 @@ from broker.mqtt.fastlane.recipients import AckedRecipients, Rotation
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import ACK_BYTES, MQTT_5, PUBLISH_1, MixedRun, UniformRun
 from broker.packet.raw import convert_publishes
-from broker.session.record import StoredRun
-from broker.session.runs import QueuedRun, SentRun
+from broker.session.runs.memory import QueuedRun, SentRun
+from broker.session.runs.stored import StoredRun
 
 QOS1_PACKETS_PER_WORK: Final = 10
 PUBACK_HEADER: Final = b"\x40\x02"

@@ -27,7 +27,7 @@ from broker.packet.raw import (
     renumber,
     topic_size,
 )
-from broker.session.runs import QueuedRun, SentRun
+from broker.session.runs.memory import QueuedRun, SentRun
 
 MQTT_5: Final = Version.MQTT_5  # looking up an enum member is slow on Python 3.11
 

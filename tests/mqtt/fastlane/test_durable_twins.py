@@ -24,7 +24,7 @@ from broker.packet import packets as mqtt
 from broker.packet.enums import Version
 from broker.session.delivery import Delivery, DeliveryState
 from broker.session.recent_entries import disk_queue_of
-from broker.session.runs import QueuedRun
+from broker.session.runs.memory import QueuedRun
 from broker.store.base import Table
 from broker.store.repair import verify
 from tests.mqtt.fastlane.support import VERSIONS

@@ -16,7 +16,7 @@ from broker.packet.packets import Puback, Publish
 from broker.packet.reader import PacketReader
 from broker.session.delivery import Delivery
 from broker.session.inflight import Inflight
-from broker.session.runs import SentRun
+from broker.session.runs.memory import SentRun
 from tests.mqtt.fastlane.by_hand import BY_HAND, V5, by_hand, joined, publishes, take
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 from tests.support.wire import turns

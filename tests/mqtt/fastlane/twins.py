@@ -33,7 +33,7 @@ from broker.packet.message import Message, as_message
 from broker.packet.reader import PacketReader
 from broker.session.delivery import Delivery
 from broker.session.recent_entries import disk_queue_of
-from broker.session.runs import QueuedRun
+from broker.session.runs.memory import QueuedRun
 from broker.transport.memory import MemoryListener
 from tests.support.peer import Clock, memory_broker
 

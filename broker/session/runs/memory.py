@@ -1,4 +1,4 @@
-"""Runs: consecutive QoS 1 messages from one publisher that a session tracks together, as packets.
+"""The runs that a session has in memory.
 
 The fast lane forwards PUBLISH packets without creating an object for each. A run lets the session account
 for them in the same way. There is one class for each place where messages wait:
