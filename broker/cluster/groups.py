@@ -33,6 +33,7 @@ from broker.packet.enums import Version
 from broker.packet.message import Message, encode_publish
 from broker.runtime.futures import resolve
 from broker.runtime.timing import sleep
+from broker.session import withdrawal
 from broker.session.session import Session
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscriber, Subscription
@@ -181,7 +182,7 @@ class Groups:
             self._moving.pop(session.client_id, None)
             is_here = self._core.sessions.get(session.client_id) is session
             if is_here and not (session.connected or self.is_stopping):
-                self._core.router.redistribute_shared(session, session.pop_queued_shared())
+                self._core.router.redistribute_shared(session, withdrawal.pop_queued_shared(session))
 
         if timer := self._moving.get(session.client_id):
             timer.cancel()

@@ -16,6 +16,7 @@ from typing import Final
 from broker.core.service import Service
 from broker.core.state import Core
 from broker.runtime.diagnostics import quote
+from broker.session import withdrawal
 from broker.session.session import Session
 
 log = logging.getLogger("broker")
@@ -109,11 +110,11 @@ class RemovedMembers(Service):
         return access.verifies_names and not access.can_log_in(session.user_name)
 
     def _move(self, session: Session, groups: list[str]) -> None:
-        deliveries = session.pop_unacknowledged_shared()
+        deliveries = withdrawal.pop_unacknowledged_shared(session)
         for topic_filter in groups:
-            deliveries += session.pop_queued_shared(topic_filter)
+            deliveries += withdrawal.pop_queued_shared(session, topic_filter)
         self._core.router.redistribute_shared(session, deliveries)
-        session.move_shared_later(groups)
+        withdrawal.move_shared_later(session, groups)
 
 
 def _groups_of(session: Session) -> list[str]:

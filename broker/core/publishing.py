@@ -39,8 +39,9 @@ from broker.hook.base import Hold
 from broker.hook.hooks import Hooks
 from broker.hook.validation import combine_futures, combine_holds, future_error
 from broker.packet.message import NEVER_ROUTED, Message
+from broker.session import room
 from broker.session.manager import SessionManager
-from broker.session.room import check_room, is_owed_offline, needs_check
+from broker.session.refusal import check_room, is_owed_offline, needs_check
 from broker.session.session import Session
 from broker.store.journal import Journal
 from broker.store.waiters import FutureWaiter
@@ -454,7 +455,7 @@ class PublishPipeline:
             # Connected subscribers may use the headroom, so a volume that is merely full refuses nothing.
             return cannot_store and not may_postpone
         # Offline sessions without room drop the message, so they do not need the store.
-        is_wanted = any(session.has_room(message) for session in stored)
+        is_wanted = any(room.has_room(session, message) for session in stored)
         if 0 < len(stored) == len(subscribers):
             # All recipients are offline, so a refusal stops no live traffic.
             return not (may_postpone and is_wanted)

@@ -25,6 +25,7 @@ from broker.hook.base import ClientInfo
 from broker.hook.eager import ResumedCoroutine
 from broker.hook.outages import MAX_WAIT_SECONDS
 from broker.runtime.futures import start_task
+from broker.session import withdrawal
 from broker.session.context import NEVER
 from broker.session.delivery import UNKNOWN_TOPIC, Delivery
 from broker.session.optional import Recheck
@@ -112,7 +113,7 @@ def _save_if_withdrawn(core: Core, session: Session, is_named: bool) -> None:
     """Keep a check for after a restart if `can_read` no longer allows all topics. This reads no disk."""
     if session.state_recorder is None or not core.hooks.can_read.is_handled:
         return
-    topic_names = session.unsent_topics(attrgetter("published_topic"))
+    topic_names = withdrawal.unsent_topics(session, attrgetter("published_topic"))
     allowed = set()
     for topic_name in topic_names:
         answer = core.hooks.can_read.ask(session.client_id, topic_name)
@@ -190,7 +191,9 @@ def _remove_unreadable(core: Core, session: Session, recheck: Recheck) -> bool:
         return UNKNOWN_TOPIC if keeps_unknown and delivery.is_topic_unknown else delivery.published_topic
 
     try:
-        refused = _find_refused(core, session, session.unsent_topics(topic_of) - {UNKNOWN_TOPIC}, recheck)
+        refused = _find_refused(
+            core, session, withdrawal.unsent_topics(session, topic_of) - {UNKNOWN_TOPIC}, recheck
+        )
     except HookUnavailable as outage:
         session.ensure_optional().recheck |= recheck
         if recheck != Recheck.USER:
@@ -198,7 +201,7 @@ def _remove_unreadable(core: Core, session: Session, recheck: Recheck) -> bool:
         if session.client is not None:
             session.client.fail(outage)
         return False
-    for delivery in session.pop_unsent(set(refused), topic_of) if refused else ():
+    for delivery in withdrawal.pop_unsent(session, set(refused), topic_of) if refused else ():
         remove = partial(_pass_on_or_drop, core, session, delivery, refused[topic_of(delivery)])
         try:
             remove()

@@ -17,6 +17,7 @@ from broker.hook.base import ClientInfo
 from broker.hook.hooks import Hooks
 from broker.packet.message import Message, Retained, as_message
 from broker.packet.packets import NO_PROPERTIES, Properties, SubscribeRequest
+from broker.session import withdrawal
 from broker.session.context import SessionContext
 from broker.session.session import Session
 from broker.store.base import RetainedSearch
@@ -200,8 +201,10 @@ class Subscriptions:
             return False
         self._unlink(subscriber, topic_filter)
         if topic_filter.startswith("$share/"):
-            self._router.redistribute_shared(subscriber, subscriber.pop_queued_shared(topic_filter))
-            subscriber.move_shared_later([topic_filter])
+            self._router.redistribute_shared(
+                subscriber, withdrawal.pop_queued_shared(subscriber, topic_filter)
+            )
+            withdrawal.move_shared_later(subscriber, [topic_filter])
         return True
 
     def remove_session(self, session: Session) -> None:
@@ -211,7 +214,7 @@ class Subscriptions:
         """
         for topic_filter in tuple(session.subscriptions):
             self._unlink(session, topic_filter)
-        unfinished = [*session.pop_unacknowledged_shared(), *session.pop_queued_shared()]
+        unfinished = [*withdrawal.pop_unacknowledged_shared(session), *withdrawal.pop_queued_shared(session)]
         self._router.redistribute_shared(session, unfinished)
 
     def forget_session(self, session: Session) -> None:

@@ -13,6 +13,7 @@ from broker.hook.base import ClientInfo
 from broker.hook.login import Login
 from broker.hook.restrictions import LoginRules
 from broker.session.session import Session
+from broker.session.will import set_will_client_info
 
 NOTE_PREFIX = "$will/"
 ALLOWED = b"1"
@@ -29,7 +30,7 @@ def save_will_permission(core: Core, session: Session) -> None:
     if permissions is None or not core.journal.has_store:
         return
     key = NOTE_PREFIX + session.client_id
-    info = session.will_client_info
+    info = session.optional.will_client_info
     if session.will is None:
         permissions.restored_wills.pop(session.client_id, None)
         core.notes.delete(key)
@@ -57,9 +58,9 @@ def restored_client_info(session: Session, *, had_login_rules: bool = False) -> 
 def restore_will_permissions(core: Core) -> None:
     """Give each restored will an identity without privileges, and load the stored answers."""
     for session in core.sessions:
-        if session.will is not None and session.will_client_info is None:
+        if session.will is not None and session.optional.will_client_info is None:
             had_rules = core.notes.get(NOTE_PREFIX + session.client_id) == ALLOWED_WITH_LOGIN_RULES
-            session.will_client_info = restored_client_info(session, had_login_rules=had_rules)
+            set_will_client_info(session, restored_client_info(session, had_login_rules=had_rules))
     for key, answer in core.notes.items_with_prefix(NOTE_PREFIX):
         core.access.begin_enforcing()
         permissions = core.access.permissions

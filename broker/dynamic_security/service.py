@@ -38,6 +38,7 @@ from broker.runtime.diagnostics import quote
 from broker.runtime.futures import start_task
 from broker.runtime.timing import sleep
 from broker.session.session import Session
+from broker.session.will import set_will
 from broker.transport.base import host_of
 
 log = logging.getLogger("broker.auth")
@@ -262,7 +263,7 @@ class DynamicSecurityService(Service):
             if has_changed(client.user_name) or (has_lost_default and not isinstance(client, Client)):
                 session = self._core.sessions.get(client.client_id)
                 if session is not None and self._core.clients.get(client.client_id) is client:
-                    session.set_will(None)
+                    set_will(session, None)
                     self._remove_forbidden(session)  # a SUBSCRIBE may have waited for a hook
                 client.end(
                     MqttError(

@@ -54,9 +54,11 @@ from broker.packet.payloads import payload_bytes
 from broker.packet.reader import PacketReader, Readers
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import resolve, start_task
+from broker.session import sending
 from broker.session.alias import OutboundAliases, encode_aliased
 from broker.session.backlog import Backlog
 from broker.session.session import Session
+from broker.session.will import set_will
 from broker.store.budget import CLIENT_RESERVE_BYTES, SMALL_MESSAGE_BYTES
 from broker.store.order import Action
 from broker.transport.base import Connection, Peer
@@ -602,7 +604,7 @@ class Client:
 
     def on_writable(self) -> None:
         if self.session is not None and self.session.client is self:
-            self.session.send_pending()
+            sending.send_pending(self.session)
 
     def on_write_error(self, error: Exception) -> None:
         self.abort_on_internal_error(error, "write loop")
@@ -744,7 +746,7 @@ class Client:
         for packet in unhandled_packets(pause.data[pause.offset :], self.connection, self.ensure_reader()):
             if isinstance(packet, Disconnect):
                 if not packet.reason_code and session.client is self:
-                    session.set_will(None)
+                    set_will(session, None)
                 break
             count += 1
             self.report_cut_off(packet)

@@ -39,10 +39,11 @@ from broker.mqtt.window import count_flooding
 from broker.packet.packets import Connect
 from broker.runtime.diagnostics import log_event, quote
 from broker.runtime.futures import start_task
+from broker.session import withdrawal
 from broker.session.attempts import Attempt
 from broker.session.context import NEVER
 from broker.session.session import Session
-from broker.session.will import will_deadline
+from broker.session.will import set_will, set_will_due, will_deadline
 
 log = logging.getLogger("broker.client")
 
@@ -181,7 +182,7 @@ async def _detach(core: MqttState, client: Client, session: Session) -> None:
     if connect_hooks is not None:
         await asyncio.wait([connect_hooks])
     if client.disconnected_normally:
-        session.set_will(None)
+        set_will(session, None)
     if core.access.permissions is not None and (session.will is None or session.will.delay):
         save_will_permission(core, session)
     await end_or_keep_session(core, session, closed_at)
@@ -200,14 +201,18 @@ async def _keep_session(core: MqttState, session: Session, closed_at: float) -> 
     session.release_idle_state()
     session.expires_at = session.expiry_deadline(closed_at)
     if session.will is not None:
-        session.will_due = will_deadline(session.will, closed_at, session.expires_at)
+        set_will_due(session, will_deadline(session.will, closed_at, session.expires_at))
     session.save()
     core.sessions.schedule_deadlines(session)
-    sent = session.pop_unacknowledged_shared() if core.config.protocol.shared_unacknowledged == "move" else []
+    sent = (
+        withdrawal.pop_unacknowledged_shared(session)
+        if core.config.protocol.shared_unacknowledged == "move"
+        else []
+    )
     if sent or not _is_only_member(core, session):
-        core.router.redistribute_shared(session, [*sent, *session.pop_queued_shared()])
+        core.router.redistribute_shared(session, [*sent, *withdrawal.pop_queued_shared(session)])
     if session.backlog is not None:
-        session.move_shared_later(_groups_with_connected_members(core, session))
+        withdrawal.move_shared_later(session, _groups_with_connected_members(core, session))
     if session.will is not None and session.will_due <= core.clock():
         await publish_will(core, session)
 
@@ -282,9 +287,9 @@ async def publish_will(core: MqttState, session: Session) -> None:
     if session.will is not None:
         await directory.confirm_owner(session)
     message = None if session.will is None else await directory.revise_will(session, session.will.message)
-    info = session.will_client_info
-    will = session.set_will(None)
-    session.will_due = NEVER
+    info = session.optional.will_client_info
+    will = set_will(session, None)
+    set_will_due(session, NEVER)
     if will is None:
         return
     source = Sender("will", session.client_id, info if isinstance(info, ClientInfo) else None)

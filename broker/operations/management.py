@@ -17,6 +17,7 @@ from broker.operations.device_info import DeviceInfo, describe_device, device_id
 from broker.packet.message import Message, as_message
 from broker.packet.packets import SubscribeRequest
 from broker.runtime.timing import sleep
+from broker.session import owed_feeds
 from broker.session.context import NEVER
 from broker.session.session import Session
 from broker.topic.name import check_topic_filter, check_topic_name, split_share
@@ -238,7 +239,7 @@ class Management:
             ):
                 allowed = core.router.apply_delivery_hooks(session.client_id, message)
                 if allowed is not None:
-                    session.deliver_retained(allowed, subscription.qos, ())
+                    owed_feeds.deliver_retained(session, allowed, subscription.qos, ())
 
     async def unsubscribe_client(self, client_id: str, topic_filter: str) -> bool:
         core = self._core

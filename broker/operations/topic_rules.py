@@ -13,6 +13,7 @@ from broker.core.revocation import forget_permissions, update_rights
 from broker.core.state import Core
 from broker.core.will_permissions import restored_client_info
 from broker.hook.base import LoginHook
+from broker.session.will import set_will_client_info
 
 
 def read_sources(core: Core, config: Config) -> tuple[RuleSources, Callable[[], None]]:
@@ -93,10 +94,10 @@ def regrant_sessions(core: Core) -> Iterator[None]:
         grant = session.optional.grant
         if client is not None and session.connected:
             update_rights(core, session, client.info)
-            session.will_client_info = None if session.will is None else client.info
+            set_will_client_info(session, None if session.will is None else client.info)
         else:
             if isinstance(grant, Grant) and not (grant.login_rules and grant.login_rules.is_complete):
                 session.ensure_optional().grant = None
-            if session.will is not None and session.will_client_info is None:
-                session.will_client_info = restored_client_info(session)
+            if session.will is not None and session.optional.will_client_info is None:
+                set_will_client_info(session, restored_client_info(session))
         yield

@@ -12,19 +12,21 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from broker.packet.enums import Version
-from broker.session import queue_limits
+from broker.session import queue_limits, room
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery, DeliveryState
 from broker.session.disk_queue import DiskQueue
 from broker.session.inflight import NO_DELIVERIES
 from broker.session.live_queue import LiveQueue
-from broker.session.owner import BacklogOwner
 from broker.session.runs.memory import PUBLISHER_SEPARATOR, QueuedRun, RunRecorder, SentRun
 from broker.session.window_growth import Lag, widen_window
 from broker.store.budget import CLIENT_RESERVE_BYTES, MAX_RESIDENT_BYTES
+
+if TYPE_CHECKING:
+    from broker.session.session import Session
 
 # Looking for expired messages scans the whole queue, so a long queue is scanned less often.
 EXPIRY_SCAN_PAUSE_SECONDS: Final = 0.01  # for each 1,000 queued messages
@@ -38,7 +40,7 @@ class Backlog:
         "lag", "live", "qos_0_count", "session", "shared_filters", "unawaited_place",
     )  # fmt: skip
 
-    def __init__(self, session: BacklogOwner) -> None:
+    def __init__(self, session: Session) -> None:
         self.session = session
         self.entries: deque[Delivery | QueuedRun] = NO_DELIVERIES  # those in memory
         self.disk: DiskQueue | None = None  # for this package and for a cluster's pager only
@@ -96,7 +98,7 @@ class Backlog:
                 context.pager.append_delivery(session, delivery, is_postponed)
                 self.added_count += 1
                 return True
-        if not session.fits_budget(delivery, cost, is_next=False):
+        if not room.fits_budget(session, delivery, cost, is_next=False):
             return self.append_without_memory(delivery)
         self.store_and_enqueue(delivery)
         if not message.qos:

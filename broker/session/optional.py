@@ -42,7 +42,7 @@ class OptionalSessionState:
         self.rewritten_filters: dict[str, str] | None = None  # granted filters, by those that were requested
         self.will: PendingWill | None = None
         self.will_due = NEVER
-        self.will_client_info: object = None
+        self.will_client_info: object = None  # of the connection that set the will, for hooks to authorize it
 
     @property
     def is_empty(self) -> bool:

@@ -7,8 +7,16 @@ share the queue with live messages as on a first connection.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from broker.packet.message import Message
+from broker.session import sending
 from broker.session.context import OwedFeed
+from broker.session.delivery import Delivery
 from broker.session.inflight import Inflight
+
+if TYPE_CHECKING:
+    from broker.session.session import Session
 
 
 class OwedFeeds:
@@ -75,3 +83,37 @@ class OwedFeeds:
         if self.overtaking_id not in inflight.entries:
             self.overtaking_id = 0
         return self.overtaking_id > 0
+
+
+def deliver_retained(
+    session: Session, message: Message, qos: int, identifiers: tuple[int, ...], *, overtakes: bool = False
+) -> None:
+    """Deliver a retained message for a new subscription, with RETAIN set [MQTT5 3.3.1.3].
+
+    If it *overtakes* the backlog, the caller checks `can_overtake` first.
+    """
+    qos = min(qos, message.qos)
+    copy = message.bare()  # keeps cached encodings out of the retained store
+    if qos > 0:
+        delivery = Delivery(copy, qos, True, identifiers, from_subscribe=True)
+        if overtakes and session.can_send:
+            _overtake(session, delivery)
+        else:
+            session.accept(delivery)
+    elif session.client is not None:
+        session.client.publish(copy, 0, True, identifiers)
+
+
+def give_up_order(session: Session) -> None:
+    """Stop holding messages back for owed retained ones."""
+    if session.optional.owed_feeds is not None:
+        session.optional.owed_feeds.give_up_place()
+        sending.send_pending(session)
+
+
+def _overtake(session: Session, delivery: Delivery) -> None:
+    session.reserve_delivery(delivery)
+    sending.send(session, delivery, session.state_recorder)
+    owed = session.optional.owed_feeds
+    if owed is not None and delivery.record is not None and session.queued_count:
+        owed.overtaking_id = delivery.packet_id

@@ -23,7 +23,7 @@ from broker.errors import StoreUnavailable
 from broker.packet.message import Message
 from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.futures import cancel_and_wait, start_task
-from broker.session import queue_limits
+from broker.session import queue_limits, sending
 from broker.session.context import NEVER, SessionContext
 from broker.session.delivery import Delivery
 from broker.session.disk_queue import NO_LIMIT, DiskQueue, Handover
@@ -257,7 +257,7 @@ class Pager:
         self._recent.compactor.forget(session)
         self._context.flow.drained(session, 0)
         if session.connected:
-            session.send_pending()
+            sending.send_pending(session)
 
     async def _query(self, read: Callable[[DurableStore], T]) -> T:
         async with self._read_slots:
@@ -314,7 +314,7 @@ class Pager:
                 return
             if disk_queue.trim_to_bytes != NO_LIMIT:
                 session.ensure_backlog().trim(disk_queue.trim_to_bytes)
-            session.send_pending()
+            sending.send_pending(session)
         elif disk_queue.recheck:
             # Trimming also reads pages for an offline session. What it leaves is checked on resuming.
             session.ensure_optional().recheck |= Recheck(disk_queue.recheck)

@@ -7,30 +7,34 @@ in memory, but a payload that several sessions hold only once.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from broker.packet.message import Message
-from broker.session.owner import BacklogOwner
 from broker.session.window_growth import count_spare_slots
 
+if TYPE_CHECKING:
+    from broker.session.session import Session
 
-def maximum_count(session: BacklogOwner) -> int:
+
+def maximum_count(session: Session) -> int:
     """Return how many messages may be queued. See window_growth.py for the places beyond the setting."""
     return session.context.maximum_queued_messages + count_spare_slots(session)
 
 
-def maximum_bytes(session: BacklogOwner) -> int:
+def maximum_bytes(session: Session) -> int:
     """Return the configured limit of the backlog."""
     context = session.context
     return context.maximum_stored_bytes if session.uses_disk else context.maximum_queued_bytes
 
 
-def resident_bytes(session: BacklogOwner) -> int:
+def resident_bytes(session: Session) -> int:
     """Return how much of the backlog may be in memory."""
     if session.uses_disk:
         return session.context.shortage.resident_bytes(session.client is not None)
     return _within_cluster_limit(session, session.context.maximum_queued_bytes)
 
 
-def congestion_bytes(session: BacklogOwner) -> int:
+def congestion_bytes(session: Session) -> int:
     """Return the backlog above which the session's publishers are slowed down."""
     context = session.context
     if session.client is not None and not session.uses_disk:
@@ -41,7 +45,7 @@ def congestion_bytes(session: BacklogOwner) -> int:
     return _within_cluster_limit(session, min(maximum_bytes(session), allowed_bytes))
 
 
-def full_at_bytes(session: BacklogOwner) -> int:
+def full_at_bytes(session: Session) -> int:
     """Return the size at which the backlog is full, if further messages are as large as the present ones."""
     limit_bytes = congestion_bytes(session)
     if not session.queued_count:
@@ -51,7 +55,7 @@ def full_at_bytes(session: BacklogOwner) -> int:
     return min(limit_bytes, session.backlog_bytes * full_count // (session.queued_count + in_flight))
 
 
-def _within_cluster_limit(session: BacklogOwner, limit_bytes: int, message: Message | None = None) -> int:
+def _within_cluster_limit(session: Session, limit_bytes: int, message: Message | None = None) -> int:
     """Lower a limit to what a cluster's store allows, if the backlog is saved in one."""
     cluster_limit = session.context.cluster_limit
     if cluster_limit is None or session.state_recorder is None:
@@ -59,7 +63,7 @@ def _within_cluster_limit(session: BacklogOwner, limit_bytes: int, message: Mess
     return min(limit_bytes, cluster_limit(session.state_recorder, session.client is not None, message))
 
 
-def is_limited_by_disk(session: BacklogOwner) -> bool:
+def is_limited_by_disk(session: Session) -> bool:
     """Return True if a disk, rather than memory, is what would keep the backlog from growing."""
     if session.uses_disk:
         return True
@@ -67,7 +71,7 @@ def is_limited_by_disk(session: BacklogOwner) -> bool:
     return _within_cluster_limit(session, limit_bytes) < limit_bytes
 
 
-def current_limit(session: BacklogOwner, message: Message) -> int:
+def current_limit(session: Session, message: Message) -> int:
     """Return the size that the backlog may have with *message*. In a shortage it must not grow."""
     context = session.context
     backlog_bytes = session.backlog_bytes
@@ -84,13 +88,13 @@ def current_limit(session: BacklogOwner, message: Message) -> int:
     return maximum_bytes(session) if fits else min(backlog_bytes, maximum_bytes(session))
 
 
-def goes_to_disk(session: BacklogOwner, message: Message) -> bool:
+def goes_to_disk(session: Session, message: Message) -> bool:
     """Like `uses_disk`, but also True if a cluster's backlog begins to spill with *message*."""
     must_spill = session.context.must_spill
     return session.uses_disk or (must_spill is not None and must_spill(session, message))
 
 
-def fits_disk(session: BacklogOwner, message: Message) -> bool:
+def fits_disk(session: Session, message: Message) -> bool:
     """Return True if the session's part of the disk may grow by *message*."""
     context = session.context
     if context.cluster_limit is not None:
@@ -107,7 +111,7 @@ def fits_disk(session: BacklogOwner, message: Message) -> bool:
     )
 
 
-def should_postpone(session: BacklogOwner, message: Message) -> bool:
+def should_postpone(session: Session, message: Message) -> bool:
     """Return True if *message* cannot go to the session's disk queue now, but can wait for it in memory."""
     postponed_bytes = session.postponed_bytes
     if not session.context.may_postpone or (not postponed_bytes and fits_disk(session, message)):
@@ -115,7 +119,7 @@ def should_postpone(session: BacklogOwner, message: Message) -> bool:
     return _fits_memory(session, message, session.message_bytes + postponed_bytes)
 
 
-def memory_limit(session: BacklogOwner, message: Message) -> int:
+def memory_limit(session: Session, message: Message) -> int:
     """Return the largest backlog in memory to which *message* may be added. It is negative if none is."""
     context = session.context
     added = context.overhead + message.size
@@ -124,11 +128,11 @@ def memory_limit(session: BacklogOwner, message: Message) -> int:
     return context.shortage.backlog_limit(False, session.client is not None, added)
 
 
-def _fits_memory(session: BacklogOwner, message: Message, used_bytes: int) -> bool:
+def _fits_memory(session: Session, message: Message, used_bytes: int) -> bool:
     return used_bytes <= _within_cluster_limit(session, memory_limit(session, message), message)
 
 
-def exceeds(session: BacklogOwner, limit_bytes: int, count: int = 0, cost: int = 0) -> bool:
+def exceeds(session: Session, limit_bytes: int, count: int = 0, cost: int = 0) -> bool:
     """Return True if the backlog is over a limit, or would be with *count* more messages of *cost*."""
     count += session.queued_count
     if count > session.context.maximum_queued_messages and count > maximum_count(session):
@@ -136,14 +140,14 @@ def exceeds(session: BacklogOwner, limit_bytes: int, count: int = 0, cost: int =
     return session.backlog_bytes + cost > limit_bytes
 
 
-def excess_bytes(session: BacklogOwner, limit_bytes: int) -> int:
+def excess_bytes(session: Session, limit_bytes: int) -> int:
     """Return about how much must be dropped to bring the backlog within its limits."""
     excess_count = session.queued_count - maximum_count(session)
     average_cost = session.backlog_bytes // max(1, session.queued_count)
     return max(session.backlog_bytes - limit_bytes, excess_count * average_cost)
 
 
-def free_queue_slots(session: BacklogOwner, size: int) -> int:
+def free_queue_slots(session: Session, size: int) -> int:
     """Return how many QoS 1 messages are sure to fit if their packets total *size* bytes."""
     if session.postponed_bytes:
         return 0
@@ -157,7 +161,7 @@ def free_queue_slots(session: BacklogOwner, size: int) -> int:
     return min(maximum_count(session) - session.queued_count, free_slots)
 
 
-def may_overflow(session: BacklogOwner, message: Message) -> bool:
+def may_overflow(session: Session, message: Message) -> bool:
     """Return True if a QoS 1 or 2 delivery of *message* is kept although the queue is full."""
     context = session.context
     if context.queue_full == "refuse":
@@ -169,7 +173,7 @@ def may_overflow(session: BacklogOwner, message: Message) -> bool:
     return context.flow.is_consuming(session)
 
 
-def drop_reason(session: BacklogOwner, limit_bytes: int) -> str:
+def drop_reason(session: Session, limit_bytes: int) -> str:
     """Return the reason of a drop at a result of `current_limit`."""
     has_too_many = session.queued_count >= maximum_count(session)
     if has_too_many or limit_bytes >= maximum_bytes(session):
@@ -177,7 +181,7 @@ def drop_reason(session: BacklogOwner, limit_bytes: int) -> str:
     return "disk_full" if is_limited_by_disk(session) else "memory"
 
 
-def describe_full_limit(session: BacklogOwner, cost: int) -> str:
+def describe_full_limit(session: Session, cost: int) -> str:
     """Return the setting that keeps the queue from taking *cost* more bytes, for an error message."""
     context = session.context
     if session.queued_count >= maximum_count(session):

@@ -25,7 +25,7 @@ from broker.session.numbering import is_long_lived
 from broker.session.record import SessionRecord
 from broker.session.runs.stored import RestoredRun, StoredRunPart
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
-from broker.session.will import PendingWill
+from broker.session.will import PendingWill, set_will, set_will_due
 from broker.store.backlog_queries import RESTORED_CONTENTS
 from broker.store.base import DurableStore, Row, Table
 from broker.store.budget import SMALL_MESSAGE_BYTES
@@ -176,8 +176,8 @@ class Restore:
         clock_offset = self._journal.clock_offset
         session.expires_at = NEVER if expires_at is None else expires_at - clock_offset
         if will_id in self._messages:
-            session.set_will(PendingWill(self._reference_message(will_id), will_delay))
-            session.will_due = NEVER if will_due is None else will_due - clock_offset
+            set_will(session, PendingWill(self._reference_message(will_id), will_delay))
+            set_will_due(session, NEVER if will_due is None else will_due - clock_offset)
 
         record = SessionRecord(session, self._journal, bool(is_persistent), row_id)
         if will_id is not None and session.will is None:
@@ -199,7 +199,7 @@ class Restore:
         """Discard the older of two sessions with one client ID. A salvage can find it in an unused page."""
         row_id = next(record.id for record in self._records.values() if record.session is older)
         log.error("%s: skipped an older duplicate of session %.100r", self._store.path, older.client_id)
-        will = older.set_will(None)
+        will = set_will(older, None)
         if will is not None:
             will.message.record.references -= 1
         older.clear()

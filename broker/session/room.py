@@ -1,106 +1,173 @@
-"""Refuses a QoS 1 or 2 message before it is acknowledged, if a recipient would have to drop it."""
+"""Decides whether a session has room for a message."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Final
 
 from broker.packet.message import Message
-from broker.session.context import SessionContext
-from broker.session.flow_control import FlowControl, PacedPublisher, queue_full_error
-from broker.session.queue_limits import exceeds, fits_disk, maximum_bytes
-from broker.session.session import Session
-from broker.store.budget import MIN_SHARED_BYTES, SMALL_MESSAGE_BYTES
+from broker.session import queue_limits
+from broker.session.delivery import Delivery
+from broker.store.budget import CLIENT_RESERVE_BYTES, SMALL_MESSAGE_BYTES
+from broker.topic.shared import READY, MemberReadiness
 from broker.topic.subscription import Subscription
-from broker.topic.tree import Route
+
+if TYPE_CHECKING:
+    from broker.session.session import Session
+
+MAX_QUEUED_RETAINED: Final = 500  # queue length at which a new subscription stops adding retained messages
 
 
-def needs_check(context: SessionContext, size: int) -> bool:
-    """Return False if `check_room` can be skipped for a message of this size."""
-    if context.queue_full != "slow_publishers":
-        return context.queue_full == "refuse"
-    is_pressed = bool(context.flow.congested) or context.budget.used > context.budget.pressure_from
-    return is_pressed or size > SMALL_MESSAGE_BYTES
+def keeps_place(session: Session, message: Message) -> bool:
+    """Return True if a QoS 0 message must not overtake the queue, which may hold its sender's will."""
+    if session.backlog is not None and session.backlog.qos_0_count:
+        return True
+    if not (message.retain and session.queued_count) or is_far_behind(session):
+        return False
+    return session.context.may_follow_will(message)
 
 
-def is_owed_offline(route: Route[Any], message: Message, is_failing: bool) -> bool:
-    """Return True if an offline session whose own queue has room could not put the message on the disk."""
-    subscriptions = list(route.direct)
-    for group in route.groups:
-        members = [subscription for _, subscription in group]
-        if all(_is_offline(member) for member in members):
-            subscriptions += members
-    for subscription in subscriptions:
-        session = subscription.subscriber
-        if subscription.qos and isinstance(session, Session) and not session.connected:
-            cost = message.size + session.context.overhead
-            is_stored = not (is_failing or session.postponed_bytes) and fits_disk(session, message)
-            if not (is_stored or exceeds(session, maximum_bytes(session), 1, cost)):
-                return True
-    return False
+def is_far_behind(session: Session) -> bool:
+    """Return True if QoS 0 messages in the queue would take the room of others."""
+    context = session.context
+    is_half_full = 2 * session.queued_count > context.maximum_queued_messages
+    return is_half_full or session.backlog_bytes > context.maximum_outbound_bytes
 
 
-def _is_offline(subscription: Subscription) -> bool:
-    return isinstance(subscription.subscriber, Session) and not subscription.subscriber.connected
+def can_overtake(session: Session, message: Message) -> bool:
+    """Return True if *message* can be sent ahead of the backlog now, at QoS 1 or 2.
 
-
-def check_room(
-    context: SessionContext, route: Route[Any], message: Message, publisher: PacedPublisher
-) -> None:
-    """Raise QuotaExceeded if a recipient that `limits.queue_full` protects has no room for the message.
-
-    "refuse" protects every session. "slow_publishers" protects the sessions that are consuming.
+    Such messages take about half of the ample room, and leave the rest to those that wait for them.
     """
-    recipients = _protected_sessions(context, route.direct, message)
-    for group in route.groups:
-        members = _protected_sessions(context, [subscription for _, subscription in group], message)
-        if len(members) == len(group) > 0:
-            recipients.append(
-                min(members, key=lambda member: (not member.has_room(message), member.backlog_bytes))
-            )
-    cost = message.size + context.overhead
-    for session in recipients:
-        if context.queue_full == "refuse":
-            if not session.has_room(message):
-                raise queue_full_error(session.client_id, session.describe_full_limit(cost))
-        else:
-            context.flow.check_ceiling(publisher, session, message)
-    if context.flow.program_backlogs and context.flow.congested:
-        _check_program_backlogs(context.flow, route, message, publisher)
-    # A client that keeps up is sent a small message however little memory is left.
-    holders = sum(
-        not session.uses_disk
-        and (session.message_bytes > 0 or cost > SMALL_MESSAGE_BYTES or not session.connected)
-        for session in recipients
+    budget = session.context.budget
+    if not session.can_send or not budget.has_room_for_copy(message.payload):
+        return False
+    cost = message.size + session.context.overhead
+    slots = min(_ample_bytes(session), _inflight_limit(session)) // cost if budget.has_room(cost) else 0
+    return session.inflight.used_slots < max(1, slots)
+
+
+def has_ample_room(session: Session, cost: int = 0) -> bool:
+    """Return True if the queue is at most half full with *cost* more bytes."""
+    return 2 * session.queued_count <= session.context.maximum_queued_messages and cost <= _ample_bytes(
+        session
     )
-    shared_bytes = len(message.payload) if message.size >= MIN_SHARED_BYTES else 0
-    needed = holders and shared_bytes + holders * (cost - shared_bytes)
-    budget = context.budget
-    fits = budget.has_room(needed) if context.queue_full == "refuse" else budget.has_reserve(needed)
-    if needed and not fits:
-        raise budget.limit_error()
 
 
-def _check_program_backlogs(
-    flow: FlowControl, route: Route[Any], message: Message, publisher: PacedPublisher
-) -> None:
-    for subscription in route.direct:
-        subscriber = subscription.subscriber
-        if subscription.qos and subscriber in flow.program_backlogs and flow.is_consuming(subscriber):
-            flow.check_ceiling(publisher, subscriber, message)
+def _ample_bytes(session: Session) -> int:
+    return session.limit_bytes // 2 - session.backlog_bytes
 
 
-def _protected_sessions(
-    context: SessionContext, subscriptions: Iterable[Subscription], message: Message
-) -> list[Session]:
-    sessions = []
-    for subscription in subscriptions:
-        session = subscription.subscriber
-        if not isinstance(session, Session):
-            continue
-        effective = subscription.own if session.client_id == message.client_id else subscription
-        if effective is None or not effective.qos:
-            continue
-        if context.queue_full == "refuse" or context.flow.is_consuming(session):
-            sessions.append(session)
-    return sessions
+def is_next(session: Session, message: Message, cost: int) -> bool:
+    """Return True if a new message can be sent now, without waiting in the backlog."""
+    if not session.can_send or (
+        (session.backlog is not None or session.inflight.resend) and session.has_unsent()
+    ):
+        return False
+    total = session.message_bytes + cost
+    may_exceed = total > CLIENT_RESERVE_BYTES or total > session.context.maximum_queued_bytes
+    if may_exceed and session.message_bytes and total > _inflight_limit(session):  # one message may exceed it
+        return False
+    return cost <= SMALL_MESSAGE_BYTES or session.context.budget.has_room_for_copy(message.payload)
+
+
+def _inflight_limit(session: Session) -> int:
+    return min(queue_limits.resident_bytes(session), queue_limits.maximum_bytes(session))
+
+
+def fits_budget(session: Session, delivery: Delivery, cost: int, is_next: bool) -> bool:
+    """Return True if the delivery fits in memory, at worst by dropping QoS 0 or using the reserve."""
+    budget = session.context.budget
+    if budget.has_room(cost):
+        return True
+    if budget.is_shared(delivery.message.payload):
+        cost -= len(delivery.message.payload)
+    if session.backlog is not None:
+        session.backlog.drop_qos_0()
+    if budget.has_room(cost) or (is_next and budget.may_overdraw(cost, session.message_bytes)):
+        return True
+    return budget.has_reserve(cost) and queue_limits.may_overflow(session, delivery.message)
+
+
+def has_room(session: Session, message: Message) -> bool:
+    """Return True if *message* can be sent or queued within this session's limits.
+
+    A full backlog first loses its expired messages.
+    """
+    if session.backlog_bytes == 0 and session.can_send:
+        return True
+    cost = message.size + session.context.overhead
+    if not queue_limits.exceeds(session, queue_limits.current_limit(session, message), 1, cost):
+        return True
+    if session.backlog is None or not session.backlog.drop_expired_if_due():
+        return False
+    return not queue_limits.exceeds(session, queue_limits.current_limit(session, message), 1, cost)
+
+
+def capacity(session: Session, size: int) -> int:
+    """Return how many QoS 1 messages a run of *size* bytes may have, so that no limit has to act.
+
+    The run must be queued if the session is offline or `has_unsent`, and sent otherwise.
+    """
+    recorder = session.state_recorder
+    if recorder is not None and not recorder.supports_runs:
+        return 0
+    inflight = session.inflight
+    if session.client is None or ((session.backlog is not None or inflight.resend) and session.has_unsent()):
+        if session.client is not None and session.optional.owed_feeds is not None:
+            return 0  # each message may end the wait for them
+        return 0 if recorder is None and session.uses_disk else queue_limits.free_queue_slots(session, size)
+    if inflight.is_shared_empty:
+        inflight = session.ensure_inflight()
+    if inflight.qos2_count and session.free_qos2_slots <= 0:
+        return 0
+    context = session.context
+    limit_bytes = context.maximum_queued_bytes
+    if recorder is not None:
+        limit_bytes = min(limit_bytes, queue_limits.resident_bytes(session))
+    slots = (limit_bytes - session.message_bytes - size) // (context.overhead or 1)
+    return min(slots, inflight.window - inflight.used_slots, inflight.count_free_ids())
+
+
+def should_defer(session: Session, message: Message, qos: int) -> bool:
+    """Return True if a retained message should wait, to leave half of the queue for live messages."""
+    if qos == 0 or (session.can_send and session.backlog_bytes == 0):
+        return False
+    context = session.context
+    if 2 * session.backlog_bytes + message.size > queue_limits.maximum_bytes(session) or not has_room(
+        session, message
+    ):
+        return True
+    if not context.budget.has_room(message.size + context.overhead):
+        return True
+    count_limit = min(MAX_QUEUED_RETAINED, max(1, context.maximum_queued_messages // 2))
+    backlog = session.backlog
+    if backlog is None or backlog.count < count_limit:
+        return False
+    return backlog.disk is not None or not session.can_send
+
+
+def readiness(session: Session, message: Message, subscription: Subscription) -> MemberReadiness:
+    """Return how ready this member of a shared group is to take the message [MQTT5 4.8.2]."""
+    options = subscription.options
+    qos = min(message.qos, options.qos)
+    if session.client is not None:
+        if not session.client.fits_packet_size(message, qos, options.identifiers):
+            return MemberReadiness.REFUSES
+        if qos == 0:
+            is_behind = session.client.full or (session.backlog is not None and session.backlog.has_live)
+            return MemberReadiness.FULL if is_behind else READY
+        if is_next(session, message, message.size + session.context.overhead):
+            return READY
+        if session.can_send and not session.queued_count and has_room(session, message):
+            return READY
+    if qos == 0:
+        return MemberReadiness.REFUSES
+    if not has_room(session, message):
+        return (
+            MemberReadiness.CONGESTED
+            if queue_limits.may_overflow(session, message)
+            else MemberReadiness.REFUSES
+        )
+    if session.queued_count >= session.context.maximum_queued_messages:  # its window would have to grow
+        return MemberReadiness.CONGESTED
+    return MemberReadiness.OFFLINE if session.client is None else MemberReadiness.FULL

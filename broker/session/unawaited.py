@@ -8,27 +8,29 @@ The result of a handler is not expendable, and may use all of the room, like the
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from broker.session.backlog import Backlog
-from broker.session.owner import BacklogOwner
 from broker.session.queue_limits import congestion_bytes, is_limited_by_disk, maximum_bytes, maximum_count
 from broker.store.budget import CLIENT_RESERVE_BYTES
+
+if TYPE_CHECKING:
+    from broker.session.session import Session
 
 BURST_BYTES: Final = 256 * 1024
 
 
-def is_burst(session: BacklogOwner, backlog: Backlog | None) -> bool:
+def is_burst(session: Session, backlog: Backlog | None) -> bool:
     """Return True if the message should be queued at QoS 0, so that it needs no acknowledgement."""
     return backlog is not None and backlog.has_unawaited and session.backlog_bytes > BURST_BYTES
 
 
-def passes_backlog(session: BacklogOwner, backlog: Backlog | None) -> bool:
+def passes_backlog(session: Session, backlog: Backlog | None) -> bool:
     """Return True if the message should be sent now at QoS 0, ahead of a crowded backlog."""
     return (backlog is None or not backlog.has_unawaited) and bool(find_crowding(session, backlog))
 
 
-def find_crowding(session: BacklogOwner, backlog: Backlog | None) -> str:
+def find_crowding(session: Session, backlog: Backlog | None) -> str:
     """Return the reason not to queue the message, or "". A crowded backlog first loses what has expired."""
     reason = _find_shortage(session)
     if reason and backlog is not None and backlog.drop_expired_if_due():
@@ -36,7 +38,7 @@ def find_crowding(session: BacklogOwner, backlog: Backlog | None) -> str:
     return reason
 
 
-def _find_shortage(session: BacklogOwner) -> str:
+def _find_shortage(session: Session) -> str:
     context = session.context
     backlog_bytes = session.backlog_bytes
     if 2 * backlog_bytes > maximum_bytes(session):

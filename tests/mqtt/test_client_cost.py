@@ -17,6 +17,7 @@ from broker.packet.codec import encode
 from broker.packet.packets import Connect, Packet, Puback, Publish, Subscribe, SubscribeRequest, Will
 from broker.session.context import NEVER
 from broker.session.optional import EMPTY_SESSION_STATE
+from broker.session.will import set_will
 from tests.project.build_kind import COMPILED
 from tests.support.client_bench import BY_HAND, ERROR, V3, V5, Bench, joined, running
 from tests.support.peer import Clock, Peer, memory_broker, run_async
@@ -192,7 +193,7 @@ async def test_idle_client_releases_buffers() -> None:
         await turns()
         assert await idle() == (True, True, True)
         assert session.will is not None and session.optional is not EMPTY_SESSION_STATE
-        session.set_will(None)
+        set_will(session, None)
         assert await idle() == (True, True, True)
         assert session.optional is EMPTY_SESSION_STATE
         assert (session.will, session.will_due, session.queued_count) == (None, NEVER, 0)

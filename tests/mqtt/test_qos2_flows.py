@@ -13,6 +13,7 @@ from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Pubcomp, Publish, Subscribe, SubscribeRequest
 from broker.packet.reader import PacketReader
+from broker.session import sending
 from broker.session.delivery import Delivery
 from broker.session.inflight import Inflight
 from tests.mqtt.fastlane.by_hand import by_hand, joined
@@ -281,7 +282,7 @@ async def test_full_subscriber_does_not_hold_up_another_topic(why: str) -> None:
             await release(broker, *numbers)
         if why == "blocked":
             client(broker, "su").output._unblock()
-        session.send_pending()
+        sending.send_pending(session)
         even, odd = ([b"%03d" % n for n in numbers if n % 2 == side] * 2 for side in (0, 1))
         assert [p.payload for p in await received(wires[0], V5)] == even
         got = [p.payload for p in await received(wires[1], V5)]

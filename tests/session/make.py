@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from broker.packet.message import Message
 from broker.packet.packets import Pubrel
+from broker.session import sending
 from broker.session.context import SessionContext
 from broker.session.flow_control import FlowControl
 from broker.session.inflight import Inflight
@@ -97,7 +98,7 @@ class Bench:
         """A connection takes the session over, and what waits is sent."""
         made = FakeLink(**link)
         self.session.attach(made, window)
-        self.session.send_pending()
+        sending.send_pending(self.session)
         return made
 
     def detach(self) -> None:

@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.packet.enums import PacketType
+from broker.session import sending, withdrawal
 from broker.session.delivery import DeliveryState
 from broker.session.session import Session
 from broker.store.budget import SMALL_MESSAGE_BYTES
@@ -191,7 +192,7 @@ def apply(bench: Bench, step: str, number: int, size: int) -> None:
             session.deliver(message(b"x" * size, number, expires_at=expires_at), subscription)
         case "attach":
             session.attach(FakeLink(too_large=[b"x" * 13]), number)
-            session.send_pending()
+            sending.send_pending(session)
         case "detach":
             session.detach(session.client)
         case "full" if isinstance(session.client, FakeLink):
@@ -204,8 +205,12 @@ def apply(bench: Bench, step: str, number: int, size: int) -> None:
             acknowledge_one(session, number, size)
         case "let_go":
             session.release_held(number)
-        case "send_pending" | "pop_queued_shared" | "pop_unacknowledged_shared" | "clear":
-            getattr(session, step)()
+        case "send_pending":
+            sending.send_pending(session)
+        case "pop_queued_shared" | "pop_unacknowledged_shared":
+            getattr(withdrawal, step)(session)
+        case "clear":
+            session.clear()
 
 
 def acknowledge_one(session: Session, number: int, code: int) -> None:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from broker.session.context import NEVER
 from broker.session.manager import ALPHABET, DeadlineHeap, SessionManager
 from broker.session.session import Session
-from broker.session.will import PendingWill
+from broker.session.will import PendingWill, set_will, set_will_due
 from broker.topic.subscription import Subscription
 from tests.session.make import Bench, message
 from tests.support.effort import examples
@@ -35,7 +35,8 @@ def end_at(manager: SessionManager, client_id: str, when: float) -> Session:
 def will_at(manager: SessionManager, client_id: str, when: float) -> Session:
     session = manager.get(client_id)
     assert session is not None
-    session.will, session.will_due = PendingWill(message(b"will")), when
+    set_will(session, PendingWill(message(b"will")))
+    set_will_due(session, when)
     manager.schedule_deadlines(session)
     return session
 
@@ -165,7 +166,7 @@ def test_rescheduled_will_is_returned_once(moves: list[float]) -> None:
 def test_session_without_a_will_is_not_due() -> None:
     manager = manager_with("a")
     session = will_at(manager, "a", 10)
-    session.will = None
+    set_will(session, None)
     assert wills_due_at(manager, 100) == []
 
 

@@ -13,10 +13,11 @@ from broker.core.source import PROGRAM
 from broker.mqtt import session_lifecycle
 from broker.packet.enums import PacketType, Version
 from broker.packet.message import Message
+from broker.session import owed_feeds, sending
 from broker.session.context import NEVER
 from broker.session.record import session_row
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
-from broker.session.will import PendingWill
+from broker.session.will import PendingWill, set_will, set_will_due
 from broker.store.base import Fsync, Row, Table
 from broker.store.schema import column_names as columns
 from broker.topic.subscription import Subscription
@@ -264,7 +265,7 @@ def test_queued_qos_0_is_deleted_before_sending() -> None:
             return False
 
     session.attach(Link(), 10)  # type: ignore[arg-type]
-    session.send_pending()
+    sending.send_pending(session)
     assert seen == [number]
     assert names(world) == {"SESSION", "SUBSCRIPTION"}
     world.forget()
@@ -304,16 +305,16 @@ def test_resend_of_an_uncommitted_delivery(world: World, qos: int) -> None:
             afters.append(after)
 
     session.attach(Link(), 10)
-    session.send_pending()
+    sending.send_pending(session)
     assert afters == [0], "all of it is stored"
     if qos == 2:
         session.acknowledge(1, PUBREC, 0)
         session.attach(Link(), 10)
-        session.send_pending()
+        sending.send_pending(session)
         assert afters[1:] == [journal.open_batch], "PUBREL, of what is not stored yet"
     world.publish(Message("t", b"y", qos))
     session.attach(Link(), 10)
-    session.send_pending()
+    sending.send_pending(session)
     assert (afters[-1] > journal.committed_batch) == (qos == 2)
 
 
@@ -321,7 +322,7 @@ def test_subscription_ids_and_from_subscribe_are_stored(world: World) -> None:
     world.connect("c")
     world.subscribe("c", Subscription("t", 1, identifiers=(7, 268_435_455)))  # as after a merge
     world.publish(Message("t", b"live", 1, True))
-    world.session("c").deliver_retained(Message("t", b"kept", 1, True), 1, (7,))
+    owed_feeds.deliver_retained(world.session("c"), Message("t", b"kept", 1, True), 1, (7,))
     assert [values[3:7] for values in rows(world, Table.DELIVERY)] == [
         (0, 0, "7,268435455;", ""),
         (1, 1, "7;", ""),
@@ -341,7 +342,7 @@ def test_will_removed_within_a_batch_is_not_written(world: World) -> None:
         world.connect("c", interval=0, will=will())
         session = world.session("c")
         session.detach(session.client)
-        session.set_will(None)
+        set_will(session, None)
         await session_lifecycle.end_session(world.core, session)
 
     world.run(scene())
@@ -394,8 +395,8 @@ def test_will_stays_stored_and_due_while_hooks_run(world: World) -> None:
     world.connect("c", interval=3600, will=will(delay=10))
     world.cut("c")
     session = world.session("c")
-    session.will_due = NEVER  # publish_will has begun
-    session.set_will(None)
+    set_will_due(session, NEVER)  # publish_will has begun
+    set_will(session, None)
     record: Any = session.recorder
     world.core.journal.put(Table.SESSION, record.id, session_row, record)
     assert row_of(world, "c")["will_due"] == 0.0

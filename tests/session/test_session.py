@@ -10,11 +10,13 @@ import pytest
 from broker.packet.enums import PacketType
 from broker.packet.message import Message
 from broker.packet.packets import Pubrel
+from broker.session import owed_feeds, sending
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery
 from broker.session.inflight import NO_HELD, Inflight
 from broker.session.runs.memory import SentRun
 from broker.session.session import NEVER_EXPIRES_INTERVAL
+from broker.session.will import set_will_due
 from broker.topic.subscription import Subscription
 from tests.session.make import Bench, FakeLink, Sent, message
 
@@ -46,7 +48,7 @@ def test_retain_and_identifiers(qos: int, as_published: bool, retain: bool) -> N
     link = bench.attach()
     subscription = Subscription("t", 1, retain_as_published=as_published, identifiers=(7, 7, 9))
     bench.session.deliver(message(b"live", qos, retain=retain), subscription)
-    bench.session.deliver_retained(message(b"kept", qos, retain=True), 1, (7,))
+    owed_feeds.deliver_retained(bench.session, message(b"kept", qos, retain=True), 1, (7,))
     assert link.take() == [
         Sent(b"live", qos, qos, retain=retain and as_published, identifiers=(7, 7, 9)),
         Sent(b"kept", qos, 2 * qos, retain=True, identifiers=(7,)),
@@ -73,7 +75,7 @@ def test_qos_0_without_a_connection_is_not_kept() -> None:
     bench = Bench()
     bench.deliver(b"x", qos=0)
     assert (bench.drops, bench.queued(), bench.budget.used) == ([], [], 0)
-    bench.session.deliver_retained(message(b"y", 0), 2, ())
+    owed_feeds.deliver_retained(bench.session, message(b"y", 0), 2, ())
     assert (bench.queued(), bench.budget.used) == ([], 0)
 
 
@@ -111,7 +113,7 @@ def test_full_socket_leaves_messages_queued() -> None:
     link.full = False
     bench.deliver(b"3")
     assert link.take() == [], "what waits goes first, and it is pumped by whoever knows that there is room"
-    bench.session.send_pending()
+    sending.send_pending(bench.session)
     assert link.payloads() == [b"1", b"2", b"3"]
 
 
@@ -157,10 +159,10 @@ def test_retain_as_published_has_no_effect_for_3_x(keeps: bool) -> None:
     link = FakeLink()
     link.supports_retain_as_published = keeps
     bench.session.attach(link, 10)
-    bench.session.send_pending()
+    sending.send_pending(bench.session)
     for qos in (0, 1):
         bench.session.deliver(message(b"live", qos, retain=True), subscription)
-        bench.session.deliver_retained(message(b"asked", qos, retain=True), 1, ())
+        owed_feeds.deliver_retained(bench.session, message(b"asked", qos, retain=True), 1, ())
     sent = {(each.payload, each.qos): each.retain for each in link.take() if isinstance(each, Sent)}
     assert sent == {
         (b"queued", 1): keeps,
@@ -218,7 +220,7 @@ def test_attach_sends_nothing() -> None:
     link = FakeLink()
     bench.session.attach(link, 5)
     assert link.take() == []
-    bench.session.send_pending()
+    sending.send_pending(bench.session)
     assert link.payloads() == [b"1"]
 
 
@@ -256,7 +258,7 @@ def test_message_expires_in_the_queue() -> None:
     bench.deliver(b"1", b"2", b"3")
     bench.session.queue[0].message.expires_at = bench.clock() + 5
     bench.clock.now += 4.999
-    bench.session.send_pending()
+    sending.send_pending(bench.session)
     assert bench.drops == []
     bench.clock.now += 0.001
     bench.session.acknowledge(1, PUBACK, 0)
@@ -301,7 +303,8 @@ def test_a_late_detach_of_an_old_connection_touches_nothing() -> None:
 
 def test_attach_stops_every_deadline() -> None:
     session = Bench().session
-    session.expires_at, session.will_due = 10.0, 5.0
+    session.expires_at = 10.0
+    set_will_due(session, 5.0)
     session.attach(FakeLink(), 1)
     assert (session.expires_at, session.will_due) == (NEVER, NEVER)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.packet.enums import PacketType
+from broker.session import sending, withdrawal
 from broker.session.delivery import DeliveryState
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
@@ -48,7 +49,7 @@ def test_qos_0_waits_behind_queued_qos_0() -> None:
     bench.deliver(b"old", qos=0)
     link = bench.attach(window=1)
     bench.deliver(b"new", qos=0)
-    bench.session.send_pending()
+    sending.send_pending(bench.session)
     bench.deliver(b"last", qos=0)
     assert link.payloads() == [b"old", b"new", b"last"]
 
@@ -95,13 +96,13 @@ def test_pop_queued_shared_returns_unsent_deliveries() -> None:
     share(bench, b"g1", b"g2")
     bench.deliver(b"mine")
     share(bench, b"h1", name="h")
-    taken = bench.session.pop_queued_shared("$share/g/t")
+    taken = withdrawal.pop_queued_shared(bench.session, "$share/g/t")
     assert [d.message.payload for d in taken] == [b"g1", b"g2"]
     assert bench.queued() == [b"mine", b"h1"]
     bench.check_balance()
-    assert [d.message.payload for d in bench.session.pop_queued_shared()] == [b"h1"]
+    assert [d.message.payload for d in withdrawal.pop_queued_shared(bench.session)] == [b"h1"]
     assert bench.queued() == [b"mine"]
-    assert bench.session.pop_queued_shared() == []
+    assert withdrawal.pop_queued_shared(bench.session) == []
     bench.check_balance()
     assert bench.budget.used == sum(len(payload) + 1 for payload in (b"sent", b"own", b"mine"))
 
@@ -114,7 +115,7 @@ def test_pop_unacknowledged_shared_returns_only_qos_1() -> None:
     bench.deliver(b"own")
     share(bench, b"s3", b"s4")
     bench.session.acknowledge(5, PUBACK, 0)
-    taken = bench.session.pop_unacknowledged_shared()
+    taken = withdrawal.pop_unacknowledged_shared(bench.session)
     assert [(d.message.payload, d.state) for d in taken] == [
         (b"s1", DeliveryState.DONE),
         (b"s3", DeliveryState.DONE),

@@ -22,13 +22,14 @@ from broker.mqtt.session_lifecycle import (
 )
 from broker.packet.enums import Version
 from broker.packet.message import Message, as_message, numbered_packets
+from broker.session import room, sending, withdrawal
 from broker.session.backlog import Backlog
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery
 from broker.session.record import attach_recorder
 from broker.session.runs.memory import QueuedRun, SentRun
 from broker.session.session import Session
-from broker.session.will import PendingWill
+from broker.session.will import PendingWill, set_will
 from broker.store import journal as journals
 from broker.store import pacing
 from broker.store.base import Table
@@ -149,13 +150,13 @@ class World:
             session = core.sessions.create(client_id)
             session.reserve_fixed_bytes(core.sessions.empty_session_bytes(client_id, f"user of {client_id}"))
         session.expiry_interval = interval
-        session.set_will(will)
+        set_will(session, will)
         session.user_name = f"user of {client_id}"
         attach_recorder(session, core.journal)
         link = self.links[client_id] = RunLink()
         link.supports_retain_as_published = supports_retain_as_published
         session.attach(link, window)
-        session.send_pending()
+        sending.send_pending(session)
         return link
 
     def cut(self, client_id: str, *, normal: bool = False) -> None:
@@ -165,7 +166,7 @@ class World:
         left_at = self.clock()
         assert session.detach(session.client)
         if normal:
-            session.set_will(None)
+            set_will(session, None)
         if session.expiry_interval == 0:
             self.run(end_session(self.core, session))
         else:
@@ -201,7 +202,9 @@ class World:
         if session.unsubscribe(topic_filter):
             self.core.tree.unsubscribe(session, topic_filter)
             if topic_filter.startswith("$share/"):
-                self.core.router.redistribute_shared(session, session.pop_queued_shared(topic_filter))
+                self.core.router.redistribute_shared(
+                    session, withdrawal.pop_queued_shared(session, topic_filter)
+                )
 
     def publish(self, message: Message) -> None:
         self.run(self.retain_and_route(message))
@@ -214,9 +217,9 @@ class World:
         run = QueuedRun(packets, len(messages), True, messages[0].client_id, cost, overhead)
         stored = None
         for session in self.core.sessions:
-            if session.capacity(len(packets)) >= run.count:
+            if room.capacity(session, len(packets)) >= run.count:
                 stored = session.ensure_backlog().append_run(run.copy(), stored, is_shared=True)
-                session.send_pending()
+                sending.send_pending(session)
 
     async def retain_and_route(self, message: Message) -> None:
         """Hand a message to the sessions without admission checks, and without waiting for the store."""

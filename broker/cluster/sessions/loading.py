@@ -41,7 +41,7 @@ from broker.packet.enums import Version
 from broker.runtime.timing import monotonic
 from broker.session.context import NEVER
 from broker.session.session import Session
-from broker.session.will import PendingWill
+from broker.session.will import PendingWill, set_will, set_will_due
 from broker.store.budget import MIN_SHARED_BYTES, ByteBudget
 
 RestoreSource = Callable[[Session, bytes], Awaitable[None]]
@@ -217,9 +217,9 @@ class Loader:
         session.expires_at = NEVER if head.expires_at is None else head.expires_at - clock_offset
         if will := items[Kind.WILL].get(""):
             recorder.will = PendingWill(decode_message(will, clock_offset), head.will_delay)
-            session.set_will(recorder.will)
-            session.will_due = NEVER if head.will_due is None else head.will_due - clock_offset
-            session.will_client_info = restored_client_info(
+            set_will(session, recorder.will)
+            set_will_due(session, NEVER if head.will_due is None else head.will_due - clock_offset)
+            session.optional.will_client_info = restored_client_info(
                 session, had_login_rules=head.will_has_login_rules
             )
             if core.access.permissions is not None and head.will_allowed is not None:

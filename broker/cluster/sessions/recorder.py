@@ -232,7 +232,7 @@ class Recorder:
             self._change(Kind.WILL, "", None if will is None else will.message)
             if permissions is not None:
                 permissions.restored_wills.pop(session.client_id, None)
-        info = session.will_client_info
+        info = session.optional.will_client_info
         if will is None or permissions is None:
             self.head.will_allowed = None
             self.head.will_has_login_rules = False

@@ -24,6 +24,7 @@ from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.timing import sleep
 from broker.session.context import NEVER
 from broker.session.session import Session
+from broker.session.will import set_will, set_will_due
 
 log = logging.getLogger("broker.cluster")
 
@@ -272,8 +273,8 @@ class RecordWriter:
         core = self.core
         session.recorder = None
         session.state_recorder = None
-        session.set_will(None)
-        session.will_due = NEVER
+        set_will(session, None)
+        set_will_due(session, NEVER)
         if core.access.permissions is not None:
             core.access.permissions.restored_wills.pop(session.client_id, None)
         client = core.clients.get(session.client_id)

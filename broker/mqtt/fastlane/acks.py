@@ -17,6 +17,7 @@ from broker.mqtt.fastlane.runs import (
     count_acknowledged,
 )
 from broker.mqtt.gate import PUBACK
+from broker.session import sending
 from broker.session.delivery import WAIT_PUBACK, Delivery
 from broker.session.session import Session
 
@@ -61,7 +62,7 @@ class AckPath:
     def _resume_sending(self, client: Client, session: Session, completed_count: int) -> None:
         """Count the acknowledgements that completed messages in runs, and use the freed slots."""
         self._stats.messages_received += completed_count
-        session.send_pending()
+        sending.send_pending(session)
         client.output.resume_retained_feeds()
         if session.state_recorder is not None:
             self._journal.close_if_delivered()
@@ -86,7 +87,7 @@ class AckPath:
             offset += ACK_BYTES
         if offset > start:
             if session.has_unsent():
-                session.send_pending()
+                sending.send_pending(session)
             if source is not None:
                 source.acknowledged_run(completed)
             self._stats.messages_received += (offset - start) // ACK_BYTES

@@ -18,6 +18,7 @@ from broker.mqtt.fastlane.recipients import AckedRecipients, Rotation
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import ACK_BYTES, MQTT_5, PUBLISH_1, MixedRun, UniformRun
 from broker.packet.raw import convert_publishes
+from broker.session import sending
 from broker.session.runs.memory import QueuedRun, SentRun
 from broker.session.runs.stored import StoredRun
 
@@ -226,7 +227,7 @@ class Qos1Path:
                 stored_run = backlog.append_run(queued_run, stored_run, is_shared)
                 if session.client is not None and backlog.track_lag(count, counts_as_lag=True):
                     # Sending now would split the run, which the next member copies.
-                    asyncio.get_running_loop().call_soon(session.send_pending)
+                    asyncio.get_running_loop().call_soon(sending.send_pending, session)
                 continue
 
             # The session keeps the publisher's format, properties included: an MQTT 3 subscriber may

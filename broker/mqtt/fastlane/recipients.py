@@ -14,6 +14,7 @@ from broker.core.router import MAX_OFFLINE_AT_ONCE
 from broker.mqtt.client import Client
 from broker.mqtt.output import NO_BACKPRESSURE, OutputQueue
 from broker.packet.enums import Version
+from broker.session import room
 from broker.session.context import SessionContext
 from broker.session.session import Session
 from broker.topic.shared import SharedGroup
@@ -70,7 +71,7 @@ class Recipient:
             self.output.gate or (self.output.backpressure is not NO_BACKPRESSURE and not self.ready)
         ):
             return 0
-        return session.capacity(total_bytes)
+        return room.capacity(session, total_bytes)
 
 
 class Qos0Recipients:

@@ -14,6 +14,7 @@ from broker.mqtt.state import MqttState
 from broker.packet.enums import PacketType, Version
 from broker.packet.message import Message
 from broker.packet.packets import Puback, Pubcomp, Pubrec, Pubrel
+from broker.session import sending
 from broker.session.delivery import DeliveryState
 from broker.session.directory import SessionDirectory
 
@@ -30,7 +31,7 @@ def handle_puback(core: MqttState, client: Client, packet: Puback) -> None:
     run = session.inflight.qos1_runs
     if run is not None and run.first_packet_id == packet.packet_id:  # in order, so no run has to be expanded
         session.complete_qos1_run(1)
-        session.send_pending()
+        sending.send_pending(session)
     else:
         delivery = session.acknowledge(packet.packet_id, PUBACK_TYPE, packet.reason_code, packet.properties)
         if delivery is not None and core.hooks.on_acknowledged.is_handled:

@@ -49,11 +49,12 @@ from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.packet.wire import is_portable_text
 from broker.runtime.diagnostics import log_event, quote
 from broker.runtime.futures import start_task
+from broker.session import sending
 from broker.session.alias import OutboundAliases
 from broker.session.attempts import Attempt
 from broker.session.optional import Recheck
 from broker.session.session import Session
-from broker.session.will import PendingWill, will_from_connect
+from broker.session.will import PendingWill, set_will, set_will_client_info, will_from_connect
 from broker.store.order import Action
 from broker.topic.name import check_topic_name
 
@@ -349,10 +350,10 @@ def _attach_session(
     limits = core.config.limits
     properties = packet.properties
     session.expiry_interval = min(_requested_expiry(core, packet), limits.session_expiry_interval)
-    session.set_will(will)
+    set_will(session, will)
     recheck = Recheck.NONE
     if core.hooks.has_hooks:
-        session.will_client_info = None if will is None else client.info
+        set_will_client_info(session, None if will is None else client.info)
         client.info.session_expiry_interval = session.expiry_interval
         recheck = update_rights(core, session, client.info)
     session.user_name = client.user_name
@@ -388,7 +389,7 @@ def _attach_session(
         core.hooks.on_connack(client.info, 0, present)
         core.hooks.on_session(session.client_id, "resumed" if present else "created", session.queued_count)
     if client.close_reason is None:  # a hook may have had an outage
-        session.send_pending()
+        sending.send_pending(session)
     for callback in core.on_session_attached:
         callback(session, packet)
     core.access.devices.arrive(session.client_id, client.describe_visit)

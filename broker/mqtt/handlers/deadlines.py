@@ -9,6 +9,7 @@ from broker.errors import KeepAliveTimeout, MqttError, NotAuthorized, ProtocolEr
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
 from broker.mqtt.output import NO_BACKPRESSURE
+from broker.session import sending
 
 KEEP_ALIVE_FACTOR: Final = 1.5  # [MQTT-3.1.2-22]
 IDLE_RELEASE_SECONDS: Final = 1.0  # a client that is silent for this long releases its buffers
@@ -25,7 +26,7 @@ def check_deadlines(client: Client, limits: Limits, now: float) -> None:
     timeout = limits.send_timeout
     session = client.session
     if session is not None and session.client is client and session.has_unsent():
-        session.send_pending()  # its messages may have waited for memory
+        sending.send_pending(session)  # its messages may have waited for memory
     if client.memory_is_low and not (session and session.message_bytes):  # only QoS 0 waits, if anything
         timeout = min(timeout, LOW_MEMORY_TIMEOUT_SECONDS)
     output = client.output
