@@ -247,7 +247,8 @@ def build_core(
         maximum_outbound_bytes=limits.maximum_outbound_bytes,
         maximum_outbound_packets=limits.maximum_outbound_packets,
         queue_full=limits.queue_full,
-        may_postpone=journal.may_postpone,
+        drops_beyond_count=limits.drop_beyond_count,
+        may_spill=journal.has_store and not (limits.queue_full == "refuse" and journal.refuses_unstored),
         queue_qos_0=limits.queue_qos_0,
     )
     pager = None
@@ -375,13 +376,7 @@ def make_journal(config: Config, clock: Callable[[], float]) -> Journal:
 
         risks = Risks(not fsync_policy.syncs_always, config.store.delay_retained)
         store = SqliteStore(config.store.path, fsync_policy.lowest, f"pybroker {VERSION}", risks)
-    return Journal(
-        store,
-        fsync_policy,
-        clock,
-        may_postpone=config.limits.queue_full != "refuse",
-        refuses_unstored=config.store.on_failure == "refuse",
-    )
+    return Journal(store, fsync_policy, clock, refuses_unstored=config.store.on_failure == "refuse")
 
 
 async def open_store(core: Core) -> list[Session]:

@@ -15,7 +15,7 @@ because a subscriber cannot give a message back.
 
 An *unawaited* message comes from `Broker.publish` without `qos`. Sessions keep it as they keep any QoS 1
 message, but its publisher is treated as at QoS 0: a recipient without room to spare drops its copy. See
-session/unawaited.py.
+`Message.is_expendable`.
 
 These methods run for every message, so they return an awaitable only when a hook has to wait.
 """
@@ -34,14 +34,13 @@ from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_receipts
 from broker.core.router import MessageRouter
 from broker.core.sink import NO_SINKS, SinkRegistry, Sinks, apply_retain_policy
 from broker.core.source import Source
-from broker.errors import AcknowledgeOnly, Conflict, MqttError, QuotaExceeded, ReasonCode, StoreUnavailable
+from broker.errors import AcknowledgeOnly, Conflict, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.base import Hold
 from broker.hook.hooks import Hooks
 from broker.hook.validation import combine_futures, combine_holds, future_error
 from broker.packet.message import NEVER_ROUTED, Message
-from broker.session import room
 from broker.session.manager import SessionManager
-from broker.session.refusal import check_room, is_owed_offline, needs_check
+from broker.session.room import Refusals
 from broker.session.session import Session
 from broker.store.journal import Journal
 from broker.store.waiters import FutureWaiter
@@ -81,6 +80,8 @@ class PublishPipeline:
         self._has_commit_hooks = hooks.on_accepted.is_handled or hooks.on_taken.is_handled
         self._hook_retains = hooks.store_retained.is_handled
         self._has_store = journal.has_store
+        retained = None if self._hook_retains else router.retained
+        self._refusals = Refusals(sessions.context, journal, retained, router.recipients)
         # One future for each slowed publisher, however many messages it sends meanwhile.
         self._throttles: dict[Source, asyncio.Future[Any]] = {}
         self.distributor = distributor
@@ -122,7 +123,7 @@ class PublishPipeline:
                 message = receipt.message
                 is_job = message is None or self._sinks.promise_storage(message.topic_name)
                 await self._journal.wait_committed(receipt.batch, message, ends_at_stall=not is_job)
-                if self._journal.is_stalled and message is not None and self._needs_disk(message):
+                if self._journal.is_stalled and message is not None and self._refusals.needs_disk(message):
                     await self._journal.wait_committed(receipt.batch, message)
                 if hold.acknowledgement is not None:
                     # Other publishers may share these futures, so a cancelled caller must not cancel them.
@@ -277,7 +278,7 @@ class PublishPipeline:
             if self._journal.failure is not None and not was_held and self._may_skip_commit(message):
                 # Waiting for a failing disk would stop the live traffic too.
                 batch = 0
-                if self._journal.is_stalled and self._needs_disk(message):
+                if self._journal.is_stalled and self._refusals.needs_disk(message):
                     hold = combine_holds(hold, Hold(self._journal.caught_up()))
         if batch or sinks or hold is not None:
             hold = receipt.hold if hold is None else combine_holds(hold, receipt.hold)
@@ -289,22 +290,9 @@ class PublishPipeline:
     def _may_skip_commit(self, message: Message) -> bool:
         return self._journal.answers_from_memory and not self._sinks.promise_storage(message.topic_name)
 
-    def _needs_disk(self, message: Message) -> bool:
-        """Return True if only memory would hold the message now, and `store.on_failure` forbids that."""
-        if not self._journal.refuses_unstored:
-            return False
-        if self._cannot_retain(message):
-            return True
-        route = self._router.recipients(message.topic_name)
-        return is_owed_offline(route, message, is_failing=self._journal.failure is not None)
-
-    def _cannot_retain(self, message: Message) -> bool:
-        is_retained = message.retain and bool(message.payload) and not self._hook_retains
-        return is_retained and self._journal.refuses_unstored and not self._router.retained.can_store(message)
-
     def promises_storage(self, message: Message) -> bool:
         """Return True if the message's acknowledgement must go on waiting for a stalled disk."""
-        return self._sinks.promise_storage(message.topic_name) or self._needs_disk(message)
+        return self._sinks.promise_storage(message.topic_name) or self._refusals.needs_disk(message)
 
     def _tell_hooks(self, source: Source, message: Message, dup: bool) -> Hold | None:
         if not self._hooks.on_taken.is_handled:
@@ -383,11 +371,8 @@ class PublishPipeline:
         """Give a message to one session without routing it. Pass the receipt to `wait_for`."""
         self._journal.check_open()
         self._admission.start_expiry(message)
-        may_wait = self._may_postpone(message) and (session.connected or not self._journal.refuses_unstored)
-        if message.qos and session.state_recorder is not None and not may_wait:
-            self._journal.check_writable()
-            if not self._journal.has_room(message.size):
-                raise self._journal.full_error()
+        if message.qos and self._refusals.lacks_disk(message, is_stored=False, reader=session):
+            raise self._journal.full_error()
         changes = self._journal.change_count
         self._overflowed.clear()
         self._router.deliver(session, message, subscription)
@@ -407,63 +392,23 @@ class PublishPipeline:
     # ---- checks
 
     def _check_recipients(self, source: Source, message: Message, is_stored: bool) -> None:
-        """Raise MqttError if the store or a subscriber cannot take a message that will be acknowledged.
-
-        Set *is_stored* if the message needs the store whoever its recipients are.
-        """
-        journal = self._journal
-        # A payload that does not fit would fail the commit for every other message in it too.
-        size = message.size
-        has_no_room = not journal.has_room(size) and bool(message.payload)
-        cannot_store = has_no_room or journal.failure is not None
-        is_short = cannot_store or not journal.disk.free_bytes
-        # Retained messages reach the end of their room before the volume is full.
-        if self._must_refuse(message, is_stored, cannot_store) if is_short else self._cannot_retain(message):
-            journal.check_writable()
-            raise journal.full_error()
-        if needs_check(self._context, size):
-            check_room(self._context, self._router.recipients(message.topic_name), message, source)
+        try:
+            self._refusals.check(source, message, is_stored)
+        except MqttError:
+            readers = self._refusals.find_readers(message)
+            if not sum(session.drop_expired() for members in readers for session in members):
+                raise
+            self._refusals.check(source, message, is_stored)
 
     def lacks_disk_for(self, source: Source, message: Message) -> bool:
         """Return True if the store's disk is a reason to refuse the message now."""
-        journal = self._journal
         if not self._has_store:
             return False
-        is_short = journal.failure is not None or message.size > self._context.shortage.room(on_disk=True)
+        is_short = self._journal.failure or message.size > self._context.shortage.room(on_disk=True)
         if is_short and self._sinks.promise_storage(message.topic_name):
             return True
-        is_held = message.qos == 2 and isinstance(source.session, Session) and source.session.state_recorder
-        try:
-            self._check_recipients(source, message, is_stored=bool(is_held))
-        except MqttError as refusal:
-            return isinstance(refusal, StoreUnavailable)
-        return False
-
-    def _must_refuse(self, message: Message, is_stored: bool, cannot_store: bool) -> bool:
-        """Return True if a message must not be acknowledged, given that the disk is full or failing."""
-        may_postpone = self._may_postpone(message)
-        is_retained = message.retain and not self._hook_retains
-        if cannot_store and (is_stored or (is_retained and not self._journal.may_postpone)):
-            return True
-        if not self._journal.is_stalled and self._needs_disk(message):
-            return True
-        route = self._router.recipients(message.topic_name)
-        subscribers = [subscription.subscriber for subscription in route.direct]
-        subscribers += [member for group in route.groups for member, _ in group]
-        stored = [each for each in subscribers if isinstance(each, Session) and each.state_recorder]
-        if any(session.connected for session in stored):
-            # Connected subscribers may use the headroom, so a volume that is merely full refuses nothing.
-            return cannot_store and not may_postpone
-        # Offline sessions without room drop the message, so they do not need the store.
-        is_wanted = any(room.has_room(session, message) for session in stored)
-        if 0 < len(stored) == len(subscribers):
-            # All recipients are offline, so a refusal stops no live traffic.
-            return not (may_postpone and is_wanted)
-        return cannot_store and is_wanted and not may_postpone
-
-    def _may_postpone(self, message: Message) -> bool:
-        """Return True if the message can wait in memory for the disk."""
-        return self._journal.may_postpone and message.size < self._context.shortage.live_room(on_disk=False)
+        is_persistent = source.session is not None and source.session.state_recorder is not None
+        return self._refusals.lacks_disk(message, is_stored=message.qos == 2 and is_persistent)
 
     def _check_quotas(self, source: Source, message: Message, sinks: Sinks, acknowledged: bool) -> None:
         if message.retain and not _is_unanswered(source, acknowledged):

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.packet.enums import Version
+from broker.packet.message import Message
 from broker.session import queue_limits, room
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery, DeliveryState
@@ -23,7 +24,7 @@ from broker.session.inflight import NO_DELIVERIES
 from broker.session.live_queue import LiveQueue
 from broker.session.runs.memory import PUBLISHER_SEPARATOR, QueuedRun, RunRecorder, SentRun
 from broker.session.window_growth import Lag, widen_window
-from broker.store.budget import CLIENT_RESERVE_BYTES, MAX_RESIDENT_BYTES
+from broker.store.budget import MAX_RESIDENT_BYTES
 
 if TYPE_CHECKING:
     from broker.session.session import Session
@@ -90,35 +91,23 @@ class Backlog:
         if message.expires_at is not None and message.expires_at <= context.clock():
             context.dropped(session.client_id, message, "expired")
             return False
-        if not self._make_room(delivery, cost):
+        full_reason = self._make_room(message, cost)
+        place = room.place(session, delivery, cost, full_reason)
+        if place == room.QUEUE:
+            self.store_and_enqueue(delivery)
+            if not message.qos:
+                # Cached encodings must not stay in the queue. The router clears them only at QoS 1 and 2.
+                # Copy after storing, so that all sessions share the message's row.
+                delivery.message = message.bare()
+        elif context.pager is not None and place in (room.DISK, room.SPILL):
+            context.pager.append_delivery(session, delivery, is_postponed=place == room.SPILL)
+        else:
+            if full_reason:
+                session.disconnect_slow = context.queue_full == "disconnect"
+            context.dropped(session.client_id, message, place)
             return False
-        if context.pager is not None and queue_limits.goes_to_disk(session, message):
-            is_postponed = queue_limits.should_postpone(session, message)
-            if is_postponed or context.must_spill is not None or self._must_page(cost):
-                context.pager.append_delivery(session, delivery, is_postponed)
-                self.added_count += 1
-                return True
-        if not room.fits_budget(session, delivery, cost, is_next=False):
-            return self.append_without_memory(delivery)
-        self.store_and_enqueue(delivery)
-        if not message.qos:
-            # Cached encodings must not stay in the queue. The router clears them only at QoS 1 and 2.
-            # Copy after storing, so that all sessions share the message's row.
-            delivery.message = message.bare()
         self.added_count += 1
         return True
-
-    def append_without_memory(self, delivery: Delivery) -> bool:
-        """Keep a delivery for which the budget has no room on disk. Without one, drop it and return False."""
-        session = self.session
-        context = session.context
-        pager = context.pager
-        if pager is not None and session.uses_disk and not pager.must_postpone(delivery.message):
-            pager.append_delivery(session, delivery)
-            self.added_count += 1
-            return True
-        context.dropped(session.client_id, delivery.message, "memory")
-        return False
 
     def append_live(self, delivery: Delivery) -> None:
         """Keep a QoS 0 delivery until the client's socket takes it. See live_queue.py."""
@@ -148,7 +137,7 @@ class Backlog:
         session = self.session
         pager = session.context.pager
         self.added_count += run.count
-        if pager is not None and self._must_page(run.cost):
+        if pager is not None and room.must_page(session, run.cost):
             return pager.append_run(session, run, stored)
         if session.state_recorder is not None:
             run.stored_part = session.state_recorder.add_run(run, stored)
@@ -164,12 +153,6 @@ class Backlog:
             self.lag = Lag(session, unsent_count)
         lag_count = self.lag.measure(unsent_count, added_count, counts_as_lag)
         return widen_window(session, added_count, lag_count, self.lag.useful_window(session))
-
-    def _must_page(self, cost: int) -> bool:
-        if self.disk is not None:
-            return True
-        session = self.session
-        return session.uses_disk and session.message_bytes + cost > queue_limits.resident_bytes(session)
 
     def store_and_enqueue(self, delivery: Delivery) -> None:
         """Reserve and store a delivery, and add it to the entries in memory."""
@@ -320,11 +303,6 @@ class Backlog:
         for delivery in deliveries:
             self.session.context.dropped(self.session.client_id, delivery.message, reason)
 
-    def drop_qos_0(self) -> None:
-        """Drop the QoS 0 messages in memory, because the budget has no room."""
-        if self.qos_0_count:
-            self._report(self._remove(lambda delivery: delivery.qos == 0), "memory")
-
     def drop_expired_if_due(self) -> bool:
         """Call `drop_expired` and return True, unless the next scan is not due yet."""
         if self.session.context.clock() < self.expires_at:
@@ -469,32 +447,20 @@ class Backlog:
 
     # ---- trimming a full backlog
 
-    def _make_room(self, delivery: Delivery, cost: int) -> bool:
-        """Drop expired messages, then QoS 0, then apply the policy. Return True if *delivery* may stay."""
+    def _make_room(self, message: Message, cost: int) -> str:
+        """Drop expired messages, then QoS 0, then apply the policy. Return why it is still full, or ""."""
         session = self.session
-        context = session.context
-        message = delivery.message
-        limit_bytes = queue_limits.current_limit(session, message)
-        if not queue_limits.exceeds(session, limit_bytes, 1, cost):
-            return True
-        self.drop_expired_if_due()
-        reason = queue_limits.drop_reason(session, limit_bytes)
-        self.trim(limit_bytes, 1, cost, reason)
-        if not queue_limits.exceeds(session, limit_bytes, 1, cost) or self._trim_disk_later(
-            limit_bytes, cost
-        ):
-            return True
-        # The room may have shrunk since the message was checked, or since it got its PUBREC.
-        is_released = message.qos == 2 and message.record is not None and context.cluster_limit is None
-        was_admitted = reason != "queue_full" and (
-            (context.queue_full == "refuse" and not message.is_unawaited)
-            or (is_released and session.backlog_bytes <= CLIENT_RESERVE_BYTES)
-        )
-        if delivery.qos and (was_admitted or queue_limits.may_overflow(session, message)):
-            return True
-        session.disconnect_slow = context.queue_full == "disconnect"
-        context.dropped(session.client_id, message, reason)
-        return False
+        limit_bytes = room.current_limit(session, message)
+        if queue_limits.exceeds(session, limit_bytes, 1, cost):
+            self.drop_expired_if_due()
+            reason = queue_limits.drop_reason(session, limit_bytes)
+            self.trim(limit_bytes, 1, cost, reason)
+            is_full = queue_limits.exceeds(session, limit_bytes, 1, cost)
+            if is_full and not self._trim_disk_later(limit_bytes, cost):
+                return reason
+        if self.qos_0_count and self.disk is None and not session.context.budget.has_room(cost):
+            self._report(self._remove(lambda delivery: delivery.qos == 0), "memory")
+        return ""
 
     def trim(self, limit_bytes: int, count: int = 0, cost: int = 0, reason: str = "") -> None:
         """Drop what the policy allows from memory, until *count* more messages of *cost* would fit."""

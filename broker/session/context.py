@@ -205,7 +205,7 @@ class SessionContext:
     pager: SessionPager | None = None  # None without a store or a cluster
     numbering: SessionNumbering | None = None  # None without a store
     may_follow_will: Callable[[Message], bool] = lambda message: False  # as in `SessionManager`
-    may_postpone: bool = False  # as in the journal
+    may_spill: bool = False  # what the disk does not take may wait in memory
     # In a cluster: called with a session's recorder, whether it is connected, and a new message or None.
     # Returns the largest backlog that the cluster's store allows.
     cluster_limit: Callable[[object, bool, Message | None], int] | None = None
@@ -217,5 +217,6 @@ class SessionContext:
     maximum_outbound_bytes: int = 1 << 22  # what may wait in a client's output queue
     maximum_outbound_packets: int = 0
     queue_full: str = "drop_newest"
+    drops_beyond_count: bool = False
     queue_qos_0: bool = False
     connection_generation: int = 0  # incremented when a subscriber attaches or detaches, to expire caches

@@ -35,7 +35,7 @@ def resident_bytes(session: Session) -> int:
 
 
 def congestion_bytes(session: Session) -> int:
-    """Return the backlog above which the session's publishers are slowed down."""
+    """Return the configured limit of the backlog, or its share of a short disk or memory if that is less."""
     context = session.context
     if session.client is not None and not session.uses_disk:
         return _within_cluster_limit(session, context.flow.limit_bytes)
@@ -71,23 +71,6 @@ def is_limited_by_disk(session: Session) -> bool:
     return _within_cluster_limit(session, limit_bytes) < limit_bytes
 
 
-def current_limit(session: Session, message: Message) -> int:
-    """Return the size that the backlog may have with *message*. In a shortage it must not grow."""
-    context = session.context
-    backlog_bytes = session.backlog_bytes
-    if context.cluster_limit is None and context.shortage.is_ample(
-        backlog_bytes + context.overhead + message.size
-    ):
-        return maximum_bytes(session)
-    if not goes_to_disk(session, message):
-        fits = _fits_memory(session, message, backlog_bytes)
-    else:
-        fits = (not session.postponed_bytes and fits_disk(session, message)) or should_postpone(
-            session, message
-        )
-    return maximum_bytes(session) if fits else min(backlog_bytes, maximum_bytes(session))
-
-
 def goes_to_disk(session: Session, message: Message) -> bool:
     """Like `uses_disk`, but also True if a cluster's backlog begins to spill with *message*."""
     must_spill = session.context.must_spill
@@ -111,14 +94,6 @@ def fits_disk(session: Session, message: Message) -> bool:
     )
 
 
-def should_postpone(session: Session, message: Message) -> bool:
-    """Return True if *message* cannot go to the session's disk queue now, but can wait for it in memory."""
-    postponed_bytes = session.postponed_bytes
-    if not session.context.may_postpone or (not postponed_bytes and fits_disk(session, message)):
-        return False
-    return _fits_memory(session, message, session.message_bytes + postponed_bytes)
-
-
 def memory_limit(session: Session, message: Message) -> int:
     """Return the largest backlog in memory to which *message* may be added. It is negative if none is."""
     context = session.context
@@ -128,7 +103,7 @@ def memory_limit(session: Session, message: Message) -> int:
     return context.shortage.backlog_limit(False, session.client is not None, added)
 
 
-def _fits_memory(session: Session, message: Message, used_bytes: int) -> bool:
+def fits_memory(session: Session, message: Message, used_bytes: int) -> bool:
     return used_bytes <= _within_cluster_limit(session, memory_limit(session, message), message)
 
 
@@ -161,20 +136,8 @@ def free_queue_slots(session: Session, size: int) -> int:
     return min(maximum_count(session) - session.queued_count, free_slots)
 
 
-def may_overflow(session: Session, message: Message) -> bool:
-    """Return True if a QoS 1 or 2 delivery of *message* is kept although the queue is full."""
-    context = session.context
-    if context.queue_full == "refuse":
-        return message.qos == 2  # it was accepted at PUBLISH, and PUBCOMP cannot refuse it
-    if context.queue_full != "slow_publishers" or session.queued_count >= maximum_count(session):
-        return False
-    if message.is_unawaited:  # nothing would stop its publisher
-        return False
-    return context.flow.is_consuming(session)
-
-
 def drop_reason(session: Session, limit_bytes: int) -> str:
-    """Return the reason of a drop at a result of `current_limit`."""
+    """Return the reason of a drop at a result of `room.current_limit`."""
     has_too_many = session.queued_count >= maximum_count(session)
     if has_too_many or limit_bytes >= maximum_bytes(session):
         return "queue_full"

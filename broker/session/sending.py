@@ -110,7 +110,7 @@ def _waits_for_retained(session: Session) -> bool:
     owed = session.optional.owed_feeds
     assert owed is not None
     if owed.precede_backlog(session.inflight):
-        if room.has_ample_room(session):
+        if room.has_spare_room(session):
             return True
         owed.give_up_place()
     if owed.are_finished(session.inflight):

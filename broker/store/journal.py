@@ -86,17 +86,15 @@ class Journal:
     The changes of a failed batch are retried, except those that the `participant` rolls back. Use the
     journal only in the event loop's thread. Without a store, callers make no changes.
 
-    While the disk is full, failing or stalled, callers keep new messages out of the batches if the journal
-    `may_postpone` them. See postponed.py. If it `refuses_unstored`, callers do not acknowledge a postponed
-    message that is retained or owed to an offline session.
+    While the disk is full, failing or stalled, callers keep new messages out of the batches; see
+    postponed.py. If the journal `refuses_unstored`, session/room.py refuses some of those.
     """
 
     def __init__(
         self, store: DurableStore | None, fsync_policy: FsyncPolicy, clock: Callable[[], float],
-        may_postpone: bool = False, refuses_unstored: bool = False,
+        refuses_unstored: bool = False,
     ) -> None:  # fmt: skip
         self.store = store
-        self.may_postpone = may_postpone and store is not None
         self.refuses_unstored = refuses_unstored and store is not None
         self.postponed = Postponed()
         self._catch_up: CatchUpWaiter | None = None
@@ -350,7 +348,7 @@ class Journal:
         if self.failure is None and not is_outrun and self.has_room(message.size + spare_bytes):
             return False
         record: MessageRecord | None = message.record
-        return self.may_postpone and (record is None or record.journal is not self or not record.id)
+        return self.store is not None and (record is None or record.journal is not self or not record.id)
 
     def _put_again(self, record: MessageRecord, message: Message) -> None:
         pending = self._open[Table.MESSAGE]
@@ -399,7 +397,7 @@ class Journal:
     @property
     def answers_from_memory(self) -> bool:
         """True while changes to sessions and retained messages are confirmed without waiting for the disk."""
-        return self.failure is not None and self.may_postpone
+        return self.failure is not None and self.store is not None
 
     @property
     def is_stalled(self) -> bool:
@@ -454,8 +452,8 @@ class Journal:
     ) -> None:
         """Wait for batch *number*. If it fails, revoke *message* and raise StoreUnavailable.
 
-        With *ends_at_stall*, the wait also ends if the disk stalls and the journal `may_postpone`. Such a
-        caller does not insist on the disk, so the batch may also stay open for the message's subscribers.
+        With *ends_at_stall*, the wait also ends if the disk stalls. Such a caller does not insist on the
+        disk, so the batch may also stay open for the message's subscribers.
         """
         if number > self.committed_batch:
             self.check_open()
@@ -789,21 +787,18 @@ class Journal:
         """Treat the store as failing, because a commit has taken too long. The commit itself goes on."""
         if self.failure is None:
             self._report_failure(error)
-        if self.may_postpone:
-            for waiter in tuple(self._waiting):
-                if isinstance(waiter, StallWaiter) and not waiter.on_stall():
-                    self._waiting.pop(waiter, None)
+        for waiter in tuple(self._waiting):
+            if isinstance(waiter, StallWaiter) and not waiter.on_stall():
+                self._waiting.pop(waiter, None)
 
     def _report_failure(self, failure: StoreError) -> None:
         is_news = self._reported_failure is None or (self.failure is None and not failure.full)
         self.failure = failure
         self._reported_failure = failure
         if is_news:
-            effect = "requests that need the store are refused"
-            if self.may_postpone and self.refuses_unstored:
+            effect = "messages and sessions are kept in memory, and queues refuse jobs"
+            if self.refuses_unstored:
                 effect = "live traffic goes on, but messages that need the disk are not acknowledged"
-            elif self.may_postpone:
-                effect = "messages and sessions are kept in memory, and queues refuse jobs"
             log.error("%s; until it can be written again, %s", failure, effect)
             self.on_status_change(failure)
 
@@ -882,11 +877,6 @@ class Journal:
         if self.failure is not None:
             raise StoreUnavailable(self.failure)
 
-    def check_session_change(self) -> None:
-        """Raise StoreUnavailable if a change to a session can be neither written nor kept in memory."""
-        if not self.may_postpone:
-            self.check_writable()
-
     def has_room(self, size: int) -> bool:
         """Return True if a payload of *size* bytes can be stored, besides those that wait for a commit."""
         return size + self.disk.unwritten_bytes <= self.disk.room_bytes
@@ -905,6 +895,5 @@ class Journal:
         return True
 
     def full_error(self) -> StoreUnavailable:
-        """Return the error to raise for a payload that has no room."""
-        assert self.store is not None
-        return StoreUnavailable(full_error(self.store.path))
+        """Return the error to raise for a payload that the disk cannot take."""
+        return StoreUnavailable(self.failure or full_error("" if self.store is None else self.store.path))

@@ -216,11 +216,8 @@ class MemoryRetainedStore:
             return
         if self.size + growth > self._maximum_bytes:
             raise _store_full_error("maximum_retained_bytes", self._maximum_bytes)
-        is_promised = message.qos > 0 and not message.is_unawaited
-        needs_disk = is_promised and self._journal is not None and not self._journal.may_postpone
-        for on_disk in (False, True) if needs_disk else (False,):
-            if growth + (self._overhead if entry is None else 0) > self._shortage.live_room(on_disk):
-                raise self._shortage.limit_error(on_disk)
+        if growth + (self._overhead if entry is None else 0) > self._shortage.live_room(on_disk=False):
+            raise self._budget.limit_error()
 
     def can_store(self, message: Message) -> bool:
         """See RetainedStore."""

@@ -66,7 +66,7 @@ class RetainedRows:
             self._delayed[topic_name] = message
             self._delayed_bytes += size
             return not is_qos_0  # its copies for stored sessions are in that batch
-        return self._write_or_postpone(topic_name, message, size, is_qos_0 or self._journal.may_postpone)
+        return self._write_or_postpone(topic_name, message, size)
 
     def put_unawaited(self, topic_name: str, message: Message, size: int) -> None:
         """Like `put`, for a message whose publisher waits for no commit, so that nothing revokes it."""
@@ -89,7 +89,7 @@ class RetainedRows:
         message = self._delayed.get(topic_name)
         if message is not None:
             self._forget_waiting(topic_name)
-            self._write_or_postpone(topic_name, message, retained_size(message), self._journal.may_postpone)
+            self._write_or_postpone(topic_name, message, retained_size(message))
 
     def write_now(self, topic_name: str) -> None:
         """Write the topic's message if it is waiting, whatever the state of the disk."""
@@ -98,8 +98,8 @@ class RetainedRows:
             self._forget_waiting(topic_name)
             self._write(topic_name, message, retained_size(message))
 
-    def _write_or_postpone(self, topic_name: str, message: Retained, size: int, may_postpone: bool) -> bool:
-        if self.can_write(topic_name, message, size) or not may_postpone:
+    def _write_or_postpone(self, topic_name: str, message: Retained, size: int) -> bool:
+        if self.can_write(topic_name, message, size):
             self._write(topic_name, message, size)
             return True
         self._postponed[topic_name] = message

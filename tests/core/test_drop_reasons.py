@@ -41,6 +41,8 @@ class Sources:
             case ast.IfExp(body=first, orelse=second) | ast.BoolOp(values=[first, second]):
                 yield from self.values(path, function, first)
                 yield from self.values(path, function, second)
+            case ast.Name(id="QUEUE" | "DISK" | "SPILL"):
+                pass  # the other results of `room.place`
             case ast.Name(id=name):
                 yield from self.variable(path, function, name)
             case ast.Call(func=ast.Name(id="str")) if path == "broker/bridge/outbox.py":

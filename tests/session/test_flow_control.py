@@ -169,7 +169,11 @@ async def test_refuse_policy_answers_0x97(qos, topic_filter, setting, value, cap
 
 
 @pytest.mark.parametrize(
-    "limits", [{"maximum_queued_messages": 14}, {"maximum_queued_bytes": LIMIT, "queue_full": "drop_newest"}]
+    "limits",
+    [
+        {"maximum_queued_messages": 14, "drop_beyond_count": True},
+        {"maximum_queued_bytes": LIMIT, "queue_full": "drop_newest"},
+    ],
 )
 @run_async
 async def test_explicit_limits_drop_without_slowing(limits):

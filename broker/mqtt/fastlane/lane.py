@@ -79,8 +79,8 @@ KNOWN_SETTINGS: Final = {
         maximum_topic_levels maximum_subscriptions maximum_user_properties maximum_filters maximum_takeovers
         takeover_period outbound_receive_maximum default_receive_maximum outbound_topic_alias_maximum
         maximum_outbound_packets maximum_outbound_bytes maximum_queued_messages maximum_queued_bytes
-        queue_full stall_timeout queue_qos_0 connect_timeout authentication_timeout partial_packet_timeout
-        send_timeout""",
+        drop_beyond_count queue_full stall_timeout queue_qos_0 connect_timeout authentication_timeout
+        partial_packet_timeout send_timeout""",
     "protocol": """mqtt_3_1 mqtt_3_1_1 mqtt_5 bridge_bit anonymous strict_acl takeover re_authentication
         re_check_subscriptions silent_refusal disallowed_code_points dollar_topics sys_topics sys_format
         authorize_will refused_filter_3_1 shared_subscriptions_3x overlap validate_payload_format

@@ -34,7 +34,7 @@ from broker.queues.names import QUEUE, STREAM, parse_filter
 from broker.queues.service import QueueService
 from broker.queues.session_feed import SessionFeed
 from broker.runtime.diagnostics import describe_duration, quote
-from broker.session import queue_limits
+from broker.session import queue_limits, room
 from broker.session.session import Session
 from broker.store.order import Action
 from broker.topic.match import match
@@ -217,16 +217,10 @@ class Explainer:
         too_many = session.queued_count >= queue_limits.maximum_count(session)
         if too_many or session.backlog_bytes + cost > session.limit_bytes:
             policy = context.queue_full
-            slows = policy == "slow_publishers" and not too_many and context.flow.is_consuming(session)
+            slows = room.may_overflow(session, Message("", qos=1))
             evicts = policy == "drop_oldest" and cost <= session.limit_bytes
             is_at_maximum = too_many or session.backlog_bytes + cost > queue_limits.maximum_bytes(session)
-            code = (
-                "queue_full"
-                if is_at_maximum
-                else "disk_full"
-                if queue_limits.is_limited_by_disk(session)
-                else "memory"
-            )
+            code = "queue_full" if is_at_maximum else queue_limits.drop_reason(session, 0)
             state = "is full" if is_at_maximum else "cannot grow"
             text = f"Its queue {state} ({session.describe_full_limit(cost)}, limits.queue_full = {policy})"
             text += f"{describe_full_window(self._core, session.client_id)}."

@@ -77,6 +77,7 @@ def translate_general(config: MosquittoConfig) -> Table:
         limits["default_receive_maximum"] = SMALL_CLIENT_WINDOW
         general.say("note", "max_inflight_messages", IMPLIED_WINDOW_NOTE)
     if limits.get("maximum_queued_messages"):
+        limits["drop_beyond_count"] = True
         general.say("note", "max_queued_messages", QUEUE_COUNT_NOTE)
     limits["session_expiry_interval"] = limits["session_expiry_interval_3x"] = _session_expiry(general)
     limits["connect_timeout"] = LOGIN_SECONDS
