@@ -11,12 +11,17 @@ longer wait for it, and it drops new messages until it acknowledges again. Time 
 read from the subscriber does not count, and its first reconnect restarts the timeout.
 
 A *relay* is a publisher with a large backlog of its own. It may have to publish in order to acknowledge,
-so it is slowed later than other publishers and is always read. This keeps cycles of clients from
-deadlocking. So that withholding cannot make a congested relay stall, it gets its acknowledgements after
-half of the timeout.
+so it is slowed later than other publishers. So that withholding cannot make a congested relay stall, it
+gets its acknowledgements after half of the timeout. It is paused rather than refused, because a refusal ends
+an MQTT 3 connection, and a clean session's backlog with it.
 
-A relay can ignore the withheld acknowledgements, and any publisher can open a new connection instead of
-waiting. So relays and new connections are refused once the backlog has reached a *ceiling*.
+A paused client's own acknowledgements are not read, so pauses must never form a cycle. A pause that would
+close one ends all pauses in it, and those clients *must be read* for the rest of their own congestion. So
+must a congested client whose pause makes no progress for the timeout, as in a cycle across nodes.
+
+Such a client can ignore the withheld acknowledgements, and any publisher can open a new connection instead
+of waiting. So both are refused once the backlog has reached a *ceiling*. Relays are paused well below it,
+which leaves room for a relay that has just connected.
 """
 
 from __future__ import annotations
@@ -24,7 +29,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -45,10 +50,13 @@ PAUSE_LEVEL: Final = 1.25
 RELAY_WITHHOLD_LEVEL: Final = 1.5
 # Room above that level for the messages that publishers had sent before they were slowed.
 CEILING_MARGIN_BYTES = 32 << 20
+# Relays are paused in the middle of that room, or after this part of the memory budget if that is less.
+RELAY_BUDGET_DIVISOR: Final = 16
 MESSAGE_OVERHEAD_BYTES: Final = 300  # the Python objects of a waiting message
 # A waiting HTTP request holds its socket even if the caller has left, so none is added to this many waiters.
 MAX_WAITERS = 2000
 MAX_SLOWDOWNS: Final = 100
+HOOK_SUSPENSION_SECONDS: Final = 0.001  # any delay will do that ends in a later turn of the event loop
 PROGRAM_NAME: Final = "$program"  # stands for `Broker.publish` and the admin API, which have no client ID
 
 
@@ -115,6 +123,7 @@ class Congestion:
         self.has_progressed = False
         self.has_reconnected = False  # since the latest progress
         self.needs_acknowledgements = False  # it stopped consuming while they were withheld from it
+        self.must_be_read = False  # pausing it could deadlock
         self.drained_bytes = 0
         self.allowance = Allowance(backlog_bytes)
         self.renewed_at_bytes = 0  # the value of `drained_bytes` when the allowance was granted
@@ -128,6 +137,24 @@ class Congestion:
         waiters = self.waiters
         while waiters and (everyone or waiters[0][0] <= self.drained_bytes):
             resolve(heapq.heappop(waiters)[2])
+
+
+@dataclass(slots=True)
+class Pause:
+    """The wait of a client with a session that the broker has stopped reading."""
+
+    publisher: PacedPublisher
+    session: PacedSubscriber
+    futures: dict[PacedSubscriber, asyncio.Future[None]]  # by the subscriber that it waits for
+    progressed_at: float
+    drained_bytes: int = 0  # of those subscribers together, as of the latest sweep
+
+    def awaited(self) -> list[PacedSubscriber]:
+        return [subscriber for subscriber, future in self.futures.items() if not future.done()]
+
+    def end(self) -> None:
+        for future in self.futures.values():
+            resolve(future)
 
 
 class FlowControl:
@@ -150,6 +177,9 @@ class FlowControl:
         self._next_progress: dict[PacedSubscriber, tuple[int, float]] = {}
         # By session, the connection whose acknowledgements are withheld and the futures that they wait for.
         self._withheld: dict[PacedSubscriber, tuple[PacedPublisher, list[asyncio.Future[None]]]] = {}
+        # By client ID, because a cluster's publishers wait for a stand-in of the subscriber's session.
+        self._pauses: dict[str, Pause] = {}
+        self._program_check: asyncio.TimerHandle | None = None
         # The subscribers that the latest routed message left over their limit. The router resets this.
         self.overflowed: set[PacedSubscriber] = set()
         # Subscribers that the program reads. Its own `publish` must not wait for them.
@@ -188,6 +218,14 @@ class FlowControl:
             return True
         self._record_progress(subscriber, congestion)
         return self._clock() - congestion.progressed_at < self._stall_timeout
+
+    def is_paused(self, subscriber: PacedSubscriber) -> bool:
+        """Return True if the client is not read because it waits for a slow subscriber."""
+        return subscriber.client_id in self._pauses
+
+    def is_held_up(self, subscriber: PacedSubscriber) -> bool:
+        """Return True if the client is not read for any other reason, such as a hook that is running."""
+        return subscriber.waits_for_broker and not self.is_paused(subscriber)
 
     def _record_progress(self, subscriber: PacedSubscriber, congestion: Congestion) -> None:
         if subscriber.completed_count != congestion.completed_count:
@@ -276,6 +314,27 @@ class FlowControl:
                 congestion.release(True)
                 self.offline[subscriber] = self.congested.pop(subscriber)
                 self.overflowed.discard(subscriber)
+        for pause in self._pauses.values():
+            self._check_pause(pause)
+
+    def _check_pause(self, pause: Pause) -> None:
+        """End a pause that may be part of a cycle through a hook or another node."""
+        awaited = [each for each in pause.awaited() if each in self.congested]
+        drained_bytes = sum(self.congested[each].drained_bytes for each in awaited)
+        # A subscriber that is paused too may drain rarely, and its own pause is checked.
+        if drained_bytes != pause.drained_bytes or all(map(self.is_paused, awaited)):
+            pause.drained_bytes = drained_bytes
+            pause.progressed_at = self._clock()
+        elif self._clock() - pause.progressed_at >= self._stall_timeout:
+            self._keep_reading(pause.session)
+
+    def _keep_reading(self, session: PacedSubscriber) -> None:
+        congestion = self.congested.get(session)
+        if congestion is None:  # no publisher waits for it, so it is in no cycle
+            return
+        congestion.must_be_read = True
+        if pause := self._pauses.get(session.client_id):
+            pause.end()
 
     def _check_for_stall(self, subscriber: PacedSubscriber, congestion: Congestion) -> None:
         self._record_progress(subscriber, congestion)
@@ -298,11 +357,18 @@ class FlowControl:
 
     def ceiling_bytes(self, subscriber: PacedSubscriber) -> int:
         """Return the backlog above which the publishers that cannot be made to wait are refused."""
-        level = int(RELAY_WITHHOLD_LEVEL * subscriber.limit_bytes)
+        return self._margin_start(subscriber) + CEILING_MARGIN_BYTES
+
+    def _relay_pause_bytes(self, subscriber: PacedSubscriber) -> int:
+        room_bytes = min(CEILING_MARGIN_BYTES // 2, self._budget.maximum // RELAY_BUDGET_DIVISOR)
+        return self._margin_start(subscriber) + room_bytes
+
+    def _margin_start(self, subscriber: PacedSubscriber) -> int:
+        level = _bytes_at(RELAY_WITHHOLD_LEVEL, subscriber)
         congestion = self.congested.get(subscriber)
         if congestion is not None:  # a shortage may have lowered the limit far below the backlog
             level = max(level, congestion.initial_bytes)
-        return level + CEILING_MARGIN_BYTES
+        return level
 
     # ---- called for publishers
 
@@ -316,6 +382,9 @@ class FlowControl:
         session = publisher.session
         if session in self._withheld and self._withheld[session][0] is publisher:
             self._release_acknowledgements(session)
+        pause = self._pauses.get(publisher.client_id)
+        if pause is not None and pause.publisher is publisher:
+            pause.end()
 
     def _release_acknowledgements(self, session: PacedSubscriber) -> None:
         for future in self._withheld[session][1]:
@@ -325,6 +394,9 @@ class FlowControl:
         if session is None:
             return False
         return session in self.congested or session.backlog_bytes > RELAY_LEVEL * session.limit_bytes
+
+    def _must_be_read(self, session: PacedSubscriber | None) -> bool:
+        return session in self.congested and self.congested[session].must_be_read
 
     def check_ceiling(self, publisher: PacedPublisher, subscriber: PacedSubscriber, message: Message) -> None:
         """Raise QuotaExceeded if the backlog is at its ceiling and the publisher could evade waiting."""
@@ -338,7 +410,7 @@ class FlowControl:
             return
         # A publisher without a session may be a single HTTP request.
         is_new = publisher.session is None or self._arrivals.get(publisher, 0) >= congestion.number
-        if is_new or self._is_relay(publisher.session):
+        if is_new or self._must_be_read(publisher.session):
             raise queue_full_error(subscriber.client_id, subscriber.describe_full_limit())
 
     def use_allowances(self, publisher: PacedPublisher, message: Message) -> None:
@@ -353,12 +425,12 @@ class FlowControl:
         """Return the future that the acknowledgement of the message just routed must wait for, if any."""
         session = publisher.session
         if session is None:
-            return self._wait_for(publisher, self.overflowed, WITHHOLD_LEVEL)
+            return self._wait_for(publisher, _find_excess(self.overflowed, WITHHOLD_LEVEL))
         congestion = self.congested.get(session)
         if congestion is not None and congestion.needs_acknowledgements:
             return None
         level = RELAY_WITHHOLD_LEVEL if self._is_relay(session) else WITHHOLD_LEVEL
-        futures = self._add_waiters(publisher, self.overflowed, level)
+        futures = list(self._add_waiters(publisher, _find_excess(self.overflowed, level)).values())
         if not futures:
             return None
         self._withheld[session] = (publisher, futures)
@@ -376,38 +448,96 @@ class FlowControl:
 
         Call this before `delay_acknowledgement`.
         """
-        if self._is_relay(publisher.session):
-            return None
-        if publisher in self._arrivals and publisher.session not in self._withheld:
+        session = publisher.session
+        if self._is_relay(session):
+            excess = {each: each.backlog_bytes - self._relay_pause_bytes(each) for each in self.overflowed}
+        elif publisher in self._arrivals and session not in self._withheld:
             return None  # it may leave after one message, and a paused connection would stay open
-        return self._wait_for(publisher, self.overflowed, PAUSE_LEVEL)
+        else:
+            excess = _find_excess(self.overflowed, PAUSE_LEVEL)
+        if session is None:
+            return self._wait_for(publisher, excess)
+        return self._pause(publisher, session, excess)
+
+    def _pause(
+        self, publisher: PacedPublisher, session: PacedSubscriber, excess: dict[PacedSubscriber, int]
+    ) -> asyncio.Future[Any] | None:
+        """Pause a client that is a subscriber too, unless that could deadlock."""
+        downstream = self._follow_pauses(each for each, size in excess.items() if size > 0)
+        if session.client_id in downstream:
+            self._keep_reading(session)
+            for client_id in downstream.keys() & self._pauses.keys():
+                self._keep_reading(self._pauses[client_id].session)
+        if not downstream or self._must_be_read(session):
+            return None
+        pause = Pause(publisher, session, self._add_waiters(publisher, excess), self._clock())
+        self._pauses[session.client_id] = pause
+        if any(map(self._may_run_program, downstream.values())):
+            self._release_program()
+        delay = asyncio.gather(*pause.futures.values())
+        delay.add_done_callback(lambda _: self._forget_pause(pause))
+        return delay
+
+    def _forget_pause(self, pause: Pause) -> None:
+        if self._pauses.get(pause.session.client_id) is pause:  # a later connection may have its own
+            del self._pauses[pause.session.client_id]
+
+    def _follow_pauses(self, subscribers: Iterable[PacedSubscriber]) -> dict[str, PacedSubscriber]:
+        """Return, by client ID, these subscribers and all for which they are paused, directly or not."""
+        reached: dict[str, PacedSubscriber] = {}
+        pending = list(subscribers)
+        while pending:
+            subscriber = pending.pop()
+            if subscriber.client_id not in reached:
+                reached[subscriber.client_id] = subscriber
+                if pause := self._pauses.get(subscriber.client_id):
+                    pending += pause.awaited()
+        return reached
 
     def delay_program(self, publisher: PacedPublisher) -> asyncio.Future[Any] | None:
         """Return the future that `Broker.publish` must wait for after routing, if any."""
-        # The caller may be a hook that runs in a subscriber's own read loop.
-        readable = {each for each in self.overflowed - self.program_backlogs if not each.waits_for_broker}
-        return self._wait_for(publisher, readable, WITHHOLD_LEVEL)
+        independent = [each for each in self.overflowed if not self._may_wait_for_program(each)]
+        if self._program_check is None and any(map(self.is_paused, independent)):
+            # If the caller is a hook, its client counts as held up only once that hook has suspended.
+            loop = asyncio.get_running_loop()
+            self._program_check = loop.call_later(HOOK_SUSPENSION_SECONDS, self._release_program)
+        return self._wait_for(publisher, _find_excess(independent, WITHHOLD_LEVEL))
+
+    def _may_run_program(self, subscriber: PacedSubscriber) -> bool:
+        """Return True if the program reads this subscriber, or a hook may be running in its read loop."""
+        return subscriber in self.program_backlogs or self.is_held_up(subscriber)
+
+    def _may_wait_for_program(self, subscriber: PacedSubscriber) -> bool:
+        return any(map(self._may_run_program, self._follow_pauses([subscriber]).values()))
+
+    def _release_program(self) -> None:
+        """End the program's waits for the clients that may now be waiting for the program."""
+        self._program_check = None
+        for subscriber, congestion in self.congested.items():
+            if self.is_paused(subscriber) and self._may_wait_for_program(subscriber):
+                for _, _, future, publisher_id in congestion.waiters:
+                    if publisher_id == PROGRAM_NAME:
+                        resolve(future)
 
     def _wait_for(
-        self, publisher: PacedPublisher, subscribers: set[PacedSubscriber], level: float
+        self, publisher: PacedPublisher, excess: dict[PacedSubscriber, int]
     ) -> asyncio.Future[Any] | None:
-        futures = self._add_waiters(publisher, subscribers, level)
-        return asyncio.gather(*futures) if futures else None
+        futures = self._add_waiters(publisher, excess)
+        return asyncio.gather(*futures.values()) if futures else None
 
     def _add_waiters(
-        self, publisher: PacedPublisher, subscribers: set[PacedSubscriber], level: float
-    ) -> list[asyncio.Future[None]]:
+        self, publisher: PacedPublisher, excess: dict[PacedSubscriber, int]
+    ) -> dict[PacedSubscriber, asyncio.Future[None]]:
         """Wait for the present excess only, so that later publishers cannot starve this one."""
-        futures: list[asyncio.Future[None]] = []
+        futures: dict[PacedSubscriber, asyncio.Future[None]] = {}
         name = publisher.client_id or PROGRAM_NAME
-        for subscriber in subscribers:
-            excess = subscriber.backlog_bytes - int(level * subscriber.limit_bytes)
-            if excess > 0:
+        for subscriber, excess_bytes in excess.items():
+            if excess_bytes > 0:
                 congestion = self.congested[subscriber]
                 future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                waiter = (congestion.drained_bytes + excess, id(future), future, name)
+                waiter = (congestion.drained_bytes + excess_bytes, id(future), future, name)
                 heapq.heappush(congestion.waiters, waiter)
-                futures.append(future)
+                futures[subscriber] = future
                 self._report_slowdown(name, subscriber)
         return futures
 
@@ -440,6 +570,15 @@ class FlowControl:
         """Let every waiting publisher continue, because the broker is stopping."""
         for congestion in self.congested.values():
             congestion.release(True)
+
+
+def _bytes_at(level: float, subscriber: PacedSubscriber) -> int:
+    return int(level * subscriber.limit_bytes)
+
+
+def _find_excess(subscribers: Iterable[PacedSubscriber], level: float) -> dict[PacedSubscriber, int]:
+    """Return by how many bytes each backlog exceeds the level. The number is negative below it."""
+    return {each: each.backlog_bytes - _bytes_at(level, each) for each in subscribers}
 
 
 def queue_full_error(client_id: str, setting: str) -> QuotaExceeded:

@@ -30,6 +30,8 @@ def check_deadlines(client: Client, limits: Limits, now: float) -> None:
     if client.memory_is_low and not (session and session.message_bytes):  # only QoS 0 waits, if anything
         timeout = min(timeout, LOW_MEMORY_TIMEOUT_SECONDS)
     output = client.output
+    if output.blocked and session and session.backlog_bytes and session.context.flow.is_paused(session):
+        output.backpressure.blocked_since = now  # a stage may be unable to read until its write returns
     if output.blocked and output.is_stalled(now, timeout, session.completed_count if session else 0):
         setting = "limits.send_timeout" if timeout == limits.send_timeout else "capacity.maximum_bytes"
         client.abort(MqttError(f"send timed out after {timeout:g} s: the client is not reading ({setting})"))
