@@ -51,7 +51,7 @@ ORDER: Final = {
     ),
     Action.LARGE_PACKET: (Level.FULL, "Packets above 64 KiB get 0x97."),
     Action.ROUTE_CLUSTER_LOG: (
-        Level.FULL,
+        Level.CRITICAL,  # leaves room for the subscriptions and answers of those subscribers
         "A cluster's node leaves messages in the log for its subscribers.",
     ),
 }
