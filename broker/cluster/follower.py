@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 
 from broker.cluster.connection import Stored
 from broker.cluster.streams import Bounds, Stream
@@ -19,6 +20,9 @@ class Follower:
     """Takes the copies that NATS republishes, and reads the missing ones from the stream.
 
     Set *replaces_records* if a new record deletes the previous one of its subject.
+
+    A wait with *is_reply* delays a reply to a client. It also ends while *apply* is `waiting_for_clients`,
+    because a client may do nothing until it has its reply.
     """
 
     def __init__(
@@ -41,8 +45,11 @@ class Follower:
         self._complete_from = 0  # below this sequence, a replaced record may be missing without its successor
         self._reached = 0
         self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []  # a heap
+        self._replies: list[tuple[int, int, asyncio.Future[None]]] = []  # the same, with `is_reply`
+        self._waits_for_clients = False
+        self.replied_ahead = 0  # the highest sequence for which a reply has not waited
         self._waker: asyncio.Future[None] | None = None
-        self._next_question: asyncio.Future[None] | None = None
+        self._next_questions: dict[bool, asyncio.Future[None]] = {}  # by `is_reply`
         self._is_asking = False
 
     def start(self, after: int) -> None:
@@ -62,15 +69,33 @@ class Follower:
 
     # ---- waiting
 
-    def notify_at(self, sequence: int, future: asyncio.Future[None]) -> None:
+    def notify_at(self, sequence: int, future: asyncio.Future[None], *, is_reply: bool = False) -> None:
         """Resolve *future* when the record with this sequence, which must exist, has been applied."""
         if sequence <= self._reached:
             resolve(future)
             return
-        heapq.heappush(self._waiters, (sequence, id(future), future))
+        heapq.heappush(self._replies if is_reply else self._waiters, (sequence, id(future), future))
+        if self._waits_for_clients:
+            self._release_replies()
         if self.newest <= self.sequence:
             resolve(self._waker)
         self.newest = max(self.newest, sequence)
+
+    @contextmanager
+    def waiting_for_clients(self) -> Iterator[None]:
+        """Let no reply wait for records during this block."""
+        self._waits_for_clients = True
+        self._release_replies()
+        try:
+            yield
+        finally:
+            self._waits_for_clients = False
+
+    def _release_replies(self) -> None:
+        while self._replies:
+            sequence, _, future = heapq.heappop(self._replies)
+            self.replied_ahead = max(self.replied_ahead, sequence)
+            resolve(future)
 
     async def reach(self, sequence: int) -> None:
         future = self._lease.future()
@@ -78,21 +103,22 @@ class Follower:
             self.notify_at(sequence, future)
         await future
 
-    async def catch_up(self) -> None:
+    async def catch_up(self, *, is_reply: bool = False) -> None:
         """Wait for all records that were stored before this call. Concurrent callers share a request."""
         self._lease.check(self._lease.node_id)
-        if self._next_question is None:
-            self._next_question = self._lease.future()
+        if is_reply not in self._next_questions:
+            self._next_questions[is_reply] = self._lease.future()
         if not self._is_asking:
             self._is_asking = True
             self._lease.spawn(self._ask(), is_vital=True)
-        await asyncio.shield(self._next_question)
+        await asyncio.shield(self._next_questions[is_reply])
 
     async def _ask(self) -> None:
-        while (question := self._next_question) is not None:
-            self._next_question = None
+        while questions := self._next_questions:
+            self._next_questions = {}
             self.bounds = await self._stream.wait_for_bounds(max(self.sequence, self.newest))
-            self.notify_at(self.bounds.last, question)
+            for is_reply, question in questions.items():
+                self.notify_at(self.bounds.last, question, is_reply=is_reply)
         self._is_asking = False
 
     # ---- following
@@ -138,8 +164,9 @@ class Follower:
     def _release_waiters(self) -> None:
         if self.sequence >= self._complete_from:
             self._reached = self.sequence
-            while self._waiters and self._waiters[0][0] <= self.sequence:
-                resolve(heapq.heappop(self._waiters)[2])
+            for waiters in (self._waiters, self._replies):
+                while waiters and waiters[0][0] <= self.sequence:
+                    resolve(heapq.heappop(waiters)[2])
 
     def _pop(self, sequence: int) -> Stored:
         stored = self._buffer.pop(sequence)

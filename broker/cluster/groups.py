@@ -131,6 +131,7 @@ class Groups:
         self._passed_on: asyncio.Future[None] | None = None  # for the latest message to change its member
         self._next_sync: asyncio.Future[None] | None = None  # for the changes in `_changed`
         self._last_sync: asyncio.Future[None] | None = None
+        self._last_known: asyncio.Future[None] | None = None  # the first step of `_last_sync`
         self._moving: dict[str, asyncio.TimerHandle] = {}  # by ClientID
         self.is_stopping = False  # all sessions are moving
         self._is_writing = False
@@ -209,6 +210,11 @@ class Groups:
         if self._last_sync is not None:
             await asyncio.shield(self._last_sync)
 
+    async def wait_until_known(self) -> None:
+        """Like `settle`, but do not wait for the routing of the messages of members that have left."""
+        if self._last_known is not None:
+            await asyncio.shield(self._last_known)
+
     def _update_session(self, session: Session) -> None:
         if self._local:
             for topic_filter in session.subscriptions:
@@ -237,6 +243,7 @@ class Groups:
         self._write(key)
         if self._next_sync is None:
             self._next_sync = self._last_sync = self._lease.future()
+            self._last_known = self._lease.future()
         return self._next_sync
 
     def _write(self, key: Key) -> None:
@@ -250,12 +257,13 @@ class Groups:
             keys = list(self._changed)
             self._changed.clear()
             synced, self._next_sync = self._next_sync, None
+            known = self._last_known
             recorded, self._next_recorded = self._next_recorded, None
             for start in range(0, len(keys), PARALLEL_WRITES):
                 await asyncio.gather(*map(self._write_record, keys[start : start + PARALLEL_WRITES]))
             resolve(recorded)
             if synced is not None:
-                self._lease.spawn(self._finish_changes(keys, synced), is_vital=True)
+                self._lease.spawn(self._finish_changes(keys, known, synced), is_vital=True)
             await sleep(WRITE_INTERVAL_SECONDS)
         self._is_writing = False
 
@@ -278,8 +286,11 @@ class Groups:
     def _is_other_live_node(self, node_id: str) -> bool:
         return node_id != self._lease.node_id and self._nodes.is_live(node_id)
 
-    async def _finish_changes(self, keys: list[Key], synced: asyncio.Future[None]) -> None:
+    async def _finish_changes(
+        self, keys: list[Key], known: asyncio.Future[None] | None, synced: asyncio.Future[None]
+    ) -> None:
         await self._sync()
+        resolve(known)
         if self._leaving:
             await self._log.catch_up()
             await self._log.flush()

@@ -11,6 +11,7 @@ from itertools import takewhile
 from broker.cluster.batch_format import EMPTY_BATCH, PLAIN, kept_entries, read_index
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import Stored
+from broker.cluster.early_subscriptions import EarlySubscriptions
 from broker.cluster.entries import FLAGS_OFFSET, INDEX_BITS, Addressee, Codec, Entry, end_of
 from broker.cluster.errors import ClusterError, Fenced
 from broker.cluster.follower import RECORD_OVERHEAD_BYTES, Follower
@@ -65,6 +66,7 @@ class Sequencer:
         self.follower = Follower(stream, self._apply)
         self.retained = RetainedMessages(core)
         self.late_wills = LateWills(self._lease, self._flush_and_catch_up)
+        self.early_subscriptions = EarlySubscriptions(core, self._lease, self.follower)
         log_bytes = core.config.cluster.log_bytes
         self.trimmer = Trimmer(stream, log_bytes, self.follower, members, self.retained, snapshots)
         self.sieve = Sieve(lambda key: False)
@@ -82,6 +84,7 @@ class Sequencer:
         self.follower.reset()
         self.retained.reset()
         self.late_wills.reset()
+        self.early_subscriptions.reset()
         self.trimmer.reset()
         self._routing = asyncio.Lock()
 
@@ -109,9 +112,12 @@ class Sequencer:
                     self._congestion.report_lag()
                 await asyncio.wait([caught_up], timeout=0.1)
 
-    async def catch_up(self) -> None:
-        """Wait until everything that was stored before this call has been routed."""
-        await self.follower.catch_up()
+    async def catch_up(self, *, is_reply: bool = False) -> None:
+        """Wait until everything that was stored before this call has been routed.
+
+        Set *is_reply* if a client waits for this. The wait then also ends when routing waits for memory.
+        """
+        await self.follower.catch_up(is_reply=is_reply)
 
     async def _flush_and_catch_up(self) -> None:
         await self.flush()
@@ -134,7 +140,7 @@ class Sequencer:
     def add(
         self, entry: bytes, message: Message, members: tuple[Addressee, ...] = (), append_id: str = ""
     ) -> Batch:
-        """Queue an entry. The hold of its batch ends when that is stored and has been routed on this node."""
+        """Queue an entry. Its batch's hold ends once that is stored, and routed here if there is memory."""
         batch = self.outbox.add(entry, message, members, append_id)
         if batch.hold is None:
             batch.hold = Hold(self._lease.future())
@@ -142,9 +148,6 @@ class Sequencer:
 
     def retain(self, batch: Batch, topic_name: str, entry: bytes) -> None:
         """Store the message of an entry with the flag KEEP on this node, ahead of its *batch*."""
-        if not batch.retained:
-            assert batch.hold is not None and batch.hold.acknowledgement is not None
-            batch.hold.acknowledgement.add_done_callback(lambda _: self.retained.settle(batch.retained))
         batch.retained.append((topic_name, entry))
         self.retained.put_own(topic_name, entry, (self.applied >> INDEX_BITS) + 1)
 
@@ -171,8 +174,12 @@ class Sequencer:
             sequence = max(sequence, *await asyncio.gather(*writes))
         self.appends += 1
         self.append_seconds += (monotonic() - started_at - self.append_seconds) / min(self.appends, 16)
+        if batch.retained:
+            applied = self._lease.future()
+            applied.add_done_callback(lambda _: self.retained.settle(batch.retained))
+            self.follower.notify_at(sequence, applied)
         if batch.hold is not None and batch.hold.acknowledgement is not None:
-            self.follower.notify_at(sequence, batch.hold.acknowledgement)
+            self.follower.notify_at(sequence, batch.hold.acknowledgement, is_reply=True)
 
     # ---- routing
 
@@ -225,12 +232,14 @@ class Sequencer:
                 router.route(message, to_groups=False)
                 if overflowed:
                     self._congestion.note_overflow(message)
+            elif self.early_subscriptions.sessions:
+                self.early_subscriptions.offer(message, data[start + offsets[number] + FLAGS_OFFSET])
             for addressee in members:
                 self.deliver_to_member(addressee, message, position, is_direct)
             if sequence:
                 self.applied = position
-                if budget.used >= budget.maximum:
-                    await self._congestion.wait_for_memory()
+                if budget.used >= budget.pressure_from and self._congestion.must_wait_for_memory():
+                    await self._wait_for_memory()
                 while self.must_wait():
                     await sleep(TIME_SLICE_SECONDS)
             if monotonic() > yield_at:
@@ -240,6 +249,12 @@ class Sequencer:
                 generation = None
                 numbers = iter(range(number + 1, len(index.topics)))
         self._slice_seconds = yield_at - monotonic()
+
+    async def _wait_for_memory(self) -> None:
+        """Leave messages in the log until the subscribers have acknowledged earlier ones."""
+        with self.follower.waiting_for_clients():
+            while self._congestion.must_wait_for_memory():
+                await sleep(TIME_SLICE_SECONDS)
 
     async def _yield(self, node_id: str) -> float:
         """Let other tasks run, and return the end of the next time slice."""

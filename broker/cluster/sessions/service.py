@@ -175,15 +175,16 @@ class ClusterSessions(Service, SessionDirectory):
     async def route_earlier_messages(self) -> None:
         await sleep(0)  # makes the caller create a task, which timeouts need
         await self._node.log.flush()
-        await self._node.log.catch_up()
+        await self._node.log.catch_up(is_reply=True)
 
     async def before_subscribe(self, session: Session, is_shared: bool) -> None:
         await self.route_earlier_messages()
+        self._node.log.early_subscriptions.expect(session)
         if is_shared:  # other members get its messages if this node dies, even if it is not kept
             session.state_recorder = session.recorder
 
     def refresh_retained(self) -> asyncio.Future[None]:
-        task = self._node.spawn(self._node.log.catch_up())
+        task = self._node.spawn(self._node.log.catch_up(is_reply=True))
         self._writer.batches.add(task)
         return task
 
@@ -198,7 +199,7 @@ class ClusterSessions(Service, SessionDirectory):
 
         async def announce() -> None:
             if is_shared:
-                await self._node.groups.settle()
+                await self._node.groups.wait_until_known()
             for known in filter(None, (streams_known, events_known)):
                 await asyncio.shield(known)
 
