@@ -161,6 +161,7 @@ class QueueService(Service):
         await self.logs.enforce_retention()  # messages have aged while the broker was down
         await self.handler_queues.load()
         await self.waiting_jobs.update()
+        self._sink.waiting_events.load()
         for prefix in sorted({QUEUE, STREAM}.difference(self._prefixes)):
             logger.info("%s topics are ordinary topics, because protocol.dollar_topics lists them", prefix)
 
@@ -184,10 +185,11 @@ class QueueService(Service):
 
     # ---- periodic work
 
-    def sweep(self, now: float) -> Iterator[Coroutine[Any, Any, None]]:
+    def sweep(self, now: float) -> Iterator[Coroutine[Any, Any, None] | None]:
         self.membership.sweep(now)
         self._provider.idle_workers.sweep(now)
         yield from self.handler_queues.sweep(now)
+        yield from self._sink.waiting_events.sweep()
         if self._delays is None and self.logs.under(DELAYS):
             from broker.queues.delays import Delays
 
