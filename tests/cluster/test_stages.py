@@ -102,7 +102,7 @@ def test_retained_values_end_right_after_early_replies(nodes):
 def test_cycle_across_nodes_ends_after_the_stall_timeout(cluster, monkeypatch):
     monkeypatch.setattr(flow_control, "CEILING_MARGIN_BYTES", 400_000)
     cluster.settings["limits.maximum_queued_bytes"] = 100_000
-    cluster.settings |= {"limits.stall_timeout": 3, "capacity.sweep_interval": 0.1}
+    cluster.settings |= {"limits.stall_timeout": 5, "capacity.sweep_interval": 0.1}
     nodes = {name: cluster.node() for name in "ab"}
     clients = {name: node.connect(name, receive_maximum=1) for name, node in nodes.items()}
     for name, client in clients.items():
@@ -113,7 +113,8 @@ def test_cycle_across_nodes_ends_after_the_stall_timeout(cluster, monkeypatch):
         wait_until(lambda node=node: len(node.broker._core.cluster.distributor._congestion.reported) == 2)
     for client, target in zip(clients.values(), "ba", strict=True):
         client.expect("PUBLISH")
-        client.send(wire.publish(target, bytes(100_000), qos=1, packet_id=1))
+        for number in (1, 2):  # the second takes the queue past the level at which a relay is paused
+            client.send(wire.publish(target, bytes(300_000), qos=1, packet_id=number))
     for client in clients.values():
         client.send(wire.subscribe(2, ("extra", 0)))
     for client in clients.values():

@@ -107,8 +107,10 @@ async def test_stage_waits_before_a_small_memory_budget_is_spent(monkeypatch):
     monkeypatch.setattr(flow_control, "CEILING_MARGIN_BYTES", 32 << 20)
     async with make_broker(maximum_bytes=1_000_000) as broker:
         sink = await Client(broker).start("sink", "out")
-        _stage = await start_stage(broker, "in", "out")
-        _source = await start_source(broker, "in")
+        stage = await Client(broker, Version.MQTT_3_1_1).start("stage", "in")
+        await broker.publish("in", bytes(150_000), qos=1)  # which it acknowledges after all the parts
+        for payload in MESSAGES:
+            stage.send("out", payload)
         assert await read_slowly(broker, sink, 250) == MESSAGES
 
 
