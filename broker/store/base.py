@@ -213,6 +213,9 @@ class DurableStore(Protocol):
     def write(self, batch: Batch) -> None:
         """Commit *batch* atomically at its fsync level. Raise StoreError if that is not confirmed."""
 
+    def measure_now(self) -> None:
+        """Bring `disk` up to date."""
+
     def maintain(self, is_idle: bool) -> float:
         """Do a short step of upkeep if one is due. Return the seconds after which to call again if idle."""
 

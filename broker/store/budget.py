@@ -279,11 +279,7 @@ class Shortage:
     def check_room(self, size: int, on_disk: bool) -> None:
         """Raise QuotaExceeded unless *size* more bytes of stored data fit."""
         if size > self.room(on_disk):
-            raise self.limit_error(on_disk)
-
-    def limit_error(self, on_disk: bool) -> QuotaExceeded:
-        """Return the error to raise when stored data does not fit."""
-        if on_disk and self.disk is not None:
-            reason = "the disk is nearly full"
-            return QuotaExceeded(f"{reason} (store.path)", reason_string=reason)
-        return self._budget.limit_error()
+            if on_disk and self.disk is not None:
+                reason = "the disk is nearly full"
+                raise QuotaExceeded(f"{reason} (store.path)", reason_string=reason)
+            raise self._budget.limit_error()

@@ -207,6 +207,11 @@ class Journal:
     async def write_postponed(self) -> None:
         """Call this before `stop`. The messages that the disk does not take are reported as lost."""
         self.is_stopping = True
+        if self.ready and self.postponed.count and not self.is_stalled:  # the trouble may have just ended
+            with contextlib.suppress(StoreUnavailable, TimeoutError):
+                async with asyncio.timeout(STOP_TIMEOUT_SECONDS):
+                    await self.query(lambda store: store.measure_now())
+                    await self.wait_committed(self.pending_batch)
         await self.catch_up()
         if self.postponed.count:
             log.error("%s, and are lost because the disk does not take them", self.postponed.describe())

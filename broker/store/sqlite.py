@@ -430,6 +430,10 @@ class SqliteStore:
 
     # ---- upkeep
 
+    def measure_now(self) -> None:
+        self._measure_at = 0.0
+        self.maintain(is_idle=False)
+
     def maintain(self, is_idle: bool) -> float:
         """See DurableStore."""
         now = time.monotonic()

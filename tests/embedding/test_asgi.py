@@ -166,6 +166,7 @@ async def test_subscriber_that_stops_reading_is_limited_and_dropped():
         websocket.transport.pause_reading()
         for _ in range(1000):
             await broker.publish("a", bytes(65536))
+            clock.now += 0.02
         assert broker.stats.dropped["outbound_full"] > 500
         assert broker._core.budget.used < 2 * broker.config.limits.maximum_outbound_bytes
         while broker.clients:

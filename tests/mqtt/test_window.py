@@ -164,7 +164,9 @@ def test_orderly_connection_ends_the_advice(start):  # noqa: F811
 
 
 def test_reports_name_the_limit_at_which_a_default_window_stops_growing(start, caplog):  # noqa: F811
-    site = start(f"{SETTING}=2", f"{OUTBOUND}=30", "limits.maximum_queued_messages=3")
+    site = start(
+        f"{SETTING}=2", f"{OUTBOUND}=30", "limits.maximum_queued_messages=3", "limits.drop_beyond_count=true"
+    )
     site.connect("c", "a")
     site.publish_all("a" * 32, qos=1)
     assert f"{SETTING} = 2" in explain(site)

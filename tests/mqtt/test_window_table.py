@@ -158,7 +158,9 @@ async def measure(client, traffic, column, fast_lane):
         "capacity.sweep_interval=0",
         f"capacity.fast_lane={fast_lane}",
     ]
-    sets += ["limits.maximum_queued_messages=1000"] if "count" in column else []
+    sets += (
+        ["limits.maximum_queued_messages=1000", "limits.drop_beyond_count=true"] if "count" in column else []
+    )
     waiting, each_tick, ticks = TRAFFIC[traffic]
     subscribers = [Subscriber(f"c{index}", each) for index, each in enumerate(CLIENTS[client])]
     clock = Clock(0.0)

@@ -71,6 +71,9 @@ class FakeStore:
         self.noted = batch.clock or self.noted
         self.batches.append(batch)
 
+    def measure_now(self) -> None:
+        pass
+
     def maintain(self, is_idle: bool) -> float:
         return 60.0
 

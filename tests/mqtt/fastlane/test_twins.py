@@ -259,6 +259,7 @@ def talk_at_length(
         "outbound_receive_maximum": choice((5, 10_000, 10_000)),
         "receive_maximum": choice((20, 65_535, 65_535)),
         "maximum_queued_messages": choice((10, 1000)),
+        "drop_beyond_count": True,  # a run's cost is an estimate, so a wait may begin one message later
         "queue_qos_0": chances.one_in(2),
         "maximum_topic_levels": choice((2, 128, 128)),
     }

@@ -56,15 +56,16 @@ def test_unknown_client_and_near_misses(site):
         assert hint in explain(site, topic)[1]["no_matching_filter"]
 
 
-def test_slow_client_then_full_queue(start):
-    site = start("limits.maximum_queued_messages=2")
+@pytest.mark.parametrize(("drops", "expected"), [("false", "later"), ("true", "no")])
+def test_slow_client_then_full_queue(start, drops, expected):
+    site = start("limits.maximum_queued_messages=2", f"limits.drop_beyond_count={drops}")
     site.connect("c", "a", receive_maximum=1)
     site.publish_all("aa", qos=1)
     verdict, findings = explain(site, "a")
     assert verdict == "later" and "1 message unacknowledged and 1 queued" in findings["slow_client"]
     site.publish("a", qos=1)
     verdict, findings = explain(site, "a")
-    assert verdict == "no" and "limits.maximum_queued_messages = 2" in findings["queue_full"]
+    assert verdict == expected and "limits.maximum_queued_messages = 2" in findings["queue_full"]
 
 
 def test_earlier_drops_are_reported(site):

@@ -10,7 +10,7 @@ A cell publishes until its publisher has to wait, stops the broker, and starts i
 """
 
 import asyncio
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 import pytest
@@ -19,7 +19,7 @@ from broker import BrokerError
 from broker.config import Store
 from broker.packet import packets as mqtt
 from tests.support.broker_scenes import config
-from tests.support.durable import Machine, committed
+from tests.support.durable import Machine, broken_disk, committed, failed
 from tests.support.fake_volume import MIB, FakeVolume
 from tests.support.peer import run_async, settle
 
@@ -181,3 +181,24 @@ async def test_room(tmp_path, monkeypatch, queue_full, on_failure, row, shortage
                 await cell.connect_reader()
             await cell.collect(lost)
         assert (" ".join(sorted(cell.words)) or "keep") == expected
+
+
+@pytest.mark.parametrize("trouble", ["full", "failing"])
+@run_async
+async def test_stop_just_after_the_trouble_loses_nothing(tmp_path, monkeypatch, trouble):
+    volume = FakeVolume(monkeypatch)
+    async with Machine(tmp_path, replace(config(), store=Store(on_failure="memory"))) as machine:
+        cell = Cell(machine, "offline")
+        await cell.prepare()
+        with ExitStack() as stack:
+            if trouble == "full":
+                await volume.resize(machine, 0)
+            else:
+                stack.enter_context(broken_disk(machine.broker, full=False))
+                await machine.broker.publish("other", "x", retain=True)
+                await failed(machine.broker)
+            await cell.publish_all()
+        volume.free_bytes = None
+        await machine.stop()
+        await cell.connect_reader()
+        await cell.collect(0)

@@ -77,8 +77,15 @@ def test_stop_writes_what_a_connected_reader_has_not_acknowledged(scene: Scene, 
     assert scene.holder(len(taken)) == taken
 
 
-def test_stop_that_loses_an_offline_backlog_fails(scene: Scene) -> None:
+@pytest.mark.parametrize("is_freed", [False, True])
+def test_stop_writes_an_offline_backlog_or_fails(scene: Scene, volume: Volume, is_freed: bool) -> None:
     scene.session("holder", "t", qos=1)
     sender = Sender(scene.client("sender"), "t", 4000)
     assert [sender.send() for _ in range(COUNT)] == [0] * COUNT
-    assert scene.broker.stop() == 1
+    if not is_freed:
+        assert scene.broker.stop() == 1
+        return
+    volume.free()
+    assert scene.broker.stop() == 0
+    scene.start()
+    assert scene.holder(COUNT) == sender.taken
