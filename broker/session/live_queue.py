@@ -17,7 +17,7 @@ from broker.session.context import NEVER, SessionContext
 from broker.session.delivery import Delivery
 from broker.store.order import Action
 
-BURST_FACTOR: Final = 16  # times `limits.maximum_outbound_bytes`
+BURST_FACTOR: Final = 8  # times `limits.maximum_outbound_bytes`
 BEHIND_DIVISOR: Final = 4  # of the same
 BURST_SECONDS: Final = 15.0  # less than `limits.stall_timeout`, because the backlog may wait that long
 
@@ -34,7 +34,7 @@ class LiveQueue:
         self.must_yield = False  # it has filled the socket, so the backlog goes first next time
         self._cost = 0
         self._behind_at = NEVER  # when the burst will have lasted too long
-        self._dropped_at = -NEVER
+        self._dropped_at = -NEVER  # while it was behind
 
     @property
     def is_idle(self) -> bool:
@@ -81,7 +81,8 @@ class LiveQueue:
             limit_bytes = context.maximum_outbound_bytes * BURST_FACTOR
         most = context.maximum_outbound_packets
         while len(self.entries) > 1 and (self._cost > limit_bytes or 0 < most < len(self.entries)):
-            self._dropped_at = now
+            if is_behind:
+                self._dropped_at = now
             self._drop_oldest("outbound_full")
 
     def drop_all(self) -> None:

@@ -90,3 +90,11 @@ def slow_reader(server: Server, count: int = 64) -> Raw:
 
     server.run(fill())
     return client
+
+
+def catch_up(client: Raw, count: int = 64) -> list[int]:
+    """The numbers that a `slow_reader` gets. The last is never dropped."""
+    found: list[int] = []
+    while found[-1:] != [count - 1]:
+        found.append(int((client.expect("PUBLISH").payload or b"")[:4]))
+    return found

@@ -8,7 +8,7 @@ from tests.conformance import wire
 from tests.conformance.client import TIMEOUT, Raw
 from tests.conformance.codes import QUOTA_EXCEEDED
 from tests.conformance.conftest import Serve
-from tests.conformance.deliveries import BIG, identifier, numbers, publish_numbers, slow_reader
+from tests.conformance.deliveries import BIG, catch_up, identifier, numbers, publish_numbers, slow_reader
 from tests.conformance.hooks import Dropped, Policy
 from tests.conformance.marks import both_qos
 from tests.conformance.server import Server
@@ -198,8 +198,8 @@ def test_b11__qos_0_to_a_slow_socket(serve: Serve) -> None:
     for n in range(20):
         publisher.publish("small", f"{n}", 1, reason=0)
     quick.expect_messages(*numbers(*range(20)))
-    found = [int((packet.payload or b"")[:4]) for packet in client.drain() + client.drain()]
-    assert found == sorted(set(found)) and (found[0], found[-1]) == (0, 63) and len(found) < 64
+    found = catch_up(client)
+    assert found == sorted(set(found)) and found[0] == 0 and len(found) < 64
     assert dropped.events == [("slow", "outbound_full")] * (64 - len(found))
     server.run(server.broker.publish("big", b"at last"))
     client.expect("PUBLISH", payload="at last")
@@ -211,8 +211,8 @@ def test_b11__qos_1_waits_for_a_slow_socket(serve: Serve) -> None:
     server = serve(maximum_outbound_bytes=BIG)
     client = slow_reader(server)
     publish_numbers(server, 300)
-    found = client.drain() + client.drain()
-    mine = [packet for packet in found if packet.topic_name == "t"]
+    catch_up(client)
+    mine = client.drain()
     for packet in mine:
         client.ack(packet)
     mine += client.drain()

@@ -11,7 +11,7 @@ import pytest
 from tests.conformance import wire
 from tests.conformance.codes import QUOTA_EXCEEDED, TOO_LARGE
 from tests.conformance.conftest import Serve
-from tests.conformance.deliveries import BIG, slow_reader
+from tests.conformance.deliveries import BIG, catch_up, slow_reader
 from tests.conformance.hooks import Dropped, Policy
 from tests.conformance.server import Server
 from tests.conformance.sessions import offline, resume
@@ -191,7 +191,7 @@ def test_b32__write_buffer(serve: Serve) -> None:
         client = slow_reader(server)
         assert ("slow", "outbound_full") in dropped.events
         assert int(server.sys_value("dropped/outbound_full")) == len(dropped.events)
-        assert len(client.drain() + client.drain()) + len(dropped.events) == 64
+        assert len(catch_up(client)) + len(dropped.events) == 64
 
 
 @pytest.mark.parametrize("version", [4, 5])

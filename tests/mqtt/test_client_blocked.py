@@ -94,7 +94,7 @@ async def test_stalled_subscriber_loses_only_qos_0_and_affects_no_other_client()
         assert client.optional.dropped == Counter(outbound_full=broker.stats.dropped["outbound_full"])
         assert 0 < broker.stats.dropped["outbound_full"] < 700
         waiting = 700 * (len(payload) + 8 + OBJECT_OVERHEAD_BYTES)
-        assert largest < 17 * 40_000 + waiting + 10_000, "QoS 1 once, the socket, and a burst of QoS 0"
+        assert largest < 9 * 40_000 + waiting + 10_000, "QoS 1 once, the socket, and a burst of QoS 0"
 
         topics, qos_0 = [], 0
         while len(topics) < 700:

@@ -10,6 +10,7 @@ from tests.support.peer import Peer, memory_broker, run_async
 from tests.support.waiting import until
 
 V4, V5 = Version.MQTT_3_1_1, Version.MQTT_5
+CLOSED = None
 
 
 def connect(client_id, version):
@@ -47,13 +48,20 @@ async def test_request_in_a_failed_commit_is_closed_and_the_log_names_the_store(
     assert "the store could not save its changes" in line and "broker.db" in line
 
 
-@pytest.mark.parametrize("kind", ["CONNECT", "SUBSCRIBE", "UNSUBSCRIBE"])
-@pytest.mark.parametrize(("is_full", "version"), [(True, V5), (False, V5), (True, V4), (False, V4)])
+@pytest.mark.parametrize(
+    ("kind", "codes"),
+    [
+        ("CONNECT", (0x97, 0x83, 3, CLOSED)),
+        ("SUBSCRIBE", (0x97, 0x83, 0x80, 0x80)),
+        ("UNSUBSCRIBE", (0x80, 0x83, CLOSED, CLOSED)),
+    ],
+)
+@pytest.mark.parametrize(
+    ("column", "is_full", "version"), [(0, True, V5), (1, False, V5), (2, True, V4), (3, False, V4)]
+)
 @pytest.mark.parametrize("queue_full", ["slow_publishers", "refuse"])
 @run_async
-async def test_request_after_a_failed_commit_is_served_from_memory(
-    queue_full, is_full, version, kind, tmp_path
-):
+async def test_request_after_a_failed_commit(queue_full, column, is_full, version, kind, codes, tmp_path):
     async with memory_broker(config(queue_full=queue_full), store=tmp_path / "broker.db") as broker:
         peer, request = await prepare(broker, kind, version)
         with broken_disk(broker, full=is_full):
@@ -61,4 +69,8 @@ async def test_request_after_a_failed_commit_is_served_from_memory(
             await failed(broker)
             peer.send(request)
             answer = await peer.recv()
-    assert (answer.reason_code if kind == "CONNECT" else max(answer.reason_codes, default=0)) == 0
+    if answer is None:
+        code = CLOSED
+    else:
+        code = answer.reason_code if kind == "CONNECT" else max(answer.reason_codes, default=0)
+    assert code == (codes[column] if queue_full == "refuse" else 0)

@@ -105,7 +105,7 @@ async def test_reader_that_stays_too_slow_gets_recent_messages_and_all_acknowled
         assert broker.stats.dropped == {"outbound_full": sent - len(numbers_on("live", packets))}
 
 
-@pytest.mark.parametrize(("maximum_bytes", "most_bytes"), [(1 << 30, 80 * MB), (64 << 20, 25 * MB)])
+@pytest.mark.parametrize(("maximum_bytes", "most_bytes"), [(1 << 30, 45 * MB), (64 << 20, 25 * MB)])
 @run_async
 async def test_reader_that_hangs_takes_limited_memory_until_it_leaves(maximum_bytes, most_bytes):
     async with memory_broker(Config(capacity=Capacity(maximum_bytes=maximum_bytes))) as broker:
@@ -116,6 +116,16 @@ async def test_reader_that_hangs_takes_limited_memory_until_it_leaves(maximum_by
         await settle(broker, "reader")
         assert broker._core.budget.used < MB
         await (await connect(broker, "reader", **SESSION)).expect_nothing()
+
+
+@run_async
+async def test_burst_that_is_too_large_loses_only_its_excess():
+    async with memory_broker() as broker:
+        reader = await connect(broker, "reader", "#")
+        await send_all(await connect(broker, "camera"), "picture", range(45), MB)
+        await broker.publish("end", qos=0)
+        numbers = numbers_on("picture", await read_until(reader, "end"))
+        assert numbers[-33:] == list(range(12, 45))
 
 
 @run_async

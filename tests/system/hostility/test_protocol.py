@@ -206,7 +206,8 @@ def test_qos_2_without_pubrel_from_mqtt_3_clients() -> None:
 
 def test_qos_2_to_subscribers_that_never_acknowledge() -> None:
     """Without PUBREC, and with PUBREC but without PUBCOMP: window, then queue, then drops with a reason."""
-    with scene(limits__maximum_queued_messages=100, limits__outbound_receive_maximum=1024) as s:
+    limits = {"limits__maximum_queued_messages": 100, "limits__drop_beyond_count": True}
+    with scene(limits__outbound_receive_maximum=1024, **limits) as s:
         mute, half = s.line().connect("mute"), s.line().connect("half")
         for line in (mute, half):
             line.subscribe(("t", 2))

@@ -20,9 +20,8 @@ BUDGET = 256 * MIB
 def test_subscriber_that_never_reads(version: int, qos: int, reason: str) -> None:
     """The subscriber costs what one client may cost, and no other client loses messages."""
     sent = 16_000  # 64 MB
-    with scene(
-        limits__send_timeout=1200, limits__stall_timeout=0.2, limits__maximum_queued_bytes=8 * MIB
-    ) as s:
+    limits = {"limits__maximum_queued_bytes": 8 * MIB, "limits__maximum_outbound_bytes": MIB}  # 8 MiB each
+    with scene(limits__send_timeout=1200, limits__stall_timeout=0.2, **limits) as s:
         reader = s.line(version, receive_buffer=SMALL).connect("reader")
         reader.subscribe(("flood", qos))
         flood(s.line().connect("publisher"), "flood", PAGE, sent, min(qos, 1))

@@ -30,6 +30,7 @@ from broker.packet.properties import PropertyBlocks
 from broker.packet.reader import SPARE
 from broker.packet.wire import TopicNames
 from broker.runtime.diagnostics import MAX_LINES_PER_INTERVAL
+from broker.session.flow_control import MAX_SLOWDOWNS
 from broker.session.inflight import MAX_SHARED_EMPTY_TABLES
 from broker.stats import MAX_CLIENTS, MAX_RECENT, Refusal
 from broker.store.sqlite import CHECKPOINT_PAGES
@@ -56,6 +57,8 @@ BOUNDED: dict[str, int] = {
     **dict.fromkeys(("Refusals.counts", "Refusals.last_at"), 20),  # causes
     "Refusals._recent": MAX_RECENT,
     "Refusals._recent[]": 2 * MAX_RECENT,  # a key is a pair
+    **dict.fromkeys(("FlowControl.slowdowns", "Slowdown", "all Slowdown"), MAX_SLOWDOWNS),
+    "FlowControl.slowdowns[]": 2 * MAX_SLOWDOWNS,
     "DeviceHistory._regulars": MAX_REGULAR,
     "DeviceHistory._regulars[]": DEVICE_FIELDS * MAX_REGULAR,
     "DeviceHistory._visitors": MAX_VISITORS,
