@@ -248,7 +248,7 @@ def build_core(
         maximum_outbound_packets=limits.maximum_outbound_packets,
         queue_full=limits.queue_full,
         drops_beyond_count=limits.drop_beyond_count,
-        may_spill=journal.has_store and not (limits.queue_full == "refuse" and journal.refuses_unstored),
+        may_spill=journal.has_store and not journal.is_strict,
         queue_qos_0=limits.queue_qos_0,
     )
     pager = None
@@ -376,7 +376,9 @@ def make_journal(config: Config, clock: Callable[[], float]) -> Journal:
 
         risks = Risks(not fsync_policy.syncs_always, config.store.delay_retained)
         store = SqliteStore(config.store.path, fsync_policy.lowest, f"pybroker {VERSION}", risks)
-    return Journal(store, fsync_policy, clock, refuses_unstored=config.store.on_failure == "refuse")
+    refuses = config.store.on_failure == "refuse"
+    is_strict = refuses and config.limits.queue_full == "refuse"
+    return Journal(store, fsync_policy, clock, refuses_unstored=refuses, is_strict=is_strict)
 
 
 async def open_store(core: Core) -> list[Session]:

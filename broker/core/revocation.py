@@ -191,9 +191,8 @@ def _remove_unreadable(core: Core, session: Session, recheck: Recheck) -> bool:
         return UNKNOWN_TOPIC if keeps_unknown and delivery.is_topic_unknown else delivery.published_topic
 
     try:
-        refused = _find_refused(
-            core, session, withdrawal.unsent_topics(session, topic_of) - {UNKNOWN_TOPIC}, recheck
-        )
+        topic_names = withdrawal.unsent_topics(session, topic_of) - {UNKNOWN_TOPIC}
+        refused = _find_refused(core, session, topic_names, recheck)
     except HookUnavailable as outage:
         session.ensure_optional().recheck |= recheck
         if recheck != Recheck.USER:

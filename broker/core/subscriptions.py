@@ -201,9 +201,8 @@ class Subscriptions:
             return False
         self._unlink(subscriber, topic_filter)
         if topic_filter.startswith("$share/"):
-            self._router.redistribute_shared(
-                subscriber, withdrawal.pop_queued_shared(subscriber, topic_filter)
-            )
+            queued = withdrawal.pop_queued_shared(subscriber, topic_filter)
+            self._router.redistribute_shared(subscriber, queued)
             withdrawal.move_shared_later(subscriber, [topic_filter])
         return True
 

@@ -204,11 +204,8 @@ async def _keep_session(core: MqttState, session: Session, closed_at: float) -> 
         set_will_due(session, will_deadline(session.will, closed_at, session.expires_at))
     session.save()
     core.sessions.schedule_deadlines(session)
-    sent = (
-        withdrawal.pop_unacknowledged_shared(session)
-        if core.config.protocol.shared_unacknowledged == "move"
-        else []
-    )
+    moves_sent = core.config.protocol.shared_unacknowledged == "move"
+    sent = withdrawal.pop_unacknowledged_shared(session) if moves_sent else []
     if sent or not _is_only_member(core, session):
         core.router.redistribute_shared(session, [*sent, *withdrawal.pop_queued_shared(session)])
     if session.backlog is not None:

@@ -11,7 +11,7 @@ A first reading can skip everything about runs: they give the same results as de
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.packet.enums import Version
@@ -342,13 +342,6 @@ class Backlog:
         filters = {shared_filter} if shared_filter else set(queued_filters)
         queued_filters.difference_update(filters)
         return self._remove(lambda delivery: delivery.shared_filter in filters)
-
-    def move_shared_later(self, shared_filters: Collection[str]) -> None:
-        """Have the messages on disk of these shared subscriptions offered to other members."""
-        if shared_filters and self.disk is not None:
-            self.disk.filters_to_move = frozenset((*self.disk.filters_to_move, *shared_filters))
-            self.disk.moved_to_id = 0
-            self.wake_pager()
 
     def topic_names(self, topic_of: Callable[[Delivery], str]) -> set[str]:
         """Return the topics of the messages in memory."""

@@ -120,6 +120,9 @@ class SessionRecorder(Protocol):
     is_persistent: bool
 
     @property
+    def is_committed(self) -> bool: ...
+
+    @property
     def supports_runs(self) -> bool: ...
 
     def save_session(self) -> None: ...

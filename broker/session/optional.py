@@ -8,6 +8,7 @@ from typing import Final
 from broker.session.context import NEVER, DeliverySource
 from broker.session.owed_feeds import OwedFeeds
 from broker.session.will import PendingWill
+from broker.topic.subscription import Subscription
 
 
 class Recheck(IntFlag):
@@ -56,6 +57,21 @@ class OptionalSessionState:
         if self.grant is not None or self.rewritten_filters or self.owed_feeds is not None:
             return False
         return self.will is None and self.will_due == NEVER and self.will_client_info is None
+
+    def granted_filter(self, requested_filter: str) -> str:
+        """Return the filter that the client got when it asked for *requested_filter*."""
+        rewritten = self.rewritten_filters
+        return rewritten.get(requested_filter, requested_filter) if rewritten else requested_filter
+
+    def remember_rewrite(self, subscription: Subscription) -> None:
+        if self.rewritten_filters is None:
+            self.rewritten_filters = {}
+        self.rewritten_filters[subscription.requested_filter] = subscription.topic_filter
+
+    def forget_rewrite(self, subscription: Subscription) -> None:
+        requested = subscription.requested_filter
+        if self.rewritten_filters and self.rewritten_filters.get(requested) == subscription.topic_filter:
+            del self.rewritten_filters[requested]
 
 
 EMPTY_SESSION_STATE: Final = OptionalSessionState()  # never modified

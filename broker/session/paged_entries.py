@@ -15,9 +15,7 @@ from broker.packet.message import Message
 from broker.session.context import SessionContext
 from broker.session.delivery import Delivery
 from broker.session.record import SessionRecord
-from broker.session.runs.memory import (
-    QueuedRun,
-)
+from broker.session.runs.memory import QueuedRun
 from broker.session.runs.merging import RunMerger
 from broker.session.runs.stored import StoredRun
 from broker.session.session import Session

@@ -5,7 +5,7 @@
    messages, which are counted. `limits.queue_full` changes only this rule.
 3. A retained message that cannot be stored is refused. On a full or failing disk, so is one for an offline
    reader below its limit. `store.on_failure` changes only this rule.
-4. What is not refused and does not fit on disk waits in memory, while there is some.
+4. What is not refused and does not fit on disk waits in memory, unless both settings are "refuse".
 
 `Refusals` asks for all readers before a message is acknowledged, and `place` for each one at its delivery.
 tests/system/durability/test_room.py has the answers as a table.

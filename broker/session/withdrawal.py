@@ -31,11 +31,9 @@ def pop_unsent(
                 delivery.record.update_delivery(delivery)
         if source is not None:
             source.acknowledged(delivery, ReasonCode.NOT_AUTHORIZED, NO_PROPERTIES)
-    return (
-        withdrawn
-        if session.backlog is None
-        else withdrawn + session.backlog.pop_topics(topic_names, topic_of)
-    )
+    if session.backlog is not None:
+        withdrawn += session.backlog.pop_topics(topic_names, topic_of)
+    return withdrawn
 
 
 def _publishes_to_resend(session: Session) -> list[Delivery]:
@@ -48,8 +46,12 @@ def pop_queued_shared(session: Session, shared_filter: str = "") -> list[Deliver
 
 
 def move_shared_later(session: Session, shared_filters: Collection[str]) -> None:
-    if session.backlog is not None:
-        session.backlog.move_shared_later(shared_filters)
+    """Have the messages on disk of these shared subscriptions offered to other members."""
+    backlog = session.backlog
+    if shared_filters and backlog is not None and backlog.disk is not None:
+        backlog.disk.filters_to_move = frozenset((*backlog.disk.filters_to_move, *shared_filters))
+        backlog.disk.moved_to_id = 0
+        backlog.wake_pager()
 
 
 def pop_unacknowledged_shared(session: Session) -> list[Delivery]:

@@ -92,10 +92,11 @@ class Journal:
 
     def __init__(
         self, store: DurableStore | None, fsync_policy: FsyncPolicy, clock: Callable[[], float],
-        refuses_unstored: bool = False,
+        refuses_unstored: bool = False, is_strict: bool = False,
     ) -> None:  # fmt: skip
         self.store = store
         self.refuses_unstored = refuses_unstored and store is not None
+        self.is_strict = is_strict  # nothing is confirmed from memory, not even a change to a session
         self.postponed = Postponed()
         self._catch_up: CatchUpWaiter | None = None
         self.revoke_retained: Callable[[Message], None] = lambda message: None  # set by the retained store
@@ -402,7 +403,7 @@ class Journal:
     @property
     def answers_from_memory(self) -> bool:
         """True while changes to sessions and retained messages are confirmed without waiting for the disk."""
-        return self.failure is not None and self.store is not None
+        return self.failure is not None and self.store is not None and not self.is_strict
 
     @property
     def is_stalled(self) -> bool:
@@ -793,7 +794,7 @@ class Journal:
         if self.failure is None:
             self._report_failure(error)
         for waiter in tuple(self._waiting):
-            if isinstance(waiter, StallWaiter) and not waiter.on_stall():
+            if isinstance(waiter, StallWaiter) and not self.is_strict and not waiter.on_stall():
                 self._waiting.pop(waiter, None)
 
     def _report_failure(self, failure: StoreError) -> None:

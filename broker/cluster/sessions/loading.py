@@ -41,7 +41,7 @@ from broker.packet.enums import Version
 from broker.runtime.timing import monotonic
 from broker.session.context import NEVER
 from broker.session.session import Session
-from broker.session.will import PendingWill, set_will, set_will_due
+from broker.session.will import PendingWill, set_will, set_will_client_info, set_will_due
 from broker.store.budget import MIN_SHARED_BYTES, ByteBudget
 
 RestoreSource = Callable[[Session, bytes], Awaitable[None]]
@@ -219,9 +219,8 @@ class Loader:
             recorder.will = PendingWill(decode_message(will, clock_offset), head.will_delay)
             set_will(session, recorder.will)
             set_will_due(session, NEVER if head.will_due is None else head.will_due - clock_offset)
-            session.optional.will_client_info = restored_client_info(
-                session, had_login_rules=head.will_has_login_rules
-            )
+            info = restored_client_info(session, had_login_rules=head.will_has_login_rules)
+            set_will_client_info(session, info)
             if core.access.permissions is not None and head.will_allowed is not None:
                 core.access.permissions.restored_wills[head.client_id] = head.will_allowed
         for topic_filter, value in items[Kind.SUBSCRIPTION].items():

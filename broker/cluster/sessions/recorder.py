@@ -89,6 +89,7 @@ class Recorder:
         "recheck", "rules", "sequence", "session", "token", "unsaved_bytes", "unstored_payloads", "will",
     )  # fmt: skip
 
+    is_committed = True
     supports_runs = False
 
     def __init__(self, saver: Saver, head: Head, token: int) -> None:

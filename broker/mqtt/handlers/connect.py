@@ -202,6 +202,7 @@ async def accept_connect(
     directory.check_available()
     async with core.turns.lock(packet.client_id), directory.claim(packet.client_id, attempt):
         changes = core.journal.change_count
+        _check_store(core, packet)
         previous_hooks = await take_over_session(core, client, packet, attempt)
         if core.hooks.on_subscribe.is_handled and not packet.clean_start:
             await check_before_resuming(core, client, packet.client_id)
@@ -265,6 +266,17 @@ def _build_will(core: MqttState, packet: Connect) -> PendingWill | None:
     if will is not None and not core.budget.has_room(will.message.size):
         raise QuotaExceeded.at_limit("memory", "not enough memory for the will (capacity.maximum_bytes)")
     return will
+
+
+def _check_store(core: MqttState, packet: Connect) -> None:
+    """While a strict store fails, only resume persistent sessions. A crash would undo any other CONNACK."""
+    if core.journal.failure is None or not core.journal.is_strict:
+        return
+    session = core.sessions.get(packet.client_id)
+    is_stored = session is not None and session.recorder is not None and session.recorder.is_committed
+    is_persistent = min(_requested_expiry(core, packet), core.config.limits.session_expiry_interval) > 0
+    if (is_stored and packet.clean_start) or (is_persistent and not is_stored):
+        core.journal.check_writable()
 
 
 async def _resumable_session(core: MqttState, client: Client, packet: Connect) -> Session | None:

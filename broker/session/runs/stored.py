@@ -69,16 +69,9 @@ class StoredRunPart:
     """
 
     __slots__ = (
-        "_numbering_batch",
-        "_successors",
-        "batch",
-        "count",
-        "first_index",
-        "packet_id",
-        "record",
-        "row_id",
+        "_numbering_batch", "_successors", "batch", "count", "first_index", "packet_id", "record", "row_id",
         "stored_run",
-    )
+    )  # fmt: skip
 
     def __init__(
         self,
