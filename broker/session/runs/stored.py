@@ -203,7 +203,9 @@ class RestoredRun:
         """Return the *count* messages that start at *first_index*."""
         run = self.stored_run
         end_index = first_index + count
-        packets = run.packets[self._offsets[first_index] : self._offsets[end_index]]
+        packets = run.packets  # compiled code would copy even a whole slice, which sessions then cannot share
+        if count < run.count:
+            packets = packets[self._offsets[first_index] : self._offsets[end_index]]
         cost = self._sizes_before[end_index] - self._sizes_before[first_index] + count * overhead
         client_id = run.client_id
         if PUBLISHER_SEPARATOR in client_id:
