@@ -192,6 +192,7 @@ def test_b32__write_buffer(serve: Serve) -> None:
         assert ("slow", "outbound_full") in dropped.events
         assert int(server.sys_value("dropped/outbound_full")) == len(dropped.events)
         assert len(catch_up(client)) + len(dropped.events) == 64
+        assert client.drain() == []
 
 
 @pytest.mark.parametrize("version", [4, 5])
