@@ -40,7 +40,7 @@ from broker.hook.hooks import Hooks
 from broker.hook.validation import combine_futures, combine_holds, future_error
 from broker.packet.message import NEVER_ROUTED, Message
 from broker.session.manager import SessionManager
-from broker.session.room import Refusals
+from broker.session.room import RoomCheck
 from broker.session.session import Session
 from broker.store.journal import Journal
 from broker.store.waiters import FutureWaiter
@@ -51,7 +51,7 @@ REFUSABLE_ORIGINS: Final = ("client", "program")
 
 
 class PublishPipeline:
-    """Takes admitted messages and hands them to the `distributor`. Refusals raise MqttError."""
+    """Takes admitted messages and hands them to the `distributor`. RoomCheck raise MqttError."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class PublishPipeline:
         self._hook_retains = hooks.store_retained.is_handled
         self._has_store = journal.has_store
         retained = None if self._hook_retains else router.retained
-        self._refusals = Refusals(sessions.context, journal, retained, router.recipients)
+        self._room = RoomCheck(sessions.context, journal, retained, router.recipients)
         # One future for each slowed publisher, however many messages it sends meanwhile.
         self._throttles: dict[Source, asyncio.Future[Any]] = {}
         self.distributor = distributor
@@ -113,6 +113,8 @@ class PublishPipeline:
             receipt = self.duplicate_receipt()
         if receipt is not MATCHED and receipt is not UNMATCHED:
             await self.wait_for(source, receipt, 0 if message.is_unawaited else message.qos)
+        if message.is_unawaited and not message.is_expendable:  # a result must not be postponed instead
+            await self._journal.wait_if_outrun()
         return receipt
 
     async def wait_for(self, source: Source, receipt: Receipt, qos: int) -> None:
@@ -123,7 +125,7 @@ class PublishPipeline:
                 message = receipt.message
                 is_job = message is None or self._sinks.promise_storage(message.topic_name)
                 await self._journal.wait_committed(receipt.batch, message, ends_at_stall=not is_job)
-                if self._journal.is_stalled and message is not None and self._refusals.needs_disk(message):
+                if self._journal.is_stalled and message is not None and self._room.needs_disk(message):
                     await self._journal.wait_committed(receipt.batch, message)
                 if hold.acknowledgement is not None:
                     # Other publishers may share these futures, so a cancelled caller must not cancel them.
@@ -278,7 +280,7 @@ class PublishPipeline:
             if self._journal.failure is not None and not was_held and self._may_skip_commit(message):
                 # Waiting for a failing disk would stop the live traffic too.
                 batch = 0
-                if self._journal.is_stalled and self._refusals.needs_disk(message):
+                if self._journal.is_stalled and self._room.needs_disk(message):
                     hold = combine_holds(hold, Hold(self._journal.caught_up()))
         if batch or sinks or hold is not None:
             hold = receipt.hold if hold is None else combine_holds(hold, receipt.hold)
@@ -292,7 +294,7 @@ class PublishPipeline:
 
     def promises_storage(self, message: Message) -> bool:
         """Return True if the message's acknowledgement must go on waiting for a stalled disk."""
-        return self._sinks.promise_storage(message.topic_name) or self._refusals.needs_disk(message)
+        return self._sinks.promise_storage(message.topic_name) or self._room.needs_disk(message)
 
     def _tell_hooks(self, source: Source, message: Message, dup: bool) -> Hold | None:
         if not self._hooks.on_taken.is_handled:
@@ -371,7 +373,7 @@ class PublishPipeline:
         """Give a message to one session without routing it. Pass the receipt to `wait_for`."""
         self._journal.check_open()
         self._admission.start_expiry(message)
-        if message.qos and self._refusals.lacks_disk(message, is_stored=False, reader=session):
+        if message.qos and self._room.lacks_disk(message, is_stored=False, reader=session):
             raise self._journal.full_error()
         changes = self._journal.change_count
         self._overflowed.clear()
@@ -393,12 +395,12 @@ class PublishPipeline:
 
     def _check_recipients(self, source: Source, message: Message, is_stored: bool) -> None:
         try:
-            self._refusals.check(source, message, is_stored)
+            self._room.check(source, message, is_stored)
         except MqttError:
-            readers = self._refusals.find_readers(message)
+            readers = self._room.find_readers(message)
             if not sum(session.drop_expired() for members in readers for session in members):
                 raise
-            self._refusals.check(source, message, is_stored)
+            self._room.check(source, message, is_stored)
 
     def lacks_disk_for(self, source: Source, message: Message) -> bool:
         """Return True if the store's disk is a reason to refuse the message now."""
@@ -408,7 +410,7 @@ class PublishPipeline:
         if is_short and self._sinks.promise_storage(message.topic_name):
             return True
         is_persistent = source.session is not None and source.session.state_recorder is not None
-        return self._refusals.lacks_disk(message, is_stored=message.qos == 2 and is_persistent)
+        return self._room.lacks_disk(message, is_stored=message.qos == 2 and is_persistent)
 
     def _check_quotas(self, source: Source, message: Message, sinks: Sinks, acknowledged: bool) -> None:
         if message.retain and not _is_unanswered(source, acknowledged):

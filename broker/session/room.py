@@ -7,7 +7,7 @@
    reader below its limit. `store.on_failure` changes only this rule.
 4. What is not refused and does not fit on disk waits in memory, unless both settings are "refuse".
 
-`Refusals` asks for all readers before a message is acknowledged, and `place` for each one at its delivery.
+`RoomCheck` asks for all readers before a message is acknowledged, and `place` for each one at its delivery.
 tests/system/durability/test_room.py has the answers as a table.
 """
 
@@ -40,7 +40,7 @@ DISK: Final = "disk"
 SPILL: Final = "spill"  # in the disk queue, but only in memory
 
 
-class Refusals:
+class RoomCheck:
     """Refuses a QoS 1 or 2 message before it is acknowledged. *retained* is None if a hook retains."""
 
     def __init__(

@@ -350,7 +350,7 @@ class Journal:
         A message that has been written is never postponed, because that would undo its publisher's guarantee.
         """
         # Nothing slows such a publisher, and unlike a batch, the postponed messages have a limit.
-        is_outrun = message.is_unawaited and self.disk.unwritten_bytes > MAX_UNAWAITED_BYTES
+        is_outrun = message.is_expendable and self.disk.unwritten_bytes > MAX_UNAWAITED_BYTES
         if self.failure is None and not is_outrun and self.has_room(message.size + spare_bytes):
             return False
         record: MessageRecord | None = message.record
@@ -468,6 +468,12 @@ class Journal:
             waiter_type = CommitOrStallWaiter if ends_at_stall else FutureWaiter
             self.add_waiter(waiter_type(number, future, revoke), may_await_subscribers=ends_at_stall)
             await future
+
+    async def wait_if_outrun(self) -> None:
+        """Slow a publisher that waits for no commit, while a working disk is far behind."""
+        if self.disk.unwritten_bytes > MAX_UNAWAITED_BYTES and self.failure is None:
+            with contextlib.suppress(StoreUnavailable):
+                await self.wait_committed(self.pending_batch, ends_at_stall=True)
 
     async def drain(self, seconds: float) -> None:
         """Wait up to *seconds* for the pending changes to commit or fail."""

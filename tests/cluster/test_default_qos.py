@@ -60,3 +60,27 @@ def test_loop_does_not_wait_for_a_full_subscriber(cluster, topic_filter):
             await node.broker.publish("t", bytes(1000))
 
     node.run(loop())
+
+
+def test_results_may_use_the_whole_queue_of_a_device_on_another_node(cluster):
+    cluster.settings["limits.maximum_queued_messages"] = 100
+    first, second = cluster.node(), cluster.node()
+    subscriber(second).disconnect()
+
+    async def add_handler():
+        @first.broker.on("in")
+        async def convert():
+            for number in range(90):
+                await first.broker.publish("t", number)
+            await first.broker.publish("end", qos=1)
+            done.append(True)
+
+    done = []
+    first.run(add_handler())
+    publisher = first.connect("publisher")
+    wait_until(lambda: first.run(first.broker.queues.list()))
+    publisher.publish("in", b"", 1)
+    wait_until(lambda: done)
+    device = resume(second)
+    device.auto_ack = True
+    assert [int(device.expect("PUBLISH", timeout=WAIT_SECONDS).payload) for _ in range(90)] == list(range(90))

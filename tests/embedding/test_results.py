@@ -3,6 +3,7 @@
 import asyncio
 import os
 import threading
+import time
 
 import pytest
 
@@ -10,7 +11,7 @@ from broker import Broker, Capacity, Config, Limits, MessageLogConfig
 from broker.config import Bridge, BridgeTopic
 from broker.packet.packets import Puback, Publish
 from tests.message_log.files import read_log
-from tests.support.durable import Machine, committed, slow_disk
+from tests.support.durable import Machine, committed, journal_of, slow_disk
 from tests.support.peer import Peer, memory_broker, run_async
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS, until
@@ -187,3 +188,39 @@ async def test_full_message_log_drops_no_result(tmp_path, monkeypatch):
         await broker.publish("in", qos=1)
         await done.wait()
     assert len(read_log(tmp_path, "messages")) == 301
+
+
+@run_async
+async def test_results_that_outrun_the_disk_are_stored_with_their_call(tmp_path, monkeypatch):
+    async with memory_broker(store=tmp_path / "db") as broker:
+        await fall_asleep(broker)
+        journal = journal_of(broker)
+        write = journal.store.write
+        monkeypatch.setattr(journal.store, "write", lambda batch: (time.sleep(0.2), write(batch)))
+        states = []
+
+        @broker.on("in")
+        async def convert():
+            for _ in range(80):
+                await broker.publish("out/picture", bytes(1 << 20))
+                states.append((journal.postponed.count, journal.disk.unwritten_bytes))
+
+        await broker.publish("in", qos=1)
+        await until(lambda: len(states) == 80)
+        assert not any(count for count, _ in states), "a crash after the call would lose these"
+        assert max(size for _, size in states) < 40 << 20
+
+
+@pytest.mark.parametrize("size", [10_000, 1 << 20])
+@run_async
+async def test_results_overfill_the_queue_of_a_slow_reader_up_to_the_ceiling(size):
+    async with memory_broker(Config(limits=Limits(maximum_queued_bytes=100_000))) as broker:
+        peer = await connect_reader(broker, window=1)
+        await peer.subscribe("out/#", qos=1)
+        await feed(broker, range(50), add_converter(broker, size=size))
+        kept_count = 50 - broker.stats.dropped["queue_full"]
+        assert kept_count == (50 if size == 10_000 else 33)
+        for number in range(kept_count):
+            packet = await peer.expect(Publish)
+            assert (int(packet.payload), packet.qos) == (number, 1)
+            peer.send(Puback(packet.packet_id))

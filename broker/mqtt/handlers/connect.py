@@ -269,7 +269,7 @@ def _build_will(core: MqttState, packet: Connect) -> PendingWill | None:
 
 
 def _check_store(core: MqttState, packet: Connect) -> None:
-    """While a strict store fails, only resume persistent sessions. A crash would undo any other CONNACK."""
+    """If the journal `is_strict` and failing, refuse to create or discard a persistent session."""
     if core.journal.failure is None or not core.journal.is_strict:
         return
     session = core.sessions.get(packet.client_id)
