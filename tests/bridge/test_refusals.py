@@ -194,8 +194,9 @@ def test_bridge_at_qos_0_takes_no_jobs_of_a_group(site, caplog):
 
 
 @pytest.mark.parametrize("retain", [False, True])
-def test_a_loop_of_publish_leaves_room_for_devices_while_connected(site, retain):
-    remote = site.scripted(lambda packet: "ignore")
+@pytest.mark.parametrize("fault", ["ignore", 0x97])  # only the first ends with a new connection
+def test_a_loop_of_publish_leaves_room_for_devices_while_connected(site, fault, retain):
+    remote = site.scripted(lambda packet: fault)
     edge = site.bridged(remote.port, topic("#"), maximum_bytes=200_000)
     wait_until(lambda: gauge(edge, "connected") == 1)
     for number in range(100):

@@ -227,3 +227,8 @@ def test_sub_command_names_its_window(start, capfd):  # noqa: F811
     port = site.broker.addresses[1].rpartition(":")[2]
     assert main(["sub", "-h", "127.0.0.1", "-p", port, "-t", "r/#", "-q", "1", "-C", "1"]) == 0
     assert site.broker.stats.publish_sent == RETAINED
+
+
+def test_mosquitto_conf_drops_at_its_count(tmp_path):
+    (tmp_path / "mosquitto.conf").write_text(f"{OPEN}max_queued_messages 100")
+    assert load_settings(str(tmp_path / "mosquitto.conf"), [], []).limits.drop_beyond_count

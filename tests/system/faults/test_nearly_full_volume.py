@@ -32,7 +32,7 @@ def scene(volume: Volume) -> Iterator[Scene]:
         yield scene
 
 
-@pytest.mark.parametrize(("qos", "window"), [(1, 1), (1, 200), (2, 1), (2, 200)])
+@pytest.mark.parametrize(("qos", "window"), [(1, 1), (1, 200), (2, 1), (2, 200), (2, 2000)])
 def test_every_acknowledged_retained_value_is_kept(
     scene: Scene, volume: Volume, qos: int, window: int
 ) -> None:
