@@ -8,7 +8,6 @@ nothing and calls no webhook.
 It reads the version of each NATS server of a cluster with replicas.
 The exit status is 2 if logins would fail, unless the database is merely down.
 It is safe to run beside a running broker, also one of the previous release.
-Until the store is upgraded, it names the upgrade steps that may apply.
 
 examples:
   pybroker check broker.toml
@@ -37,7 +36,6 @@ from broker.cli.banner import (
 from broker.cli.options import add_config_options, describe_unused_settings, load_config, requires_log_file
 from broker.cli.preflight import check_environment, check_import
 from broker.cli.serve import create_broker, loop_factory
-from broker.cli.upgrade_notes import describe_upgrade
 from broker.config import Config, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
 from broker.config.schema import PATH
@@ -70,11 +68,7 @@ def run(args: argparse.Namespace) -> int:
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
         broker = runner.run(create_broker(config))
     problems = check_environment(config, is_log_required=is_log_required)
-    try:
-        check_access(broker._core, broker._core.config)
-    except ConfigError:
-        _print_upgrade_notes(broker)  # so that one run names every break
-        raise
+    check_access(broker._core, broker._core.config)
     warn_about_unused_tls(config)
     log_warnings(broker, args.config)
     certificates = broker._service(CertificateWatch)
@@ -119,18 +113,12 @@ def run(args: argparse.Namespace) -> int:
     problems += check_import(config)
     if changes := list(_describe_changes(config)):
         print("settings that differ from pybroker's defaults:", *changes, sep="\n")
-    _print_upgrade_notes(broker)
     subject = "the configuration"
     if unused := describe_unused_settings(args, "pybroker check"):
         subject = "the configuration without a file"
         problems.append(unused)
     print(f"{subject} is valid" + (f", but {', and '.join(problems)}" if problems else ""))
     return status
-
-
-def _print_upgrade_notes(broker: Broker) -> None:
-    for line in describe_upgrade(broker):
-        print(line)
 
 
 def _describe_changes(config: Config) -> Iterator[str]:
