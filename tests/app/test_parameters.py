@@ -78,6 +78,62 @@ def test_parameter_that_only_seems_to_get_the_sender_or_a_level_is_refused(param
         Broker().on("rooms/{room}")(names["handle"])
 
 
+@pytest.mark.parametrize(
+    ("topic", "parameter", "is_refused"),
+    [
+        ("x/{serial_number}", "serial: str", True),
+        ("x/{serial_number}", "number: int", True),
+        ("x/{serial_number}", "serialNumber", True),
+        ("x/{device}", "dev", True),
+        ("x/{device}", "devices", True),
+        ("x/{device}", "deviceId", True),
+        ("x/{device}", "device_key: str", True),
+        ("x/{deviceid}", "device", True),
+        ("x/{id}", "device_id", True),
+        ("x/{node}/mode", "mode: str", False),
+        ("x/{node}/code", "code: int", False),
+        ("logs/{date}/raw", "data: bytes", False),
+        ("x/{country}/visitors", "count: int", False),
+        ("x/{item}/due", "time: int", False),
+        ("x/{site}/state", "state: str", False),
+        ("x/{station}/status", "status: str", False),
+        ("x/{valve}", "value: float", False),
+        ("x/{meter_id}", "order_id: int", False),
+        ("x/{id}", "name: str", False),
+        ("x/{device_name}", "device_id: int", False),
+        ("x/{door}", "door: str, door_state: str", False),
+        ("$SYS/broker/clients/connected", "clients: int", False),
+        ("app/online", "users: int", False),
+        ("app/subscribed", "topics: int", False),
+    ],
+)
+def test_parameter_is_refused_only_if_it_shares_the_name_of_a_level(topic, parameter, is_refused):
+    names = {}
+    exec(f"def handle({parameter}): ...", names)
+    with pytest.raises(TypeError, match="to get the topic level") if is_refused else nullcontext():
+        Broker().on(topic)(names["handle"])
+
+
+@pytest.mark.parametrize(
+    ("parameters", "expected"),
+    [
+        ('payload: str = "{}"', "7"),
+        ("payload: int = 0", 7),
+        ("payload=None", b"7"),
+        ('limit: float = 30.0, payload: str = "{}"', "7"),
+    ],
+)
+@run_async
+async def test_payload_may_have_a_default(parameters, expected):
+    names = {"values": []}
+    exec(f"async def handle({parameters}): values.append(payload)", names)
+    async with Broker(listen=[]) as broker:
+        broker.on("t")(names["handle"])
+        await broker.publish("t", "7")
+        await until(lambda: names["values"])
+    assert names["values"] == [expected]
+
+
 class Model(BaseModel):
     v: int
 
