@@ -1,127 +1,105 @@
-"""A block list that compares `client.address` would block nobody, so it does not start."""
+"""`client.address` has a port, and also equals its host, so a block list works however it is spelled."""
 
+import copy
+import json
+import pickle
 from ipaddress import ip_address
 
 import pytest
 
-from broker import Broker, HookBase, LoginHook
-from tests.support.made import hook
-from tests.support.peer import Peer, memory_broker, run_async
+from broker import ClientInfo, HookBase
+from broker.cable import Controller
+from tests.auth.support import REFUSED, connected, login, make_broker
+from tests.cable.support import serve
+from tests.support.peer import run_async
 
+PROXY = 'auth.anonymous = "everywhere"\nproxy = {protocol = true, networks = ["127.0.0.1"]}\n'
 BLOCKED = {"203.0.113.7", "2001:db8::7"}
-OBJECTS = [ip_address("203.0.113.7")]
-FILLED_LATER = set()
-STREAMS = ("ttyUSB0", "memory")
-ADVICE = r"compares (\w+)\.address.*\1\.host"
 
 
-class InGlobal(HookBase):
-    def on_connect(self, client, packet):
-        return client.address not in BLOCKED
+def arrive_from(host):
+    family, own = ("TCP6", "::1") if ":" in host else ("TCP4", "127.0.0.1")
+    return {"prefix": f"PROXY {family} {host} {own} 50000 1883\r\n".encode()}
 
 
-class InObjects(HookBase):
-    async def on_publish(self, peer, message):
-        return peer.address not in OBJECTS
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
 
 
-class Literal(HookBase):
-    def may_publish(self, client, topic_name):
-        return "10.0.0.7" != client.address  # noqa: SIM300
-
-
-class InAttribute(LoginHook):
-    def __init__(self):
-        self.__reasons = {"10.0.0.7": "stolen"}
-
-    def authenticate(self, client, packet):
-        if client.address in self.__reasons:
-            return False
-        return packet.password == b"secret"
-
-
-class InEmptyList(HookBase):
-    def on_connect(self, client, packet):
-        return client.address not in FILLED_LATER
-
-
-class InResult(HookBase):
-    async def on_connect(self, client, packet):
-        return client.address not in await self._load()
-
-
-class InProperty(HookBase):
-    @property
-    def blocked(self):
-        raise AssertionError("the search must run no code of the hook")
-
-    def on_connect(self, client, packet):
-        return client.address not in self.blocked
-
-
-class ThroughVariable(HookBase):
-    def on_connect(self, client, packet):
-        ip = client.address
-        return ip not in BLOCKED
-
-
+@pytest.mark.parametrize("as_login", [False, True])
 @pytest.mark.parametrize(
-    "kind", [InGlobal, InObjects, Literal, InAttribute, InEmptyList, InResult, InProperty, ThroughVariable]
+    "admits",
+    [
+        "client.host not in BLOCKED",
+        "client.address not in BLOCKED",
+        "client.address not in sorted(BLOCKED)",
+        "client.address not in map(ip_address, BLOCKED)",
+        "not BLOCKED.__contains__(client.address)",
+        "not any(client.address == ip for ip in BLOCKED)",
+        "all(ip != client.address for ip in BLOCKED)",
+        "not dict.fromkeys(BLOCKED, 'stolen').get(client.address)",
+        "client.address[0] not in BLOCKED",
+        "client.address.rpartition(':')[0].strip('[]') not in BLOCKED",
+    ],
 )
-def test_hook_that_compares_the_address_with_ip_addresses_is_refused(kind):
-    with pytest.raises(TypeError, match=ADVICE):
-        Broker(hooks=[kind()])
-
-
-def test_login_function_that_does_so_is_refused():
-    blocked = ["10.0.0.7"]
-    broker = Broker()
-
-    def login(password, client):
-        return client.address not in blocked and password == "secret"
-
-    with pytest.raises(TypeError, match=ADVICE):
-        broker.login(login)
-
-
-class ByHost(HookBase):
-    def on_connect(self, client, packet):
-        print(client.address)
-        return client.host not in BLOCKED and client.address.rpartition(":")[0] not in BLOCKED
-
-
-class ByStreamName(HookBase):
-    def on_connect(self, client, packet):
-        return client.address in STREAMS or client.address == "10.0.0.7:5000" or ":" in client.address
-
-
-class Reassigned(HookBase):
-    def on_connect(self, client, packet):
-        ip = client.address
-        ip, _, _ = ip.rpartition(":")
-        return ip not in BLOCKED
+@run_async
+async def test_block_list_keeps_out_only_its_hosts(admits, as_login):
+    names = {"BLOCKED": BLOCKED, "ip_address": ip_address}
+    decide = eval(f"lambda client: {admits}", names)
+    guard = type("Guard", (HookBase,), {"on_connect": lambda self, client, packet: decide(client)})
+    broker = make_broker(PROXY, hooks=[] if as_login else [guard()])
+    if as_login:
+        broker.login(decide)
+    async with broker:
+        for host in (*BLOCKED, "::ffff:203.0.113.7"):
+            assert await login(broker, **arrive_from(host)) == REFUSED
+        for host in ("203.0.113.70", "2001:db8::8"):
+            assert await login(broker, **arrive_from(host)) is None
 
 
 class PerConnection(HookBase):
     def __init__(self):
         self.counts = {}
-        self.latest = {}
 
     def on_connect(self, client, packet):
-        if self.latest.get(client.client_id) != client.address:
-            self.latest[client.client_id] = client.address
-
-    def on_publish(self, client, message):
         if client.address not in self.counts:
             self.counts[client.address] = 0
 
+    def on_publish(self, client, message):
+        self.counts[client.address] += 1
 
-@pytest.mark.parametrize("kind", [ByHost, ByStreamName, Reassigned, PerConnection])
+
 @run_async
-async def test_correct_use_of_the_address_runs(kind):
-    async with memory_broker(hooks=[kind()]) as broker:
-        assert (await Peer(broker).connect("c")).reason_code == 0
+async def test_connections_of_one_host_stay_apart():
+    counter = PerConnection()
+    async with (
+        make_broker("", hooks=[counter]) as broker,
+        connected(broker) as first,
+        connected(broker) as second,
+    ):
+        for client in (first, second, second):
+            await client.publish("t", qos=1)
+        assert first.info.address != second.info.address
+    assert list(counter.counts.values()) == [1, 2]
 
 
-def test_hook_without_source_text_runs():
-    Broker(hooks=[hook(on_connect=eval("lambda client, packet: client.address != 'memory'"))])
+@pytest.mark.parametrize("text", ["10.0.0.7:50312", "[::1]:50312", "memory", "ttyUSB0", "unix:/run/a:1"])
+def test_address_is_still_its_text(text):
+    address = ClientInfo("c", address=text).address
+    assert [address, text] == [text, address]
+    assert (f"{address}", repr(address), json.dumps(address)) == (text, repr(text), json.dumps(text))
+    assert (address[0], address[1:], address.split(":")) == (text[0], text[1:], text.split(":"))
+    assert address not in ("", "10.0.0.7:1", "10.0.0.70", None, 7)
+    for other in (copy.deepcopy(address), pickle.loads(pickle.dumps(address))):
+        assert other in {address}
+
+
+@run_async
+async def test_cable_controller_compares_in_the_same_way():
+    class Guard(Controller):
+        async def connect(self, connection):
+            return connection.address not in {"127.0.0.1"}
+
+    async with serve(controller=Guard()) as server:
+        assert (await server.connect()).first["reason"] == "unauthorized"

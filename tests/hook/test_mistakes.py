@@ -155,6 +155,10 @@ def test_method_of_another_framework_only_draws_a_warning(caplog):
         ("def on_publish(self, client, message):\n  if client.local: return True", "both allow"),
         ("async def on_connect(self, client, packet):\n  if await f(): return True", "both allow"),
         ("async def on_connected(self, client):\n  if client.local: return False", "use on_connect"),
+        ("def on_publish(self, c, m):\n  if m.topic.startswith('a/'): return True", "both allow"),
+        ("def on_connect(self, c, p):\n  user = f(c)\n  if user and user.key: return True", "both allow"),
+        ("def on_publish(self, c, m):\n  for each in f():\n    if each: return True", "both allow"),
+        ("def on_publish(self, c, m):\n  a, _ = f(m)\n  if a: return True\n  return None", "both allow"),
         ("def on_subscribed(self, *arguments): return False", "use on_subscribe"),
         ("def on_publish(self, client, message):\n  if client.local: return False", None),
         ("def on_publish(self, client, message):\n  print(message)\n  return True", None),
@@ -167,6 +171,42 @@ def test_method_that_cannot_refuse_as_meant_is_an_error(source, advice):
     names = dict(globals())
     exec(f"class Guard(HookBase):\n {source}", names)
     assert [advice in each for each in mistakes_in(names["Guard"]())] == ([True] if advice else [])
+
+
+@pytest.mark.parametrize(
+    "otherwise",
+    [
+        "self._check(message)",
+        "await self._check(message)",
+        "message.qos and self._check(message)",
+        "reading = json.loads(message.payload)",
+        "self.allowed[client.client_id]",
+        "self.count += 1",
+        "self.latest[message.topic] = message",
+        "del self.pending[message.topic]",
+        "global count; count += 1",
+    ],
+)
+def test_early_return_before_other_work_only_draws_a_warning(otherwise, caplog):
+    names = dict(globals())
+    body = f"  if client.local: return True\n  {otherwise}"
+    exec(f"class Guard(HookBase):\n async def on_publish(self, client, message):\n{body}", names)
+    assert mistakes_in(names["Guard"]()) == []
+    assert ["both allow" in each for each in warnings_in(caplog)] == [True]
+
+
+def test_decorator_may_give_a_result_its_meaning():
+    def must_allow(method):
+        return functools.wraps(method)(lambda *arguments: bool(method(*arguments)))
+
+    class Guard(HookBase):
+        @must_allow
+        def on_publish(self, client, message):
+            if client.local:
+                return True
+            return None
+
+    assert mistakes_in(Guard()) == []
 
 
 class Login(HookBase):
