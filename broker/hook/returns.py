@@ -6,6 +6,7 @@ import dis
 from itertools import pairwise
 from types import CodeType
 
+CONSTANTS = ("LOAD_CONST", "LOAD_COMMON_CONSTANT")  # the second has True and None from Python 3.15 on
 # The last instruction of a call, an `await` or a lookup, any of which may raise.
 EVALUATIONS = ("CALL", "END_SEND", "JUMP_BACKWARD_NO_INTERRUPT", "BINARY_")
 CHANGES = ("STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL", "DELETE_ATTR", "DELETE_SUBSCR")
@@ -18,7 +19,7 @@ def find_outcomes(code: CodeType) -> set[str]:
         if instruction.opname == "RETURN_CONST":
             outcomes.add(repr(instruction.argval))
         elif instruction.opname == "RETURN_VALUE":
-            is_constant = previous.opname == "LOAD_CONST" and not instruction.is_jump_target
+            is_constant = previous.opname in CONSTANTS and not instruction.is_jump_target
             outcomes.add(repr(previous.argval) if is_constant else "other")
         elif instruction.opname == "RAISE_VARARGS":
             outcomes.add("other")
