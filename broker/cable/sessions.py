@@ -26,11 +26,11 @@ class Session:
     user_name: str | None
     lineage: str  # shared by a session and all that were restored from it
     local: bool
-    needs_on_connect: bool  # the hooks keep data about the connection that a session cannot hold
+    needs_on_connect: bool  # the broker's own login admitted it; only nodes of 0.16.0 or earlier read this
     state: dict[str, Any]
     subscriptions: dict[str, tuple[list[str], dict[str, Any]]]  # streams and state by identifier
     ended_at: float | None = None  # store time
-    acl: Any = None  # the claim of the token that admitted the client
+    acl: Any = None  # the claim of the token that admitted the client, for those nodes too
 
 
 class Owner(NamedTuple):

@@ -8,11 +8,12 @@ import re
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 
-from broker.cable.admission import Admission, DepartureWatch
+from broker.cable.admission import Admission, DepartureWatch, seal_sid
 from broker.cable.controller import CallNotSent, Connection, Controller, ControllerError
 from broker.cable.hub import Hub
-from broker.cable.protocol import EXTENDED, SUBPROTOCOLS, CommandError, frame
+from broker.cable.protocol import EXTENDED, SUBPROTOCOLS, CommandError, frame, parse_object
 from broker.cable.sessions import Owner, Session
 from broker.cable.signing import sid_digest
 from broker.cable.subscription import Command, Subscription
@@ -128,11 +129,16 @@ class CableSocket(WebSocket):
             return  # nothing would read the URL and the headers
         scheme = "https" if self.peer.transport == "wss" else "http"
         query = request.query and f"?{request.query}"
-        self.connection.url = f"{scheme}://{request.only('host')}{request.path}{query}"
-        self.connection.headers = {
-            name: ("; " if name == "cookie" else ", ").join(values)
-            for name, values in request.headers.items()
-        }
+        self.connection = replace(
+            self.connection,
+            sid=seal_sid(self.connection.sid, request, self.hub.settings),
+            url=f"{scheme}://{request.only('host')}{request.path}{query}",
+            headers={
+                name: ("; " if name == "cookie" else ", ").join(values)
+                for name, values in request.headers.items()
+            },
+        )
+        self.digest = self.lineage = self.connection.client_id
         self._request_bytes = len(self.connection.url) + len(repr(self.connection.headers))
         self.hub.core.budget.reserve(self._request_bytes)
 
@@ -154,6 +160,9 @@ class CableSocket(WebSocket):
         hub = self.hub
         sid = self.connection.sid
         self.lineage = session.lineage
+        self.connection.transmissions = [
+            text for text in self.connection.transmissions if parse_object(text).get("type") != "welcome"
+        ]
         grants = await self._authorize_again(session)
         if not hub.sessions.is_valid(old_sid, session):  # revoked or expired while the hooks ran
             self.disconnect("remote", True)

@@ -240,9 +240,10 @@ async def test_anycable_token_keeps_its_rules_in_a_restored_session(setting):
             assert client.first == goodbye("unauthorized", False)
         with await cable(broker) as local:
             assert (local.first["type"] == "welcome") is (setting == "secret")
-        with await cable(broker, f"jid={jwt.encode(claims, SECRET)}", **proxied) as client:
+        query = f"jid={jwt.encode(claims, SECRET)}"
+        with await cable(broker, query, **proxied) as client:
             assert [await client.subscribe(pubsub(name)) for name in "st"] == [True, False]
-            with await cable(broker, f"sid={client.sid}", **proxied) as restored:
+            with await cable(broker, f"{query}&sid={client.sid}", **proxied) as restored:
                 assert restored.first["restored"]
                 assert not await restored.subscribe(pubsub("t"))
 

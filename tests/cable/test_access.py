@@ -122,7 +122,7 @@ async def test_tokens():
         await server.connect(headers={"x-jid": token(algorithm="HS384", sub="lovelace"), **PROXIED})
         await server.connect(protocol=f"{EXTENDED}, anycable-token.{token(algorithm='HS512')}")
         assert [user_name for _, _, user_name in rules.events] == ["ada", "lovelace", "ada"]
-        for offered, restored in (("", True), (token(exp=1), True), (token(ext="grace"), None)):
+        for offered, restored in ((token(), True), (token(exp=1), True), (token(ext="grace"), None)):
             welcome = (await server.connect(f"sid={first.sid}&jid={offered}")).first
             assert (welcome["type"], welcome.get("restored")) == ("welcome", restored)
 
@@ -187,13 +187,13 @@ async def test_withdrawn_read_permission_ends_the_subscription():
         await server.broadcast("s", 1)
         assert await grace.take(1) == [1]
         assert await ada.receive() == goodbye("remote", True)
-        again = await server.connect(f"sid={ada.sid}")
+        again = await server.connect(f"sid={ada.sid}&{ADA}")
         assert again.first["restored_ids"] == []
         assert not await again.subscribe()
 
 
 @run_async
-async def test_restore_skips_authentication_but_applies_new_subscription_rules():
+async def test_restore_authenticates_and_applies_new_subscription_rules():
     rules = Rules()
     async with serve(rules) as server:
         old = await server.subscriber(query=ADA)
@@ -201,18 +201,19 @@ async def test_restore_skips_authentication_but_applies_new_subscription_rules()
         await old.close()
         await until(lambda: "disconnect" in rules.events)
         rules.closed_topics.add("s")
-        new = await server.connect(f"sid={old.sid}")
+        new = await server.connect(f"sid={old.sid}&{ADA}")
         assert new.first["restored_ids"] == [pubsub("t")]
         assert rules.events == [
             "authenticate",
             ("cable", old.client_id, "ada"),
             "disconnect",
+            "authenticate",
             ("cable", new.client_id, "ada"),
         ]
 
 
 @run_async
-async def test_restore_authenticates_if_hooks_keep_attributes():
+async def test_restore_gives_hooks_their_attributes():
     class Roles(Rules):
         async def on_connect(self, client, packet):
             await super().on_connect(client, packet)
@@ -235,7 +236,7 @@ async def test_remote_disconnect_deletes_earlier_sessions_too(way):
         other = await server.connect("username=grace&password=right")
         old = await server.connect(ADA)
         await old.close()
-        client = await server.connect(f"sid={old.sid}")
+        client = await server.connect(f"sid={old.sid}&{ADA}")
         command = {"command": "disconnect", "payload": {"identifier": "ada", "reconnect": True}}
         await {
             "http": lambda: server.post(command, BASIC),
@@ -246,7 +247,7 @@ async def test_remote_disconnect_deletes_earlier_sessions_too(way):
         assert await client.receive() == goodbye("remote", way in ("http", "client_id"))
         assert await client.close_code() == 1000
         for sid in (old.sid, client.sid):
-            assert (await server.connect(f"sid={sid}")).first == UNAUTHORIZED
+            assert "restored" not in (await server.connect(f"sid={sid}&{ADA}")).first
         assert await other.drain() == []
 
 
@@ -280,10 +281,11 @@ async def test_hooks_and_logs_see_nothing_that_restores_a_session(caplog):
         client = await server.subscriber(pubsub("read-only"), query=ADA)
         client.send("whisper", pubsub("read-only"), data="refused and logged")
         await client.drain()
-        assert (await server.connect(f"sid={names.client_id}")).first == UNAUTHORIZED
-        assert (await server.connect(f"sid={client.sid}")).first["restored"]
+        client_id = names.client_id
+        assert "restored" not in (await server.connect(f"sid={client_id}&{ADA}")).first
+        assert (await server.connect(f"sid={client.sid}&{ADA}")).first["restored"]
     for shown in (caplog.text, repr(rules.events)):
-        assert names.client_id in shown
+        assert client_id in shown
         assert client.sid not in shown
 
 

@@ -112,12 +112,12 @@ async def test_clients_beyond_the_bound_are_told_and_the_kinds_take_turns(caplog
         assert await (await server.connect(greeted=False)).close_code() == 1013
         assert "cable.rpc_queue_size" in caplog.text
         assert gauge(server, "errors/unsent") == 2
-        assert (await server.connect(f"sid={refused.sid}")).first["restored_ids"] == ["A"]
         await waiting(server, 8)
         app.open.set()
         assert [await client.take(1) for client in acting + arriving] == [["done"]] * 2 + [["welcome"]] * 2
         await until(lambda: app.calls.count("disconnect") == 4)
         assert sorted(app.calls[1:4]) == ["connect", "disconnect", "message"]
+        assert (await server.connect(f"sid={refused.sid}")).first["restored_ids"] == ["A"]
 
 
 @pytest.mark.parametrize("polite", [True, False])
@@ -162,7 +162,10 @@ async def test_waiting_disconnect_does_not_count_as_a_connection():
         await occupy_slot(app, await server.subscriber("A"))
         await old.close()
         await waiting(server, 1)
-        assert (await server.connect(f"sid={old.sid}")).first["restored"]
+        new = await server.connect(f"sid={old.sid}", greeted=False)
+        await waiting(server, 2)
+        app.open.set()
+        assert (await new.receive())["restored"]
 
 
 @run_async

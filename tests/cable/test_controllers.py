@@ -103,10 +103,10 @@ async def test_python_controller_keeps_its_state_over_a_restore(caplog):
             await server.broadcast(stream, stream)
         assert summary(await old.drain()) == ["attic"]
         await old.close()
-        new = await server.connect(f"sid={old.sid}")
+        new = await server.connect(f"sid={old.sid}", {"Cookie": "ada"})
         new.send("message", "Room", data="cellar")
         assert await new.take(1) == ["ada left attic"]
-        assert rooms.calls == ["connect", "subscribe Room", "disconnect"]
+        assert rooms.calls == ["connect", "subscribe Room", "disconnect", "connect"]
         assert not await new.subscribe("Broken")
         assert "Rooms.subscribe: RuntimeError: 'a bug'" in caplog.text
 

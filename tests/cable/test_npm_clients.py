@@ -166,12 +166,13 @@ async def test_serverless_application():
             client.send("perform", "count")
             expected = [{"user": "ada", "count": 1}, {"missed": True}, {"user": "ada", "count": 2}]
             assert await client.wait("message", 3) == expected
-            assert await app.wait("call", 5) == ["connect", "subscribe", "message", "disconnect", "message"]
+            calls = await app.wait("call", 6)
+            assert calls == ["connect", "subscribe", "message", "disconnect", "connect", "message"]
 
             grace = await server.subscriber(chat, query=f"jid={app.events['token'][0]}")
             grace.send("message", chat, data='{"action":"count"}')
             assert await grace.take(1) == [{"user": "grace", "count": 1}]
-            assert (await app.wait("call", 7))[5:] == ["subscribe", "message"]
+            assert (await app.wait("call", 8))[6:] == ["subscribe", "message"]
             assert not await grace.subscribe('{"channel":"Chat"}')
 
             stranger = await server.connect()

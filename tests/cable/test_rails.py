@@ -80,7 +80,7 @@ async def visit(server, calls):
     await old.close()
     await disconnected(1)
 
-    new = await server.connect(f"sid={old.sid}", headers=PROXIED)
+    new = await server.connect(f"sid={old.sid}", headers={"Cookie": "user=ada", **PROXIED})
     assert new.first["restored_ids"] == [chat("1"), turbo(signed_stream_name=SIGNED_BOARD)]
     new.send("message", chat("1"), data='{"action":"boom"}')
     new.send("message", chat("1"), data='{"action":"whoami"}')
@@ -103,6 +103,10 @@ async def visit(server, calls):
 @run_async
 async def test_recorded_visit(statuses):
     recorded = json.loads(RECORDING.read_text())
+    login = recorded[1]
+    for call in recorded[6:10]:  # the restored connection was recorded without its cookie and its login
+        call["request"]["env"]["headers"] = login["request"]["env"]["headers"]
+    recorded.insert(6, dict(login))
     if statuses == "numbers":  # as the gem asks of protobuf, which obeys in newer versions
         for call in recorded:
             reply = json.loads(call["reply"])

@@ -12,10 +12,12 @@ from broker.channels import ChannelClient
 from tests.cable.npm_clients import subscriber
 from tests.cable.redis_server import KEY, redis  # noqa: F401
 from tests.cable.support import Proxy, after, goodbye, pubsub
+from tests.cable.test_identity import INBOX, Site, rails
 from tests.cluster.cable_nodes import LISTEN, serving
 from tests.cluster.harness import KEPT
 from tests.support.made import hook
 from tests.support.peer import run_async
+from tests.support.releases import unpack_release
 from tests.support.waiting import until
 
 LEASE = 4
@@ -169,13 +171,29 @@ async def test_remote_disconnect_reaches_connections_and_sessions_everywhere(clu
         for client in (near, far):
             assert await client.receive() == goodbye("remote", False)
         for server in (a, b):
-            restored = [await server.restores(client) for client in (near, far, ended, other)]
-            assert restored == [False, False, False, True]
-        assert await a.restores(await b.subscriber(query="username=ada"))  # a new login
-        copy = await a.connect(f"sid={other.sid}")
+            assert not any([await server.restores(client, "username=ada") for client in (near, far, ended)])
+            assert await server.restores(other, "username=bob")
+        assert await a.restores(await b.subscriber(query="username=ada"), "username=ada")  # a new login
+        copy = await a.connect(f"sid={other.sid}&username=bob")
         assert await b.node.broker.disconnect(other.client_id)
         assert await copy.receive() == goodbye("remote", True)
-        assert not await a.restores(copy)
+        assert not await a.restores(copy, "username=bob")
+
+
+@pytest.mark.full
+@run_async
+async def test_sessions_move_between_this_release_and_the_last(cluster, tmp_path):
+    release = unpack_release("44b25940", tmp_path / "release", ("broker", "_pybroker"))
+    async with rails(Site()) as url:
+        settings = {"cable.rpc_url": url}
+        daemon = await asyncio.to_thread(cluster.daemon, settings, listen=LISTEN, root=release)
+        async with serving(daemon, cluster.node(settings, listen=LISTEN)) as (old, new):
+            for source, target in ((old, new), (new, old)):
+                client = await source.subscriber(INBOX, query="key=a")
+                async with asyncio.timeout(60):  # sessions are saved in the background
+                    while not (await target.connect(f"key=a&sid={client.sid}")).first.get("restored_ids"):
+                        await asyncio.sleep(0.05)
+                assert not await new.restores(client, "key=b")
 
 
 @pytest.mark.parametrize(("seed", "kills"), [(1, 1), pytest.param(2, 4, marks=pytest.mark.full)])

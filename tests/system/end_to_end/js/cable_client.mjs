@@ -44,6 +44,12 @@ async function anycable() {
   channel.on("info", (event) => print(event.type));
   return {
     perform: (action) => channel.perform(action, {}),
+    reconnect: async (name, value) => {
+      cable.disconnect();
+      await new Promise((resolve) => setTimeout(resolve, 100));
+      cable.transport.setParam(name, value);
+      await cable.connect();
+    },
     whisper: (data) => channel.whisper(data),
     join: (id, info) => channel.presence.join(id, info),
     members: async () => print("members", await channel.presence.info()),
