@@ -82,7 +82,7 @@ def run(args: argparse.Namespace) -> int:
         print("a client is refused if neither its login, nor an ACL file, nor a hook gives it any topic")
     for line in describe_bridges(config):
         print(line)
-    problems += [each.text for each in certificates.problems()[:1]]
+    problems += [each.text for each in certificates.problems()]
     if _admits_nobody(config, listeners):
         problems.append("nobody can connect")
     if (
@@ -93,7 +93,7 @@ def run(args: argparse.Namespace) -> int:
         problems.append("the dashboard and the admin API are closed until http.token is set")
     useless_denials = find_useless_denials(broker._core)
     problems += useless_denials
-    status = 2 if useless_denials else 0
+    status = 2 if useless_denials or certificates.refuses_clients() else 0
     if any(each.auth.sql.url for each in config.listener_settings):
         from broker.auth.sql.database import OUTAGE
 

@@ -1,4 +1,4 @@
-"""Reports the certificates that are outside their dates, or near their end."""
+"""Reports the certificates and revocation lists that are outside their dates, or near their end."""
 
 from __future__ import annotations
 
@@ -21,14 +21,16 @@ REMINDER_SECONDS = 24 * 3600
 
 
 def read_certificates(config: Config) -> list[Validity]:
-    """Return the dates of the certificates in use. Of a set of authorities, only the last to end counts."""
+    """Return the dates of the certificates and CRLs in use. Of a set of authorities, the latest counts."""
     own: dict[str, str] = {}  # settings by path
     authorities: dict[str, str] = {}
+    crls: dict[str, None] = {}
     for tls in (each.tls for each in config.listener_settings if each.encrypted):
         own[tls.certificate] = "tls.certificate"
         authorities[tls.chain] = "tls.chain"
         if tls.client_certificates != "none":
             authorities[tls.client_ca] = "tls.client_ca"
+            crls[tls.crl] = None
     if config.http.encrypted:
         own[config.tls.certificate] = "tls.certificate"
     for bridge in config.bridges:
@@ -36,12 +38,12 @@ def read_certificates(config: Config) -> list[Validity]:
         authorities.setdefault(bridge.ca, "bridges.ca")
     if not any((*own, *authorities)):
         return []
-    from broker.transport.certificates import read_validities
+    from broker.transport.certificates import read_crl_validities, read_validities
 
     found = [each for path, setting in own.items() for each in read_validities(path, setting)]
     for path, setting in authorities.items():
         found += sorted(read_validities(path, setting), key=lambda each: each.not_after)[-1:]
-    return found
+    return found + [each for path in crls for each in read_crl_validities(path)]
 
 
 class CertificateWatch(Service):
@@ -50,7 +52,7 @@ class CertificateWatch(Service):
     def __init__(self, core: Core) -> None:
         self._core = core
         self._certificates: list[Validity] = []
-        self._logged_at: dict[str, float] = {}  # by subject
+        self._logged_at: dict[tuple[str, bool], float] = {}  # by subject, and whether it was still valid
 
     async def start(self) -> None:
         self.use(read_certificates(self._core.config))
@@ -65,22 +67,44 @@ class CertificateWatch(Service):
         self.sweep(self._core.clock())
 
     def sweep(self, now: float) -> tuple[()]:
-        for subject, text in self._find_problems():
-            if now - self._logged_at.get(subject, -inf) >= REMINDER_SECONDS:
-                self._logged_at[subject] = now
+        for each, text in self._find_problems():
+            key = (each.subject, each.includes(self._now()))
+            if now - self._logged_at.get(key, -inf) >= REMINDER_SECONDS:
+                self._logged_at[key] = now
                 log.warning("%s", text)
         return ()
 
     def problems(self) -> list[Problem]:
         return [Problem(text) for _, text in self._find_problems()]
 
-    def _find_problems(self) -> Iterator[tuple[str, str]]:
-        for each in self._certificates:
-            if text := each.problem(unix_time(self._core.store_time)):
-                yield each.subject, text
+    def refuses_clients(self) -> bool:
+        """Return True if a revocation list is outside its dates."""
+        return any(each.is_crl and not each.includes(self._now()) for each in self._in_effect())
+
+    def _now(self) -> float:
+        return unix_time(self._core.store_time)
+
+    def _in_effect(self) -> list[Validity]:
+        """A file may have several lists of one authority, of which OpenSSL prefers one that is valid."""
+        if not self._certificates:
+            return []
+        now = self._now()
+        best_last = sorted(self._certificates, key=lambda each: (each.includes(now), each.not_after))
+        best = {each.subject: each for each in best_last}
+        return [each for each in self._certificates if best[each.subject] is each]
+
+    def _find_problems(self) -> Iterator[tuple[Validity, str]]:
+        for each in self._in_effect():
+            if text := each.problem(self._now()):
+                yield each, text
 
     def gauges(self) -> dict[str, int]:
-        if not self._certificates:
-            return {}
-        first_end = min(each.not_after for each in self._certificates)
-        return {"certificates/seconds_left": int(first_end - unix_time(self._core.store_time))}
+        now = self._now()
+        in_effect = self._in_effect()
+        gauges = {}
+        if ends := [each.not_after for each in in_effect if not each.is_crl]:
+            gauges["certificates/seconds_left"] = int(min(ends) - now)
+        if crls := [each for each in in_effect if each.is_crl]:
+            gauges["certificates/crl_seconds_left"] = int(min(each.not_after for each in crls) - now)
+            gauges["certificates/crls_due"] = sum(bool(each.problem(now)) for each in crls)
+        return gauges

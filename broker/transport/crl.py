@@ -14,6 +14,7 @@ from typing import Any
 
 from broker.errors import ConfigError
 
+PEM_BLOCK = re.compile(rb"-----BEGIN X509 CRL-----([^-]+)-----END")
 SEQUENCE = 0x30
 STRING_ENCODINGS = {0x14: "latin-1", 0x1C: "utf-32-be", 0x1E: "utf-16-be"}  # by tag; the rest are UTF-8
 
@@ -34,11 +35,10 @@ class RevocationList:
 
     def add(self, der: bytes) -> None:
         """Add the entries of one CRL."""
-        signed_part = _sequences(_sequences(der)[0])[0]
-        _algorithm, issuer, *entries = _sequences(signed_part)
-        serials = self._serials.setdefault(tuple(_name_values(issuer)), set())
+        _algorithm, _issuer, *entries = _sequences(signed_part(der))
+        serials = self._serials.setdefault(read_issuer(der), set())
         for entry in _sequences(b"".join(entries)):
-            _, serial = next(_elements(entry))
+            _, serial = next(elements(entry))
             serials.add(int.from_bytes(serial, signed=True))
 
 
@@ -48,7 +48,7 @@ def load_crl(context: ssl.SSLContext, path: str) -> RevocationList:
     authorities = context.cert_store_stats()["x509"]
     try:
         with open(path, "rb") as file:
-            blocks = re.findall(rb"-----BEGIN X509 CRL-----([^-]+)-----END", file.read())
+            blocks = PEM_BLOCK.findall(file.read())
         if not blocks:
             raise ValueError("it has no CRL in PEM format; convert DER with `openssl crl -inform DER`")
         context.load_verify_locations(path)
@@ -62,7 +62,17 @@ def load_crl(context: ssl.SSLContext, path: str) -> RevocationList:
     return revoked
 
 
-def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
+def signed_part(der: bytes) -> bytes:
+    """Return the fields of a CRL, without its signature."""
+    return _sequences(_sequences(der)[0])[0]
+
+
+def read_issuer(der: bytes) -> tuple[str, ...]:
+    """Return the values in the name of a CRL's authority."""
+    return tuple(_name_values(_sequences(signed_part(der))[1]))
+
+
+def elements(der: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the tag and the contents of each DER element at the top level."""
     offset = 0
     while offset < len(der):
@@ -77,11 +87,11 @@ def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def _sequences(der: bytes) -> list[bytes]:
-    return [contents for tag, contents in _elements(der) if tag == SEQUENCE]
+    return [contents for tag, contents in elements(der) if tag == SEQUENCE]
 
 
 def _name_values(name: bytes) -> Iterator[str]:
-    for _, part in _elements(name):
+    for _, part in elements(name):
         for attribute in _sequences(part):
-            _, (tag, value) = _elements(attribute)
+            _, (tag, value) = elements(attribute)
             yield value.decode(STRING_ENCODINGS.get(tag, "utf-8"), "replace")

@@ -1,7 +1,8 @@
 """Client certificates, revocation, and reloading the TLS files."""
 
 import ssl
-from datetime import datetime
+import time
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -10,8 +11,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
 from broker import ConfigError
-from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker
-from tests.support.peer import run_async
+from broker.cli.main import main
+from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker, problems
+from tests.support.peer import Clock, run_async
 
 TLS = 'tls.certificate = "server.pem"\ntls.client_ca = "ca.pem"\ntls.client_certificates = "optional"\n'
 BY_NAME = 'tls.user_name = "common_name"\n'
@@ -33,14 +35,24 @@ def write_server_certificate(authority):
 
 
 def write_crl(authority, *certificates, until=2999):
+    Path("crl.pem").write_bytes(
+        make_crl(authority, datetime(2020, 1, 1), datetime(until, 1, 1), certificates)
+    )
+
+
+def dated_crl(authority, first_day, last_day):
+    """The days count from now."""
+    return make_crl(authority, *(datetime.now(UTC) + timedelta(each) for each in (first_day, last_day)))
+
+
+def make_crl(authority, since, until, certificates=()):
     issuer = x509.load_pem_x509_certificate(authority.cert_pem.bytes()).subject
-    since = datetime(2020, 1, 1)
-    builder = x509.CertificateRevocationListBuilder(issuer, since, datetime(until, 1, 1))
+    builder = x509.CertificateRevocationListBuilder(issuer, since, until)
     for each in certificates:
         serial = x509.load_pem_x509_certificate(each.cert_chain_pems[0].bytes()).serial_number
         builder = builder.add_revoked_certificate(x509.RevokedCertificateBuilder(serial, since).build())
     key = serialization.load_pem_private_key(authority.private_key_pem.bytes(), None)
-    Path("crl.pem").write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
 def context(authority, certificate=None):
@@ -89,6 +101,57 @@ async def test_revocation_applies_to_new_and_connected_clients(authority):
         write_crl(authority, until=2021)
         await broker.reload()
         assert await login(broker, tls=context(authority, good)) == "closed"
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "notice", "status"),
+    [
+        ([(-1, 29)], [], None, 0),
+        ([(-22, 8)], [], None, 0),
+        ([(-0.5, 0.5)], [], None, 0),
+        ([(-31, -1), (-1, 29)], [], None, 0),  # a new list was appended
+        ([(-1, 29), (20, 50)], [], None, 0),
+        ([(-23, 7)], [], "expires on", 0),
+        ([(-300, 65)], [], "expires on", 0),
+        ([(-0.8, 0.2)], [], "expires on", 0),
+        ([(-1, 29)], [(-23, 7)], "expires on", 0),
+        ([(-31, -1)], [], "expired on", 2),
+        ([(-1, 29)], [(-31, -1)], "expired on", 2),
+        ([(1, 31)], [], "is not valid before", 2),
+    ],
+)
+def test_check_gives_notice_of_a_revocation_list(authority, own, other, notice, status, capsys):
+    second = trustme.CA(organization_name="Second plant")
+    lists = [*(dated_crl(authority, *days) for days in own), *(dated_crl(second, *days) for days in other)]
+    Path("crl.pem").write_bytes(b"".join(lists))
+    Path("broker.toml").write_text(f'listen = "{ADDRESS}"\n{TLS}{CRL}')
+    assert main(["check", "broker.toml"]) == status
+    verdict = capsys.readouterr().out.splitlines()[-1]
+    assert f"(tls.crl) {notice}" in verdict if notice else "crl" not in verdict
+
+
+@run_async
+async def test_running_broker_gives_notice_until_the_list_is_renewed(authority, caplog):
+    async def gauge(name):
+        async with broker.subscribe(f"$SYS/broker/certificates/{name}") as values:
+            return int((await anext(values)).payload)
+
+    hour = 3600
+    clock = Clock(time.time())
+    Path("crl.pem").write_bytes(dated_crl(authority, 0, 1))
+    async with make_broker(TLS + CRL, ADDRESS, clock=clock, wall=clock) as broker:
+        for hours, notice in ((17, None), (2, "expires on"), (6, "expired on")):
+            clock.now += hours * hour
+            caplog.clear()
+            await broker.sweep()
+            assert [notice in each for each in problems(broker)] == ([True] if notice else [])
+            assert f"(tls.crl) {notice}" in caplog.text if notice else "crl" not in caplog.text
+            assert await gauge("crls_due") == bool(notice)
+        assert await gauge("crl_seconds_left") == pytest.approx(-hour, abs=600)
+        Path("crl.pem").write_bytes(dated_crl(authority, 0, 30))
+        assert problems(broker)
+        await broker.reload()
+        assert (problems(broker), await gauge("crls_due")) == ([], 0)
 
 
 @run_async

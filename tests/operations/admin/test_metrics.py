@@ -36,7 +36,7 @@ def test_metrics_agree_with_sys_topics(site):
     async def read(topic):
         return (await anext(site.broker.subscribe(f"$SYS/broker/{topic}"))).payload.decode()
 
-    assert samples.keys() >= {name for name, _ in METRICS.values()}
+    assert samples.keys() >= {name for topic, (name, _) in METRICS.items() if "crl" not in topic}
     for topic, value in {"publish/messages/received": "2", "retained messages/count": "1"}.items():
         assert samples[METRICS[topic][0]] == site.run(read(topic)) == value
     assert samples['messages_dropped_total{reason="expired"}'] == site.run(read("dropped/expired")) == "1"
