@@ -172,6 +172,7 @@ class Tokens:
         if not user_name or not isinstance(user_name, str):
             raise NotAuthorized(f"the token's {user_claim} claim is empty or not a string")
         login = TokenLogin(user_name, verified.expires_at, verified.rules, tokens=self, key=verified.key)
+        login.has_token_rules = verified.rules is not None
         return login, claims
 
     async def _verify_with(self, keys: list[Key], token: bytes) -> VerifiedToken | None:

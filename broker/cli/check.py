@@ -43,7 +43,7 @@ from broker.config.urls import sqlite_path
 from broker.errors import ConfigError, Unavailable
 from broker.mqtt.listener_tls import warn_about_unused_tls
 from broker.mqtt.listeners import Listeners
-from broker.operations.access_checks import check_access, find_useless_denials
+from broker.operations.access_checks import check_access, find_lockouts
 from broker.operations.certificate_watch import CertificateWatch, read_certificates
 from broker.operations.installation.locations import default_store_path
 from broker.runtime.diagnostics import quote
@@ -91,9 +91,9 @@ def run(args: argparse.Namespace) -> int:
         and not (config.http.token or config.http.read_token)
     ):
         problems.append("the dashboard and the admin API are closed until http.token is set")
-    useless_denials = find_useless_denials(broker._core)
-    problems += useless_denials
-    status = 2 if useless_denials or certificates.refuses_clients() else 0
+    lockouts = find_lockouts(broker._core)
+    problems += lockouts
+    status = 2 if lockouts or certificates.refuses_clients() else 0
     if any(each.auth.sql.url for each in config.listener_settings):
         from broker.auth.sql.database import OUTAGE
 

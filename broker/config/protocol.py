@@ -29,7 +29,8 @@ class Protocol(Section):
     without credentials when there is a login function or a `LoginHook`."""
     strict_acl: bool = True
     """Refuse to start with an ACL file that names users whom nothing verifies, or that has a `pattern` for
-    everybody directly below a `user` line. A `mosquitto.conf` turns this off, and gets a warning."""
+    everybody directly below a `user` line. Refuse a client whose grants reach a denial that denies nothing,
+    or that the file leaves no topic. A `mosquitto.conf` turns this off, and gets warnings."""
     takeover: Literal["same_user", "any"] = "same_user"
     """Which clients may take over a client ID or its session. `same_user` applies only when `[auth]`, a hook
     or a client certificate verifies user names."""

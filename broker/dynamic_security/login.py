@@ -51,6 +51,9 @@ class ModelVerifier:
         """A disabled user keeps its claim on a ClientID, since it may be enabled again."""
         return user_name in self._roles.model.clients
 
+    def has_password(self, user_name: str) -> bool:
+        return user_name in self.passwords.hashes
+
     def problems(self) -> Iterator[str]:
         return self._throttle.problems()
 

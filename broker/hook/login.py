@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import Literal, Protocol
@@ -32,6 +32,9 @@ class TopicRules(Protocol):
     def decide(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool | None:
         """Return True if a rule grants the action, False if one denies it, and None if none applies."""
 
+    def granted_filters(self, user_name: str | None, client_id: str) -> Iterable[str]:
+        """Return filters that cover all topics that the rules grant. Denials are not taken into account."""
+
     @property
     def is_complete(self) -> bool:
         """True if no other rules may grant what these do not mention."""
@@ -54,13 +57,10 @@ class Login:
     user_name: str
     expires_at: float = inf  # seconds since 1970
     rules: TopicRules | None = None
+    has_token_rules: bool = False  # its token has an `acl`, so the name may be one that the bearer chose
 
     def check(self) -> None:
         """Raise NotAuthorized if a reload has withdrawn the credentials."""
-
-    def may_gain_rules(self) -> bool:
-        """Return True if the rules can grow while the client is connected."""
-        return False
 
     async def before_subscribe(self, client_id: str, topic_filter: str) -> None:
         """Fetch the rules again, if they may have gained this filter since the login."""

@@ -15,11 +15,10 @@ from typing import Any, NamedTuple
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.login import REPLY_PREFIX, Action, Login, TopicRules
 from broker.runtime.diagnostics import quote
-from broker.topic.match import match
+from broker.topic.match import EVERY_TOPIC, common_filters, match
 from broker.topic.name import check_topic_filter, has_wildcard
 
 MAX_RULES = 1000
-EVERY_TOPIC = ""  # in the place of a filter; unlike `#`, it covers the `$` topics
 MAX_UNIX_SECONDS = 10**11  # a larger time is in milliseconds by mistake, and would never be reached
 PLACEHOLDER = re.compile(r"\$\{(clientid|username)\}")
 ACTIONS: dict[str, tuple[Action, ...]] = {
@@ -47,7 +46,16 @@ class LoginRule(NamedTuple):
             return not self.allows and match(widened, topic_name)
         if self.allows and self.topic_filter.startswith("${") and topic_name.startswith("$"):
             return False  # otherwise a client that calls itself `$queue` would get every queue
-        return match(PLACEHOLDER.sub(lambda found: names[found[1]], self.topic_filter), topic_name)
+        return match(self.fill_names(user_name, client_id), topic_name)
+
+    def fill_names(self, user_name: str | None, client_id: str) -> str:
+        if not self.has_placeholders:
+            return self.topic_filter
+        names = {"clientid": client_id, "username": user_name or ""}
+        return PLACEHOLDER.sub(lambda found: names[found[1]], self.topic_filter)
+
+
+MAY_REPLY = LoginRule(True, "write", REPLY_PREFIX + "#", False)  # of no use to a client that gets no request
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +71,11 @@ class LoginRules:
             if rule.action == action and rule.matches(user_name, client_id, topic_name):
                 return rule.allows
         return None
+
+    def granted_filters(self, user_name: str | None, client_id: str) -> Iterator[str]:
+        return (
+            each.fill_names(user_name, client_id) for each in self.rules if each.allows and each != MAY_REPLY
+        )
 
     def __hash__(self) -> int:
         return self._hash  # it is part of the key of every cached permission
@@ -81,6 +94,10 @@ class CombinedRules(NamedTuple):
         if False in verdicts:
             return False
         return None if None in verdicts else True
+
+    def granted_filters(self, user_name: str | None, client_id: str) -> Iterator[str]:
+        later = list(self.later.granted_filters(user_name, client_id))
+        return common_filters(self.earlier.granted_filters(user_name, client_id), later)
 
 
 @dataclass(frozen=True, init=False)
@@ -113,7 +130,8 @@ class Permissions:
 def restrict_login(login: Login | None, user_name: str, permissions: Permissions) -> Login:
     """Return a login with these permissions, and with the expiry and the limits of any earlier *login*."""
     rules = (
-        *(LoginRule(True, "write", each, False) for each in (*permissions.publish, REPLY_PREFIX + "#")),
+        *(LoginRule(True, "write", each, False) for each in permissions.publish),
+        MAY_REPLY,
         *(LoginRule(True, "read", each, False) for each in permissions.subscribe),
     )
     granted = LoginRules(rules, True, hash(rules))

@@ -13,7 +13,8 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from broker.core.absent_members import has_connected_member
-from broker.core.access import NO_SESSION_PRESENT, RefusedAfterLogin
+from broker.core.access import NO_SESSION_PRESENT
+from broker.core.login_rights import RefusedAfterLogin
 from broker.core.revocation import mark_restored_session
 from broker.core.slices import Step
 from broker.core.source import Sender

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from broker.config import Config, ListenerSettings
 from broker.core.grants import RuleFile, find_rule_files
 from broker.core.listener_policy import ListenerPolicy
 from broker.core.state import Core
 from broker.errors import ConfigError
-from broker.operations.topic_rules import has_python_login
+from broker.operations.topic_rules import has_python_login, may_bring_rules
 
 
 def check_access(core: Core, config: Config, files: Mapping[str, RuleFile | None] | None = None) -> None:
     """Raise ConfigError. *files* are the ACL files of *config* by path, if they are not in force yet."""
-    in_force = {} if core.access.grants is None else core.access.grants.sources.files
     if files is None:
-        files = in_force
-    for path, file in files.items():
-        if file is not None and path not in in_force:
-            file.check_pattern_denials()
+        files = {} if core.access.grants is None else core.access.grants.sources.files
+    else:
+        check_pattern_denials(core, config, [*filter(None, files.values()), *find_rule_files(core.hooks.all)])
     listeners = config.listener_settings or [ListenerSettings("", config.auth, config.tls, config.proxy)]
     mistakes: list[str] = []
     for listener, acl in zip(listeners, config.listener_acls or [config.acl], strict=True):
@@ -32,6 +30,15 @@ def check_access(core: Core, config: Config, files: Mapping[str, RuleFile | None
         for text in others:
             error.add_note(text)
         raise error
+
+
+def check_pattern_denials(core: Core, config: Config, files: Iterable[RuleFile]) -> None:
+    """Raise ConfigError if *files*, as they were just read, have a useless denial that locks clients out."""
+    in_force = _files_in_force(core)
+    for file in files if config.protocol.strict_acl else ():
+        file.check_pattern_denials(
+            is_in_force=file in in_force, has_login_rules=may_bring_rules(core, config)
+        )
 
 
 def _find_mistakes(
@@ -88,14 +95,15 @@ def _admits_claimed_names(core: Core, config: Config, listener: ListenerSettings
     return policy.anonymous == "everywhere" or (listener.encrypted and policy.asks_for_certificates)
 
 
-def find_useless_denials(core: Core) -> list[str]:
+def find_lockouts(core: Core) -> list[str]:
     """Describe each user whose logins are refused, because a `deny` line for it would deny nothing."""
-    return [text for file in _files_in_force(core) for text in file.describe_useless_denials()]
+    files = _files_in_force(core) if core.config.protocol.strict_acl else []
+    return [text for file in files for text in file.describe_lockouts()]
 
 
 def refuses_everybody(core: Core) -> bool:
     """Return True if an ACL file locks out all of its clients, because of a useless `pattern deny`."""
-    return any(file.refuses_everybody() for file in _files_in_force(core))
+    return core.config.protocol.strict_acl and any(file.refuses_everybody() for file in _files_in_force(core))
 
 
 def _files_in_force(core: Core) -> list[RuleFile]:

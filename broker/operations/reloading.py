@@ -26,7 +26,7 @@ from broker.core.service import SettingsChange
 from broker.core.state import Core
 from broker.errors import BrokerError, ConfigError, UnreadableFile
 from broker.mqtt.listeners import Listeners
-from broker.operations.access_checks import check_access, find_useless_denials
+from broker.operations.access_checks import check_access, find_lockouts
 from broker.operations.topic_rules import enforce, read_sources, regrant_sessions
 
 log = logging.getLogger("broker")
@@ -114,7 +114,7 @@ class Reloader:
                 failures.append(str(error))
         await apply_user_changes(core)
         await core.slicer.add(recheck_sessions(core))
-        result.warnings.extend([*failures, *find_useless_denials(core)])
+        result.warnings.extend([*failures, *find_lockouts(core)])
         _log_result(result)
         return result
 

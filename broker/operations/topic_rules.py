@@ -21,19 +21,23 @@ def read_sources(core: Core, config: Config) -> tuple[RuleSources, Callable[[], 
 
     A file that is in force keeps its object, and gets its new rules when the returned function is called.
     """
-    hooks = core.hooks.all
-    logins = [config.auth, *(each.auth for each in config.listener_settings)]
-    logins += [auth for hook in hooks if isinstance(auth := getattr(hook, "settings", None), Auth)]
-    has_login_rules = (
-        any(auth.jwt.enabled or auth.http.url or auth.sql.url for auth in logins)
-        or (config.cable.enabled and bool(config.cable.token_secret))
-        or any(isinstance(hook, LoginHook) for hook in hooks)
-    )
     known = {} if core.access.grants is None else core.access.grants.sources.files
     paths = dict.fromkeys(acl.file for acl in (config.acl, *config.listener_acls))
     files = {path: known.get(path) or _open(path) for path in paths}
     apply = prepare_all(known[path] for path in paths if path in known)
-    return RuleSources(files, config.acl.file, has_login_rules, has_python_login(core)), apply
+    return RuleSources(files, config.acl.file, may_bring_rules(core, config), has_python_login(core)), apply
+
+
+def may_bring_rules(core: Core, config: Config) -> bool:
+    """Return True if a token, an HTTP service, a database or a LoginHook can give a client its topics."""
+    hooks = core.hooks.all
+    logins = [config.auth, *(each.auth for each in config.listener_settings)]
+    logins += [auth for hook in hooks if isinstance(auth := getattr(hook, "settings", None), Auth)]
+    return (
+        any(auth.jwt.enabled or auth.http.url or auth.sql.url for auth in logins)
+        or (config.cable.enabled and bool(config.cable.token_secret))
+        or any(isinstance(hook, LoginHook) for hook in hooks)
+    )
 
 
 def has_python_login(core: Core) -> bool:
@@ -73,7 +77,7 @@ def _use_sources(core: Core, sources: RuleSources) -> None:
     access = core.access
     is_new = access.grants is None and not sources.are_empty
     if is_new:
-        core.hooks.add_topic_rules(Grants(sources))
+        core.hooks.add_topic_rules(Grants(sources, access.has_password))
         access.find_permission_hooks()
     if access.grants is not None:
         access.grants.use(sources)

@@ -1,8 +1,12 @@
-"""Match one Topic Filter against one Topic Name. Tests use this as the reference for the trie."""
+"""Match a Topic Filter against one Topic Name or filter. Tests use this as the reference for the trie."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
+from typing import Final
+
+EVERY_TOPIC: Final = ""  # in the place of a filter; unlike `#`, it covers the `$` topics
 
 
 def match(topic_filter: str, topic_name: str) -> bool:
@@ -30,3 +34,34 @@ def filters_overlap(first: str, second: str) -> bool:
         if one is None or other is None or (one != other and "+" not in (one, other)):
             return False
     return True
+
+
+def intersect_filters(first: str, second: str) -> str:
+    """Return "" if no topic matches both. For example, `a/+/c` and `+/b/#` give `a/b/c`."""
+    if first.startswith("$") != second.startswith("$"):  # [MQTT-4.7.2-1]
+        return ""
+    first_levels = first.split("/")
+    second_levels = second.split("/")
+    levels: list[str] = []
+    for position, (one, other) in enumerate(zip_longest(first_levels, second_levels)):
+        if "#" in (one, other):
+            return "/".join(levels + (second_levels if one == "#" else first_levels)[position:])
+        if one is None or other is None or (one != other and "+" not in (one, other)):
+            return ""
+        levels.append(other if one == "+" else one)
+    return "/".join(levels)
+
+
+def covers(outer: str, inner: str) -> bool:
+    """Return True if *outer* matches every topic that *inner* does."""
+    return intersect_filters(outer, inner) == inner
+
+
+def common_filters(first: Iterable[str], second: Sequence[str]) -> Iterator[str]:
+    """Yield filters for the topics that both groups match. Either may have EVERY_TOPIC."""
+    for one in first:
+        for other in second:
+            if one == EVERY_TOPIC or other == EVERY_TOPIC:
+                yield one or other
+            elif common := intersect_filters(one, other):
+                yield common

@@ -126,7 +126,7 @@ async def test_blocked_login_holds_up_no_client_and_ends_with_disconnect_user():
     released = threading.Event()
 
     @broker.login
-    def login(client_id):
+    def login(user_name, client_id):
         if client_id == "slow":
             entered.set()
             released.wait(60)

@@ -102,7 +102,7 @@ def test_stop_iteration_in_middleware_is_no_skip():
 @run_async
 async def test_skipped_login_is_refused():
     broker = Broker(listen=ANY_PORT)
-    broker.login(lambda: True)
+    broker.login(lambda user_name: True)
 
     @broker.middleware
     async def only_ann(call):

@@ -155,7 +155,7 @@ async def test_result_of_a_handler_answers_the_request(form, result, payload):
 @run_async
 async def test_client_cannot_make_a_handler_publish_to_the_topics_of_others(response_topic, is_answered):
     broker = Broker(listen=ANY_PORT)
-    broker.login(lambda: Permissions(publish="acme/#", subscribe=["cmd/pump", "announcements"]))
+    broker.login(lambda user_name: Permissions(publish="acme/#", subscribe=["cmd/pump", "announcements"]))
     calls = []
     broker.on("acme/ask")(lambda: calls.append(1) or "answer")
     properties = Properties(PacketTypes.PUBLISH)

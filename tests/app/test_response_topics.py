@@ -165,7 +165,7 @@ async def test_only_its_publishers_direct_an_answer_to_the_broadcast_queue(clien
 @run_async
 async def test_login_lets_no_answer_pass_a_publish_hook(verdict, events, response_topic, is_answered):
     broker = Broker(listen="memory:", hooks=hook(**dict.fromkeys(events, lambda *_: True)))
-    broker.login(lambda: verdict)
+    broker.login(lambda user_name: verdict)
     seen = record_response_topics(broker)
     async with broker:
         await login(broker, "valve", "cmd/#")

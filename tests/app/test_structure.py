@@ -25,7 +25,7 @@ async def test_middleware_surrounds_logins_and_the_handlers_of_routers_in_their_
     broker = Broker(listen=ANY_PORT)
     router = Router()
     broker.include(router)
-    broker.login(lambda: True)
+    broker.login(lambda user_name: True)
     local = threading.local()
     events = []
 

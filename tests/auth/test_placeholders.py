@@ -10,7 +10,7 @@ from tests.dynamic_security.support import role, user, write_file
 from tests.support.peer import run_async
 
 KINDS = ("ACL file", "EMQX's rules", "SQL filters", "dynamic security")
-PATTERNS = ("dev/@/#", "@/top", "part/x-@")  # @ is the placeholder
+PATTERNS = ("dev/@/#", "@/top", "part/x-@", "common")  # @ is the placeholder
 # A name, a topic, and the kinds that let the client publish to it.
 CASES = [
     ("lamp", "dev/lamp/set", KINDS),

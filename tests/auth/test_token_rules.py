@@ -120,7 +120,7 @@ async def test_unused_claims_and_keys_are_ignored():
     [
         (None, "pattern readwrite c", ["c"], ["c"]),
         ({"all": ["#"]}, "pattern deny a/#", ["b", "c"], ["b", "c"]),
-        ([rule("deny", "all", "#")], None, [], []),
+        ([rule("deny", "all", "#"), rule("allow", "all", "$SYS/#")], None, [], []),
         ([rule("allow", "publish", "a/${username}"), rule("allow", "all", "b")], None, ["a/cy", "b"], ["b"]),
         ([rule("deny", "all", "a/${clientid}"), rule("allow", "subscribe", "eq a/#")], None, [], ["a/cy"]),
         ([rule("allow", "all", "b", qos=[0, 1, 2])], "pattern readwrite c", ["b", "c"], ["b", "c"]),

@@ -101,7 +101,7 @@ async def test_anonymous_never_admits_only_clients_that_a_hook_authenticates() -
     async with memory_broker(never, hooks=[hook(on_connect=lambda *args: True)]) as broker:
         assert (await Peer(broker).connect("c", user_name="ann")).reason_code == ReasonCode.NOT_AUTHORIZED
     broker = memory_broker(never)
-    broker.login(lambda: True)
+    broker.login(lambda user_name: True)
     async with broker:
         assert (await Peer(broker).connect("c")).reason_code == ReasonCode.NOT_AUTHORIZED
         assert (await Peer(broker).connect("c", user_name="")).reason_code == ReasonCode.NOT_AUTHORIZED

@@ -9,8 +9,9 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping, 
 from itertools import chain
 from typing import NamedTuple
 
-from broker.auth.acl.defects import describe_useless_denial, intended_name, is_for_one_user
-from broker.auth.acl.rules import EVERYONE, Rule, RuleSet, Section, Subject
+from broker.auth.acl.defects import describe_useless_denial, intended_filters, intended_name, is_for_one_user
+from broker.auth.acl.lockouts import find_lockouts
+from broker.auth.acl.rules import EVERYONE, Rule, RuleSet, Section, Subject, UselessDenial
 from broker.errors import ConfigError, TopicFilterInvalid
 from broker.runtime.diagnostics import quote
 from broker.runtime.text_files import Lines, in_steps, is_text, read_changed_lines
@@ -33,6 +34,7 @@ class Defect(NamedTuple):
     line_number: int  # within its section
     subject: Subject
     cause: str
+    intended: tuple[str, ...] = ()
 
 
 class RuleReader:
@@ -55,11 +57,13 @@ class RuleReader:
             lines.items.clear()  # lowers the peak of memory
             defects: list[Defect] = []
             rule_set = RuleSet(self._read_sections(text, defects))
-            for number, subject, cause in reversed(defects):
+            for number, subject, cause, intended in defects:
                 if cause:
-                    rule_set.useless_denials[subject] = (number, cause)
-                else:
+                    denial = UselessDenial(number, cause, intended)
+                    rule_set.useless_denials.setdefault(subject, []).append(denial)
+                elif not rule_set.misplaced_pattern:
                     rule_set.misplaced_pattern = number
+            rule_set.lockouts = find_lockouts(rule_set)
             self._latest = (digest, rule_set)
         return self.latest
 
@@ -112,10 +116,10 @@ class RuleReader:
 def _check_denial(number: int, subject: Subject, topic_filter: str) -> Iterator[Defect]:
     """Yield a defect for each subject whom the denial would miss."""
     if cause := describe_useless_denial(topic_filter, is_pattern=subject is EVERYONE):
-        yield Defect(number, subject, cause)
+        yield Defect(number, subject, cause, intended_filters(topic_filter))
     if isinstance(subject, str) and (meant := intended_name(subject)) not in ("", subject):
         cause = f"this denial is for {quote(subject)}, whose name has a comment or an invisible character"
-        yield Defect(number, meant, cause)
+        yield Defect(number, meant, cause, intended_filters(topic_filter))
 
 
 def check_new_rules(subject: Subject, rules: Iterable[str]) -> None:

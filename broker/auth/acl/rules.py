@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from enum import Enum
-from itertools import chain
 from typing import Final, Literal, NamedTuple
 
 from broker.hook.login import Action
@@ -34,6 +33,23 @@ class Rule(NamedTuple):
     user_name: str | None  # None for anonymous clients, and for patterns, which apply to every client
     access: str  # read, write, readwrite or deny
     topic_filter: str
+
+    def readings(self) -> list[Rule]:
+        """A denial of `a/b, c/d` may mean one topic or two, so it holds for all three."""
+        if self.access != "deny" or "," not in self.topic_filter:
+            return [self]
+        return [
+            Rule(self.line_number, self.is_pattern, self.user_name, self.access, each)
+            for each in (self.topic_filter, *split_list(self.topic_filter))
+        ]
+
+
+class UselessDenial(NamedTuple):
+    """A `deny` line that does not deny what it seems to."""
+
+    line_number: int
+    cause: str
+    intended: tuple[str, ...]  # filters for the topics that it may be meant for, with %u and %c
 
 
 # These are plain tuples, which the garbage collector need not visit.
@@ -77,9 +93,10 @@ class RuleSet:
                 self._parts.append((previous, skipped, rows))
                 if previous >= 0 or len(rows) > MAX_LAZY_RULES:
                     large.add(subject)
-        self.useless_denials: dict[Subject, tuple[int, str]] = {}  # each subject's first line, and the cause
+        self.useless_denials: dict[Subject, list[UselessDenial]] = {}
+        self.lockouts: dict[Subject, UselessDenial] = {}  # those that a grant of this file reaches
         self.misplaced_pattern = 0  # the line of the first pattern that seems to be meant for one user
-        self._patterns = self.rules_of(EVERYONE)
+        self._patterns = self._readings_of(EVERYONE)
         self._pattern_index = RuleIndex()
         for rule in self._patterns:
             self._pattern_index.add(_widen(rule.topic_filter), rule)
@@ -102,9 +119,11 @@ class RuleSet:
         by_name = by_name or self.rules_of(next(self.user_names(), ""))
         return by_name[0].line_number if by_name else 0
 
-    def grants_anything(self, user_name: str | None) -> bool:
-        """Return False if this user has no rule but denials, and neither has everybody."""
-        return any(rule.access != "deny" for rule in chain(self._patterns, self.rules_of(user_name)))
+    def granted_filters(self, user_name: str | None, client_id: str) -> list[str]:
+        user_name = user_name or None
+        own = [rule.topic_filter for rule in self.rules_of(user_name) if rule.access != "deny"]
+        patterns = (rule.topic_filter for rule in self._patterns if rule.access != "deny")
+        return [*own, *filter(None, (fill_names(each, user_name, client_id) for each in patterns))]
 
     def user_names(self) -> Iterator[str]:
         """Yield the users that have rules of their own."""
@@ -120,6 +139,9 @@ class RuleSet:
                 found.append(Rule(skipped + number, subject is EVERYONE, user_name, access, topic_filter))
         return found[::-1]
 
+    def _readings_of(self, subject: Subject) -> list[Rule]:
+        return [reading for rule in self.rules_of(subject) for reading in rule.readings()]
+
     def changed_subjects(self, other: RuleSet) -> Iterator[Subject]:
         """Yield those of this set's subjects that may have different rules in *other*."""
         for subject, own in in_steps(self._last_parts.items()):
@@ -134,7 +156,7 @@ class RuleSet:
         index = self._indexes.get(user_name)
         if index is None:
             index = self._indexes[user_name] = RuleIndex()
-            for rule in self.rules_of(user_name):
+            for rule in self._readings_of(user_name):
                 index.add(rule.topic_filter, rule)
         return index
 
@@ -156,6 +178,18 @@ class RuleSet:
         ):
             return rule
         return _decide(action, self._matching_patterns(user_name, client_id, topic_name))
+
+    def decide_for_namesake(
+        self, action: Action, user_name: str, client_id: str, topic_name: str
+    ) -> bool | None:
+        """Like `decide`, for a client to which the name gives no grants. Its denials still hold."""
+        matching = self._matching_patterns(user_name, client_id, topic_name)
+        if user_name in self._last_parts:
+            matching += self._index_of(user_name).find(topic_name)
+        if any(rule.access == "deny" for rule in matching):
+            return False
+        common = [rule for rule in matching if rule.is_pattern and "%u" not in rule.topic_filter]
+        return True if _decide(action, common) else None
 
     def _matching_patterns(self, user_name: str | None, client_id: str, topic_name: str) -> list[Rule]:
         names = client_id + (user_name or "")
@@ -182,12 +216,23 @@ def _widen(pattern: str) -> str:
     return "/".join("+" if PLACEHOLDER.search(level) else level for level in pattern.split("/"))
 
 
+def split_list(text: str) -> list[str]:
+    """Return the parts between the commas."""
+    parts = (each.strip(" \t") for each in text.split(","))
+    return [each for each in parts if each]
+
+
+def fill_names(pattern: str, user_name: str | None, client_id: str) -> str:
+    """Return the filter for one client, or "" if the pattern does not apply to it."""
+    if user_name is None and "%u" in pattern:
+        return ""
+    # A placeholder inside a name must stay text, so neither replacement may see the other's result.
+    return client_id.join([part.replace("%u", user_name or "") for part in pattern.split("%c")])
+
+
 def _pattern_matches(rule: Rule, user_name: str | None, client_id: str, topic_name: str) -> bool:
     pattern = rule.topic_filter
-    if user_name is None and "%u" in pattern:
-        return False
     if topic_name.startswith("$") and not pattern.startswith("$") and rule.access != "deny":
         return False  # otherwise `%c/#` would give every queue to a client that calls itself `$queue`
-    # A placeholder inside a name must stay text, so neither replacement may see the other's result.
-    topic_filter = client_id.join([part.replace("%u", user_name or "") for part in pattern.split("%c")])
-    return match(topic_filter, topic_name)
+    topic_filter = fill_names(pattern, user_name, client_id)
+    return bool(topic_filter) and match(topic_filter, topic_name)

@@ -40,9 +40,6 @@ class SqlLogin(Login):
     subscribed_at: float = -inf  # the latest SUBSCRIBE that has caused a recheck
     refused_at: float = -inf  # likewise for a refused message
 
-    def may_gain_rules(self) -> bool:
-        return True
-
     async def before_subscribe(self, client_id: str, topic_filter: str) -> None:
         rules = self.own_rules
         as_name = topic_filter.replace("#", "#/#")  # so that the rule `a/+` does not cover `a/#`
@@ -199,14 +196,14 @@ class Rechecks:
         assert client is not None
         try:
             rules = await self._ask(login)
+            if rules != login.own_rules and self._find(client_id) is login:
+                login.rules = _replace(login.rules, login.own_rules, rules)
+                login.own_rules = rules
+                core.access.check_login(client)  # without any topic, it keeps its messages
+                _apply_rules(core, client.info)
         except NotAuthorized as refusal:
             if self._find(client_id) is login:
                 client.end(refusal.with_traceback(None))
-            return
-        if rules != login.own_rules and self._find(client_id) is login:
-            login.rules = _replace(login.rules, login.own_rules, rules)
-            login.own_rules = rules
-            _apply_rules(core, client.info)
 
 
 def _replace(rules: TopicRules | None, old: LoginRules | None, new: LoginRules | None) -> TopicRules | None:

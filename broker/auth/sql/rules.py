@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping
 from decimal import Decimal
-from itertools import zip_longest
 from typing import Any
 
 from broker.auth.sql.database import Fetch, Row, Rows
 from broker.auth.sql.queries import ACCESS, CLIENT_ID, USER_NAME, WHOLE_PLACEHOLDER, Query
 from broker.errors import MqttError, NotAuthorized
-from broker.hook.restrictions import EVERY_TOPIC, MAX_RULES, LoginRule, LoginRules, read_rules
+from broker.hook.restrictions import MAX_RULES, LoginRule, LoginRules, read_rules
+from broker.topic.match import EVERY_TOPIC, common_filters
 from broker.topic.name import check_topic_filter
 
 RECEIVE, PUBLISH, SUBSCRIBE = 1, 2, 4  # mosquitto's access numbers
@@ -164,24 +164,9 @@ def _is_valid(topic_filter: str) -> bool:
 def _intersect_all(first: set[str], second: set[str]) -> set[str]:
     """Return filters for the topics that both sets match."""
     common = first & second
-    others = [each.split("/") for each in second - common]
+    others = list(second - common)
     for topic_filter in first - common:
-        levels = topic_filter.split("/")
-        common.update(filter(None, (_intersect(levels, each) for each in others)))
+        common.update(common_filters([topic_filter], others))
         if len(common) > MAX_RULES:
             raise NotAuthorized(f"{SOURCE} results in more than {MAX_RULES} filters; use wildcards")
     return common
-
-
-def _intersect(first: list[str], second: list[str]) -> str:
-    """Return "" if no topic matches both. For example, `a/+/c` and `+/b/#` give `a/b/c`."""
-    if first[0].startswith("$") != second[0].startswith("$"):  # [MQTT-4.7.2-1]
-        return ""
-    levels: list[str] = []
-    for position, (one, other) in enumerate(zip_longest(first, second)):
-        if "#" in (one, other):
-            return "/".join(levels + (second if one == "#" else first)[position:])
-        if one is None or other is None or (one != other and "+" not in (one, other)):
-            return ""
-        levels.append(other if one == "+" else one)
-    return "/".join(levels)

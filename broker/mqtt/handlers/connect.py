@@ -144,9 +144,10 @@ def _check_will(core: MqttState, will: Will) -> None:
 def _set_identity(core: MqttState, client: Client, packet: Connect) -> None:
     """Copy the client's identity from the packet. Create its ClientInfo only if something will read it."""
     claimed_name = packet.user_name  # an unverified name protects no ClientID, so it may still become one
-    if core.access.verifies_names:
+    if core.access.replaces_names:
         core.access.apply_certificate_name(client.peer, packet)
-        if claimed_name and packet.user_name is None and core.hooks.on_connect.is_handled:
+        has_only_on_connect = core.hooks.on_connect.is_handled and not core.hooks.has_login
+        if claimed_name and packet.user_name is None and has_only_on_connect:
             # The hook may be meant to verify the name. As an anonymous client, this one could lose messages.
             raise NotAuthorized(
                 f"nothing on this listener verifies the User Name {quote(claimed_name)}; "
@@ -282,7 +283,7 @@ def _check_store(core: MqttState, packet: Connect) -> None:
 async def _resumable_session(core: MqttState, client: Client, packet: Connect) -> Session | None:
     """Return the stored session. End it instead after expiry or with Clean Start [MQTT5 3.1.2.4].
 
-    The session of a user who can no longer log in ends too, since its messages are not for this client.
+    The session of a user who can no longer log in ends too, unless this client inherits it.
     """
     session = core.sessions.get(packet.client_id)
     if session is None:
@@ -290,7 +291,7 @@ async def _resumable_session(core: MqttState, client: Client, packet: Connect) -
     if session.will_due <= core.clock():
         await publish_will(core, session)  # the sweep has not reached it yet
     is_expired = session.expires_at <= core.clock()
-    has_other_user = session.user_name != client.user_name and core.access.separates_sessions
+    has_other_user = not core.access.may_resume(session.user_name, client.user_name)
     if is_expired or packet.clean_start or has_other_user:
         if not is_expired:
             check_session_owner(core, session.user_name, client.user_name)
@@ -305,7 +306,7 @@ def _resume_or_create(
     core: MqttState, client: Client, packet: Connect, session: Session | None
 ) -> tuple[Session, bool]:
     """Return *session* or a new one, and the Session Present flag."""
-    core.access.check_login(client)
+    core.access.check_login(client, has_backlog=session is not None and session.backlog_bytes > 0)
     sessions = core.sessions
     if session is not None:
         return session, True

@@ -11,11 +11,12 @@ import contextlib
 import errno
 import hashlib
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from broker.auth import Authenticator
+from broker.auth.acl.exemptions import Exemptions, find_exemptions
 from broker.auth.acl.file import RuleEdit, edit_rules
 from broker.auth.acl.hook import AclFile
 from broker.auth.acl.rules import EVERYONE, RuleSet, Subject
@@ -26,6 +27,7 @@ from broker.core.revocation import forget_permissions, recheck_sessions
 from broker.core.state import Core
 from broker.errors import AlreadyExists, BrokerError, ConfigError, NotFound
 from broker.mqtt.listeners import Endpoint, Listeners
+from broker.operations.access_checks import check_pattern_denials
 from broker.operations.mounts import check_not_replaced
 from broker.operations.reloading import apply_user_changes
 from broker.runtime.diagnostics import quote
@@ -155,6 +157,12 @@ class Accounts:
                 f"the pattern {quote(patterns[0])} lets {list_briefly(nested)} reach the topics of the user "
                 "whose name comes before the slash; choose names without one"
             )
+
+    async def find_exemptions(self, user_names: Collection[str | None]) -> list[Exemptions]:
+        """Return the denials for everybody that these users pass."""
+        if not self._acls:
+            return []
+        return await asyncio.to_thread(find_exemptions, self._acls[0].rule_set, user_names)
 
     def hash_of(self, user_name: str) -> str | None:
         return self._readers[0].hashes.get(user_name) if self._readers else None
@@ -298,17 +306,20 @@ class Accounts:
         return changed
 
     async def _read_passwords(self, outcome: str) -> None:
-        await self._read(self._readers, outcome)
+        await self._read(self._readers, [], outcome)
+        forget_permissions(self._core)  # a token loses the grants of a name that has got a password
         await apply_user_changes(self._core)
 
     async def _read_rules(self, outcome: str) -> None:
-        await self._read(self._acls, outcome)
+        await self._read([], self._acls, outcome)
         forget_permissions(self._core)
+        await self._core.slicer.add(self._core.access.end_invalid_logins())  # these keep their messages
         await self._core.slicer.add(recheck_sessions(self._core))
 
-    async def _read(self, readers: Sequence[object], outcome: str) -> None:
+    async def _read(self, passwords: Sequence[Passwords], acls: Sequence[AclFile], outcome: str) -> None:
         try:
-            apply = await asyncio.to_thread(prepare_all, readers)
+            apply = await asyncio.to_thread(prepare_all, [*passwords, *acls])
+            check_pattern_denials(self._core, self._core.config, acls)
         except ConfigError as error:
             raise ConfigError(f"{error}; repair that line and reload{outcome}") from None
         apply()

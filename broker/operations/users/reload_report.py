@@ -122,7 +122,9 @@ def _compare_rules(
             wider.append(f"removed the rules {names} ({path}), so other rules may now grant those topics")
         result.notes.extend(_describe(path, {"added the rules": added, "removed the rules": removed}))
         if added:
-            result.warnings.extend(find_mistakes(path, [new[text] for text in added], None))
+            result.warnings.extend(
+                find_mistakes(path, after.rules[path], None, [new[text] for text in added])
+            )
         if path in after.rules:
             restricted.update(_subject_of(old[text]) for text in removed)
     return wider, restricted

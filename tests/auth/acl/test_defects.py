@@ -17,10 +17,10 @@ from tests.support.waiting import until
 
 FILE = 'acl.file = "rules.acl"\n'
 OPEN = 'auth.anonymous = "everywhere"\n'
+MOSQUITTO = "listener 1883 127.0.0.1\npassword_file passwords\nacl_file rules.acl\n"
 USELESS = [
     "write locks/#",
-    "locks/front, locks/back",
-    "locks/front,locks/back",
+    "locks/*, alarm/set",
     "locks/front locks/back",
     "locks/front ; no visitors",
     "locks/front // no visitors",
@@ -34,6 +34,8 @@ USELESS = [
 ]
 REAL = [
     "Acme, Inc/payroll",
+    "zigbee2mqtt/Door, front/set",
+    "zigbee2mqtt/Kids, read light/set",
     "geo/52.1,13.4/x",
     "living room/#",
     "$queue/@rooms/*/set",
@@ -60,7 +62,7 @@ def users(tmp_path, monkeypatch):
 )
 @run_async
 async def test_useless_denial_locks_out_only_its_user(lines, as_hook, caplog):
-    write_rules(f"pattern readwrite #\n{lines}\n")
+    write_rules(f"pattern readwrite #\n{lines}\npattern read $queue/#\n")
     hooks = [AclFile("rules.acl")] if as_hook else []
     async with make_broker(PASSWORDS + ("" if as_hook else FILE), hooks=hooks) as broker:
         assert await login(broker, "guest", "guest-secret") == REFUSED
@@ -73,10 +75,97 @@ async def test_useless_denial_locks_out_only_its_user(lines, as_hook, caplog):
 @pytest.mark.parametrize("topic_filter", REAL)
 @run_async
 async def test_denial_of_a_real_topic_is_accepted(topic_filter):
-    write_rules(f"user guest\ntopic deny {topic_filter}\nuser guest #2\ntopic deny a\n")
+    write_rules(f"pattern #\nuser guest\ntopic deny {topic_filter}\nuser guest #2\ntopic deny a\n")
     async with make_broker(PASSWORDS + FILE) as broker:
         await broker.set_rules("ann", [f"deny {topic_filter}"])
         assert await login(broker, "guest", "guest-secret") == "guest"
+
+
+@pytest.mark.parametrize("keyword", ["topic", "pattern"])
+@pytest.mark.parametrize("client_id", ["c", "a/b"])
+@pytest.mark.parametrize(
+    ("text", "denied"),
+    [
+        ("zigbee2mqtt/Door, front/set", ["zigbee2mqtt/Door, front/set", "zigbee2mqtt/Door", "front/set"]),
+        ("locks/front, alarm/set", ["locks/front", "alarm/set"]),
+        ("locks/front,locks/back,", ["locks/front", "locks/back"]),
+        ("locks/+/open , alarm/#", ["locks/1/open", "alarm/set"]),
+        ("locks, alarm", ["locks", "alarm"]),
+    ],
+)
+@run_async
+async def test_denial_with_a_comma_holds_for_its_text_and_its_parts(text, denied, client_id, keyword):
+    write_rules(f"pattern readwrite #\nuser guest\n{keyword} deny {text}\n")
+    async with (
+        make_broker(PASSWORDS + FILE) as broker,
+        connected(broker, "guest", "guest-secret", client_id=client_id) as guest,
+    ):
+        assert {await guest.publish(topic, qos=1) for topic in denied} == {REFUSED}
+        assert await guest.publish("zigbee2mqtt/Lamp/set", qos=1) == 0x10
+        assert problems(broker) == []
+
+
+@run_async
+async def test_grant_with_a_comma_grants_only_its_text():
+    write_rules("user guest\ntopic readwrite a, b\n")
+    async with make_broker(PASSWORDS + FILE) as broker, connected(broker, "guest", "guest-secret") as guest:
+        assert [await guest.publish(topic, qos=1) for topic in ("a, b", "a", "b")] == [0x10, REFUSED, REFUSED]
+
+
+@pytest.mark.parametrize(
+    ("keyword", "denial"),
+    [("topic", each) for each in USELESS if each.startswith(("locks", "write", '"'))]
+    + [("pattern", "locks/*")],
+)
+@pytest.mark.parametrize(
+    ("rules", "is_locked_out"),
+    [
+        ("topic read locks/#", True),
+        ("topic write +/#", True),
+        ("topic read site/#\npattern read locks/#", True),
+        ("topic read site/#", False),
+        ("topic read locksmiths/#\npattern read news", False),
+        ("topic read #\ntopic deny locks/#", False),
+        ("topic read site/#\nuser ann\ntopic #", False),
+    ],
+)
+@run_async
+async def test_useless_denial_locks_out_only_if_a_grant_reaches_it(denial, rules, is_locked_out, keyword):
+    write_rules(f"user guest\n{keyword} deny {denial}\n{rules}\n")
+    async with make_broker(PASSWORDS + FILE) as broker:
+        assert await login(broker, "guest", "guest-secret") == (REFUSED if is_locked_out else "guest")
+        assert any("'guest'" in each or "no client" in each for each in problems(broker)) == is_locked_out
+
+
+@pytest.mark.parametrize(("topic_filter", "expected"), [("#", REFUSED), ("site/#", "cy")])
+@run_async
+async def test_grant_of_a_token_can_reach_a_useless_denial(topic_filter, expected):
+    write_rules("user cy\ntopic deny admin/*\n")
+    async with make_broker(TOKENS + FILE) as broker:
+        assert await login(broker, "", token(acl={"all": [topic_filter]})) == expected
+
+
+@pytest.mark.parametrize("keyword", ["topic", "pattern"])
+@pytest.mark.parametrize(("name", "granted"), [("broker.toml", "site/#"), ("mosquitto.conf", "#")])
+def test_check_only_warns_of_a_useless_denial_that_locks_nobody_out(name, granted, keyword, capsys, caplog):
+    write_rules(f"user guest\ntopic read {granted}\n{keyword} deny admin/*\n")
+    Path("broker.toml").write_text(PASSWORDS + FILE)
+    Path("mosquitto.conf").write_text(MOSQUITTO)
+    assert main(["check", name]) == 0
+    output = "".join(capsys.readouterr()) + caplog.text
+    assert "line 3: 'admin/*' is taken literally, and would deny nothing" in output
+    assert "log in, because" not in output
+
+
+@pytest.mark.parametrize("keyword", ["topic", "pattern"])
+@run_async
+async def test_useless_denial_locks_nobody_out_without_strict_acl(keyword):
+    write_rules("pattern readwrite #\n")
+    async with make_broker(PASSWORDS + FILE + "protocol.strict_acl = false") as broker:
+        write_rules(f"pattern readwrite #\nuser guest\n{keyword} deny admin/*\n")
+        await broker.reload()
+        assert await login(broker, "guest", "guest-secret") == "guest"
+        assert problems(broker) == []
 
 
 @run_async
@@ -87,7 +176,7 @@ async def test_useless_denial_is_not_written_but_can_be_removed():
             await broker.set_rules("guest", ["deny locks/*"])
         with pytest.raises(ConfigError, match="the wildcards are"):
             await broker.add_user("new", "secret", rules=["deny locks/*"])
-        write_rules("user guest\ntopic read a\ntopic deny locks/*\n")
+        write_rules("user guest\ntopic read #\ntopic deny locks/*\n")
         assert "cannot log in" in (await broker.reload()).warnings[0]
         assert await guest.ping() == REFUSED
         await broker.set_rules("guest", ["read a", "deny locks/#"])
@@ -127,7 +216,9 @@ async def test_reload_does_not_bring_a_useless_pattern_denial_into_force(name):
         assert await login(broker, "ann", "ann-secret") == "ann"
 
 
-@pytest.mark.parametrize("rules", ["user guest\ntopic deny locks/*\n", "pattern #\npattern deny locks/*\n"])
+@pytest.mark.parametrize(
+    "rules", ["user guest\ntopic deny locks/*\ntopic #", "pattern #\npattern deny locks/*\n"]
+)
 def test_check_fails_for_a_useless_denial(rules, capsys):
     write_rules(rules)
     Path("broker.toml").write_text(PASSWORDS + FILE)

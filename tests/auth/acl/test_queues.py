@@ -8,7 +8,7 @@ from tests.auth.acl.support import KEEP, change_rules, leave, login, publish_tog
 from tests.support.peer import Peer, run_async
 
 RULES = "user bob\ntopic $queue/#\ntopic #\nuser ann\ntopic $queue/jobs\ntopic open\n"
-REVOKED = RULES + "topic deny $queue/jobs\ntopic deny open\n"
+REVOKED = RULES + "topic deny $queue/jobs\ntopic deny open\ntopic other\n"
 
 
 @run_async

@@ -72,7 +72,7 @@ def test_change_of_rules_keeps_those_that_the_caller_has_not_seen(secured, tmp_p
     (tmp_path / "rules").write_text("pattern deny secret/#\nuser ann\ntopic a\ntopic deny locks/#\n")
     for subject in ("ann", "--everyone"):
         assert main(["ctl", "--url", f"unix:{tmp_path}/ctl", "rules", subject, "--add", "--deny", "b"]) == 0
-    assert "does not stop a user" in capsys.readouterr().out
+    assert "does not stop" not in capsys.readouterr().out
     assert secured.get("common-rules")["everyone"] == ["deny secret/#", "deny b"]
     change = {"user_name": "ann", "rules": ["read c"], "keep": True, "remove": ["readwrite a"]}
     assert secured.request("POST", "rules", change)[0] == 200

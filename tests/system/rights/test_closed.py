@@ -61,8 +61,8 @@ def model(login, rights, front_end, caller):
         return REFUSED
     if caller.user_name == "ann" and login in ("token", "callback", "sql", "function", "hook"):
         areas = OF_LOGIN
-    elif login == "sql":  # no rows yet
-        areas = set()
+    elif login == "sql":  # it has no rows, so rule 2 applies
+        return REFUSED
     elif rights != "none":
         areas = OF_RULES if caller.user_name else set()
     elif login in ("token", "callback"):  # rule 2

@@ -1,0 +1,134 @@
+"""Finds the users who pass a denial that seems to be for everybody.
+
+A user's own grant comes before a `pattern deny`, as in mosquitto. A grant within the denied topics is an
+exemption that somebody has chosen. A wider one, such as `#`, may be an oversight. A `topic deny` above the
+first `user` line is only for anonymous clients, so every user passes it.
+
+This changes no RuleSet, so it can run in a thread.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from broker.auth.acl.rules import EVERYONE, Rule, RuleSet
+from broker.core.rights import ACTIONS
+from broker.runtime.diagnostics import quote
+from broker.runtime.text_files import in_steps
+from broker.topic.match import covers, intersect_filters
+
+MAX_NAMES = 100
+
+
+class Exemptions(NamedTuple):
+    """The users who pass one denial. None stands for anonymous clients."""
+
+    denial: Rule
+    chosen: list[str | None]
+    accidental: list[str | None]
+
+    def describe_chosen(self) -> str:
+        denial = self.denial
+        return (
+            f"line {denial.line_number} denies {quote(denial.topic_filter)}, but exempts {_list(self.chosen)}"
+        )
+
+    def describe_accidental(self, verb: str = "does not stop") -> str:
+        text = f"the denial of {quote(self.denial.topic_filter)} {verb} {_list(self.accidental)}"
+        if not self.denial.is_pattern:
+            return f"{text}, because it is only for anonymous clients; for everybody, write `pattern deny`"
+        user_name = self.accidental[0]
+        command = f"pybroker ctl rules {'--anonymous' if user_name is None else shlex.quote(user_name)} --add"
+        topic_filter = _for_any_client_id(self.denial.topic_filter, user_name)
+        return (
+            f"{text}, whose own grants come first; decide for each, as in "
+            f"`{command} --deny {shlex.quote(topic_filter)}`, or with --readwrite to exempt it"
+        )
+
+
+def find_exemptions(
+    rule_set: RuleSet, user_names: Iterable[str | None], denials: Iterable[Rule] | None = None
+) -> list[Exemptions]:
+    """Return each denial that any of these users passes. By default, look at those of the file."""
+    anonymous = rule_set.rules_of(None)
+    patterns = rule_set.rules_of(EVERYONE)
+    common = (*anonymous, *patterns) if denials is None else denials
+    found = {rule: Exemptions(rule, [], []) for rule in common if rule.access == "deny"}
+    # Such a denial has a purpose even if no user obeys it.
+    narrowing = {
+        rule for rule in found if not rule.is_pattern and _passes(rule, None, _grants(anonymous)) is not None
+    }
+    first_levels = {rule: _first_levels(rule.readings()) for rule in found}
+    for user_name in in_steps(user_names) if found else ():
+        own = rule_set.rules_of(user_name)
+        granted_levels = _first_levels(_grants(own))
+        for denial, exemptions in found.items():
+            levels = first_levels[denial]
+            if denial.is_pattern and levels and granted_levels and levels.isdisjoint(granted_levels):
+                continue  # this only saves time
+            is_chosen = _passes(denial, user_name, own if denial.is_pattern else own + patterns)
+            if is_chosen is not None:
+                (exemptions.chosen if is_chosen or denial in narrowing else exemptions.accidental).append(
+                    user_name
+                )
+    return [each for each in found.values() if each.chosen or each.accidental]
+
+
+def _first_levels(rules: list[Rule]) -> set[str]:
+    """Return an empty set if a rule can begin with any level."""
+    levels = {rule.topic_filter.partition("/")[0] for rule in rules}
+    return set() if any(level in ("+", "#") or "%" in level for level in levels) else levels
+
+
+def _grants(rules: list[Rule]) -> list[Rule]:
+    return [rule for rule in rules if rule.access != "deny"]
+
+
+def _passes(denial: Rule, user_name: str | None, rules: list[Rule]) -> bool | None:
+    """Return None if *rules* grant no denied topic, and otherwise whether each such grant is a choice."""
+    rules = [each for rule in rules for each in _fill(rule, user_name)]
+    denials = [rule for rule in rules if rule.access == "deny"]
+    result = None
+    for denied in _fill(denial, user_name):
+        within = [grant for grant in _grants(rules) if covers(denied.topic_filter, grant.topic_filter)]
+        for grant in _grants(rules):
+            common = intersect_filters(grant.topic_filter, denied.topic_filter)
+            stronger = (each for each in denials if grant.is_pattern or not each.is_pattern)
+            if not common or any(covers(each.topic_filter, common) for each in stronger):
+                continue
+            if common != grant.topic_filter and not _grant_the_same(within, grant, common):
+                return False
+            result = True
+    return result
+
+
+def _grant_the_same(rules: list[Rule], grant: Rule, topic_filter: str) -> bool:
+    return all(
+        any(
+            rule.access in (action, "readwrite") and covers(rule.topic_filter, topic_filter) for rule in rules
+        )
+        for action in ACTIONS
+        if grant.access in (action, "readwrite")
+    )
+
+
+def _fill(rule: Rule, user_name: str | None) -> Iterator[Rule]:
+    """Yield the readings of a rule for one user, with any ClientID."""
+    for reading in rule.readings():
+        if not rule.is_pattern:
+            yield reading
+        elif user_name is not None or "%u" not in reading.topic_filter:
+            yield reading._replace(topic_filter=_for_any_client_id(reading.topic_filter, user_name))
+
+
+def _for_any_client_id(pattern: str, user_name: str | None) -> str:
+    levels = ("+" if "%c" in level else level for level in pattern.split("/"))
+    return "/".join(levels).replace("%u", user_name or "")
+
+
+def _list(user_names: list[str | None]) -> str:
+    names = ["anonymous clients" if each is None else quote(each) for each in user_names[:MAX_NAMES]]
+    more = f" and {len(user_names) - MAX_NAMES} more" if len(user_names) > MAX_NAMES else ""
+    return ", ".join(names) + more
