@@ -18,6 +18,7 @@ from typing import NoReturn
 from broker.config import Config
 from broker.core.absent_members import RemovedMembers
 from broker.core.admission import Consumed
+from broker.core.listener_policy import ListenerPolicy
 from broker.core.revocation import forget_permissions, recheck_session
 from broker.core.service import Problem, Service, SettingsChange
 from broker.core.sink import TopicSink
@@ -228,9 +229,17 @@ class DynamicSecurityService(Service):
     def _withdraw(self, is_affected: Callable[[str | None], bool]) -> Iterator[None]:
         """Check the subscriptions, wills and waiting messages of sessions. This is a job for the Slicer."""
         sessions = self._core.sessions
+        config = self._core.config
+        logins = [(config.tls, config.auth), *((each.tls, each.auth) for each in config.listener_settings)]
+        requires_user = all(ListenerPolicy(config, *each).anonymous == "never" for each in logins)
         for session in list(sessions):
             if is_affected(session.user_name) and sessions.get(session.client_id) is session:
-                self._remove_forbidden(session)
+                if (
+                    session.user_name is None and requires_user
+                ):  # the roles of the user who inherits it decide
+                    session.ensure_optional().owes_subscription_check = True
+                else:
+                    self._remove_forbidden(session)
                 recheck_session(self._core, session)
             yield
 

@@ -1,11 +1,16 @@
-"""A user who can no longer log in has no claim on a ClientID, and leaves no messages to the next one."""
+"""A user who can no longer log in has no claim on a ClientID. Only an unguarded session passes on."""
+
+from pathlib import Path
 
 import pytest
 
 from broker import LoginHook
 from broker.packet.packets import Publish
 from tests.auth.support import PASSWORDS, REFUSED, login, make_broker, paho_client, write_users
+from tests.dynamic_security.support import role, user, write_file
+from tests.support.made import hook
 from tests.support.peer import Peer, memory_broker, run_async, settle
+from tests.support.waiting import until
 
 STORE = 'store.path = "broker.db"\n'
 
@@ -18,7 +23,6 @@ class Login(LoginHook):
 @pytest.mark.parametrize(
     ("before", "owner", "after", "hooks", "is_released"),
     [
-        ("", None, PASSWORDS, [], True),
         ("", "unverified", PASSWORDS, [], True),
         ("", None, "", [Login()], True),
         (PASSWORDS, "ann", PASSWORDS, [], True),
@@ -49,6 +53,56 @@ async def test_new_user_gets_an_abandoned_client_id(before, owner, after, hooks,
         await broker.delete_session("boiler")
         async with paho_client(broker, "boiler", "bob", "bob-secret", filters=["$queue/q"]):
             assert not (await broker.queues.describe_client("boiler")).active
+
+
+def refuses_b(client, request):
+    return request.topic_filter != "b"
+
+
+@pytest.mark.parametrize(
+    ("settings", "hooks", "expected"),
+    [
+        (PASSWORDS, [], ["a", "b"]),
+        (PASSWORDS + 'acl.file = "rules.acl"', [], ["a"]),
+        (PASSWORDS, [hook(on_subscribe=refuses_b)], ["a"]),
+        ('dynamic_security.file = "security.json"', [], ["a"]),
+        (PASSWORDS, [hook(on_connect=lambda client, packet: True)], []),
+        ("", [Login()], []),
+    ],
+)
+@run_async
+async def test_device_keeps_its_session_when_passwords_are_turned_on(settings, hooks, expected):
+    Path("rules.acl").write_text("user ann\ntopic read a\ntopic read $queue/q\n")
+    reader = role("reader", ("subscribePattern", "a"), ("subscribePattern", "$queue/q"))
+    write_file("security.json", [user("ann", "reader"), user("bob")], [reader])
+    password = "tulip" if "dynamic" in settings else "ann-secret"
+    async with make_broker(STORE) as broker:
+        async with paho_client(broker, "meter", filters=["a", "b", "$queue/q"]):
+            pass
+        for topic in "ab":
+            await broker.publish(topic, qos=1)
+    for _ in range(2):  # the new owner is stored
+        async with make_broker(STORE + settings, hooks=hooks) as broker:
+            async with paho_client(broker, "meter", "ann", password) as meter:
+                assert await meter.received() == expected
+                await broker.queues.publish("program", "q", b"x")
+                await until(lambda: not expected or "$queue/q" in meter.topics)
+                await meter.received()
+            assert await login(broker, "bob", password.replace("ann", "bob"), client_id="meter") == REFUSED
+            for topic in "ab":
+                await broker.publish(topic, qos=1)
+
+
+@run_async
+async def test_device_keeps_its_session_when_a_reload_turns_passwords_on():
+    async with make_broker("") as broker:
+        async with paho_client(broker, "meter", filters=["a"]):
+            pass
+        await broker.publish("a", qos=1)
+        Path("broker.toml").write_text(PASSWORDS)
+        await broker.reload()
+        async with paho_client(broker, "meter", "ann", "ann-secret") as meter:
+            assert (meter.present, await meter.received()) == (True, ["a"])
 
 
 @run_async

@@ -50,11 +50,15 @@ async def _check_connected(core: MqttState, client: Client, session: Session) ->
 
 
 async def check_before_resuming(core: MqttState, client: Client, client_id: str) -> None:
-    """Run the check that the session owes, before it sends anything. Raise HookUnavailable."""
+    """Run the check that the session owes, before it sends anything. Raise HookUnavailable.
+
+    An inherited session owes one too, because `on_subscribe` has not granted its subscriptions to this user.
+    """
     session = core.sessions.get(client_id)
-    if session is None or not session.optional.owes_subscription_check:
+    if session is None or not core.access.may_resume(session.user_name, client.user_name):
         return
-    if session.user_name == client.user_name or not core.access.separates_sessions:
+    is_inherited = session.user_name != client.user_name and core.access.separates_sessions
+    if is_inherited or session.optional.owes_subscription_check:
         await _check(core, client, session)
 
 
