@@ -17,6 +17,7 @@ COMMENT = re.compile(r"[ \t]+(;|//).*")
 LIST_WITH_SPACES = re.compile(r"^([^/]+)/[^ ,]* \1/")
 # Each mistake in a denial, with what to write instead. The first kinds can be in any part of a list.
 MISTAKES_IN_PARTS = (
+    (LIST_WITH_SPACES, "give each topic its own line"),
     (FOREIGN_WILDCARD, "the wildcards are + and #"),
     (FOREIGN_PLACEHOLDER, "the placeholders are %u and %c"),
 )
@@ -24,7 +25,6 @@ MISTAKES = (
     (re.compile(f"^[{QUOTES}]"), "leave out the quotes"),
     (ACCESS_WORD, "deny covers reading and writing, so leave out that word"),
     (COMMENT, "a comment needs its own line, which starts with #"),
-    (LIST_WITH_SPACES, "give each topic its own line"),
 )
 
 
@@ -48,7 +48,8 @@ def intended_filters(topic_filter: str) -> tuple[str, ...]:
     """Return filters, with %u and %c, for all topics that a useless denial may be meant for."""
     text = ACCESS_WORD.sub("", COMMENT.sub("", _visible(topic_filter))).strip(f" {QUOTES}")
     text = FOREIGN_PLACEHOLDER.sub(lambda found: f"%{found[1][0].lower()}", text)
-    parts = [text, *split_list(text), *(text.split() if LIST_WITH_SPACES.search(text) else ())]
+    parts = [text, *split_list(text)]
+    parts += [word for part in parts if LIST_WITH_SPACES.search(part) for word in part.split()]
     return tuple(dict.fromkeys(_use_wildcards(each.strip(QUOTES)) for each in parts))
 
 

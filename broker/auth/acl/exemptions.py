@@ -56,7 +56,7 @@ def find_exemptions(
     patterns = rule_set.rules_of(EVERYONE)
     common = (*anonymous, *patterns) if denials is None else denials
     found = {rule: Exemptions(rule, [], []) for rule in common if rule.access == "deny"}
-    # Such a denial has a purpose even if no user obeys it.
+    # A denial that narrows a grant for anonymous clients has a purpose, even if it stops no user.
     narrowing = {
         rule for rule in found if not rule.is_pattern and _passes(rule, None, _grants(anonymous)) is not None
     }
@@ -70,9 +70,8 @@ def find_exemptions(
                 continue  # this only saves time
             is_chosen = _passes(denial, user_name, own if denial.is_pattern else own + patterns)
             if is_chosen is not None:
-                (exemptions.chosen if is_chosen or denial in narrowing else exemptions.accidental).append(
-                    user_name
-                )
+                names = exemptions.chosen if is_chosen or denial in narrowing else exemptions.accidental
+                names.append(user_name)
     return [each for each in found.values() if each.chosen or each.accidental]
 
 

@@ -22,6 +22,7 @@ USELESS = [
     "write locks/#",
     "locks/*, alarm/set",
     "locks/front locks/back",
+    "alarm/set, locks/front locks/back",
     "locks/front ; no visitors",
     "locks/front // no visitors",
     "locks/*",
