@@ -449,7 +449,13 @@ def check_session_owner(
     """Refuse a ClientID that belongs to another user, unless that user can no longer log in."""
     if has_other_owner(core, owner, user_name) and (is_connected or core.access.can_log_in(owner)):
         name = "an anonymous one" if owner is None else quote(owner)
+        if user_name is None and core.access.has_nameless_login:
+            advice = "to keep user names, give the login function the parameter user_name, or else "
+        elif owner is None:
+            advice = "it passes to this user once no listener admits anonymous clients, or else "
+        else:
+            advice = ""
         raise RefusedAfterLogin(
             f'the ClientID belongs to another user, {name} (protocol.takeover = "same_user"); '
-            "free it with `pybroker ctl disconnect ID --delete-session`"
+            f"{advice}free it with `pybroker ctl disconnect ID --delete-session`"
         )

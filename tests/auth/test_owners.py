@@ -1,5 +1,6 @@
 """A user who can no longer log in has no claim on a ClientID. Only an unguarded session passes on."""
 
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from tests.support.peer import Peer, memory_broker, run_async, settle
 from tests.support.waiting import until
 
 STORE = 'store.path = "broker.db"\n'
+OPEN_TO_KEYS = 'auth.anonymous = "everywhere"\n'
 
 
 class Login(LoginHook):
@@ -66,7 +68,9 @@ def refuses_b(client, request):
         (PASSWORDS + 'acl.file = "rules.acl"', [], ["a"]),
         (PASSWORDS, [hook(on_subscribe=refuses_b)], ["a"]),
         ('dynamic_security.file = "security.json"', [], ["a"]),
-        (PASSWORDS, [hook(on_connect=lambda client, packet: True)], []),
+        (PASSWORDS, [hook(on_connect=lambda client, packet: client.host != "203.0.113.7")], ["a", "b"]),
+        (PASSWORDS, [Login()], []),
+        (OPEN_TO_KEYS, [hook(on_connect=lambda client, packet: bool(packet.password))], []),
         ("", [Login()], []),
     ],
 )
@@ -93,16 +97,48 @@ async def test_device_keeps_its_session_when_passwords_are_turned_on(settings, h
                 await broker.publish(topic, qos=1)
 
 
+@pytest.mark.parametrize("change", ["restart", "reload", "reload while connected"])
 @run_async
-async def test_device_keeps_its_session_when_a_reload_turns_passwords_on():
-    async with make_broker("") as broker:
-        async with paho_client(broker, "meter", filters=["a"]):
-            pass
-        await broker.publish("a", qos=1)
-        Path("broker.toml").write_text(PASSWORDS)
-        await broker.reload()
+async def test_session_collects_messages_until_its_user_returns(change):
+    settings = STORE + PASSWORDS + 'acl.file = "rules.acl"'
+    Path("rules.acl").write_text("user ann\ntopic read a/+\n")
+    async with AsyncExitStack() as stack:
+        broker = await stack.enter_async_context(make_broker(STORE))
+        async with paho_client(broker, "meter", filters=["a/#"]) as meter:
+            if change == "reload while connected":
+                Path("broker.toml").write_text(settings)
+                await broker.reload()
+                await broker.publish("a/0/secret", qos=1)
+        assert meter.topics == []
+        if change == "restart":
+            await stack.aclose()
+            broker = await stack.enter_async_context(make_broker(settings))
+        elif change == "reload":
+            await broker.publish("a/1/secret", qos=1)
+            Path("broker.toml").write_text(settings)
+            await broker.reload()
+        for topic in ("a/2", "a/2/secret"):
+            await broker.publish(topic, qos=1)
         async with paho_client(broker, "meter", "ann", "ann-secret") as meter:
-            assert (meter.present, await meter.received()) == (True, ["a"])
+            for topic in ("a/2/secret", "a/3"):
+                await broker.publish(topic, qos=1)
+            assert (meter.present, await meter.received()) == (True, ["a/2", "a/3"])
+
+
+@pytest.mark.parametrize("label", ["boiler", ""])
+@run_async
+async def test_session_under_a_name_that_is_no_longer_kept_is_resumed(label):
+    """A login function without `user_name` kept that name in 0.16.0."""
+    for function in (lambda user_name, password: True, lambda password: True):
+        broker = make_broker(STORE)
+        broker.login(function)
+        async with broker:
+            async with paho_client(broker, "boiler", label, "key", filters=["a", "$queue/q"]) as boiler:
+                if boiler.present:
+                    await until(lambda: len(boiler.topics) == 2)
+            await broker.publish("a", qos=1)
+            await broker.queues.publish("program", "q", b"x")
+    assert sorted(boiler.topics) == ["$queue/q", "a"]
 
 
 @run_async
