@@ -41,7 +41,10 @@ def missing_rights_error(user_name: str | None, denial: str = "") -> RefusedAfte
             f"{subject} grants no topics that are not denied, as by {denial}; narrow or delete that line, "
             "because whatever is not granted is denied anyway"
         )
-    return RefusedAfterLogin(f"{subject} grants no topics; give it some in its permissions or in acl.file")
+    return RefusedAfterLogin(
+        f"{subject} grants no topics; give it some in its `acl`, its rows of acl_query, its Permissions "
+        "or acl.file"
+    )
 
 
 def _find_denial(layers: Sequence[Grant], user_name: str | None, client_id: str) -> str:

@@ -77,6 +77,9 @@ class CertificateWatch(Service):
     def problems(self) -> list[Problem]:
         return [Problem(text) for _, text in self._find_problems()]
 
+    async def review(self) -> tuple[list[str], list[str]]:
+        return [text for each, text in self._find_problems() if each.is_crl], []
+
     def refuses_clients(self) -> bool:
         """Return True if a revocation list is outside its dates."""
         return any(each.is_crl and not each.includes(self._now()) for each in self._in_effect())

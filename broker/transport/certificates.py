@@ -45,7 +45,8 @@ class Validity(NamedTuple):
         lifetime = self.not_after - self.not_before
         if self.is_crl:
             notice = CRL_WARNING_SHARE * lifetime
-            advice = "after that date, all clients of its authority are refused; issue a new list and reload"
+            outcome = "are refused" if now > self.not_after else "will then be refused"
+            advice = f"all clients of its authority {outcome}, until you issue a new list and reload"
         else:
             notice = min(MAX_WARNING_SECONDS, WARNING_SHARE * lifetime)
             advice = "renew it and reload"

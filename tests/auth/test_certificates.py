@@ -99,7 +99,7 @@ async def test_revocation_applies_to_new_and_connected_clients(authority):
         assert await login(broker, tls=context(authority, stolen)) == "closed"
         assert await login(broker, tls=context(authority, good)) is None
         write_crl(authority, until=2021)
-        await broker.reload()
+        assert "(tls.crl) expired on" in (await broker.reload()).warnings[0]
         assert await login(broker, tls=context(authority, good)) == "closed"
 
 

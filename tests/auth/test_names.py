@@ -1,11 +1,13 @@
 """A name that nothing has checked gives no rights."""
 
+import asyncio
 from pathlib import Path
 
 import jwt
 import pytest
 
 from broker import LoginHook
+from broker.cli.main import main
 from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker, paho_client, write_users
 from tests.auth.test_token_rules import cable, rule
 from tests.auth.tokens import SECRET, token
@@ -75,6 +77,20 @@ async def test_connected_token_loses_the_grants_of_a_name_that_gets_a_password()
         await broker.add_user("staff", "secret")
         client.topics.clear()
         assert await rights(broker, client) == ["news", "secret", "own"]
+
+
+@run_async
+async def test_explain_says_why_the_token_lacks_the_topic(capsys):
+    settings = FILE + TOKENS + PASSWORDS + 'http.socket = "ctl"'
+    async with (
+        make_broker(settings) as broker,
+        paho_client(broker, "c", "", token(sub="admin", acl=OWN), filters=["#"]),
+    ):
+        await asyncio.to_thread(
+            main, ["ctl", "--url", "unix:ctl", "explain", "--client", "c", "--topic", "doors"]
+        )
+    output = capsys.readouterr().out
+    assert "to the acl of its token" in output and "under user" not in output
 
 
 @run_async

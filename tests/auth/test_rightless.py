@@ -8,6 +8,7 @@ import pytest
 
 from broker import AclFile, Permissions
 from broker.auth.hashes import hash_pbkdf2
+from broker.cli.main import main
 from broker.packet.packets import Publish
 from tests.auth.support import PASSWORDS, REFUSED, connected, finish_rechecks, login, make_broker, paho_client
 from tests.auth.test_token_rules import rule
@@ -160,3 +161,18 @@ async def test_user_without_rules_or_waiting_messages_may_connect():
     async with make_broker(FILE + PASSWORDS) as broker:
         assert await login(broker, "ann", "ann-secret", **RESUME) == "ann"
         assert await login(broker, "ann", "ann-secret", **RESUME) == "ann"
+
+
+@pytest.mark.parametrize(
+    ("settings", "line", "warns"),
+    [
+        (TOKENS, "pattern deny #", True),
+        (TOKENS, "pattern deny locks/#", False),
+        (PASSWORDS, "pattern deny #", False),
+    ],
+)
+def test_check_names_a_default_denial_that_overrides_every_login(settings, line, warns, capsys, caplog):
+    Path("rules.acl").write_text(f"{line}\nuser ann\ntopic news\n")
+    Path("broker.toml").write_text(FILE + settings)
+    assert main(["check", "broker.toml"]) == 0
+    assert ("denies every topic" in capsys.readouterr().err + caplog.text) == warns

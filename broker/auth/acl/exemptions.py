@@ -20,32 +20,46 @@ from broker.runtime.text_files import in_steps
 from broker.topic.match import covers, intersect_filters
 
 MAX_NAMES = 100
+MAX_ADVISED_RULES = 10
+
+
+class Passage(NamedTuple):
+    """The part of a user's grant that passes a denial."""
+
+    denied: str  # the filter of the denial, for this user
+    access: str
+    topic_filter: str
+    is_chosen: bool
 
 
 class Exemptions(NamedTuple):
-    """The users who pass one denial. None stands for anonymous clients."""
+    """The users who pass one denial, with the grants that let them. None stands for anonymous clients."""
 
     denial: Rule
     chosen: list[str | None]
-    accidental: list[str | None]
+    accidental: dict[str | None, list[Passage]]
 
     def describe_chosen(self) -> str:
-        denial = self.denial
-        return (
-            f"line {denial.line_number} denies {quote(denial.topic_filter)}, but exempts {_list(self.chosen)}"
-        )
+        return f"the denial of {quote(self.denial.topic_filter)} exempts {_list(self.chosen)}"
 
     def describe_accidental(self, verb: str = "does not stop") -> str:
-        text = f"the denial of {quote(self.denial.topic_filter)} {verb} {_list(self.accidental)}"
+        text = f"the denial of {quote(self.denial.topic_filter)} {verb} {_list([*self.accidental])}"
         if not self.denial.is_pattern:
             return f"{text}, because it is only for anonymous clients; for everybody, write `pattern deny`"
-        user_name = self.accidental[0]
-        command = f"pybroker ctl rules {'--anonymous' if user_name is None else shlex.quote(user_name)} --add"
-        topic_filter = _for_any_client_id(self.denial.topic_filter, user_name)
+        user_name, passages = next(iter(self.accidental.items()))
+        denials = _format_command(user_name, [("deny", each.denied) for each in passages])
+        grants = _format_command(user_name, [(each.access, each.topic_filter) for each in passages])
         return (
-            f"{text}, whose own grants come first; decide for each, as in "
-            f"`{command} --deny {shlex.quote(topic_filter)}`, or with --readwrite to exempt it"
+            f"{text}, whose own grants come first; for each, run a command such as `{denials}`, "
+            f"or exempt it with `{grants}`"
         )
+
+
+def _format_command(user_name: str | None, rules: list[tuple[str, str]]) -> str:
+    words = ["pybroker", "ctl", "rules", "--anonymous" if user_name is None else user_name, "--add"]
+    for access, topic_filter in list(dict.fromkeys(rules))[:MAX_ADVISED_RULES]:
+        words += [f"--{access}", topic_filter]
+    return shlex.join(words)
 
 
 def find_exemptions(
@@ -55,10 +69,10 @@ def find_exemptions(
     anonymous = rule_set.rules_of(None)
     patterns = rule_set.rules_of(EVERYONE)
     common = (*anonymous, *patterns) if denials is None else denials
-    found = {rule: Exemptions(rule, [], []) for rule in common if rule.access == "deny"}
+    found = {rule: Exemptions(rule, [], {}) for rule in common if rule.access == "deny"}
     # A denial that narrows a grant for anonymous clients has a purpose, even if it stops no user.
     narrowing = {
-        rule for rule in found if not rule.is_pattern and _passes(rule, None, _grants(anonymous)) is not None
+        rule for rule in found if not rule.is_pattern and any(_find_passages(rule, None, _grants(anonymous)))
     }
     first_levels = {rule: _first_levels(rule.readings()) for rule in found}
     for user_name in in_steps(user_names) if found else ():
@@ -68,10 +82,12 @@ def find_exemptions(
             levels = first_levels[denial]
             if denial.is_pattern and levels and granted_levels and levels.isdisjoint(granted_levels):
                 continue  # this only saves time
-            is_chosen = _passes(denial, user_name, own if denial.is_pattern else own + patterns)
-            if is_chosen is not None:
-                names = exemptions.chosen if is_chosen or denial in narrowing else exemptions.accidental
-                names.append(user_name)
+            passages = list(_find_passages(denial, user_name, own if denial.is_pattern else own + patterns))
+            accidental = [each for each in passages if not each.is_chosen]
+            if accidental and denial not in narrowing:
+                exemptions.accidental[user_name] = accidental
+            elif passages:
+                exemptions.chosen.append(user_name)
     return [each for each in found.values() if each.chosen or each.accidental]
 
 
@@ -85,22 +101,17 @@ def _grants(rules: list[Rule]) -> list[Rule]:
     return [rule for rule in rules if rule.access != "deny"]
 
 
-def _passes(denial: Rule, user_name: str | None, rules: list[Rule]) -> bool | None:
-    """Return None if *rules* grant no denied topic, and otherwise whether each such grant is a choice."""
+def _find_passages(denial: Rule, user_name: str | None, rules: list[Rule]) -> Iterator[Passage]:
     rules = [each for rule in rules for each in _fill(rule, user_name)]
     denials = [rule for rule in rules if rule.access == "deny"]
-    result = None
-    for denied in _fill(denial, user_name):
-        within = [grant for grant in _grants(rules) if covers(denied.topic_filter, grant.topic_filter)]
+    for denied in (each.topic_filter for each in _fill(denial, user_name)):
+        within = [grant for grant in _grants(rules) if covers(denied, grant.topic_filter)]
         for grant in _grants(rules):
-            common = intersect_filters(grant.topic_filter, denied.topic_filter)
+            common = intersect_filters(grant.topic_filter, denied)
             stronger = (each for each in denials if grant.is_pattern or not each.is_pattern)
-            if not common or any(covers(each.topic_filter, common) for each in stronger):
-                continue
-            if common != grant.topic_filter and not _grant_the_same(within, grant, common):
-                return False
-            result = True
-    return result
+            if common and not any(covers(each.topic_filter, common) for each in stronger):
+                is_chosen = common == grant.topic_filter or _grant_the_same(within, grant, common)
+                yield Passage(denied, grant.access, common, is_chosen)
 
 
 def _grant_the_same(rules: list[Rule], grant: Rule, topic_filter: str) -> bool:

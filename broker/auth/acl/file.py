@@ -289,5 +289,7 @@ def _split_access(text: str) -> tuple[str, str]:
         check_topic_filter(topic_filter.replace("$", "_", 1))  # `$share/#` is an ordinary filter here
     except TopicFilterInvalid as error:
         cause = "a comment needs its own line" if TRAILING_COMMENT.search(topic_filter) else error
+        if "#," in topic_filter or "+," in topic_filter:
+            cause = "give each topic its own line"
         raise ValueError(f"invalid topic {quote(topic_filter)}: {cause}") from None
     return sys.intern(access), topic_filter

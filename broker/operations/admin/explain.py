@@ -183,7 +183,7 @@ class Explainer:
             user = describe_user(session.user_name)
             advice = "Change the user_may_receive hook."
             if acl_file := core.config.acl.file:
-                advice = advise_rule(acl_file, session.user_name, "read", topic_name)
+                advice = advise_rule(acl_file, session.optional.grant, session.user_name, "read", topic_name)
             text = f"The access rules do not let this client ({user}) read {quote(topic_name)}."
             yield Finding("problem", "not_authorized", text, advice)
         elif answer is not ALLOWED:

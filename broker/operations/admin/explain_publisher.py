@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from broker.core.denials import MAX_TEXT_CHARACTERS
+from broker.core.grants import Grant
 from broker.core.state import Core
 from broker.operations.admin.findings import Finding
 from broker.operations.device_info import last_visit
@@ -15,8 +16,13 @@ def describe_user(user_name: str | None) -> str:
     return "anonymous" if user_name is None else f"user {quote(user_name)}"
 
 
-def advise_rule(acl_file: str, user_name: str | None, access: str, topic_name: str) -> str:
-    """Say how to grant *access*, which is `read` or `write`."""
+def advise_rule(acl_file: str, grant: object, user_name: str | None, access: str, topic_name: str) -> str:
+    """Say how to grant *access*, which is `read` or `write`, to the client with this Grant."""
+    if isinstance(grant, Grant) and user_name and grant.is_namesake(user_name):
+        return (
+            f"Add that topic to the acl of its token, and remove any matching deny rule. In {acl_file}, "
+            f"the grants for {describe_user(user_name)} are only for the user with that password."
+        )
     place = "before the first user" if user_name is None else f"under {describe_user(user_name)}"
     rule = quote(f"topic {access} {topic_name}")
     return f"In {acl_file}, add {rule} {place}, remove any matching deny rule, and reload."
@@ -46,7 +52,7 @@ def examine_publisher(core: Core, client_id: str, topic_name: str) -> Finding | 
             text = f"The access rules do not let this client ({describe_user(user_name)}) publish to {topic}."
             advice = "Let its login grant that topic for writing."
             if acl_file := core.config.acl.file:
-                advice = advise_rule(acl_file, user_name, "write", topic_name)
+                advice = advise_rule(acl_file, grant, user_name, "write", topic_name)
             return Finding("problem", "may_not_publish", text, advice)
     if was_denied_topic(core, client_id, topic_name):
         text = f"Its last message to {topic} was denied, but no known access rule denies that now."

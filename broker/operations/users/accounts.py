@@ -13,13 +13,14 @@ import hashlib
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Literal, NamedTuple
 
 from broker.auth import Authenticator
 from broker.auth.acl.exemptions import Exemptions, find_exemptions
-from broker.auth.acl.file import RuleEdit, edit_rules
+from broker.auth.acl.file import RuleEdit, RuleReader, edit_rules
 from broker.auth.acl.hook import AclFile
-from broker.auth.acl.rules import EVERYONE, RuleSet, Subject
+from broker.auth.acl.rules import EVERYONE, Rule, RuleSet, Subject
 from broker.auth.password_file import edit_users, set_user
 from broker.auth.passwords import Passwords
 from broker.core.reload import prepare_all
@@ -163,6 +164,29 @@ class Accounts:
         if not self._acls:
             return []
         return await asyncio.to_thread(find_exemptions, self._acls[0].rule_set, user_names)
+
+    async def check_denials_hold(self, patterns: Sequence[str]) -> list[Exemptions]:
+        """Return who passes the denials among these normalized patterns, which are about to be written.
+
+        Raise ConfigError if a wider grant would pass one that the file does not have yet.
+        """
+        denials = [
+            Rule(0, True, None, "deny", each.removeprefix("deny ")) for each in filter(is_denial, patterns)
+        ]
+        if not denials:
+            return []
+        path = self.require_acl_file()
+        _check_exists(path)
+        rule_set = await asyncio.to_thread(RuleReader(path).read)  # the change applies other edits of it too
+        user_names: Iterable[str | None] = chain(
+            [None] if self.admits_anonymous else [], rule_set.user_names()
+        )
+        found = await asyncio.to_thread(find_exemptions, rule_set, user_names, denials)
+        present = {rule.topic_filter for rule in rule_set.rules_of(EVERYONE) if rule.access == "deny"}
+        for each in found:
+            if each.accidental and each.denial.topic_filter not in present:
+                raise ConfigError(each.describe_accidental("would not stop") + UNCHANGED)
+        return found
 
     def hash_of(self, user_name: str) -> str | None:
         return self._readers[0].hashes.get(user_name) if self._readers else None

@@ -20,8 +20,11 @@ log = logging.getLogger("broker.access")
 async def add_effects(result: ReloadResult, core: Core, before: LoadedFiles) -> None:
     accounts = Accounts(core)
     after = accounts.loaded_files()
+    logged_count = len(result.warnings)
     removed = await asyncio.to_thread(_compare_users, result, before, after)
     wider, restricted = await asyncio.to_thread(_compare_rules, result, before, after)
+    for text in result.warnings[logged_count:]:
+        log.warning("%s", text)
     wider += warn_about_login_permissions(core, "", restricted)
     wider += _describe_banned_additions(core, before, after)
     wider += _describe_remaining_logins(core, accounts, removed)

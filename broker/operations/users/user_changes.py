@@ -13,10 +13,10 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
 from typing import Any
 
-from broker.auth.acl.exemptions import Exemptions, find_exemptions
-from broker.auth.acl.file import RuleReader, normalize_rule
+from broker.auth.acl.exemptions import Exemptions
+from broker.auth.acl.file import normalize_rule
 from broker.auth.acl.report import mistakes_in_rules
-from broker.auth.acl.rules import EVERYONE, Rule, Subject
+from broker.auth.acl.rules import EVERYONE, Subject
 from broker.auth.hashes import MAX_ITERATIONS, hash_pbkdf2
 from broker.auth.password_file import check_password, check_user_name
 from broker.core.ban_service import REMOVAL_REASON
@@ -127,8 +127,8 @@ class UserChanges:
     def _warn_about_logins(self, restricted: Collection[Subject]) -> None:
         self._warn_all(warn_about_login_permissions(self._core, self.accounts.listener, restricted))
 
-    async def _report_exemptions(self, user_names: Collection[str | None]) -> None:
-        for each in (await self.accounts.find_exemptions(user_names))[:MAX_LISTED]:
+    def _report_exemptions(self, found: Iterable[Exemptions]) -> None:
+        for each in islice(found, MAX_LISTED):
             if each.accidental:
                 self._warn(each.describe_accidental())
             if each.chosen:
@@ -156,7 +156,7 @@ class UserChanges:
         if earlier:
             self._note(f"{quote(user_name)} keeps {_summarize(earlier)}, which the ACL file already had")
         self._warn_about_mistakes(user_name, rules)
-        await self._report_exemptions([user_name])
+        self._report_exemptions(await accounts.find_exemptions([user_name]))
         self._warn_all([*gaps, *self.scope.other_passwords(user_name, [accounts])])
         self._warn_all(accounts.warn_about_nested_names([user_name]))
         await self._readmit(user_name)
@@ -196,7 +196,8 @@ class UserChanges:
         )
         self._warn_about_logins({name for name, edit in change.edits.items() if edit.old})
         if not check:
-            await self._report_exemptions(dict.fromkeys([*change.hashes, *change.rules]))
+            changed = dict.fromkeys([*change.hashes, *change.rules])
+            self._report_exemptions(await self.accounts.find_exemptions(changed))
 
     async def set_password(self, user_name: str, password: str) -> None:
         check_user_name(user_name)
@@ -315,23 +316,6 @@ class UserChanges:
         whom = "every client" if subject is EVERYONE else "anonymous clients"
         await self._change_rules(subject, whom, rules, remove if keep or remove else None)
 
-    async def _check_denials_hold(self, denials: list[str]) -> None:
-        """Raise ConfigError if a user's wider grant would pass a new denial. For an old one, only warn."""
-        path = self.accounts.require_acl_file()
-        anonymous: list[str | None] = [None] if self.accounts.admits_anonymous else []
-
-        def find() -> list[tuple[Exemptions, bool]]:
-            rule_set = RuleReader(path).read()  # the change puts other edits of the file in force too
-            present = {rule.topic_filter for rule in rule_set.rules_of(EVERYONE) if rule.access == "deny"}
-            patterns = [Rule(0, True, None, "deny", each.removeprefix("deny ")) for each in denials]
-            found = find_exemptions(rule_set, [*anonymous, *rule_set.user_names()], patterns)
-            return [(each, each.denial.topic_filter in present) for each in found if each.accidental]
-
-        for exemptions, is_present in await asyncio.to_thread(find):
-            if not is_present:
-                raise ConfigError(exemptions.describe_accidental("would not stop") + UNCHANGED)
-            self._warn(exemptions.describe_accidental())
-
     async def _change_rules(
         self, subject: Subject, whom: str, rules: Sequence[str], old: Sequence[str] | None
     ) -> None:
@@ -339,13 +323,15 @@ class UserChanges:
         if rules and (isinstance(subject, str) or any("%u" in each for each in rules)):
             check_rules_by_name(self._core, self.accounts.acl_path)
         gaps = self.scope.check_rules(subject, normalize_rules(rules), old)
-        if subject is EVERYONE and (denials := list(filter(is_denial, normalize_rules(rules)))):
-            await self._check_denials_hold(denials)
+        exemptions = (
+            await self.accounts.check_denials_hold(normalize_rules(rules)) if subject is EVERYONE else []
+        )
         removed = await self.accounts.write_rules(subject, normalize_rules(rules), old)
         log.info("gave %s %s", whom, _summarize(self.accounts.rules_of(subject)))
         self._warn_about_mistakes(subject, normalize_rules(rules))
-        if subject is not EVERYONE:
-            await self._report_exemptions([subject])
+        self._report_exemptions(
+            exemptions if subject is EVERYONE else await self.accounts.find_exemptions([subject])
+        )
         self._warn_all(gaps)
         if grants := [each for each in removed if not is_denial(each)]:
             self._note(f"removed {_summarize(grants)} of {whom}")

@@ -1,11 +1,13 @@
 """A user's own grant comes before a denial for everybody, so the tools say who passes it."""
 
 import asyncio
+import re
+import shlex
 from pathlib import Path
 
 import pytest
 
-from broker import ConfigError
+from broker import AclFile, ConfigError
 from broker.cli.main import main
 from tests.auth.support import PASSWORDS, REFUSED, connected, make_broker, write_users
 from tests.support.peer import run_async
@@ -24,6 +26,7 @@ CASES = [
     ("homes/%u/config", ["readwrite homes/#"], "wider"),
     ("homes/%c/config", ["readwrite homes/+/+"], "wider"),
     ("alarm, plant/locks/#", ["readwrite plant/#"], "wider"),
+    ("plant/locks/1, plant/locks/2", ["readwrite #"], "wider"),
     ("plant/locks/#", ["readwrite plant/#", "readwrite plant/locks/#"], "within"),
     ("plant/locks/#", ["read plant/locks/+"], "within"),
     ("$share/#", ["readwrite #", "read $share/workers/#"], "within"),
@@ -128,9 +131,44 @@ async def test_advice_of_the_failed_command_lets_it_succeed(flag, expected, caps
             assert await ann.publish("plant/locks/1", qos=1) == expected
 
 
+@pytest.mark.parametrize(("denied", "rules"), [case[:2] for case in CASES if case[2] == "wider"])
+@pytest.mark.parametrize("choice", [0, 1])
+@run_async
+async def test_each_advice_works_at_once_and_grants_nothing_new(denied, rules, choice, capsys):
+    def rights():
+        acl = AclFile("rules.acl")
+        topics = ["plant/locks/1", "plant/locks/2", "plant/pump", "homes/ann/config", "alarm"]
+        return {
+            (each, topic)
+            for each in ("read", "write")
+            for topic in topics
+            if acl.decide(each, "ann", "c", topic)
+        }
+
+    Path("rules.acl").write_text(block(rules))
+    before = rights()
+    deny = ["rules", "--everyone", "--add", "--deny", denied]
+    async with make_broker(SETTINGS + ADMIN) as broker:
+        assert await ctl(broker, *deny) != 0
+        advice = re.findall(r"`pybroker ctl (.*?)`", capsys.readouterr().err)[choice]
+        assert await ctl(broker, *shlex.split(advice)) == 0
+        assert await ctl(broker, *deny) == 0
+    assert not choice or "exempts 'ann'" in capsys.readouterr().out
+    assert rights() == before if choice else rights() < before
+
+
 @run_async
 async def test_denial_that_the_file_has_keeps_its_meaning_and_blocks_no_edit():
     Path("rules.acl").write_text("pattern deny locks/#\n" + block(["readwrite #"]))
     async with make_broker(SETTINGS) as broker, connected(broker, "ann", "ann-secret") as ann:
         await broker.set_common_rules("everyone", ["deny locks/#", "read news"])
         assert await ann.publish("locks/1", qos=1) == 0x10
+
+
+@run_async
+async def test_reload_logs_the_user_who_passes_a_new_denial(caplog):
+    Path("rules.acl").write_text(block(["readwrite #"]))
+    async with make_broker(SETTINGS) as broker:
+        Path("rules.acl").write_text("pattern deny locks/#\n" + block(["readwrite #"]))
+        assert "does not stop 'ann'" in (await broker.reload()).warnings[0]
+    assert "does not stop 'ann'" in caplog.text
