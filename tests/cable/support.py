@@ -42,6 +42,7 @@ class Client:
     def __init__(self, socket):
         self.socket = socket
         self.first = None
+        self.login = ""  # its query without a sid
 
     @property
     def sid(self):
@@ -105,6 +106,7 @@ class Server:
         offer = {"Sec-WebSocket-Protocol": protocol} if protocol else {}
         client = Client(await ClientSocket.connect(f"{self.url}?{query}", offer | (headers or {})))
         self.sockets.append(client.socket)
+        client.login = "&".join(each for each in query.split("&") if not each.startswith("sid="))
         if greeted:
             client.first = await client.receive()
         return client

@@ -20,7 +20,8 @@ class CableNode(Server):
     async def send(self, *values, **meta):
         assert await self.post([{"stream": "s", "data": str(each), "meta": meta} for each in values]) == 201
 
-    async def restores(self, client, login=""):
+    async def restores(self, client, login=None):
+        login = client.login if login is None else login
         return (await self.connect(f"sid={client.sid}&{login}")).first.get("restored", False)
 
     async def members(self):

@@ -171,13 +171,13 @@ async def test_remote_disconnect_reaches_connections_and_sessions_everywhere(clu
         for client in (near, far):
             assert await client.receive() == goodbye("remote", False)
         for server in (a, b):
-            assert not any([await server.restores(client, "username=ada") for client in (near, far, ended)])
-            assert await server.restores(other, "username=bob")
-        assert await a.restores(await b.subscriber(query="username=ada"), "username=ada")  # a new login
+            assert not any([await server.restores(client) for client in (near, far, ended)])
+            assert await server.restores(other)
+        assert await a.restores(await b.subscriber(query="username=ada"))  # a new login
         copy = await a.connect(f"sid={other.sid}&username=bob")
         assert await b.node.broker.disconnect(other.client_id)
         assert await copy.receive() == goodbye("remote", True)
-        assert not await a.restores(copy, "username=bob")
+        assert not await a.restores(copy)
 
 
 @pytest.mark.full
@@ -262,7 +262,7 @@ async def test_state_of_a_killed_node_can_be_revoked_and_expires(cluster):
         a.node.kill()
         assert await b.post({"command": "disconnect", "payload": {"identifier": "ada"}}) == 201
         for client, expected in ((ada, False), (bob, True)):
-            again = await b.connect(f"sid={client.sid}")
+            again = await b.connect(f"sid={client.sid}&{client.login}")
             assert again.first.get("restored", False) == expected
             await again.close()
         assert await event(watcher) == ("leave", "ada")
