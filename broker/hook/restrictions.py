@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.login import REPLY_PREFIX, Action, Login, TopicRules
 from broker.runtime.diagnostics import quote
-from broker.topic.match import EVERY_TOPIC, common_filters, match
+from broker.topic.match import EVERY_TOPIC, common_filters, covers, match
 from broker.topic.name import check_topic_filter, has_wildcard
+from broker.topic.tree import WildcardFilters
 
 MAX_RULES = 1000
 MAX_UNIX_SECONDS = 10**11  # a larger time is in milliseconds by mistake, and would never be reached
@@ -73,9 +74,17 @@ class LoginRules:
         return None
 
     def granted_filters(self, user_name: str | None, client_id: str) -> Iterator[str]:
-        return (
-            each.fill_names(user_name, client_id) for each in self.rules if each.allows and each != MAY_REPLY
-        )
+        """Leave out the grants that an earlier rule denies, or trying each would take quadratic time."""
+        denied = {action: WildcardFilters() for action in ACTIONS["all"]}
+        for rule in self.rules:
+            topic_filter = rule.fill_names(user_name, client_id)
+            earlier = denied[rule.action]
+            if not rule.allows:
+                earlier.add(topic_filter)
+            elif rule != MAY_REPLY and not any(
+                covers(each, topic_filter) for each in earlier.find(topic_filter)
+            ):
+                yield topic_filter
 
     def __hash__(self) -> int:
         return self._hash  # it is part of the key of every cached permission
