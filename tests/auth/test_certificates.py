@@ -1,10 +1,12 @@
 """Client certificates, revocation, and reloading the TLS files."""
 
+import re
 import ssl
 import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import aiohttp
 import pytest
 import trustme
 from cryptography import x509
@@ -152,6 +154,20 @@ async def test_running_broker_gives_notice_until_the_list_is_renewed(authority, 
         assert problems(broker)
         await broker.reload()
         assert (problems(broker), await gauge("crls_due")) == ([], 0)
+
+
+@run_async
+async def test_prometheus_gets_the_state_of_the_list(authority):
+    token = "0123456789abcdef"
+    Path("crl.pem").write_bytes(dated_crl(authority, -9, 1))
+    settings = f'{TLS}{CRL}http = {{listen = "127.0.0.1:0", token = "{token}"}}'
+    async with make_broker(settings, ADDRESS) as broker, aiohttp.ClientSession() as http:
+        response = await http.get(
+            f"{broker.http_address}/metrics", headers={"Authorization": f"Bearer {token}"}
+        )
+        samples = dict(re.findall(r"(?m)^pybroker_(crl\w+) (\S+)$", await response.text()))
+    assert samples["crls_due"] == "1"
+    assert float(samples["crl_seconds_left"]) == pytest.approx(24 * 3600, abs=600)
 
 
 @run_async
