@@ -37,10 +37,7 @@ def check_any_topic(layers: Sequence[Grant], user_name: str | None, client_id: s
 def missing_rights_error(user_name: str | None, denial: str = "") -> RefusedAfterLogin:
     subject = f"the login of {quote(user_name)}" if user_name else "the login of an anonymous client"
     if denial:
-        return RefusedAfterLogin(
-            f"{subject} grants no topics that are not denied, as by {denial}; narrow or delete that line, "
-            "because whatever is not granted is denied anyway"
-        )
+        return RefusedAfterLogin(f"{subject} grants no topics, because of the denial in {denial}")
     return RefusedAfterLogin(
         f"{subject} grants no topics; give it some in its `acl`, its rows of acl_query, its Permissions "
         "or acl.file"

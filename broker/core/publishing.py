@@ -51,7 +51,7 @@ REFUSABLE_ORIGINS: Final = ("client", "program")
 
 
 class PublishPipeline:
-    """Takes admitted messages and hands them to the `distributor`. RoomCheck raise MqttError."""
+    """Takes admitted messages and hands them to the `distributor`. Refusals raise MqttError."""
 
     def __init__(
         self,

@@ -234,9 +234,8 @@ class DynamicSecurityService(Service):
         requires_user = all(ListenerPolicy(config, *each).anonymous == "never" for each in logins)
         for session in list(sessions):
             if is_affected(session.user_name) and sessions.get(session.client_id) is session:
-                if (
-                    session.user_name is None and requires_user
-                ):  # the roles of the user who inherits it decide
+                if session.user_name is None and requires_user:
+                    # The roles of the user who inherits the session decide.
                     session.ensure_optional().owes_subscription_check = True
                 else:
                     self._remove_forbidden(session)
