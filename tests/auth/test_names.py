@@ -80,6 +80,19 @@ async def test_connected_token_loses_the_grants_of_a_name_that_gets_a_password()
 
 
 @run_async
+async def test_permission_that_is_cached_while_the_password_is_written_ends_too():
+    async with (
+        make_broker(FILE + TOKENS + PASSWORDS) as broker,
+        connected(broker, "", token(sub="staff", acl=OWN)) as client,
+    ):
+        adding = asyncio.create_task(broker.add_user("staff", "secret", iterations=1))
+        while not adding.done():
+            await client.publish("doors", qos=1)
+        await adding
+        assert await client.publish("doors", qos=1) == REFUSED
+
+
+@run_async
 async def test_explain_says_why_the_token_lacks_the_topic(capsys):
     settings = FILE + TOKENS + PASSWORDS + 'http.socket = "ctl"'
     async with (

@@ -1,5 +1,6 @@
 """A user who can no longer log in has no claim on a ClientID. Only an unguarded session passes on."""
 
+import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -125,12 +126,27 @@ async def test_session_collects_messages_until_its_user_returns(change):
             assert (meter.present, await meter.received()) == (True, ["a/2", "a/3"])
 
 
-@pytest.mark.parametrize("label", ["boiler", ""])
 @run_async
-async def test_session_under_a_name_that_is_no_longer_kept_is_resumed(label):
+async def test_anonymous_client_gets_nothing_denied_while_a_reload_ends_its_connection():
+    Path("rules.acl").write_text("topic read public\n")
+    settings = 'acl.file = "rules.acl"\n'
+    async with make_broker(settings) as broker, paho_client(broker, "meter", filters=["#"]) as meter:
+        Path("broker.toml").write_text(settings + PASSWORDS)
+        reloading = asyncio.create_task(broker.reload())
+        while not reloading.done():
+            await broker.publish("secret", qos=0)
+            await asyncio.sleep(0)
+        await reloading
+        await until(lambda: not meter.is_connected())
+    assert meter.topics == []
+
+
+@pytest.mark.parametrize(("label", "has_hook"), [("boiler", False), ("", False), ("", True)])
+@run_async
+async def test_session_under_a_name_that_is_no_longer_kept_is_resumed(label, has_hook):
     """A login function without `user_name` kept that name in 0.16.0."""
     for function in (lambda user_name, password: True, lambda password: True):
-        broker = make_broker(STORE)
+        broker = make_broker(STORE, hooks=[hook(on_connect=lambda client, packet: True)] if has_hook else [])
         broker.login(function)
         async with broker:
             async with paho_client(broker, "boiler", label, "key", filters=["a", "$queue/q"]) as boiler:

@@ -1,5 +1,6 @@
 """Settings and ACL files that would allow more than they say."""
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import aiohttp
@@ -202,6 +203,24 @@ async def test_useless_pattern_denial_admits_nobody_until_it_is_corrected(as_hoo
         assert (await http.get(f"{broker.http_address}/ready")).status == 200
         async with connected(broker, "ann", "ann-secret") as ann:
             assert [await ann.publish(topic, qos=1) for topic in ("locks/1", "lamp")] == [REFUSED, 0x10]
+
+
+@pytest.mark.parametrize(("settings", "fails"), [(PASSWORDS, False), (TOKENS, True)])
+@run_async
+async def test_reload_takes_a_useless_pattern_denial_that_no_grant_can_reach(settings, fails):
+    write_rules("pattern read news\n")
+    async with make_broker(settings + FILE) as broker:
+        write_rules("pattern read news\npattern deny locks/*\n")
+        with pytest.raises(ConfigError, match="taken literally") if fails else nullcontext():
+            assert "would deny nothing" in (await broker.reload()).warnings[0]
+
+
+@run_async
+async def test_grant_that_reaches_a_useless_denial_draws_a_warning(caplog):
+    write_rules("user guest\ntopic deny locks/*\n")
+    async with make_broker(PASSWORDS + FILE) as broker:
+        await broker.set_common_rules("everyone", ["read #"])
+    assert "user 'guest' cannot log in" in caplog.text
 
 
 @pytest.mark.parametrize("name", ["rules.acl", "other.acl"])
