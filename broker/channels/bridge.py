@@ -92,7 +92,7 @@ class Bridge(TopicSink):
         link = ResponseLink(self._core, session, message)
         member = self._members.get(session)
         if member is None:
-            member = HubMember(link, source, self._core.config.channels.failures == "typed", str(uuid4()))
+            member = HubMember(link, source, self._core.config.channels.failures != "error", str(uuid4()))
         member.source = source
         reply = self._hub.handle(member, REQUEST_TOPICS[message.topic_name], _parse(message))
         if member.role is not None:
@@ -100,7 +100,7 @@ class Bridge(TopicSink):
             self._clients[session] = source
             if session.client is None:  # it was disconnected while a hook held the request
                 self._offline.add(session)
-        link.send_text(reply)
+        link.send_text(self._hub.encode(reply.type, reply.content))
         return None, MATCHED
 
     def _session_attached(self, session: Session, connect: Connect) -> None:

@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Protocol
+from typing import NamedTuple, Protocol
 from uuid import uuid4
 
 from broker.channels.presence import Presence, role_level
@@ -55,6 +55,14 @@ class HubMember:
     channels: dict[str, HubMember] = field(default_factory=dict)  # the other end, by channel ID
 
 
+class Reply(NamedTuple):
+    """An answer without its own `id`, which `Hub.encode` adds when it is sent."""
+
+    type: str
+    content: str  # the other members, as JSON text
+    error: str = ""
+
+
 class Failure(Exception):
     """A request failed. The text is part of the protocol."""
 
@@ -70,19 +78,16 @@ class Hub:
         self.members: dict[str, HubMember] = {}  # registered ones
         self.channel_ids: set[str] = set()
 
-    def handle(self, member: HubMember, request: RequestType, fields: Fields) -> str:
+    def handle(self, member: HubMember, request: RequestType, fields: Fields) -> Reply:
         """Carry out a request and return the reply."""
+        reply_to = f'"replyTo":{fields["id"]},' if "id" in fields else ""
         try:
-            reply_type = request.success
-            result = request.run(self, member, fields)
+            return Reply(request.success, reply_to + request.run(self, member, fields))
         except Failure as failure:
-            reply_type = request.failure if member.typed_failures else "error"
-            result = f'"error":"{failure}"'
+            content = f'{reply_to}"error":"{failure}"'
             if member.typed_failures and request.subject and request.subject in fields:
-                result += f',"{request.subject}":{fields[request.subject]}'
-        if "id" in fields:
-            return f'{{"type":"{reply_type}","id":{self._next_id()},"replyTo":{fields["id"]},{result}}}'
-        return self._encode(reply_type, result)
+                content += f',"{request.subject}":{fields[request.subject]}'
+            return Reply(request.failure if member.typed_failures else "error", content, str(failure))
 
     def relay(self, member: HubMember, text: str) -> str | None:
         """Deliver a compact `message` request without splitting it, and return the reply.
@@ -160,7 +165,7 @@ class Hub:
             raise Failure("Too many channels")
         self._authorize(member, "open", target.role)
         channel_id = str(uuid4())
-        notification = self._encode("incoming_channel", f'"from":"{member.id}","channelId":"{channel_id}"')
+        notification = self.encode("incoming_channel", f'"from":"{member.id}","channelId":"{channel_id}"')
         if not target.link.offer_text(notification):
             raise Failure("Recipient is too slow")
         core.budget.reserve(CHANNEL_BYTES)
@@ -173,7 +178,7 @@ class Hub:
         channel_id = self._own_channel(member, fields)
         channel = f'"channelId":"{channel_id}"'
         content = f'{channel},"payload":{fields["payload"]}' if "payload" in fields else channel
-        if not member.channels[channel_id].link.offer_text(self._encode("channel_message", content)):
+        if not member.channels[channel_id].link.offer_text(self.encode("channel_message", content)):
             raise Failure("Recipient is too slow")
         return channel
 
@@ -198,7 +203,7 @@ class Hub:
             other.channels.pop(channel_id, None)
             self.channel_ids.remove(channel_id)
             self._core.budget.release(CHANNEL_BYTES)
-            other.link.send_text(self._encode("channel_closed_notification", f'"channelId":"{channel_id}"'))
+            other.link.send_text(self.encode("channel_closed_notification", f'"channelId":"{channel_id}"'))
 
     def _authorize(self, member: HubMember, request_name: str, role: str) -> None:
         try:
@@ -206,7 +211,7 @@ class Hub:
         except MqttError as refusal:
             raise Failure("Try again later" if is_outage(refusal) else "Not authorized") from None
 
-    def _encode(self, message_type: str, content: str) -> str:
+    def encode(self, message_type: str, content: str) -> str:
         return f'{{"type":"{message_type}","id":{self._next_id()},{content}}}'
 
 

@@ -14,8 +14,8 @@ class Channels(Section):
     """Serve channels on every `ws://` and `wss://` listener. The flag `--channels` sets this."""
     path: Annotated[str, Like(r"/[A-Za-z0-9._~/-]*", 'a path like "/channels"')] = "/channels"
     """The path that clients connect to."""
-    failures: Literal["typed", "error"] = "typed"
-    """The form of failure replies, unless the client's URL has `?failures=`. The npm client needs `error`."""
+    failures: Literal["auto", "typed", "error"] = "auto"
+    """The [form of failure replies](web-protocols.md#failures), unless the client's URL has `?failures=`."""
     maximum_message_size: Annotated[int, Between(128, 256 * MIB), BYTES] = MIB
     """Largest request. A larger one closes the connection with 1009."""
     maximum_channels: Positive = 1000
