@@ -11,7 +11,7 @@ from typing import Any
 from broker.cable.broadcaster import BodyParser, PendingPublication, stage
 from broker.cable.hub import Hub, logger
 from broker.cable.protocol import BROADCASTER
-from broker.cable.publications import RemoteDisconnect
+from broker.cable.publications import Publication, RemoteDisconnect
 from broker.cable.redis_limit import SKIPPED, ReplyFilter
 from broker.errors import ConfigError, MqttError
 from broker.hook.base import ClientInfo
@@ -70,6 +70,12 @@ class RedisReader:
     async def _consume(self) -> None:
         """Handle broadcasts until an error occurs."""
         raise NotImplementedError
+
+    async def _check(self, publications: list[Publication]) -> None:
+        """Raise an error to keep these publications from being taken."""
+
+    def problems(self) -> list[str]:
+        return self.health.problems()
 
     async def _recover(self, error: Exception) -> None:
         """Drop the idle connections. After a failover they would stay with a server that is read-only."""
@@ -144,6 +150,7 @@ class RedisReader:
             if isinstance(parsed, RemoteDisconnect):
                 await self._hub.disconnect(parsed)
                 return []
+            await self._check(parsed)
             return await stage(self._hub.streams, parsed, self._info)
 
 

@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
+from broker.cable.broadcaster import BodyParser
+from broker.cable.gaps import ALL_STREAMS
 from broker.cable.hub import Hub
 from broker.cable.redis_reader import (
     BATCH_SIZE,
@@ -21,7 +22,8 @@ from broker.cable.redis_reader import (
     RedisReader,
     ResponseError,
 )
-from broker.errors import MqttError
+from broker.errors import MqttError, QuotaExceeded
+from broker.hook.outages import is_outage
 from broker.runtime.timing import monotonic
 
 POLL_SECONDS = 0.5  # an idle subscriber renews the lease this often
@@ -39,7 +41,7 @@ return 1
 
 
 class RedisSubscriber(RedisReader):
-    """Redis keeps nothing of a channel, so a broadcast that cannot be taken at once is lost."""
+    """Redis keeps nothing of a channel, so a broadcast that cannot be taken at once leaves a gap."""
 
     maximum_delay = 0.5  # broadcasts are lost until the next attempt
 
@@ -49,15 +51,28 @@ class RedisSubscriber(RedisReader):
         self._name = secrets.token_hex(8)
         self._subscription: Any = None
         self._heard_at = 0.0
+        self._gaps = hub.streams.gaps
+        self._is_in_charge = not hub.is_clustered  # clients rely on this node for the channel, so far
+        self._may_have_missed = True  # since the last gap was recorded
 
     async def _connect(self) -> None:
-        # After an error, the library may already have subscribed again and received broadcasts.
-        is_new = self._subscription is None
-        if is_new:
+        self._may_have_missed = True
+        if self._is_in_charge:
+            self._is_in_charge = False
+            self._gaps.begin_break()
+        if self._subscription is None:
             self._subscription = self._redis.pubsub()
-        await self._subscription.subscribe(self._key)
-        if is_new:
-            await self._receive(SOCKET_TIMEOUT_SECONDS)  # the confirmation
+        if self._subscription.subscribed:
+            # After an error, the library subscribes again by itself, and may have received broadcasts since.
+            await self._subscription.ping()
+        else:
+            await self._subscription.subscribe(self._key)
+        self._heard_at = 0.0
+        bodies = await self._receive(SOCKET_TIMEOUT_SECONDS)
+        if not self._heard_at:
+            await self._unsubscribe()
+            raise TimeoutError("Redis does not confirm the subscription")
+        await self._take(bodies)
 
     async def _unsubscribe(self) -> None:
         subscription = self._subscription
@@ -89,10 +104,21 @@ class RedisSubscriber(RedisReader):
             if now - max(self._heard_at, pinged_at) > PING_SECONDS:
                 pinged_at = now
                 await self._subscription.ping()
-            async with self._busy:
-                if await self._is_responsible():
-                    await self._handle(bodies)
+            await self._take(bodies)
             self.health.record_success()
+
+    async def _take(self, bodies: list[bytes]) -> None:
+        async with self._busy:
+            self._is_in_charge = await self._is_responsible()
+            if not self._is_in_charge:
+                self._may_have_missed = True  # the node in charge may die with these broadcasts
+                return
+            if bodies:
+                self._gaps.note_pubsub()
+            if self._may_have_missed:
+                self._may_have_missed = False
+                self._gaps.record()
+            await self._handle(bodies)
 
     async def _receive(self, seconds: float) -> list[bytes]:
         """Wait up to *seconds* for any reply, and return the broadcasts that have arrived."""
@@ -104,6 +130,7 @@ class RedisSubscriber(RedisReader):
                 break
             self._heard_at = monotonic()
             if message["type"] == "subscribe":
+                self._may_have_missed = True  # the library may have connected again by itself
                 break
             if message["type"] == "message":
                 bodies.append(message["data"])
@@ -129,15 +156,28 @@ class RedisSubscriber(RedisReader):
         """Append the broadcasts in order, and then wait for their common commit."""
         staged = []
         for body in bodies:
-            with self._refusals():
-                staged += await self._stage(body)
-        for pending in staged:
-            with self._refusals():
-                await pending.wait()
+            try:
+                staged.append((body, await self._stage(body)))
+            except (ValueError, MqttError) as error:
+                await self._drop(body, error)
+        for body, publications in staged:
+            try:
+                for pending in publications:
+                    await pending.wait()
+            except MqttError as error:
+                await self._drop(body, error)
 
-    @contextmanager
-    def _refusals(self) -> Iterator[None]:
+    async def _drop(self, body: bytes, error: Exception) -> None:
+        """Report a broadcast that was not taken. An invalid or forbidden one leaves no gap."""
+        self._hub.report("redis", "Redis channel", f"dropped a broadcast: {error}", logging.WARNING)
+        if isinstance(error, MqttError) and (isinstance(error, QuotaExceeded) or is_outage(error)):
+            for topic_name in await self._find_topics(body):
+                self._gaps.record(topic_name)
+
+    async def _find_topics(self, body: bytes) -> set[str]:
         try:
-            yield
-        except (ValueError, MqttError) as error:
-            self._hub.report("redis", "Redis channel", f"dropped a broadcast: {error}", logging.WARNING)
+            with BodyParser(self._hub.core) as parser:
+                parsed = await parser.parse(body)
+        except (ValueError, QuotaExceeded):  # memory is too short to tell
+            return {ALL_STREAMS}
+        return {each.message.topic_name for each in parsed} if isinstance(parsed, list) else set()

@@ -20,7 +20,6 @@ from broker.core.service import Problem
 from broker.core.slices import Step
 from broker.core.state import Core
 from broker.errors import BrokerError, ConfigError
-from broker.outgoing.health import Health
 from broker.queues.storage import Logs
 from broker.runtime.threads import await_in_loop, running_loop
 from broker.transport.websocket import Handler
@@ -43,21 +42,21 @@ class CableService(WebService):
         self.hub = make_hub(core, logs)
         self.loop: asyncio.AbstractEventLoop | None = None  # set while the broker runs
         self._clients: list[Callable[[], AbstractAsyncContextManager[None]]] = []  # of other servers
-        self._healths: list[Health] = []  # of those servers
+        self._problem_lists: list[Callable[[], list[str]]] = []  # of those clients
         self._running = AsyncExitStack()
         if settings.rpc_url:
             from broker.cable.rpc import RpcController
 
             controller = self.hub.controller = RpcController(self.hub)
             self._clients.append(controller.running)
-            self._healths.append(controller.health)
+            self._problem_lists.append(controller.health.problems)
         if settings.redis_url:
             from broker.cable.redis_consumer import RedisConsumer
             from broker.cable.redis_subscriber import RedisSubscriber
 
             for reader in (RedisConsumer(self.hub), RedisSubscriber(self.hub)):
                 self._clients.append(reader.running)
-                self._healths.append(reader.health)
+                self._problem_lists.append(reader.problems)
 
     async def load(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -91,7 +90,7 @@ class CableService(WebService):
         self.hub.streams.recheck_subscriptions(client_id)
 
     def problems(self) -> Iterable[Problem]:
-        return [Problem(text) for health in self._healths for text in health.problems()]
+        return [Problem(text) for problems in self._problem_lists for text in problems()]
 
     def gauges(self) -> Mapping[str, int | str]:
         hub = self.hub

@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
+from broker.cable.gaps import ALL_STREAMS, Gaps
 from broker.cable.protocol import (
     EXCLUDE_PROPERTY,
     HistoryRequest,
@@ -69,6 +70,7 @@ class CableStreams(TopicSink):
         self.logs = logs
         self.created_at = core.store_time.now()
         self.by_topic: dict[str, Stream] = {}
+        self.gaps = Gaps(core, self.tell_of_gap)
         if logs is None:
             core.sinks.add(self)
         else:
@@ -135,6 +137,22 @@ class CableStreams(TopicSink):
             for socket in audience.everyone():
                 if can_read.ask(socket.info.client_id, topic_name) is ALLOWED and not socket.offer(frame):
                     socket.drop_as_slow()
+
+    def tell_of_gap(self, topic_name: str) -> None:
+        """Send `reject_history` to the subscriptions of one stream, or of all, that can understand it."""
+        topic_names = (
+            self.by_topic.keys() if topic_name == ALL_STREAMS else self.by_topic.keys() & {topic_name}
+        )
+        subscriptions = {
+            (socket, identifier)
+            for each in topic_names
+            for (identifier, _), audience in self.by_topic[each].audiences.items()
+            for socket in audience.everyone()
+            if socket.extended
+        }
+        for socket, identifier in subscriptions:
+            if not socket.offer(text_frame(message_head(identifier) + b'"type":"reject_history"}')):
+                socket.drop_as_slow()
 
     def recheck_subscriptions(self, client_id: str | None) -> None:
         """Do the same as `_disconnect_revoked` for the streams that `on_subscribe` no longer grants."""
@@ -227,10 +245,19 @@ class Stream:
         self.sent_skipped = 0 if log is None else log.skipped  # offsets of the next gap that nobody misses
         self.pump()
 
+    @property
+    def gap_end(self) -> float | None:
+        """The Unix time before which a broadcast may have been lost on its way to the log, if any."""
+        return self._streams.gaps.latest_end(self.topic_name)
+
     def may_have_forgotten(self, unix_seconds: float) -> bool:
-        """Return True if a client asks for the time before the start of a broker that has no store."""
+        """Return True if a client asks for the time before a gap, or before a start without a store."""
         core = self._core
-        if core.journal.has_store or core.config.cluster.enabled or unix_seconds <= SINCE_ANY_TIME:
+        if unix_seconds <= SINCE_ANY_TIME:
+            return False
+        if (gap_end := self.gap_end) is not None and unix_seconds < gap_end:
+            return True
+        if core.journal.has_store or core.config.cluster.enabled:
             return False
         started_at = core.store_time.to_unix(self._streams.created_at)
         return unix_seconds < math.floor(started_at)  # clients send whole seconds
@@ -386,10 +413,12 @@ class Feed:
             return None
         log = self._reader.log
         name = self._audience.key[1]
-        if log.skipped and name in request.positions:
-            return None
         if name in request.positions:
-            return _offsets_after(log, request.positions[name])
+            gap_end = self.stream.gap_end
+            first_after_gap = 0 if gap_end is None else await _first_offset_since(log, gap_end)
+            offsets = None if log.skipped else _offsets_after(log, request.positions[name])
+            # Only a client that has got a message after the gap is sure to have been told of it.
+            return offsets if offsets is not None and offsets.start > first_after_gap else None
         if not request.since:
             return range(0)
         first = await log.offset_at(request.since)
@@ -460,6 +489,12 @@ class Feed:
         self._audience.live.pop(self, None)
         self._audience.behind.pop(self, None)
         self.stream.remove_if_empty(self._audience)
+
+
+async def _first_offset_since(log: Log, unix_seconds: float) -> int:
+    """Like `Log.offset_at`, but return 0 if that record has been deleted."""
+    first = await log.offset_at(unix_seconds)
+    return 0 if log.has_lost_since(unix_seconds) else first
 
 
 def _offsets_after(log: Log, position: Any) -> range | None:

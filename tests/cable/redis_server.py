@@ -1,6 +1,7 @@
 """A Redis server for one test."""
 
 import json
+import re
 import subprocess
 from subprocess import PIPE
 
@@ -52,6 +53,9 @@ class RedisServer:
 
     def subscribers(self):
         return int(self.call("PUBSUB", "NUMSUB", KEY).split()[-1])
+
+    def count_calls(self, command):
+        return int(re.search(rf"cmdstat_{command}:calls=(\d+)", self.call("INFO", "commandstats"))[1])
 
     def is_empty(self):
         return self.call("XLEN", KEY) == "0" and self.call("XPENDING", KEY, "bx") == "0"

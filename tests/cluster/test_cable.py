@@ -13,6 +13,7 @@ from tests.cable.npm_clients import subscriber
 from tests.cable.redis_server import KEY, redis  # noqa: F401
 from tests.cable.support import Proxy, after, goodbye, pubsub
 from tests.cable.test_identity import INBOX, Site, rails
+from tests.cable.test_redis_losses import ask
 from tests.cluster.cable_nodes import LISTEN, serving
 from tests.cluster.harness import KEPT
 from tests.support.made import hook
@@ -85,16 +86,42 @@ async def test_one_node_takes_the_redis_channel_and_another_follows_it(cluster, 
         for number in range(1, 6):
             redis.publish(number)
         for client in clients:
-            assert await client.take(5) == [1, 2, 3, 4, 5]
+            assert await client.take(4) == [1, 2, 3, 4]
+            last = await client.receive()
         lease = f"{KEY}:bx:subscriber"
-        redis.call("SET", lease, "a dead node", "PX", "100")
-        await until(lambda: redis.call("GET", lease) != "a dead node", interval=0.02)
+        redis.call("SET", lease, "a dead node")
+        redis.publish("lost")
+        refused = redis.count_calls("eval")
+        await until(lambda: redis.count_calls("eval") > refused + 4, interval=0.05)
+        redis.call("DEL", lease)
+        for client in clients:
+            assert await client.take(1) == ["reject_history"]
         redis.publish(6)
         for client in clients:
             assert await client.take(1) == [6]
         await a.send(7)
         for client in clients:
-            assert await client.take(1) == [7]
+            newest = await client.receive()
+            assert newest["message"] == 7
+        async with serving(cluster.node(listen=LISTEN)) as (without_redis,):
+            for server in (a, b, without_redis):
+                assert await ask(server, after(last)) == ["reject_history"]
+                assert await ask(server, after(newest)) == ["confirm_history"]
+
+
+@run_async
+async def test_change_of_the_reading_node_is_no_gap_with_redisx(cluster, redis):  # noqa: F811
+    settings = {"cable.redis_url": redis.url}
+    first = cluster.node(settings, listen=LISTEN)
+    async with serving(cluster.node(listen=LISTEN)) as (server,):
+        client = await server.subscriber()
+        redis.broadcast(1)
+        last = await client.receive()
+        first.stop()
+        redis.broadcast(2)
+        cluster.node(settings, listen=LISTEN)
+        assert await client.take(1) == [2]
+        assert await ask(server, after(last)) == [2, "confirm_history"]
 
 
 @run_async

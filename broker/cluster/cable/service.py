@@ -27,6 +27,7 @@ FLUSH_SECONDS = 5  # how long a stopping node waits for its last writes
 class ClusterHub(Hub):
     presence: ClusterPresence
     sessions: ClusterSessions
+    streams: ClusterStreams
     is_clustered = True
 
     def __init__(self, node: Node, core: Core, logs: Logs) -> None:
@@ -91,6 +92,7 @@ class ClusterCableService(CableService):
                 async with asyncio.timeout(FLUSH_SECONDS if self._node.is_available else 0):
                     await self.hub.sessions.writer.flush()
                     await self.hub.presence.writer.flush()
+                    await self.hub.streams.gaps.writer.flush()
         finally:
             self._forget()
 
@@ -104,6 +106,7 @@ class ClusterCableService(CableService):
         self.hub.sessions.clear()
         self.hub.presence.clear()
         self.hub.presence.writer.discard()
+        self.hub.streams.gaps.writer.discard()
 
     def sweep(self, now: float) -> Iterable[Step]:
         is_idle = self._cleanup is None or self._cleanup.done()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from broker.cable.streams import CableStreams
+from broker.cluster.cable.gaps import SharedGaps
 from broker.cluster.node import Node
 from broker.errors import StoreUnavailable
 from broker.packet.message import Message
@@ -19,10 +20,12 @@ SYNC_SECONDS = 2  # for all nodes to confirm that they record a new stream
 
 class ClusterStreams(CableStreams):
     logs: Logs
+    gaps: SharedGaps
 
     def __init__(self, node: Node, logs: Logs) -> None:
         super().__init__(node.core, logs)
         self._node = node
+        self.gaps = SharedGaps(node, self.tell_of_gap)
         node.on_event(EVENT, self._on_event)
 
     async def prepare(self, topic_name: str) -> None:
