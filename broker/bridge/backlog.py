@@ -207,6 +207,7 @@ class BridgeBacklog(TopicSink):
         if outgoing := self._outgoing(SYS, message.with_(retain=True, qos=1, properties=properties)):
             self.add_again(outgoing)
             self.differences.record_sent([topic_name])
+            self.differences.accept(topic_name)
             self.on_append()
         return True
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-import socket
 from hashlib import blake2b
 from typing import Final
 
+from broker.bridge.identity import Identity
 from broker.bridge.rules import build_rules
 from broker.config.bridge import LOOP_PROPERTY, Bridge
 from broker.core.source import Sender
@@ -16,7 +16,7 @@ from broker.hook.login import REPLY_PREFIX
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Properties
-from broker.runtime.diagnostics import LogLimiter
+from broker.runtime.diagnostics import LogLimiter, quote
 
 log = logging.getLogger("broker.bridge")
 
@@ -33,10 +33,9 @@ class BridgeContext:
         self.version = Version.MQTT_5 if self.is_v5 else Version.MQTT_3_1_1
         self.is_strict = core.config.protocol.disallowed_code_points == "reject"
         self.marks_messages = self.is_v5 and settings.loop_detection
-        self.remote_client_id = settings.client_id or f"{socket.gethostname()}.{settings.name}"
-        self.state_topic = settings.state_topic.replace("{client_id}", self.remote_client_id)
-        self.local_state_topic = settings.local_state_topic.replace("{client_id}", self.remote_client_id)
         self.note_key = f"bridge/{settings.name}"  # also the prefix of the bridge's other notes
+        self.identity = Identity(core, settings, f"{self.note_key}/client-id")
+        self._use_client_id()
         info = ClientInfo(
             client_id=CLIENT_ID_PREFIX + settings.name,
             version=self.version,
@@ -57,8 +56,21 @@ class BridgeContext:
         self.incoming_problem = ""  # set while incoming messages have to wait
         self.refused_filters: dict[str, str] = {}  # with the reason, on the current connection
         self.granted_filters: set[str] = set()  # on the current connection
-        self._identity = f"{self.remote_client_id}\0{settings.address}\0".encode()
         self._limiter = LogLimiter(log, core.clock)
+
+    def load_identity(self) -> None:
+        self.identity.load()
+        self._use_client_id()
+        if self.identity.is_from_another_host:
+            client_id = quote(self.identity.client_id)
+            log.info("bridge %s: keeping the ClientID %s from the store", self.settings.name, client_id)
+
+    def _use_client_id(self) -> None:
+        settings = self.settings
+        client_id = self.identity.client_id
+        self.state_topic = settings.state_topic.replace("{client_id}", client_id)
+        self.local_state_topic = settings.local_state_topic.replace("{client_id}", client_id)
+        self._mark_prefix = f"{client_id}\0{settings.address}\0".encode()
 
     def _allows_answer(self, response_topic: str) -> bool:
         """Return True if the remote side may direct a handler's result to this local topic."""
@@ -74,7 +86,7 @@ class BridgeContext:
 
         It covers the payload, so that a reply which copies the request's properties is not a loop.
         """
-        return blake2b(self._identity + payload, digest_size=LOOP_DIGEST_BYTES).hexdigest()
+        return blake2b(self._mark_prefix + payload, digest_size=LOOP_DIGEST_BYTES).hexdigest()
 
     def mark(self, message: Message) -> Properties | None:
         """Return the properties with this bridge's mark, or None if the message has the mark already."""

@@ -118,7 +118,7 @@ class Dialer:
         context = self._context
         settings = context.settings
         return Connect(
-            client_id=context.remote_client_id,
+            client_id=context.identity.client_id,
             version=context.version,
             clean_start=settings.clean_start,
             keep_alive=settings.keep_alive,

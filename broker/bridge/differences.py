@@ -4,15 +4,21 @@ A bridge forwards changes, so it cannot repair an end that has gone back in time
 therefore marks its bridges. Each of their retained topics is then in doubt until a value crosses the
 bridge, and the remote value wins. Without that mark, a difference is only listed: either end may be newer.
 A restore of the remote broker puts the same topics in doubt, and also those that this bridge has cleared.
+
+A deletion at the remote broker may not be queued during an outage. So a value that has come in is listed once
+a fetch no longer returns it. It is not deleted, because the remote broker may have lost or withheld it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Final
 
 from broker.bridge.context import BridgeContext
 from broker.bridge.deletions import Deletions
+from broker.bridge.rules import Rule
+from broker.errors import MqttError
 from broker.packet.message import Message, as_message
 from broker.runtime.diagnostics import quote
 from broker.runtime.timing import sleep
@@ -21,7 +27,10 @@ from broker.topic.match import match
 RESTORED: Final = b"restored"
 REMOTE_RESTORED: Final = b"remote_restored"
 DIFFERENT: Final = b"different"
+REMOTE_MISSING: Final = b"remote_missing"
+UNCHECKED: Final = b"unchecked"  # no difference: a fetch need not return this value, though it has come in
 MAX_NAMED_TOPICS: Final = 3
+TOPICS_PER_STEP: Final = 1000
 
 
 class Differences:
@@ -35,9 +44,10 @@ class Differences:
         self._under_way: set[str] | None = None  # during a fetch, the topics whose local values it may lack
         # Until the fetched messages have arrived: hashes of the payloads that local changes have replaced.
         self._replaced: dict[str, set[int]] | None = None
+        self._arrived: set[str] | None = None  # until `find_missing`, the topics with a remote value
 
     def __contains__(self, topic_name: str) -> bool:
-        return topic_name in self._causes
+        return self._causes.get(topic_name, UNCHECKED) != UNCHECKED
 
     async def load(self, *, is_rewound: bool, delayed_filters: list[str]) -> None:
         """Doubt all topics after a rewind, or else those whose delayed values a crash may have undone."""
@@ -71,7 +81,7 @@ class Differences:
 
     async def doubt_remote_values(self) -> None:
         for topic_name in await self.find_bridged_topics():
-            if topic_name not in self._causes:
+            if topic_name not in self:
                 self._add(topic_name, REMOTE_RESTORED)
 
     def was_cleared(self, topic_name: str) -> bool:
@@ -113,6 +123,18 @@ class Differences:
         if self._causes.pop(topic_name, None):
             self._notes.delete(self._prefix + topic_name)
 
+    def accept(self, topic_name: str) -> None:
+        """Settle a topic in favour of its local value, even if later fetches do not return that."""
+        if not self._has_come_in(topic_name):
+            self.settle(topic_name)
+        elif self._causes.get(topic_name) != UNCHECKED:
+            self._add(topic_name, UNCHECKED)
+
+    def _has_come_in(self, topic_name: str) -> bool:
+        context = self._context
+        message = context.core.retained.get(topic_name, context.core.clock())
+        return message is not None and message.client_id == context.source.client_id
+
     def awaits_remote_value(self, topic_name: str) -> bool:
         return self._causes.get(topic_name) == RESTORED and self._can_fetch(topic_name)
 
@@ -125,6 +147,34 @@ class Differences:
 
     def mark_outdated(self) -> None:
         self._notes.put(self._outdated_key, b"1")
+
+    def expect_values(self) -> None:
+        """Call this before a connection's first SUBSCRIBE."""
+        self._arrived = set()
+
+    async def find_missing(self) -> None:
+        """List the values that have come in earlier, and that this connection's fetches have not returned."""
+        context = self._context
+        arrived = self._arrived
+        assert arrived is not None
+        granted = context.granted_filters
+        rules = [rule for rule in context.incoming_rules.all if any(map(rule.is_fetched_by, granted))]
+        with suppress(MqttError):  # from a hook that keeps the retained messages
+            for count, topic_name in enumerate(await self.find_bridged_topics() if rules else (), 1):
+                is_accounted_for = topic_name in arrived or topic_name in self._causes
+                if not is_accounted_for and self._is_expected(topic_name, rules):
+                    self._add(topic_name, REMOTE_MISSING)
+                    context.warn("missing", f"the remote broker no longer retains {quote(topic_name)}")
+                if count % TOPICS_PER_STEP == 0:
+                    await sleep(0)
+        self._arrived = None
+
+    def _is_expected(self, topic_name: str, rules: list[Rule]) -> bool:
+        return any(rule.can_produce(topic_name) for rule in rules) and self._has_come_in(topic_name)
+
+    def _record_arrival(self, topic_name: str) -> None:
+        if self._arrived is not None:
+            self._arrived.add(topic_name)
 
     def begin_fetch(self) -> None:
         self._under_way = set()
@@ -164,22 +214,26 @@ class Differences:
 
     def record_received(self, topic_name: str, *, replaces_by_fetch: bool) -> None:
         self._deletions.discard(topic_name)
+        self._record_arrival(topic_name)
         changed = self._under_way if self.is_outdated else self._replaced
         if replaces_by_fetch and topic_name in (changed or ()):
             self._add(topic_name, DIFFERENT)  # the two values may have passed each other
+        elif self.is_outdated and self.can_send(topic_name):
+            self.accept(topic_name)  # it may be the bridge's own, which No Local hides from later fetches
         else:
             self.settle(topic_name)
 
     def wants_own_value(self, topic_name: str, remote: Message, *, is_fetched: bool) -> bool:
         """Return True if a retained message that this bridge once sent must be retained here."""
         core = self._context.core
+        self._record_arrival(topic_name)
         if topic_name in (self._under_way or ()):
             return False
         local = core.retained.get(topic_name, core.clock())
         if local is None:
             return self._causes.get(topic_name) != REMOTE_RESTORED
         if local.payload == remote.payload:
-            self.settle(topic_name)
+            self.accept(topic_name)
         elif is_fetched and self.awaits_remote_value(topic_name):
             return True
         elif is_fetched and self._under_way is not None:
@@ -191,14 +245,16 @@ class Differences:
 
     def causes(self) -> dict[str, str]:
         """Return the cause for each topic, without the values that have expired."""
-        return {name: cause.decode() for name, cause in self._causes.items() if self._is_known(name)}
+        causes = self._causes.items()
+        return {name: cause.decode() for name, cause in causes if cause != UNCHECKED and self._is_known(name)}
 
     def describe_problem(self) -> str:
         if not (causes := self.causes()):
             return ""
         names = ", ".join(map(quote, list(causes)[:MAX_NAMED_TOPICS]))
         more = f" and {len(causes) - MAX_NAMED_TOPICS} more" if len(causes) > MAX_NAMED_TOPICS else ""
-        since = "" if set(causes.values()) == {DIFFERENT.decode()} else " since a restore"
+        is_restored = not {RESTORED.decode(), REMOTE_RESTORED.decode()}.isdisjoint(causes.values())
+        since = " since a restore" if is_restored else ""
         return (
             f"may have other retained values than the remote broker{since}, for {names}{more}; "
             f"see `pybroker ctl differences {self._context.settings.name}`"

@@ -94,6 +94,8 @@ class Link:
         if context.is_connected and 0 < gauges["pace"] * BEHIND_SECONDS < gauges["queued"]:
             limit = "the remote broker's limit" if self.outbox.pace.is_slowed else "bridges.maximum_rate"
             yield f"has {gauges['queued']} messages waiting, and sends {gauges['pace']} a second ({limit})"
+        if problem := context.identity.describe_problem():
+            yield problem
         if problem := self.outbox.retain_support.describe_problem():
             yield problem
         if problem := self.differences.describe_problem():
@@ -112,6 +114,7 @@ class Link:
         return reason or self._requests.find_reason(_name_subscription(topic_filter))
 
     async def start(self) -> None:
+        self.context.load_identity()
         self.backlog.load()
         self.set_aside.load()
         await self._load_doubts()
@@ -236,6 +239,7 @@ class Link:
             if not connection.connack.session_present:
                 self.outbox.forget_session()
                 receiver.forget_session()
+                self._warn_about_lost_session()
             await self._check_remote_store(connection, dialer.store_key)
             if follows_outage:
                 self._go_offline()  # a restart or a slow reconnection may have left a backlog
@@ -247,6 +251,7 @@ class Link:
                 tasks.create_task(receiver.run())
                 await self._publish_local_state()
                 await self._publish_remote_state(connection)
+                self.differences.expect_values()
                 await self._subscribe(connection, receiver, two_way=False)
                 await self._synchronize(connection, follows_outage)
                 self.differences.begin_fetch()
@@ -266,6 +271,8 @@ class Link:
             self._set_connected(False)
             self.differences.end_fetch(is_complete=False)
             ending = connection.ended.result() if connection.ended.done() else None
+            if ending is not None:
+                context.identity.record_ending(ending)
             may_blame_request = self._requests.finish(ending)
             may_blame_message = sender is not None and sender.stop(is_explained=may_blame_request)
             self._may_blame_packet = may_blame_request or may_blame_message
@@ -274,6 +281,16 @@ class Link:
             else:  # a broker that has discarded messages may have discarded these too
                 self._unconfirmed_topics = sender.unconfirmed_topics
             await connection.close(send_will=bool(context.state_topic))
+
+    def _warn_about_lost_session(self) -> None:
+        context = self.context
+        has_connected = "out" in json.loads(self._core.notes.get(context.note_key) or b"{}")
+        if has_connected and context.incoming_rules.all and not self._settings.clean_start:
+            context.warn(
+                "session",
+                f"{self.address} has no session for the ClientID {quote(context.identity.client_id)}, "
+                "so incoming messages since the last connection may be lost",
+            )
 
     async def _check_remote_store(self, connection: OutgoingConnection, key: str) -> None:
         """Notice that a remote pybroker has another store than at the last connection to its address."""
@@ -317,6 +334,9 @@ class Link:
             await sleep(TICK_SECONDS)
         arrival.cancel()  # a busy link is never quiet
         self.differences.end_fetch(is_complete=True)
+        while self.context.incoming_problem or not receiver.fetches.is_over:  # the rest is held up here
+            await sleep(TICK_SECONDS)
+        await self.differences.find_missing()
 
     async def _tick(self, sender: Sender) -> None:
         while True:

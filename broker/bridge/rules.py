@@ -39,6 +39,10 @@ class Rule(NamedTuple):
         """Return True if `rename` gives this topic for some other."""
         return self.rename(self.old_prefix + topic_name.removeprefix(self.new_prefix)) == topic_name
 
+    def is_fetched_by(self, topic_filter: str) -> bool:
+        """Return True if subscribing to *topic_filter* fetches all retained messages of this rule."""
+        return not self.subscription.startswith("$share/") and _covers(topic_filter, self.subscription)
+
     def is_exception_to(self, other: Rule) -> bool:
         """Return True if this rule covers only a part of the topics of *other*."""
         return not _covers(self.topic_filter, other.topic_filter) and _covers(

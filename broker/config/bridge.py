@@ -107,7 +107,8 @@ class Bridge(Section):
     version: Literal["5", "5.0", "3.1.1"] = "5"
     """MQTT version of the link."""
     client_id: str = ""
-    """ClientID at the remote broker. Empty uses `<host name>.<name>`."""
+    """ClientID at the remote broker. `{host}` stands for the host name. If empty, it is `{host}.<name>` at
+    the first start, and is then kept in the store."""
     user_name: str = ""
     """User Name at the remote broker."""
     password: str = field(default="", repr=False)

@@ -265,3 +265,59 @@ def test_change_during_a_fetch_is_kept_or_listed(
 
     edge.run(remote.send(Publish("r/both/a", b"old", 0, True)))  # a new message
     wait_until(lambda: values_of(edge).get("both/a") == "old" and not listed(edge))
+
+
+@pytest.fixture
+def short_fetches(monkeypatch):
+    monkeypatch.setattr("broker.bridge.fetches.QUIET_SECONDS", 0.5)
+
+
+@pytest.mark.parametrize("kind", ["mosquitto", "pybroker"])
+@pytest.mark.parametrize("settings", [{}, {"version": "3.1.1"}], ids=str)
+def test_value_that_was_cleared_during_an_outage_is_listed(site, start, ctl, short_fetches, kind, settings):
+    port = start_remote(site, kind)
+    remote = site.client(port)
+    names = ["both/sent", "both/stays", "in/deleted", "in/kept", "in/last", "in/renewed", "in/stays"]
+    for name in names:
+        remote.publish(f"r/{name}", "1", 1, True)
+    edge = start(port, "db", **settings)
+    wait_until(lambda: sorted(values_of(edge)) == names)
+    retain(edge, {"both/own": "1", "in/own": "1", "out/own": "1"})
+
+    def clear_during_an_outage(*cleared):
+        stop(edge)
+        for name in cleared:
+            remote.publish(f"r/{name}", "", 0, True)
+        remote.publish("elsewhere", "", 1)
+        restarted = start(port, "db", **settings)
+        wait_until(lambda: sorted(listed(restarted)) == list(cleared), lambda: listed(restarted))
+        return restarted
+
+    edge = clear_during_an_outage("both/sent", "in/deleted", "in/kept", "in/renewed")
+    assert "than the remote broker, for '" in problems(edge)[0]
+    assert "remote_missing" in ctl(edge, "differences", "up")
+    remote.publish("r/in/renewed", "2", 1, True)
+    for remedy, name in [("--send", "both/sent"), ("--delete", "in/deleted"), ("--keep", "in/kept")]:
+        ctl(edge, "differences", "up", remedy, "--topic", name)
+    wait_until(lambda: not listed(edge) and not edge.get("bridges")["items"][0]["queued_bytes"])
+
+    edge = clear_during_an_outage("in/last")  # what was settled stays so
+    assert "in/kept" in values_of(edge) and "in/deleted" not in values_of(edge)
+
+
+@pytest.mark.parametrize("settings", [{}, {"version": "3.1.1"}], ids=str)
+def test_own_value_that_a_fetch_hides_is_not_missing(site, start, short_fetches, settings):
+    port = start_remote(site, "pybroker")
+    remote = site.client(port)
+    remote.publish("r/in/cleared", "1", 1, True)
+    edge = start(port, "db", **settings)
+    retain(edge, {"both/a": "1"})
+    stop(edge)
+    edge = start(port, "empty", **settings)
+    wait_until(lambda: len(values_of(edge)) == 2)
+    wait_until(lambda: edge.broker._core.notes.get("bridge/up/outdated") is None)
+    stop(edge)
+    remote.publish("r/in/cleared", "", 0, True)
+    remote.publish("elsewhere", "", 1)
+    edge = start(port, "empty", **settings)
+    assert wait_until(lambda: listed(edge)) == ["in/cleared"]

@@ -39,7 +39,9 @@ BRIDGE = record(
 )
 SET_ASIDE = record(index=INTEGER, seconds_ago=NUMBER, reason=STRING, **MESSAGE["properties"])
 INDEX = Field("index", "The index of one message. 0 means all of them.", 0)
-DIFFERENCE = record(topic=STRING, cause={**STRING, "enum": ("restored", "remote_restored", "different")})
+DIFFERENCE = record(
+    topic=STRING, cause={**STRING, "enum": ("restored", "remote_restored", "remote_missing", "different")}
+)
 REMEDY = Field(
     "remedy",
     "`send` the local values, `delete` or `keep` them. `send_all` also sends those that are not listed.",
@@ -143,7 +145,7 @@ class BridgeRoutes:
                 return link.backlog.add_current(topic_name)
             if remedy == "delete":
                 await core.publishing.publish(PROGRAM, Message(topic_name, b"", 1, retain=True))
-            differences.settle(topic_name)
+            differences.accept(topic_name)
             return True
 
         count = 0
