@@ -5,7 +5,7 @@ changed setting, and warns about unsafe ones. It loads hooks, passwords and
 certificates and checks addresses and paths, so run it as the broker's user.
 It runs the queries of auth.sql and looks at the tables of forwards, but writes
 nothing and calls no webhook.
-It reads the version of each NATS server of a cluster with replicas.
+It reads the version of each NATS server of a cluster that may have replicas.
 The exit status is 2 if logins would fail, unless the database is merely down.
 It is safe to run beside a running broker, also one of the previous release.
 
@@ -103,7 +103,7 @@ def run(args: argparse.Namespace) -> int:
             status = 2
     if config.forwards:
         problems += _check_forwards(broker)
-    if config.cluster.enabled and config.cluster.initial_replicas > 1:
+    if config.cluster.enabled and config.cluster.replicas > 1:
         from broker.cluster.server_versions import inspect_servers
 
         problems += inspect_servers(config.cluster)

@@ -57,6 +57,7 @@ STUCK_AFTER_SECONDS = 5.0  # between the first and the latest failure of one cal
 HOLD_EVENT = "hold-writes"  # from a backup; an empty one ends the hold
 MAX_HOLD_SECONDS = 2.0
 STORE_FULL = (10002, 10023)  # JetStream's error codes for the account's limit and the server's
+NO_PLACE_FOR_COPIES = (10005, 10120)  # too few servers, or an account without limits for that many copies
 STORE_FAILED = 10077
 STREAM_FULL = -1  # replaces that code for a stream at its `max_bytes`
 
@@ -515,6 +516,8 @@ def _is_stream_full(error: dict[str, Any]) -> bool:
 def _describe(error: dict[str, Any]) -> str:
     if error.get("err_code") in STORE_FULL:
         return f"{error.get('description')}; its store is full, so raise max_file_store or the account limit"
+    if error.get("err_code") in NO_PLACE_FOR_COPIES:
+        return f"{error.get('description')}; provide for as many copies as cluster.replicas, or set that to 1"
     return str(error.get("description"))
 
 

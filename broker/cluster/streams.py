@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import json
 import logging
+import secrets
 from base64 import b64decode
 from collections.abc import AsyncIterator, Sequence
 from hashlib import blake2b
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple
 from broker.cluster.connection import LARGE_WRITE_BYTES, RETRY_SECONDS, Msg, NatsConnection, Objection, Stored
 from broker.cluster.copies import Copies, is_from_leader
 from broker.cluster.errors import ClusterError, Fenced, NoAnswer, NoResponders, WriteConflict
-from broker.cluster.server_versions import check_version
+from broker.cluster.server_versions import check_version, find_separate_servers
 from broker.config.cluster import Cluster
 from broker.config.schema import Default
 from broker.runtime.timing import monotonic, sleep
@@ -24,6 +25,7 @@ from broker.runtime.timing import monotonic, sleep
 log = logging.getLogger("broker.cluster")
 
 # JetStream's error codes.
+NOT_CLUSTERED = 10010
 NO_MESSAGE = 10037
 STREAM_EXISTS = 10058
 NO_STREAM = 10059
@@ -428,7 +430,8 @@ class NatsStreams:
     def __init__(self, nats: NatsConnection, settings: Cluster) -> None:
         self._nats = nats
         self._settings = settings
-        self.replicas = settings.initial_replicas
+        self.replicas = int(settings.replicas)  # `check_server` settles it
+        self.layout_problem: str | None = None  # of a cluster with one copy; `ensure` sets it
         self._may_adopt_replicas = isinstance(settings.replicas, Default)
         self.log = self._define("LOG", "log", max_bytes=settings.log_bytes, discard="new")  # batches
         self.shared = self._define("SHARED", "k.>", max_msgs_per_subject=1)  # copied to every node
@@ -458,14 +461,34 @@ class NatsStreams:
         await self.check_server()
         await self.check_ownership()
         await self.check_finished()
-        if self.replicas == 1 and len(self._settings.servers) > 1:
-            log.warning(
-                "each stream is stored on only one of the %d NATS servers, and the cluster stops if that one "
-                "fails (cluster.replicas = 1)",
-                len(self._settings.servers),
-            )
+        await self._check_layout()
         for stream in self.all:
             await stream.ensure()
+
+    async def _check_layout(self) -> None:
+        """Find out whether several servers hold one copy between them. Raise ClusterError for a new split."""
+        problem = None
+        if self.replicas == 1 and await self.is_clustered():
+            problem = (
+                "each stream is stored on only one of the NATS servers, so losing any of them can stop the "
+                "cluster; stop the nodes, set cluster.replicas = 3, and run `pybroker cluster resize`"
+            )
+        elif self.replicas == 1 and len(self._settings.servers) > 1:
+            problem = await asyncio.to_thread(find_separate_servers, self._settings)
+            if problem and await self.log.describe() is None:
+                raise ClusterError(problem)
+        if problem and problem != self.layout_problem:
+            log.warning("%s", problem)
+        self.layout_problem = problem
+
+    async def is_clustered(self) -> bool:
+        """Return True if JetStream runs on several servers, however many addresses they have.
+
+        Only then do streams have leaders. The request names a stream that does not exist, so it is harmless.
+        """
+        subject = f"$JS.API.STREAM.LEADER.STEPDOWN.{self._settings.prefix.upper()}_{secrets.token_hex(8)}"
+        answer = await self._nats.call(subject, b"", [NOT_CLUSTERED, NO_STREAM])
+        return bool(answer.get("error", {}).get("err_code") != NOT_CLUSTERED)
 
     async def check_ownership(self) -> None:
         """Raise ClusterError if another program's stream has one of the names."""
@@ -510,11 +533,17 @@ class NatsStreams:
             check_version(self._nats.server_version, self._nats.url, self.replicas)
 
     async def _adopt_replicas(self) -> None:
-        """Take the number of copies of an existing cluster, and keep it even if NATS loses the streams."""
+        """Take the number of copies of an existing cluster, and keep it even if NATS loses the streams.
+
+        A new cluster gets one copy only on a single server. It does not settle for one if a NATS cluster
+        lacks a third server, which may be just about to start.
+        """
         for stream in self.all:
             if description := await stream.describe():
                 self.replicas = description["config"]["num_replicas"]
                 break
+        else:
+            self.replicas = int(self._settings.replicas) if await self.is_clustered() else 1
         self._settings.check_lease(self.replicas)
         for stream in self.all:
             stream.config["num_replicas"] = self.replicas

@@ -43,10 +43,12 @@ class Cluster(Section):
     """Runs this broker as one of several nodes on NATS JetStream.
     See [cluster.md](../operations/cluster.md)."""
 
-    engine: Literal["local", "nats"] = "local"
-    """With `nats`, sessions and messages are kept in NATS instead of `store.path`. Needs the `nats` extra."""
+    engine: Literal["auto", "local", "nats"] = "auto"
+    """With `nats`, sessions and messages are kept in NATS instead of `store.path`. Needs the `nats` extra.
+    With `local`, the broker runs alone. `auto` is like `local`, but is refused if `servers` is set."""
     servers: Annotated[tuple[str, ...], Resolver(_resolve_server)] = ()
-    """All NATS servers that the node may use, as `nats://HOST:PORT` or `tls://HOST:PORT`."""
+    """All NATS servers that the node may use, or a load balancer for them, as `nats://HOST:PORT` or
+    `tls://HOST:PORT`."""
     user: str = ""
     """User name for NATS."""
     password: str = field(default="", repr=False)
@@ -67,7 +69,7 @@ class Cluster(Section):
     """Prefix of the NATS subjects and streams. The nodes with the same prefix form one cluster."""
     replicas: Annotated[int, Between(1, 5)] = DEFAULT_REPLICAS
     """Number of NATS servers that keep a copy of each stream. Must be the same on all nodes. With `auto`, an
-    existing cluster keeps its number, and a new one gets 3 if `servers` has three or more, or else 1."""
+    existing cluster keeps its number, and a new one gets 3 on a NATS cluster, or 1 on a single server."""
     log_bytes: Annotated[int, Between(MIB), BYTES] = 1024 * MIB
     """Size of the log of QoS 1 and 2 messages. Half of it must hold several minutes of traffic, from which
     the sessions of a dead node are rebuilt. Must be the same on all nodes."""
@@ -83,17 +85,14 @@ class Cluster(Section):
 
     @property
     def enabled(self) -> bool:
-        return self.engine != "local"
-
-    @property
-    def initial_replicas(self) -> int:
-        """The number of copies that a new cluster gets."""
-        has_too_few = isinstance(self.replicas, Default) and len(set(self.servers)) < self.replicas
-        return 1 if has_too_few else int(self.replicas)
+        return self.engine == "nats"
 
     def validate(self) -> None:
         if self.enabled and not self.servers:
             raise BadSetting("cluster.engine", self.engine, '"local", or cluster.servers must be set')
+        if self.servers and self.engine == "auto":
+            allowed = '"nats" to join the cluster at cluster.servers, or "local" to run alone'
+            raise BadSetting("cluster.engine", self.engine, allowed)
         if self.tls_key and not self.tls_certificate:
             raise BadSetting("cluster.tls_certificate", "", "the certificate that belongs to cluster.tls_key")
         if not isinstance(self.replicas, Default):

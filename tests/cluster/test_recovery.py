@@ -236,21 +236,3 @@ def test_conflicts_on_the_newest_server_are_no_outage(make_cluster, caplog):
         for client in clients:
             client.expect("PUBACK", reason_code=0, timeout=WAIT_SECONDS)
     assert "JetStream" not in caplog.text
-
-
-def test_one_replica_on_several_servers_is_warned_about(cluster, caplog):
-    cluster.node(servers=f"{cluster.server.url},{cluster.proxy().url}")
-    assert "cluster.replicas = 1" in caplog.text
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(("first", "copies"), [("auto", 3), (1, 1)])
-def test_new_cluster_on_three_servers_has_three_copies_and_an_existing_one_keeps_its_number(
-    make_cluster, caplog, first, copies
-):
-    cluster = make_cluster(3)
-    cluster.node(replicas=first, lease=15).stop()
-    caplog.clear()
-    cluster.node(replicas="auto", lease=15).stop()
-    assert ("stored on only one" in caplog.text) == (copies == 1)
-    cluster.node(replicas=copies, lease=15)  # another number would be refused

@@ -34,6 +34,8 @@ def test_check_names_old_and_unreachable_servers(cluster, capsys):
         (b'INFO {"version":"2.11.0"}', 3, "is valid"),
         (b'INFO {"version":"2.16.0-RC.1"} ', 3, "is valid"),
         (b'INFO {"version":"2.9.10"}', 3, "needs at least 2.10.27; install 2.14.6 or later"),
+        (b'INFO {"version":"2.9.10"}', "auto", "is valid"),
+        (b'INFO {"version":"2.10.29","cluster":"mq"}', "auto", f"{WARNING} or later"),
         (b"SSH-2.0", 3, "the answer is not that of a NATS server"),
     ]:
         server.greeting = greeting
@@ -43,7 +45,7 @@ def test_check_names_old_and_unreachable_servers(cluster, capsys):
 
 
 def test_check_ignores_the_servers_of_a_cluster_that_is_off(capsys):
-    settings = [f"servers=nats://127.0.0.1:{free_port()}", "replicas=3"]
+    settings = ["engine=local", f"servers=nats://127.0.0.1:{free_port()}", "replicas=3"]
     assert main(["check", *(f"--set=cluster.{each}" for each in settings)]) == 0
     assert "the version of NATS" not in capsys.readouterr().out
 

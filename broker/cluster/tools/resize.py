@@ -21,13 +21,12 @@ async def resize(settings: Cluster, progress: Progress) -> str:
         streams = cluster.streams
         await streams.check_finished()
         await cluster.require_stopped_nodes()
-        is_clustered = (await cluster.describe(streams.log)).get("cluster", {}).get("name")
-        if streams.replicas > 1 and not is_clustered:  # 2.10 would accept the update and never finish it
+        configs = {stream: (await cluster.describe(stream))["config"] for stream in streams.all}
+        if streams.replicas > 1 and not await streams.is_clustered():  # 2.10 would never finish the update
             raise ClusterError(
                 f"NATS at {cluster.nats.url} is a single server; set cluster.replicas to 1, "
                 "or restore a backup on a NATS cluster"
             )
-        configs = {stream: (await cluster.describe(stream))["config"] for stream in streams.all}
         if settings.log_bytes < configs[streams.log]["max_bytes"]:
             await _make_room(cluster)
         for stream, config in configs.items():
