@@ -114,12 +114,14 @@ class HttpCallback:
 
     def _read_answer(self, status: int, body: bytes, user_name: str) -> Login:
         """Raise NotAuthorized, or ValueError if the answer is no verdict."""
+        if status in WRONG_URL_STATUSES and _parse_object(body) is None:
+            raise ValueError(f"got status {status} without JSON, as from a proxy or a wrong URL")
         if 400 <= status < 500 and status not in OUTAGE_STATUSES:
             raise _refused(status)
         if self._settings.format != "emqx":
             _check_go_auth_answer(self._settings.format, status, body)
             return Login(user_name)
-        answer = _parse_object(body) if status == 200 else {}
+        answer = (_parse_object(body) if status == 200 else None) or {}
         if answer.get("result") in ("deny", "ignore"):
             raise _refused(status)
         # A bare 200 is not enough: a wrong URL often leads to a page that answers every request with it.
@@ -134,18 +136,19 @@ def _check_go_auth_answer(answer_format: str, status: int, body: bytes) -> None:
     if answer_format == "go-auth-text" and body != b"ok":
         raise _refused(status)
     if answer_format == "go-auth-json":
-        verdicts = [value for name, value in _parse_object(body).items() if name.lower() == "ok"]
+        verdicts = [value for name, value in (_parse_object(body) or {}).items() if name.lower() == "ok"]
         if not verdicts:
             raise ValueError('expected a JSON object with "ok"')
         if any(verdict is not True for verdict in verdicts):
             raise _refused(status)
 
 
-def _parse_object(body: bytes) -> dict[str, Any]:
+def _parse_object(body: bytes) -> dict[str, Any] | None:
+    """Return None unless *body* is JSON. Any other value than an object counts as an empty one."""
     try:
         value = json.loads(body)
     except (ValueError, RecursionError):
-        return {}
+        return None
     return value if isinstance(value, dict) else {}
 
 

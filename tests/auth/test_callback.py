@@ -11,8 +11,12 @@ from urllib.parse import parse_qsl
 import pytest
 import trustme
 
+from broker.config import Auth, HttpAuth
 from broker.errors import BadUserNameOrPassword
 from tests.auth.support import PASSWORDS, REFUSED, login, make_open_broker, problems
+from tests.auth.test_default_proxies import proxy
+from tests.cable.npm_clients import node
+from tests.cable.support import Proxy, pubsub, serve
 from tests.support.peer import Clock, run_async
 from tests.support.waiting import until
 
@@ -56,7 +60,12 @@ def service():
         (200, '{"result": "ignore"}', REFUSED),
         (400, "", REFUSED),
         (403, "", REFUSED),
-        (404, "", REFUSED),
+        (404, '{"error": "no such user"}', REFUSED),
+        (404, "{}", REFUSED),
+        (404, "", UNAVAILABLE),
+        (404, "404 page not found", UNAVAILABLE),
+        (405, "<html>", UNAVAILABLE),
+        (401, "<html>", REFUSED),
         (429, "", UNAVAILABLE),
         (200, "<html>", UNAVAILABLE),
         (307, "", UNAVAILABLE),
@@ -110,7 +119,7 @@ def delays(monkeypatch):
     ("status", "is_slowed", "is_failed_login", "is_problem"),
     [
         (400, True, True, False),
-        (404, True, True, True),
+        (404, True, False, True),
         (200, True, False, True),
         (500, True, False, True),
         (503, False, False, True),
@@ -131,6 +140,30 @@ async def test_any_answer_to_a_guess_slows_the_next(
         service.answer = (204, "")
         assert await login(broker, "cy", "0") == "cy"
         assert problems(broker) == []
+
+
+@run_async
+async def test_framework_that_only_ever_answers_404_is_listed(service, delays):
+    service.answer = (404, '{"detail": "Not Found"}')
+    async with make_open_broker(service.settings) as broker:
+        assert [await login(broker, "cy", str(guess)) for guess in range(9)] == [REFUSED] * 9
+        assert "check the URL" in problems(broker)[0]
+
+
+@pytest.mark.parametrize("library", [pytest.param("rails", marks=pytest.mark.full), "extended"])
+@run_async
+async def test_cable_clients_return_after_the_404_of_a_proxy(service, folder, caplog, library):
+    service.answer = (200, '{"result": "allow", "acl": {"all": ["#"]}}')
+    with proxy("nginx", service.server_port, "return 404;") as deploying:
+        async with Proxy(deploying) as address:
+            auth = Auth(http=HttpAuth(url=address.url.replace("ws:", "http:")))
+            async with (
+                serve(sections={"auth": auth}) as server,
+                node("cable_client.mjs", library, f"{server.url}?username=cy&password=x", pubsub()) as client,
+            ):
+                await until(lambda: "status 404" in caplog.text)
+                address.cut(service.server_port)
+                await client.wait("subscribed")
 
 
 @pytest.mark.parametrize("error", [KeyError("cy"), BadUserNameOrPassword()], ids=repr)
