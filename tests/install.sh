@@ -54,6 +54,7 @@ missing_servers() {
 needs_consul() { ! is_quick && ! has consul && [ ! -x ../build/consul/bin/consul ]; }
 needs_minio() { ! is_quick && ! has minio && [ ! -x ../build/minio/bin/minio ]; }
 needs_newer_mosquitto() { ! is_quick && [ ! -x ../build/mosquitto/sbin/mosquitto ]; }
+needs_oldest_sqlite() { ! is_quick && [[ $MACHTYPE = x86_64-*linux* ]] && [ ! -x ../build/sqlite/bin/sqlite3 ]; }
 needs_nats() { ! PATH=$PATH:/usr/local/sbin:/usr/sbin has nats-server && [ ! -x ../build/nats/usr/sbin/nats-server ]; }
 needs_newer_nats() { [ "$suite" = --full ] && [ ! -x ../build/nats-trixie/usr/sbin/nats-server ]; }
 needs_newest_nats() { [ "$suite" = --full ] && [ ! -x ../build/nats-sid/usr/sbin/nats-server ]; }
@@ -164,6 +165,10 @@ if needs_newer_mosquitto && has micromamba; then
     micromamba create -qy -p "${PWD%/*}/build/mosquitto" --override-channels -c conda-forge mosquitto=2.0.20 ||
         advice+=" Put mosquitto 2.0.20 or later in build/mosquitto (micromamba could not install it)."
 fi
+if needs_oldest_sqlite && has micromamba; then
+    micromamba create -qy -p "${PWD%/*}/build/sqlite" --override-channels -c conda-forge sqlite=3.32.3 ||
+        advice+=" Put SQLite 3.32.3 in build/sqlite (micromamba could not install it)."
+fi
 if needs_postgresql && has micromamba; then
     micromamba create -qy -p "${PWD%/*}/build/postgresql" --override-channels -c conda-forge postgresql=17 ||
         advice+=" Put PostgreSQL's initdb on the PATH (micromamba could not install it)."
@@ -181,7 +186,7 @@ if needs_newer_python && has micromamba; then
         advice+=" Put python3.14 on the PATH (micromamba could not install it)."
 fi
 if { needs_consul || needs_minio || needs_newer_mosquitto || needs_postgresql || needs_mysql || needs_postgis ||
-    needs_newer_python || needs_wine; } && ! has micromamba; then
+    needs_oldest_sqlite || needs_newer_python || needs_wine; } && ! has micromamba; then
     advice+=" Install micromamba from conda-forge (Debian does not package it)."
 fi
 if ! is_quick && ! has promtool && [ ! -x ../build/prometheus/usr/bin/promtool ] && has dpkg-deb; then

@@ -96,7 +96,7 @@ def read_meta(db: sqlite3.Connection) -> dict[str, Any]:
 def is_empty(db: sqlite3.Connection) -> bool:
     """Return True for a new file, or one whose creation was interrupted."""
     marks = [db.execute(f"PRAGMA {name}").fetchone()[0] for name in ("application_id", "user_version")]
-    return marks == [0, 0] and db.execute("SELECT count(*) FROM sqlite_schema").fetchone() == (0,)
+    return marks == [0, 0] and db.execute("SELECT count(*) FROM sqlite_master").fetchone() == (0,)
 
 
 def run_check(db: sqlite3.Connection, check: str) -> list[str]:
