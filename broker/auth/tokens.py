@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf, isnan
@@ -13,6 +14,7 @@ from broker.config import JwtAuth
 from broker.errors import ConfigError, NotAuthorized
 from broker.hook.login import Login, LoginExpired, TopicRules
 from broker.hook.restrictions import read_expiry, read_rules
+from broker.runtime.diagnostics import quote
 from broker.runtime.extras import needs_extra
 
 try:
@@ -90,6 +92,15 @@ def verify_token(
     return None
 
 
+def explain_unverified(token: str | bytes, keys: Iterable[Key], setting: str) -> str:
+    """Return why `verify_token` has returned None for these keys of *setting*."""
+    with suppress(jwt.PyJWTError, ValueError, RecursionError):
+        algorithm = jwt.get_unverified_header(token).get("alg")
+        if not any(algorithm in algorithms for _, algorithms in keys):
+            return f"no key of {setting} is for the token's algorithm {quote(str(algorithm))}"
+    return f"the token is not signed by any key of {setting}"
+
+
 def _check_audience(claims: dict[str, Any], settings: JwtAuth) -> None:
     """Amazon Cognito's access tokens have no `aud`, and name their application in `client_id`."""
     accepted = (settings.audience, *settings.audiences) if settings.audience else settings.audiences
@@ -160,7 +171,8 @@ class Tokens:
             verified = await self._verify_with(await self._remote.current(), token)
             verified = verified or await self._verify_with(await self._remote.renew(), token)
         if verified is None:
-            raise NotAuthorized("the token is not signed by any key of [auth.jwt]")
+            keys = [*self._local_keys, *(self._remote.keys if self._remote else ())]
+            raise NotAuthorized(explain_unverified(token, keys, "[auth.jwt]"))
         claims = verified.claims
         user_claim = self._settings.user_claim
         for required in ("exp", user_claim):

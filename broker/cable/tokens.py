@@ -31,6 +31,12 @@ class CableTokens:
         except ImportError as error:
             raise ConfigError(needs_extra(f"cable.{setting}", "auth")) from error
 
+    def explain_unverified(self, text: str) -> str:
+        """Return why `verify` has returned None for a required token."""
+        from broker.auth.tokens import explain_unverified, secret_key
+
+        return explain_unverified(text, [secret_key(self._secret)], "cable.jwt_secret")
+
     def verify(self, text: str) -> Token | None:
         """Return the token even if it has expired, or None if it is not ours. Raise NotAuthorized."""
         try:

@@ -108,3 +108,21 @@ def test_missing_extra(monkeypatch):
     monkeypatch.delitem(sys.modules, "broker.auth.tokens", raising=False)
     with pytest.raises(ConfigError, match="needs the `auth` extra"):
         make_open_broker(SETTINGS)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "cause"),
+    [
+        ("Ed25519", "no key of [auth.jwt] is for the token's algorithm 'Ed25519'"),
+        ("RS256", "no key of [auth.jwt] is for the token's algorithm 'RS256'"),
+        ("x\nERROR forged", r"no key of [auth.jwt] is for the token's algorithm 'x\nERROR forged'"),
+        ("HS256", "the token is not signed by any key of [auth.jwt]"),
+    ],
+)
+@run_async
+async def test_refusal_names_an_unknown_algorithm(caplog, algorithm, cause):
+    caplog.set_level("INFO")
+    header = jwt.utils.base64url_encode(json.dumps({"alg": algorithm}).encode()).decode()
+    async with make_open_broker(SETTINGS) as broker:
+        assert await login(broker, None, f"{header}.{token().partition('.')[2]}") == REFUSED
+    assert cause in caplog.text
