@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -16,6 +17,7 @@ from paho.mqtt import publish, subscribe
 from paho.mqtt.enums import CallbackAPIVersion
 
 import _pybroker
+from tests.auth.test_default_proxies import proxy
 from tests.project.manual import blocks_under
 from tests.support.ports import free_port
 from tests.system.platforms.pythons import NATIVE, ROOT
@@ -95,9 +97,11 @@ def test_application(tmp_path):
         assert process.stdout.readline() == "acme pump-7 21.5\n"
 
 
-def put(port, topic):
+def put(port, topic, session=None):
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
-        connection.request("PUT", f"/topics/{topic}", b"on")
+        connection.request(
+            "PUT", f"/topics/{topic}", b"on", {"Cookie": f"session={session}"} if session else {}
+        )
         return connection.getresponse().status
 
 
@@ -164,29 +168,48 @@ def test_jupyter(tmp_path):
     subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT | {"HOME": str(tmp_path)}, check=True, timeout=240)
 
 
-def test_fastapi(tmp_path):
-    def over_websocket(path, session):
-        client = paho.Client(CallbackAPIVersion.VERSION2, transport="websockets")
-        client.ws_set_options(path, {"Cookie": f"session={session}"})
-        events = []
-        client.on_connect = lambda _, __, ___, reason, ____: events.append(reason.value)
-        client.on_message = lambda _, __, message: events.append(message.payload)
-        client.connect("127.0.0.1", port)
-        client.subscribe("ann/#")
-        while len(events) < 2 and client.loop() == 0:
-            pass
-        client.disconnect()
-        return events
+def over_websocket(port, path, session, **headers):
+    client = paho.Client(CallbackAPIVersion.VERSION2, transport="websockets")
+    client.ws_set_options(path, {"Cookie": f"session={session}", **headers})
+    events = []
+    client.on_connect = lambda _, __, ___, reason, ____: events.append(reason.value)
+    client.on_message = lambda _, __, message: events.append(message.payload)
+    client.connect("127.0.0.1", port)
+    client.subscribe("ann/#")
+    while len(events) < 2 and client.loop() == 0:
+        pass
+    client.disconnect()
+    return events
 
+
+def test_fastapi(tmp_path):
     mqtt_port = free_port()
     save(FASTAPI, tmp_path / "app.py", mqtt_port)
     with web_server("-m uvicorn app:app --reload --port {port}", tmp_path) as port:
-        assert [put(port, topic) for topic in ("house/lamp", "ann/lamp", "house/+")] == [204, 204, 400]
-        assert retained(mqtt_port) == b"on"
+        topics = ("ann/lamp", "house/lamp", "anna/lamp", "ann/+")
+        assert [put(port, topic, "example-session") for topic in topics] == [204, 403, 403, 400]
+        assert [put(port, "ann/door", session) for session in (None, "guessed")] == [401, 401]
+        assert subscribe.simple("#", hostname="127.0.0.1", port=mqtt_port).topic == "ann/lamp"
         for path in ("/mqtt", "/mqtt/"):
-            assert over_websocket(path, "example-session") == [0, b"on"]
-        assert over_websocket("/mqtt", "guessed") == [0x87]
+            assert over_websocket(port, path, "example-session") == [0, b"on"]
+        assert over_websocket(port, "/mqtt", "guessed") == [0x87]
     assert "Traceback" not in (tmp_path / "log.txt").read_text()
+
+
+def test_fastapi_behind_the_nginx_of_the_manual(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    [block] = blocks_under(ROOT / "docs/operations/transports.md", "Use nginx with X-Forwarded-For", "nginx")
+    options = re.search(r"proxy_pass .*?;(.*?)}", block, re.DOTALL)[1]
+    save(FASTAPI, tmp_path / "app.py", free_port())
+    with (
+        web_server("-m uvicorn app:app --port {port}", tmp_path) as upstream,
+        proxy("nginx", upstream, options) as port,
+    ):
+        assert [put(port, "ann/door", session) for session in (None, "example-session")] == [401, 204]
+        page = {"Host": "example.com", "Origin": "https://example.com"}
+        assert over_websocket(port, "/mqtt", "example-session", **page) == [0, b"on"]
+        with pytest.raises(paho.WebsocketConnectionError):
+            over_websocket(port, "/mqtt", "example-session", **page | {"Origin": "https://example.org"})
 
 
 @pytest.mark.full
