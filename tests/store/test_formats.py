@@ -86,7 +86,7 @@ def test_migrated_store_has_the_schema_of_a_new_one(old: Path, tmp_path: Path) -
     schemas = []
     for path in (old, new):
         with closing(sqlite3.connect(path)) as db:
-            tables = [name for (name,) in db.execute("SELECT name FROM sqlite_schema ORDER BY name")]
+            tables = [name for (name,) in db.execute("SELECT name FROM sqlite_master ORDER BY name")]
             schemas.append({name: db.execute(f"PRAGMA table_info({name})").fetchall() for name in tables})
             schemas.append(db.execute("PRAGMA application_id").fetchone())
             schemas.append(db.execute("PRAGMA user_version").fetchone())

@@ -187,7 +187,7 @@ def test_all_rows_below_a_damaged_root_are_recovered(large: tuple[Path, Found], 
 
 def root_of(path: Path, name: str) -> int:
     with closing(sqlite3.connect(path)) as db:
-        found = db.execute("SELECT rootpage FROM sqlite_schema WHERE name = ?", (name,)).fetchone()
+        found = db.execute("SELECT rootpage FROM sqlite_master WHERE name = ?", (name,)).fetchone()
     return int(found[0])
 
 

@@ -47,7 +47,7 @@ def test_create_statements_match_the_declared_columns() -> None:
     with closing(sqlite3.connect(":memory:")) as db:
         for statement in create_statements():
             db.execute(statement)
-        made = {name for (name,) in db.execute("SELECT name FROM sqlite_schema")}
+        made = {name for (name,) in db.execute("SELECT name FROM sqlite_master")}
         derived = {f"backlog_{name}" for name in ("order", "content", "expiry", "total", "added", "removed")}
         assert made == {"meta", "chunk_order", *derived, *(table.name.lower() for table in Table)}
         for table in Table:

@@ -204,7 +204,7 @@ def test_damage_after_a_clean_stop_is_found(path: Path, monkeypatch: pytest.Monk
     """In a small file at once, in a large one when it is read."""
     write_fixed(path)
     with closing(sqlite3.connect(path)) as db:
-        (root,) = db.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'message'").fetchone()
+        (root,) = db.execute("SELECT rootpage FROM sqlite_master WHERE name = 'message'").fetchone()
     with path.open("r+b") as file:
         file.seek(4096 * (root - 1))
         file.write(b"\xff" * 4096)

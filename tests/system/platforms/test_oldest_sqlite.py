@@ -35,7 +35,7 @@ async def use(store, is_first):
 
 print(sqlite3.sqlite_version)
 asyncio.run(use(path, True))
-assert main(["store", "check", path]) == main(["store", "backup", path, path + ".copy"]) == 0
+assert main(["store", "verify", path]) == main(["store", "backup", path, path + ".copy"]) == 0
 asyncio.run(use(path + ".copy", False))
 """
 
