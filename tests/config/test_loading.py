@@ -340,6 +340,7 @@ def test_every_key_has_a_variable_of_its_own() -> None:
 
 # A valid value of these settings needs another setting, which the error then names.
 REQUIRED_WITH = {
+    "cluster.servers": "cluster.engine",
     "auth.jwt.audience": "auth.jwt.key_file",
     "auth.jwt.audiences": "auth.jwt.key_file",
     "auth.jwt.issuer": "auth.jwt.key_file",
