@@ -55,7 +55,7 @@ class BridgeContext:
         self.last_error_at = 0.0  # on the broker's clock
         self.incoming_problem = ""  # set while incoming messages have to wait
         self.refused_filters: dict[str, str] = {}  # with the reason, on the current connection
-        self.granted_filters: set[str] = set()  # on the current connection
+        self.granted_filters: dict[str, int] = {}  # with the requested QoS, on the current connection
         self._limiter = LogLimiter(log, core.clock)
 
     def load_identity(self) -> None:

@@ -6,18 +6,17 @@ bridge, and the remote value wins. Without that mark, a difference is only liste
 A restore of the remote broker puts the same topics in doubt, and also those that this bridge has cleared.
 
 A deletion at the remote broker may not be queued during an outage. So a value that has come in is listed once
-a fetch no longer returns it. It is not deleted, because the remote broker may have lost or withheld it.
+`cleared.py` no longer finds it there. It is not deleted, because the remote broker may have lost it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Final
 
 from broker.bridge.context import BridgeContext
 from broker.bridge.deletions import Deletions
-from broker.bridge.rules import Rule
 from broker.errors import MqttError
 from broker.packet.message import Message, as_message
 from broker.runtime.diagnostics import quote
@@ -44,7 +43,7 @@ class Differences:
         self._under_way: set[str] | None = None  # during a fetch, the topics whose local values it may lack
         # Until the fetched messages have arrived: hashes of the payloads that local changes have replaced.
         self._replaced: dict[str, set[int]] | None = None
-        self._arrived: set[str] | None = None  # until `find_missing`, the topics with a remote value
+        self._arrived: set[str] | None = None  # until `record_missing`, the topics with a remote value
 
     def __contains__(self, topic_name: str) -> bool:
         return self._causes.get(topic_name, UNCHECKED) != UNCHECKED
@@ -152,25 +151,35 @@ class Differences:
         """Call this before a connection's first SUBSCRIBE."""
         self._arrived = set()
 
-    async def find_missing(self) -> None:
-        """List the values that have come in earlier, and that this connection's fetches have not returned."""
+    async def find_unfetched(self) -> dict[str, str]:
+        """Return the remote topic by the local one, for values that have come in earlier but not now."""
         context = self._context
-        arrived = self._arrived
-        assert arrived is not None
         granted = context.granted_filters
         rules = [rule for rule in context.incoming_rules.all if any(map(rule.is_fetched_by, granted))]
+        found: dict[str, str] = {}
         with suppress(MqttError):  # from a hook that keeps the retained messages
             for count, topic_name in enumerate(await self.find_bridged_topics() if rules else (), 1):
-                is_accounted_for = topic_name in arrived or topic_name in self._causes
-                if not is_accounted_for and self._is_expected(topic_name, rules):
-                    self._add(topic_name, REMOTE_MISSING)
-                    context.warn("missing", f"the remote broker no longer retains {quote(topic_name)}")
+                for rule in rules if self._is_unfetched(topic_name) else ():
+                    if rule.can_produce(topic_name):
+                        found.setdefault(topic_name, rule.original(topic_name))
                 if count % TOPICS_PER_STEP == 0:
                     await sleep(0)
-        self._arrived = None
+        return found
 
-    def _is_expected(self, topic_name: str, rules: list[Rule]) -> bool:
-        return any(rule.can_produce(topic_name) for rule in rules) and self._has_come_in(topic_name)
+    def _is_unfetched(self, topic_name: str) -> bool:
+        if self._arrived is None or topic_name in self._arrived:
+            return False
+        return self._causes.get(topic_name) in (None, REMOTE_MISSING) and self._has_come_in(topic_name)
+
+    def record_missing(self, topic_names: Collection[str]) -> int:
+        """List those of these topics that still have no remote value. Return how many have got one."""
+        arrived_count = len((self._arrived or set()).intersection(topic_names))
+        for topic_name in filter(self._is_unfetched, topic_names):
+            if topic_name not in self._causes:
+                self._add(topic_name, REMOTE_MISSING)
+                self._context.warn("missing", f"the remote broker no longer retains {quote(topic_name)}")
+        self._arrived = None
+        return arrived_count
 
     def _record_arrival(self, topic_name: str) -> None:
         if self._arrived is not None:

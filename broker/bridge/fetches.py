@@ -27,6 +27,10 @@ class Fetch:
     topic_filter: str
     identifier: int  # 0 for none
     seen_topics: set[str] = field(default_factory=set)
+    single_topics: set[str] = field(default_factory=set)  # instead of a filter; each has its own SUBSCRIBE
+
+    def covers(self, topic_name: str) -> bool:
+        return match(self.topic_filter, topic_name) if self.topic_filter else topic_name in self.single_topics
 
 
 class Fetches:
@@ -48,6 +52,15 @@ class Fetches:
             self._fetches.append(Fetch(topic_filter, identifier))
         self.prolong()
         return {"subscription_identifier": identifier} if identifier else NO_PROPERTIES
+
+    def begin_single(self, topic_name: str) -> Properties:
+        """Like `begin`, for one of many subscriptions without wildcards."""
+        if not self._fetches or self._fetches[-1].topic_filter:
+            self.begin("")
+        fetch = self._fetches[-1]
+        fetch.single_topics.add(topic_name)
+        self.prolong()
+        return {"subscription_identifier": fetch.identifier} if fetch.identifier else NO_PROPERTIES
 
     @property
     def is_over(self) -> bool:
@@ -98,7 +111,7 @@ class Fetches:
             for each in (self._fetches if packet.retain else ())
             if (each.identifier in identifiers or not self._has_identifiers)
             and packet.topic_name not in each.seen_topics
-            and match(each.topic_filter, packet.topic_name)
+            and each.covers(packet.topic_name)
         ]
 
 

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Final
 
 from broker.bridge.backlog import BridgeBacklog
+from broker.bridge.cleared import ClearedValues
 from broker.bridge.context import RETAIN, BridgeContext, log
 from broker.bridge.dialer import Dialer, load_tls_files
 from broker.bridge.outbox import Outbox
@@ -50,6 +51,7 @@ class Link:
         core.access.reserved_client_ids.add(context.source.client_id)
         self.backlog = BridgeBacklog(context, logs)
         self.differences = self.backlog.differences
+        self._cleared_values = ClearedValues(context, self.differences)
         self.set_aside = SetAside(context, logs, self.backlog)
         self.outbox = Outbox(context, self.backlog, self.set_aside)
         self._requests = Requests(context)
@@ -263,7 +265,7 @@ class Link:
                 self.differences.record_sent(self._held_up_topics())
                 await self._subscribe(connection, receiver, two_way=True)
                 arrival = tasks.create_task(self._wait_for_fetched_messages(receiver))
-                tasks.create_task(self._watch_fetch(receiver, arrival))
+                tasks.create_task(self._watch_fetch(connection, receiver, arrival))
                 while self._requests.problems():
                     await sleep(TICK_SECONDS)
                     await self._requests.retry_forbidden(connection)
@@ -329,14 +331,15 @@ class Link:
             await receiver.wait_until_quiet()
         self.differences.forget_replaced()
 
-    async def _watch_fetch(self, receiver: Receiver, arrival: asyncio.Task[None]) -> None:
+    async def _watch_fetch(
+        self, connection: OutgoingConnection, receiver: Receiver, arrival: asyncio.Task[None]
+    ) -> None:
         while not receiver.fetches.is_over:
             await sleep(TICK_SECONDS)
         arrival.cancel()  # a busy link is never quiet
         self.differences.end_fetch(is_complete=True)
-        while self.context.incoming_problem or not receiver.fetches.is_over:  # the rest is held up here
-            await sleep(TICK_SECONDS)
-        await self.differences.find_missing()
+        subscribe = partial(self._subscribe_to, connection, receiver, fetches_own=False)
+        await self._cleared_values.find(connection, receiver.fetches, subscribe)
 
     async def _tick(self, sender: Sender) -> None:
         while True:
@@ -421,7 +424,7 @@ class Link:
             self.context.refused_filters[topic_filter] = reason
             self.context.warn("subscribe", f"cannot subscribe to {quote(topic_filter)}: {reason}")
         else:
-            self.context.granted_filters.add(topic_filter)
+            self.context.granted_filters[topic_filter] = qos
 
     async def _synchronize(self, connection: OutgoingConnection, follows_outage: bool) -> None:
         """Bring the remote broker up to date after an outage, a new session or a change of the rules."""

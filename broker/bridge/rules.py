@@ -37,7 +37,11 @@ class Rule(NamedTuple):
 
     def can_produce(self, topic_name: str) -> bool:
         """Return True if `rename` gives this topic for some other."""
-        return self.rename(self.old_prefix + topic_name.removeprefix(self.new_prefix)) == topic_name
+        return self.rename(self.original(topic_name)) == topic_name
+
+    def original(self, topic_name: str) -> str:
+        """Undo `rename`."""
+        return self.old_prefix + topic_name.removeprefix(self.new_prefix)
 
     def is_fetched_by(self, topic_filter: str) -> bool:
         """Return True if subscribing to *topic_filter* fetches all retained messages of this rule."""

@@ -321,3 +321,61 @@ def test_own_value_that_a_fetch_hides_is_not_missing(site, start, short_fetches,
     remote.publish("elsewhere", "", 1)
     edge = start(port, "empty", **settings)
     assert wait_until(lambda: listed(edge)) == ["in/cleared"]
+
+
+@pytest.mark.parametrize("settings", [{}, {"version": "3.1.1"}], ids=str)
+def test_value_that_a_full_fetch_leaves_out_is_not_missing(site, start, short_fetches, caplog, settings):
+    port = site.mosquitto("max_queued_messages 100")  # beside 1,000 or 20 in flight
+    remote = site.client(port)
+    edge = start(port, "db", **settings)
+    site.wait_for_log("r/both/#")
+    for first in range(0, 1300, 100):
+        for number in range(first, first + 100):
+            remote.publish(f"r/both/{number}", "1", 1, True)
+        wait_until(lambda first=first: len(values_of(edge)) == first + 100)
+    stop(edge)
+    for name in ("r/both/0", "r/both/1299"):
+        remote.publish(name, "", 0, True)
+    remote.publish("r/both/1298", "2", 0, True)
+    remote.publish("elsewhere", "", 1)
+
+    edge = start(port, "db", **settings)
+    assert sorted(wait_until(lambda: listed(edge))) == ["both/0", "both/1299"]
+    assert values_of(edge)["both/1298"] == "2"
+    assert "max_queued_messages" in caplog.text
+    before = edge.get("bridges")["items"][0]["received"]
+    for name in ("r/both/1297", "r/both/end"):  # no subscription is left over
+        remote.publish(name, "3", 1, True)
+    wait_until(
+        lambda: "both/end" in values_of(edge) and edge.get("bridges")["items"][0]["received"] >= before + 2
+    )
+    assert edge.get("bridges")["items"][0]["received"] == before + 2
+
+
+def test_rule_for_a_single_topic_stays_subscribed_after_its_check(site, start, short_fetches, monkeypatch):
+    monkeypatch.setattr(f"{__name__}.RULES", [topic("config", "in", remote_prefix="r/")])
+    port = site.mosquitto()
+    remote = site.client(port)
+    remote.publish("r/config", "1", 1, True)
+    edge = start(port, "db")
+    wait_until(lambda: values_of(edge))
+    stop(edge)
+    remote.publish("r/config", "", 0, True)
+    remote.publish("elsewhere", "", 1)
+    edge = start(port, "db")
+    assert wait_until(lambda: listed(edge)) == ["config"]
+    remote.publish("r/config", "2", 1, True)
+    wait_until(lambda: values_of(edge) == {"config": "2"} and not listed(edge))
+
+
+def test_broker_that_disconnects_at_a_check_is_not_asked_again_at_once(site, start, short_fetches):
+    remote = site.scripted()
+    remote.closes_for = lambda packet: (
+        isinstance(packet, Subscribe) and "#" not in packet.requests[0].topic_filter
+    )
+    edge = start(remote.port, "db")
+    edge.run(remote.send(Publish("r/in/a", b"1", 0, True)))
+    wait_until(lambda: values_of(edge))
+    edge.run(remote.cut())
+    assert wait_until(lambda: listed(edge)) == ["in/a"]
+    assert remote.connections == 3
