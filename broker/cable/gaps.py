@@ -37,7 +37,7 @@ class Gaps:
         return self._core.store_time.to_unix_ms(max(self._ends_ms[name] for name in names) + 1) / 1000
 
     def _counts(self, topic_name: str) -> bool:
-        return topic_name != ALL_STREAMS or self._read_adapter() != ONLY_REDISX
+        return topic_name != ALL_STREAMS or self.read_adapter() != ONLY_REDISX
 
     def begin_break(self) -> None:
         """Reject the histories from before now. Call `record` when the break is over.
@@ -51,11 +51,11 @@ class Gaps:
         if len(self._ends_ms) >= MAX_GAPS:
             topic_name = ALL_STREAMS
         end_ms = self._core.store_time.now_ms()
-        self._share(topic_name, end_ms)
+        self.share(topic_name, end_ms)
         self._apply(topic_name, end_ms)
 
     @replaceable
-    def _share(self, topic_name: str, end_ms: int) -> None:
+    def share(self, topic_name: str, end_ms: int) -> None:
         """Pass a gap on to the other nodes of a cluster."""
 
     def _apply(self, topic_name: str, end_ms: int) -> None:
@@ -70,21 +70,26 @@ class Gaps:
     def note_pubsub(self) -> None:
         """Record that a broadcast has come by pub/sub."""
         if not self._has_seen_pubsub(RENEW_SECONDS):
-            self._write_adapter(b"%d" % self._core.store_time.now())
+            has_trusted_breaks = self.read_adapter() == ONLY_REDISX
+            self.write_adapter(b"%d" % self._core.store_time.now())
+            if has_trusted_breaks:
+                self.record()
 
     def note_redisx(self) -> None:
         """Record that a broadcast has come from the Redis stream."""
-        if self._read_adapter() != ONLY_REDISX and not self._has_seen_pubsub(RETIRED_SECONDS):
-            self._write_adapter(ONLY_REDISX)
+        if self.read_adapter() != ONLY_REDISX and not self._has_seen_pubsub(RETIRED_SECONDS):
+            self.write_adapter(ONLY_REDISX)
 
     def _has_seen_pubsub(self, seconds: float) -> bool:
-        note = self._read_adapter()
+        note = self.read_adapter()
         return note.isdigit() and self._core.store_time.now() - int(note) < seconds
 
     @replaceable
-    def _read_adapter(self) -> bytes:
+    def read_adapter(self) -> bytes:
+        """Return the value that ADAPTER_NOTE describes, or nothing before the first broadcast."""
         return self._core.notes.get(ADAPTER_NOTE) or b""
 
     @replaceable
-    def _write_adapter(self, value: bytes) -> None:
+    def write_adapter(self, value: bytes) -> None:
+        """Keep that value for later starts."""
         self._core.notes.put(ADAPTER_NOTE, value)

@@ -185,3 +185,18 @@ async def test_refused_entries_hold_up_no_new_one(redis, monkeypatch):
         redis.broadcast(1)
         assert await client.take(1) == [1]
         assert int(redis.call("XLEN", KEY)) >= 1000
+
+
+@run_async
+async def test_clients_are_told_once_a_trusted_break_turns_out_to_be_a_gap(redis, tmp_path):
+    settings = {"redis_url": redis.url, "store": tmp_path / "db"}
+    async with serve(**settings) as server:
+        client = await server.subscriber()
+        redis.broadcast(1)
+        last = await client.receive()
+    redis.publish(2)
+    async with serve(**settings) as server:
+        client = await server.connect()
+        assert await client.subscribe(history=after(last))
+        redis.publish(3)
+        assert await client.take(3) == [CONFIRMED, REJECTED, 3]

@@ -26,15 +26,15 @@ class SharedGaps(Gaps):
         elif record.value and int(record.value) > self._ends_ms.get(record.name, 0):
             self._apply(record.name, int(record.value))
 
-    def _share(self, topic_name: str, end_ms: int) -> None:
+    def share(self, topic_name: str, end_ms: int) -> None:
         self.writer.put(topic_name, b"%d" % end_ms)
         if topic_name == ALL_STREAMS:
             for name in self._ends_ms.keys() - {ALL_STREAMS}:
                 self.writer.delete(name)
 
-    def _read_adapter(self) -> bytes:
+    def read_adapter(self) -> bytes:
         return self._adapter
 
-    def _write_adapter(self, value: bytes) -> None:
+    def write_adapter(self, value: bytes) -> None:
         self._adapter = value
         self.writer.put(ADAPTER, value)
