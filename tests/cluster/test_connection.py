@@ -54,6 +54,7 @@ def test_node_joins_through_the_server_that_accepts_its_login(make_cluster, monk
         make_cluster(nats_config=f"authorization {{user: ann, password: {each}}}") for each in ("old", "new")
     )
     login = {"user": "ann", "password": "new"}
+    accepting.node(**login).stop()  # a new cluster would not start on servers that do not know each other
     node = accepting.node(servers=f"{refusing.server.url},{accepting.server.url}", **login)
     node.connect().publish("t", "x", 1)
     assert f"NATS at {refusing.server.url} refused the credentials" in caplog.text

@@ -84,6 +84,7 @@ def test_existing_cluster_with_one_copy_is_listed_until_it_is_repaired(make_clus
     assert copies(cluster.server) == {1}
     assert REPAIR in problems(node)
     assert REPAIR in caplog.text
+    assert REPAIR in node.get("/api/v1/nodes")[1]
     node.stop()
 
     commands.run(cluster, "resize", replicas=3)
