@@ -46,6 +46,8 @@ class Fetches:
 
     def begin(self, topic_filter: str) -> Properties:
         """Return the properties for a SUBSCRIBE that is about to be sent."""
+        if self.is_over:
+            self._fetches.clear()
         identifier = random.randint(1, MAX_IDENTIFIER) if self._has_identifiers else 0
         self._identifiers.add(identifier)
         if not topic_filter.startswith("$share/"):  # which fetches nothing
@@ -55,7 +57,7 @@ class Fetches:
 
     def begin_single(self, topic_name: str) -> Properties:
         """Like `begin`, for one of many subscriptions without wildcards."""
-        if not self._fetches or self._fetches[-1].topic_filter:
+        if self.is_over or not self._fetches or self._fetches[-1].topic_filter:
             self.begin("")
         fetch = self._fetches[-1]
         fetch.single_topics.add(topic_name)
