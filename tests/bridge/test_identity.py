@@ -112,3 +112,13 @@ def test_loss_of_the_remote_session_is_logged(site, start, caplog, settings, war
         wait_until(lambda edge=edge: edge.commands)
         stop(edge)
     assert ("has no session" in caplog.text) == warns
+
+
+def test_unreliable_link_is_no_takeover(site, start):
+    relay = site.relay(site.mosquitto())
+    edge = start(relay.port, "host")
+    for count in range(1, 5):
+        site.wait_for_log("commands/#", count)
+        relay.cut()
+    site.wait_for_log("commands/#", 5)
+    assert problems(edge) == []

@@ -14,6 +14,7 @@ from tests.bridge.support import frequent_ticks as frequent_ticks
 from tests.bridge.test_admin import ctl as ctl
 from tests.bridge.test_admin import problems
 from tests.operations.admin.support import Site
+from tests.support.made import hook
 from tests.support.waiting import wait_until
 from tests.system.rewind.sites import copy_as_crashed
 
@@ -22,7 +23,7 @@ RULES = [topic(f"{each}/#", each, remote_prefix="r/") for each in ("both", "in",
 
 @pytest.fixture
 def start(site, tmp_path):
-    def start(port, store, delay_retained=(), **settings):
+    def start(port, store, delay_retained=(), hooks=(), **settings):
         bridge = Bridge(
             name="up", address=f"127.0.0.1:{port}", topics=tuple(RULES), retry_delay=0.05, **settings
         )
@@ -32,7 +33,7 @@ def start(site, tmp_path):
             http=Http(listen="0"),
             bridges=(bridge,),
         )
-        edge = Site(site.thread, config, ())
+        edge = Site(site.thread, config, hooks)
         site.stack.callback(edge.close)
         wait_until(lambda: edge.get("bridges")["items"][0]["connected"])
         return edge
@@ -339,8 +340,12 @@ def test_value_that_a_full_fetch_leaves_out_is_not_missing(site, start, short_fe
     remote.publish("r/both/1298", "2", 0, True)
     remote.publish("elsewhere", "", 1)
 
-    edge = start(port, "db", **settings)
+    routed = []
+    recorder = hook(on_taken=lambda client, message, *_: routed.append(message.topic_name))
+    edge = start(port, "db", hooks=[recorder], **settings)
     assert sorted(wait_until(lambda: listed(edge))) == ["both/0", "both/1299"]
+    # The last messages before the stop may be repeated, because their acknowledgements were not sent.
+    assert "both/1298" in routed and "both/1150" not in routed
     assert values_of(edge)["both/1298"] == "2"
     assert "max_queued_messages" in caplog.text
     before = edge.get("bridges")["items"][0]["received"]

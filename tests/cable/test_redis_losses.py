@@ -6,6 +6,7 @@ import time
 import pytest
 
 from broker import Acl, Queues, Unavailable
+from broker.config import Streams
 from tests.auth.support import problems
 from tests.cable.npm_clients import subscriber
 from tests.cable.redis_server import KEY
@@ -129,10 +130,12 @@ async def test_restart_is_trusted_only_if_the_application_uses_redisx_alone(redi
 @pytest.mark.parametrize("cause", ["limit", "outage", "verdict"])
 @run_async
 async def test_broadcast_that_cannot_be_taken_is_a_gap_in_its_own_stream(redis, caplog, cause):
+    clock = Clock()  # a message and its gap can be in one millisecond
     database = Database(["on_taken"])
     hooks = [*database.make_hooks(), hook(on_publish=lambda client, message: message.payload != b"0")]
     queues = Queues(rules=("s=q",), maximum_messages=1, overflow="reject")
-    async with serve(*hooks, redis_url=redis.url, sections={"queues": queues}) as server:
+    async with serve(*hooks, redis_url=redis.url, sections={"queues": queues}, clock=clock) as server:
+        clock.now += 1
         client = await server.subscriber()
         other = await server.subscriber(pubsub("t"))
         redis.publish(1)
@@ -175,16 +178,52 @@ async def test_entries_stay_in_redis_while_the_acl_refuses_them(redis, tmp_path)
 @run_async
 async def test_refused_entries_hold_up_no_new_one(redis, monkeypatch):
     monkeypatch.setattr("broker.cable.redis_consumer.CLAIM_IDLE_MS", 0)
-    script = (
-        """for i = 1, 1000 do redis.call('XADD', KEYS[1], '*', 'payload', '{"stream":"x","data":"0"}') end"""
-    )
-    permissions = hook(may_publish=lambda client, topic_name: topic_name == "s")
-    async with serve(permissions, redis_url=redis.url) as server:
+    script = """for i = 1, 1000 do
+        redis.call('XADD', KEYS[1], '*', 'payload', '{"stream":"' .. i .. '","data":"0"}') end"""
+    asked = []
+    sent_at = []
+
+    def may_publish(client, topic_name):
+        if topic_name == "1" and "1000" in asked and not sent_at:  # another round of retries begins
+            sent_at.append(len(asked))
+            redis.broadcast(1)
+        asked.append(topic_name)
+        return topic_name == "s"
+
+    async with serve(hook(may_publish=may_publish), redis_url=redis.url) as server:
         client = await server.subscriber()
         await asyncio.to_thread(redis.call, "EVAL", script, "1", KEY)
-        redis.broadcast(1)
         assert await client.take(1) == [1]
+        assert asked.index("s") - sent_at[0] < 500
         assert int(redis.call("XLEN", KEY)) >= 1000
+
+
+@run_async
+async def test_position_after_the_gap_counts_although_its_message_is_gone(redis):
+    clock = Clock()
+    async with serve(
+        redis_url=redis.url, sections={"streams": Streams(maximum_messages=1)}, clock=clock
+    ) as server:
+        client = await server.subscriber()
+        clock.now += 1
+        redis.publish(1)
+        last = await client.receive()
+        redis.publish(2)
+        assert await client.take(1) == [2]
+        await server.broker.sweep()
+        assert await ask(server, after(last, offset=0)) == [REJECTED]
+        assert await ask(server, after(last)) == [2, CONFIRMED]
+
+
+@run_async
+async def test_too_many_gaps_become_one_in_all_streams(redis, monkeypatch):
+    monkeypatch.setattr("broker.cable.gaps.MAX_GAPS", 1)
+    queues = Queues(rules=("s=q",), maximum_messages=1, overflow="reject")
+    async with serve(redis_url=redis.url, sections={"queues": queues}) as server:
+        other = await server.subscriber(pubsub("t"))
+        redis.publish(1)
+        redis.publish(2)
+        assert await other.take(1) == [REJECTED]
 
 
 @run_async
