@@ -337,8 +337,9 @@ async def test_fenced_node_closes_its_clients_and_keeps_their_sessions(cluster, 
     async with serving(fenced, cluster.node(listen=LISTEN)) as (a, b), subscriber("extended", a.url) as real:
         client = await a.subscriber()
         await join(client, "ada")
-        await a.send(1)
+        redis.broadcast(1)  # which shows that a break in the channel loses nothing
         last = await client.receive()
+        await until(redis.is_empty, interval=0.02)
         link.cut()
         redis.broadcast(3)
         assert await a.post({"stream": "s", "data": "never stored"}) == 503

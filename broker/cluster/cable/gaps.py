@@ -26,6 +26,11 @@ class SharedGaps(Gaps):
         elif record.value and int(record.value) > self._ends_ms.get(record.name, 0):
             self._apply(record.name, int(record.value))
 
+    def discard(self) -> None:
+        """Forget what may not have been stored. Joining again reads the records."""
+        self.writer.discard()
+        self._adapter = b""
+
     def share(self, topic_name: str, end_ms: int) -> None:
         self.writer.put(topic_name, b"%d" % end_ms)
         if topic_name == ALL_STREAMS:

@@ -106,7 +106,7 @@ class ClusterCableService(CableService):
         self.hub.sessions.clear()
         self.hub.presence.clear()
         self.hub.presence.writer.discard()
-        self.hub.streams.gaps.writer.discard()
+        self.hub.streams.gaps.discard()
 
     def sweep(self, now: float) -> Iterable[Step]:
         is_idle = self._cleanup is None or self._cleanup.done()
