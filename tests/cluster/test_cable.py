@@ -14,6 +14,7 @@ from tests.cable.redis_server import KEY, redis  # noqa: F401
 from tests.cable.support import Proxy, after, goodbye, pubsub
 from tests.cable.test_identity import INBOX, Site, rails
 from tests.cable.test_redis_losses import ask
+from tests.cluster import commands
 from tests.cluster.cable_nodes import LISTEN, serving
 from tests.cluster.harness import KEPT
 from tests.support.made import hook
@@ -473,3 +474,12 @@ async def test_client_with_only_a_time_is_told_of_a_gap_by_any_node(cluster):
         later = await mark()
         await first.send(4)
         await check(first, {between: ["reject_history"], later: [4, "confirm_history"]})
+
+
+@run_async
+async def test_cluster_that_has_only_read_redis_can_be_replaced_by_a_restore(cluster, redis, tmp_path):  # noqa: F811
+    node = cluster.node({"cable.redis_url": redis.url}, listen=LISTEN)
+    await until(lambda: redis.call("EXISTS", f"{KEY}:bx:subscriber") == "1", interval=0.02)
+    node.stop()
+    await asyncio.to_thread(commands.run, cluster, "backup", tmp_path / "backup")
+    assert "restored" in await asyncio.to_thread(commands.run, cluster, "restore", tmp_path / "backup")

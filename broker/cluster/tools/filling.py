@@ -16,6 +16,7 @@ from __future__ import annotations
 from typing import Any
 
 from broker.cluster import members, rewind, snapshot
+from broker.cluster.cable import gaps
 from broker.cluster.connection import Stored
 from broker.cluster.errors import ClusterError, NoAnswer, NoResponders
 from broker.cluster.records import HEADER
@@ -23,7 +24,8 @@ from broker.cluster.streams import UNFINISHED, Mark, Stream
 from broker.cluster.tools.maintenance import Maintenance
 from broker.runtime.timing import sleep
 
-BOOKKEEPING_KINDS = (members.KIND, rewind.KIND, snapshot.KIND)  # these records exist without any client
+# These records exist without any client.
+BOOKKEEPING_KINDS = (gaps.KIND, members.KIND, rewind.KIND, snapshot.KIND)
 PROBES = 3
 STALL_SECONDS = 6.0  # after this, a server has given up a transfer that was interrupted
 
