@@ -517,7 +517,7 @@ def _describe(error: dict[str, Any]) -> str:
     if error.get("err_code") in STORE_FULL:
         return f"{error.get('description')}; its store is full, so raise max_file_store or the account limit"
     if error.get("err_code") in NO_PLACE_FOR_COPIES:
-        return f"{error.get('description')}; provide for as many copies as cluster.replicas, or set that to 1"
+        return f"{error.get('description')}; add NATS servers or storage, or lower cluster.replicas"
     return str(error.get("description"))
 
 

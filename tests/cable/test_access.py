@@ -293,3 +293,19 @@ async def test_hooks_and_logs_see_nothing_that_restores_a_session(caplog):
 async def test_mqtt_client_cannot_pose_as_the_broadcaster():
     async with serve() as server:
         assert (await Peer(server.broker).connect("$broadcast")).reason_code == 0x85
+
+
+@pytest.mark.parametrize(
+    ("key", "algorithm", "cause"),
+    [
+        (None, "none", "no key of cable.jwt_secret is for the token's algorithm 'none'"),
+        ("x" * 64, "HS256", "the token is not signed by any key of cable.jwt_secret"),
+    ],
+)
+@run_async
+async def test_refusal_of_a_token_names_its_cause(caplog, key, algorithm, cause):
+    caplog.set_level("INFO")
+    async with serve(jwt_secret=SECRET) as server:
+        client = await server.connect(f"jid={jwt.encode({'ext': 'ada'}, key, algorithm)}")
+    assert client.first == UNAUTHORIZED
+    assert cause in caplog.text
