@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from broker.config.broadcast import QUEUE_NAME
-from broker.core.service import Problem, Service
+from broker.core.service import Name, Problem, Service
 from broker.core.state import Core
 from broker.errors import BrokerError, NotFound
 from broker.queues.handlers.holdups import wait_for_recall
@@ -61,11 +61,12 @@ class BroadcastService(Service):
         return list(self.queue._receivers) if "queue" in vars(self) else []
 
     def problems(self) -> Iterator[Problem]:
+        names = (Name("queue", QUEUE_NAME),)
         dead = self._queues.logs.get(dead_log_name(QUEUE_NAME))
         if dead is not None and (count := dead.count):
             letters = "1 dead letter" if count == 1 else f"{count} dead letters"
             advice = f"use `pybroker ctl dead {QUEUE_NAME}` with `--retry all` or `--delete`"
-            yield Problem(f"the broadcast queue has {letters}; {advice}", "queues")
+            yield Problem(f"the broadcast queue has {letters}; {advice}", "queues", names, is_shared=True)
         now = monotonic()
         for receiver in self._list_receivers():
             if (turn := receiver.turn) is None:
@@ -81,6 +82,7 @@ class BroadcastService(Service):
                 f"because {state}; fix the cause, or make that message a dead letter with "
                 f"`pybroker ctl dead {QUEUE_NAME} --reject {turn.number}`",
                 "queues",
+                names,
             )
 
     async def reject(self, number: int) -> bool:

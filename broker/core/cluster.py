@@ -70,6 +70,14 @@ class ClusterNode(Service, ABC):
         """Return the IDs of the known nodes that have started again under another ID."""
 
     @abstractmethod
+    def describe_lost_nodes(self) -> list[dict[str, Any]]:
+        """Return the dead nodes that have neither returned, been replaced nor been dismissed."""
+
+    @abstractmethod
+    async def dismiss_node(self, name: str) -> None:
+        """Take a node out of `describe_lost_nodes` on all nodes. Raise BrokerError."""
+
+    @abstractmethod
     def on_command(self, name: str, handler: CommandHandler) -> None:
         """Answer the requests called *name*. Each runs in a task of its own."""
 

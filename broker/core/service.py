@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 if TYPE_CHECKING:
     from broker.config import Config
@@ -11,11 +11,20 @@ if TYPE_CHECKING:
     from broker.transport.websocket import Handler
 
 
+class Name(NamedTuple):
+    """Something that a report mentions, and that the dashboard can open."""
+
+    kind: Literal["client", "user", "queue", "topic", "node"]  # a topic may be a filter
+    name: str
+
+
 class Problem(NamedTuple):
     """Something that an operator should act on."""
 
     text: str  # a clause without a final stop, such as "the bridge 'cloud' is not connected: ..."
     page: str = ""  # the dashboard's page that shows more, such as "capacity"
+    names: tuple[Name, ...] = ()  # those in the text
+    is_shared: bool = False  # each node of a cluster finds it by itself, in the state that they share
 
 
 class SettingsChange(NamedTuple):

@@ -175,7 +175,8 @@ class ForwardService(Service):
             yield Status(destination, backlog, (backlog.share - share) / (now - since) if now > since else 0)
 
     def problems(self) -> Iterator[Problem]:
-        yield from (Problem(text, "forwards") for status in self.statuses() for text in status.problems())
+        for status in self.statuses():
+            yield from status.problems()
 
 
 def _create_destination(forward: Forward, secret: str, store_path: str) -> Destination:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from broker.config.forward import Forward, Unstated
 from broker.core.forward_backlog import ForwardBacklog, describe_duration
+from broker.core.service import Name, Problem
 from broker.forwards.destination import Destination
 from broker.runtime.diagnostics import quote
 from broker.topic.match import filters_overlap
@@ -47,7 +48,8 @@ class Status(NamedTuple):
             return "warning"
         return "working" if self.destination.saved else "idle"
 
-    def problems(self) -> Iterator[str]:
+    def problems(self) -> Iterator[Problem]:
+        """The backlog and the dead letters are those of all nodes of a cluster."""
         name = self.destination.forward.name
         backlog = self.backlog
         if outage := self.outage:
@@ -61,19 +63,20 @@ class Status(NamedTuple):
                 command = f"pybroker ctl dead {name} --reject all"
                 remedy = f"make dead letters of the refused messages with `{command}`"
                 parts.append(f"fix the cause, or {remedy}, unless every message fails")
-            yield "; ".join(parts)
+            topics = (Name("topic", waiting.topic_name),) if waiting else ()
+            yield Problem("; ".join(parts), "forwards", topics)
         elif backlog.is_late:
             remedy = f"unless it is catching up, {self.destination.LATE_REMEDY}"
-            yield "; ".join(
-                [f"the forward {name} is over a minute behind", *self._describe_backlog(), remedy]
+            yield _shared_problem(
+                f"the forward {name} is over a minute behind", *self._describe_backlog(), remedy
             )
         elif self.is_behind or backlog.held_room:
-            yield "; ".join([f"the forward {name} is behind", *self._describe_backlog()])
+            yield _shared_problem(f"the forward {name} is behind", *self._describe_backlog())
         if count := backlog.dead_letters:
             fact = f"the forward {name} has {count} dead letter{'' if count == 1 else 's'}"
             advice = f"use `pybroker ctl dead {name}` with `--retry all` or `--delete`"
-            yield "; ".join([fact, *backlog.dead_details, advice])
-        yield from describe_doubts(self.destination)
+            yield _shared_problem(fact, *backlog.dead_details, advice)
+        yield from (Problem(text, "forwards") for text in describe_doubts(self.destination))
 
     def _describe_backlog(self) -> Iterator[str]:
         backlog = self.backlog
@@ -94,6 +97,10 @@ class Status(NamedTuple):
             yield f"the backlog is {level}, and is not growing; when it is full, {effect}"
         if backlog.held_room:
             yield backlog.held_room
+
+
+def _shared_problem(*parts: str) -> Problem:
+    return Problem("; ".join(parts), "forwards", is_shared=True)
 
 
 def describe_doubts(destination: Destination) -> list[str]:

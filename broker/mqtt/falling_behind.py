@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from broker.core.service import Problem
+from broker.core.service import Name, Problem
 from broker.core.state import Core
 from broker.mqtt.client import Client
 from broker.mqtt.window import describe_full_window
@@ -74,7 +74,8 @@ class GrowingQueues:
             cause = name_disk(self._core)
         text = f"the queue of the connected client {quote(client_id)} has kept growing for a minute or more"
         others = f"; {len(behind)} clients are falling behind in all" if len(behind) > 1 else ""
-        yield Problem(f"{text}: {count} messages wait for {cause}{others}{advice}", "capacity")
+        text += f": {count} messages wait for {cause}{others}{advice}"
+        yield Problem(text, "capacity", (Name("client", client_id),))
 
 
 def advise_slow_client(*, has_full_window: bool) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from broker.core.service import Problem
+from broker.core.service import Name, Problem
 from broker.core.state import Core
 from broker.queues.names import Target
 from broker.runtime.diagnostics import quote
@@ -77,4 +77,5 @@ class IdleWorkers:
         for worker in self._workers.values():
             by_target[worker.target].append(worker.session.client_id)
         for target, client_ids in islice(by_target.items(), MAX_PROBLEMS):
-            yield Problem(self.describe(client_ids, target), "queues")
+            names = (*(Name("client", each) for each in client_ids[:MAX_NAMES]), Name("queue", target.queue))
+            yield Problem(self.describe(client_ids, target), "queues", names)

@@ -87,4 +87,4 @@ def _warn(
 ) -> None:
     job = f"message {next(iter(member.assigned))} of {consumer.log.name}"
     text = f"client {quote(member.client_id)} has not answered {job} for {seconds:.0f} s; {outcome}"
-    context.report("overdue", member.client_id, text)
+    context.report("overdue", consumer.log.name, text, client_id=member.client_id)

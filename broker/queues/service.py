@@ -147,7 +147,7 @@ class QueueService(Service):
     def problems(self) -> Iterator[Problem]:
         for problem in self._context.problems.values():
             if self.core.clock() - problem.reported_at < RECENT_SECONDS and not problem.is_over():
-                yield Problem(problem.text, "queues")
+                yield Problem(problem.text, "queues", problem.names)
         yield from self._provider.idle_workers.problems()
         yield from self.handler_queues.problems([each.name for each in self.core.config.forwards])
 

@@ -44,6 +44,18 @@ def watch_for_death(node, observer):
     return watch(observer, "death")
 
 
+def lose(daemon, observer, meanwhile=lambda: None):
+    """Kill a daemon, and end its lease at once. Return when its sessions have been adopted."""
+    members = observer.broker._core.cluster.members
+    node_id = daemon.wait_for_log(r"has joined the cluster through \S+ as (\w+)")[1]
+    wait_until(lambda: members.is_live(node_id))
+    daemon.kill()
+    meanwhile()
+    while members.is_live(node_id):
+        observer.run(members._declare_dead(node_id, members._peers[node_id]))
+    wait_until(lambda: not members.is_known(node_id), "the adoption")
+
+
 def gauge(node, name):
     return node.broker._core.cluster.gauges()[f"cluster/{name}"]
 

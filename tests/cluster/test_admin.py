@@ -12,6 +12,7 @@ from tests.app.support import problems
 from tests.cluster.admin import Admin
 from tests.cluster.forwards import half_reachable  # noqa: F401
 from tests.cluster.harness import KEPT, ROOT
+from tests.conformance import wire
 from tests.forwards.conftest import webhook, without_proxies  # noqa: F401
 from tests.operations.admin.chromium import browser, collect_complaints  # noqa: F401
 from tests.operations.admin.prometheus import unpacked_prometheus  # noqa: F401
@@ -286,3 +287,21 @@ def test_dashboard_shows_the_state_of_a_forward_on_each_node(half_reachable, bro
         page.screenshot(path=tmp_path / f"forwards-{width}.png")
         assert page.evaluate("document.documentElement.scrollWidth") <= width
     page.close()
+
+
+def test_problem_of_another_node_is_listed_with_its_name(cluster):
+    admin = Admin(cluster)
+    other = cluster.node(name="b")
+    other.run(other.broker.ban(client_id="intruder"))
+    refused = other.client()
+    refused.send(wire.connect("intruder"))
+    refused.expect("CONNACK", reason_code=0x8A)
+    [problem] = wait_until(lambda: admin.get("status")["problems"], "the problem")
+    assert problem["text"].startswith("on node 'b', clients were refused in the last minute")
+    assert problem["names"] == [
+        {"kind": "node", "name": "b", "label": "node 'b'"},
+        {"kind": "client", "name": "intruder", "label": "'intruder'"},
+    ]
+    assert admin.get("/ready") == {"status": "ready", "nodes": 2}
+    other.stop()
+    wait_until(lambda: admin.get("status")["problems"] == [], "the end of the problem")

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from broker.cluster.errors import WriteConflict
 from broker.cluster.node import Node
-from broker.core.service import Problem
+from broker.core.service import Name, Problem
 from broker.runtime.diagnostics import quote
 from broker.runtime.timing import sleep
 
@@ -36,7 +36,7 @@ class DamagedSessions:
             latest = max(records, key=lambda record: record.sequence)
             example = f"session {quote(latest.name)} {json.loads(latest.value)['loss']}"
             text = f"damaged sessions were found in the last day ({len(records)}), so check the NATS servers"
-            yield Problem(f"{text}: {example}")
+            yield Problem(f"{text}: {example}", names=(Name("client", latest.name),), is_shared=True)
 
     async def expire_forever(self) -> None:
         node = self._node

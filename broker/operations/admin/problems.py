@@ -8,7 +8,7 @@ from math import inf
 
 from broker.config.http import placeholder_warnings
 from broker.core.drop_reporter import look_up_drop
-from broker.core.service import Problem
+from broker.core.service import Name, Problem
 from broker.core.state import Core
 from broker.errors import MqttError, ReasonCode
 from broker.mqtt.window import describe_full_window
@@ -26,12 +26,16 @@ class ProblemFinder:
         self._core = core
         self._last_drops: dict[str, tuple[float, str]] = {}  # the time and the ClientID, by reason
         self._last_refusal = ""
+        self._refused_client_id = ""
+        self._refused_topic = ""
         self._was_denial = False  # of the last refusal
         core.drop_observers.append(self._record_drop)
         core.publishing.drop_reporter.refusal_observers.append(self._record_refusal)
 
     def _record_refusal(self, client_id: str, message: Message, error: MqttError) -> None:
         self._last_refusal = f"{error!s:.300}"
+        self._refused_client_id = client_id
+        self._refused_topic = message.topic_name
         self._was_denial = error.reason == ReasonCode.NOT_AUTHORIZED
 
     def _record_drop(self, client_id: str, message: Message | None, reason: str) -> None:
@@ -49,28 +53,35 @@ class ProblemFinder:
             yield Problem("the message log cannot be written (message_log.path)")
         yield from map(Problem, core.hooks.caller.outages.describe_recent())
         denial = ""
+        names: tuple[Name, ...]
         for reason, (dropped_at, client_id) in self._last_drops.items():
             if now - dropped_at < RECENT_SECONDS:
                 cause = core.publishing.drop_reporter.explain(reason, client_id)
+                names = (Name("client", client_id),)
                 if look_up_drop(reason).stage == "admission":
                     if self._was_denial and self._is_listed_as_denied(client_id):
                         denial = self._last_refusal
                         continue
                     cause = self._last_refusal or cause
+                    names += (Name("topic", self._refused_topic),)
                 text = f"most recently for {quote(client_id)}: {cause} [{reason}]"
-                yield Problem(f"messages were dropped in the last minute, {text}")
+                yield Problem(f"messages were dropped in the last minute, {text}", names=names)
         yield from self._denied_devices(denial)
         if waiting := core.flow.waiting():
             publisher_id, subscriber_id = min(waiting)
             text = f"{quote(publisher_id)} waits for {quote(subscriber_id)}"
             text += describe_full_window(core, subscriber_id)
-            yield Problem(f"slow subscribers are holding up publishers: {text}", "capacity")
+            names = (Name("client", publisher_id), Name("client", subscriber_id))
+            yield Problem(f"slow subscribers are holding up publishers: {text}", "capacity", names)
         refusals = core.stats.refusals
         if now - max(refusals.last_at.values(), default=-inf) < RECENT_SECONDS:
             last = refusals.recent[-1]
             who = quote(last.client_id) if last.client_id else "one"
             text = f"most recently {who} from {last.address}: {last.text}"
-            yield Problem(f"clients were refused in the last minute, {text}", "clients")
+            names = (Name("client", last.client_id),)
+            if last.user_name and f"user {quote(last.user_name)}" in last.text:  # so it is a known one
+                names += (Name("user", last.user_name),)
+            yield Problem(f"clients were refused in the last minute, {text}", "clients", names)
         yield from map(Problem, placeholder_warnings(core.config.http))
 
     def _is_listed_as_denied(self, client_id: str) -> bool:
@@ -83,4 +94,8 @@ class ProblemFinder:
         if denied := [each for each in latest if self._is_listed_as_denied(each)]:
             example = f"{quote(denied[-1])} on {quote(latest[denied[-1]].topic)}"
             detail = f": {recent_denial}" if recent_denial else f", such as {example}"
-            yield Problem(f"connected devices are denied topics ({len(denied)}){detail}", "clients/denied")
+            names = (Name("client", denied[-1]), Name("topic", latest[denied[-1]].topic))
+            if recent_denial:
+                names = (Name("client", self._refused_client_id), Name("topic", self._refused_topic))
+            text = f"connected devices are denied topics ({len(denied)}){detail}"
+            yield Problem(text, "clients/denied", names)

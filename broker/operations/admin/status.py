@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from operator import itemgetter
 
 from broker.config import VERSION
 from broker.core.service import Problem
@@ -12,13 +11,13 @@ from broker.mqtt.listeners import Listeners
 from broker.mqtt.server import MqttServer
 from broker.operations.access_checks import refuses_everybody
 from broker.operations.admin import metrics
-from broker.operations.admin.access_files import AccessFileCheck
 from broker.operations.admin.capacity import CapacityRoutes
 from broker.operations.admin.controls import Controls
 from broker.operations.admin.forwards import read_statuses
 from broker.operations.admin.installation import DESCRIPTION, describe_installation
+from broker.operations.admin.names import NAMES, describe_names
+from broker.operations.admin.node_list import NODE, NodeRoutes
 from broker.operations.admin.openapi import (
-    BOOLEAN,
     INTEGER,
     NUMBER,
     STRING,
@@ -27,10 +26,10 @@ from broker.operations.admin.openapi import (
     nullable,
     record,
 )
+from broker.operations.admin.other_problems import OtherNodesProblems
 from broker.operations.admin.problems import ProblemFinder
 from broker.operations.admin.queues import lags_by_queue
 from broker.operations.admin.routing import API, Json, route
-from broker.operations.node_requests import known_nodes
 from broker.operations.sys_topics import current_values
 from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
@@ -38,14 +37,6 @@ from broker.stats import SYS_PREFIX
 from broker.transport.http11 import HttpError
 from broker.web.http import Response
 
-NODE = record(
-    name=STRING,
-    id=STRING,
-    state={**STRING, "enum": ["live", "dead", "stopped", "unknown"]},
-    clients=nullable(INTEGER),
-    uptime=nullable(INTEGER),
-    is_self=BOOLEAN,
-)
 STATUS = record(
     node=nullable(STRING),
     nodes=array(NODE),
@@ -53,7 +44,7 @@ STATUS = record(
     uptime=NUMBER,
     problem=nullable(STRING),
     warnings=array(STRING),
-    problems=array(record(text=STRING, page=STRING)),
+    problems=array(record(text=STRING, page=STRING, names=NAMES)),
     forwards=array(STRING),
     listeners=array(STRING),
     memory_limit=INTEGER,
@@ -73,7 +64,7 @@ class StatusRoutes:
         mqtt_server: MqttServer,
         queues: QueueService,
         capacity: CapacityRoutes,
-        access_files: AccessFileCheck | None,
+        nodes: NodeRoutes,
     ) -> None:
         self._core = core
         self._cluster = core.cluster
@@ -81,9 +72,10 @@ class StatusRoutes:
         self._mqtt_server = mqtt_server
         self._queues = queues
         self._capacity = capacity
-        self._access_files = access_files
+        self._nodes = nodes
         self._listeners = next(each for each in core.services if isinstance(each, Listeners))
         self._problem_finder = ProblemFinder(core)
+        self.other_nodes = OtherNodesProblems(core, self._find_problems_for_others)
 
     @route("GET", "/health", record(status=STRING), public=True, scope="node")
     async def get_health(self) -> Json:
@@ -101,7 +93,7 @@ class StatusRoutes:
             raise HttpError(503, problem)
         result: Json = {"status": "ready"}
         if self._cluster is not None:
-            result["nodes"] = sum(node["state"] == "live" for node in self._nodes())
+            result["nodes"] = sum(node["state"] in ("live", "silent") for node in self._nodes.describe())
         if warnings := self._warnings():
             result["warnings"] = warnings
         return result
@@ -112,16 +104,6 @@ class StatusRoutes:
         if problem := self._problem():
             raise HttpError(404, problem)
         return {"status": "ready"}
-
-    @route("GET", f"{API}/nodes", in_cluster(record(items=array(NODE)), warnings=array(STRING)), scope="node")
-    async def list_nodes(self) -> Json:
-        """List the nodes of the cluster. The list is empty for a single broker."""
-        result: Json = {"items": self._nodes()}
-        if self._access_files is not None:
-            await self._access_files.compare()
-        if warnings := self._cluster_warnings():
-            result["warnings"] = warnings
-        return result
 
     @route("GET", "/metrics", STRING, scope="node")
     async def get_metrics(self) -> Response:
@@ -134,24 +116,28 @@ class StatusRoutes:
         text += metrics.render_problems(len(self._all_problems()))
         text += metrics.render_backlogs(self._mqtt_server.backlogs.largest())
         if self._cluster is not None:
-            text += metrics.render_nodes(self._cluster.name, self._cluster.state, self._nodes())
+            text += metrics.render_nodes(self._cluster.name, self._cluster.state, self._nodes.describe())
         return Response(200, text.encode(errors="replace"), [("Content-Type", metrics.CONTENT_TYPE)])
 
     @route("GET", f"{API}/status", STATUS, scope="node")
     async def get_status(self) -> Json:
         """Return the statistics. `values` are keyed by their topic below `$SYS/broker/`.
 
-        `problems` lists everything that is wrong now, including `problem` and `warnings`.
+        `problems` lists everything that is wrong now, including `problem` and `warnings`. In a cluster, it
+        includes the problems of the other nodes. `names` has what a problem mentions.
         """
         core = self._core
         return {
             "node": self._cluster.name if self._cluster else None,
-            "nodes": self._nodes(),
+            "nodes": self._nodes.describe(),
             "version": VERSION,
             "uptime": core.clock() - core.stats.started_at,
             "problem": self._problem(),
             "warnings": self._warnings(),
-            "problems": [each._asdict() for each in self._all_problems()],
+            "problems": [
+                {"text": each.text, "page": each.page, "names": describe_names(each.names, each.text)}
+                for each in self._all_problems()
+            ],
             "forwards": [each.name for each in core.config.forwards],
             "listeners": self._broker.addresses,
             "memory_limit": core.budget.maximum,
@@ -188,32 +174,8 @@ class StatusRoutes:
             return "the broker is starting"
         return None
 
-    def _nodes(self) -> list[Json]:
-        if self._cluster is None:
-            return []
-        is_cut_off = self._cluster.problem() is not None
-        replaced = self._cluster.replaced_nodes()
-        nodes = []
-        for node in sorted(known_nodes(self._cluster), key=itemgetter("name", "id")):
-            if node["id"] in replaced:
-                continue
-            description = {key: node.get(key) for key in NODE["properties"]}
-            if is_cut_off:
-                description["state"] = "unknown"
-            if description["state"] == "live":
-                description["uptime"] = max(0, int(self._core.store_time.now() - node["started_at"]))
-            else:
-                description["clients"] = None
-            nodes.append(description)
-        return nodes
-
-    def _cluster_warnings(self) -> list[str]:
-        if self._cluster is None or self._access_files is None:
-            return []
-        return [*self._cluster.warnings(), *self._access_files.warnings]
-
     def _warnings(self) -> list[str]:
-        return [*self._capacity.warnings(), *self._cluster_warnings()]
+        return [*self._capacity.warnings(), *self._nodes.warnings()]
 
     def _problem(self) -> str | None:
         if refuses_everybody(self._core):
@@ -224,17 +186,20 @@ class StatusRoutes:
             return "the store cannot be written"
         return self.transition() or self._capacity.problem()
 
-    def _all_problems(self) -> list[Problem]:
+    def _find_own_problems(self) -> list[Problem]:
         problems = []
         if text := self._problem():
             problems.append(Problem(f"the broker is not ready: {text}"))
         problems += [Problem(text, "capacity") for text in self._capacity.warnings()]
-        problems += map(Problem, self._cluster_warnings())
-        nodes = self._nodes()
-        live_names = {node["name"] for node in nodes if node["state"] == "live"}
-        dead_names = {node["name"] for node in nodes if node["state"] == "dead"} - live_names
-        problems += [Problem(f"the node {name!r} does not answer") for name in sorted(dead_names)]
-        return [*problems, *self._problem_finder.find()]
+        return [*problems, *self._nodes.problems(), *self._problem_finder.find()]
+
+    def _find_problems_for_others(self) -> list[Problem]:
+        """A start or a stop is no problem of the cluster."""
+        return [] if self.transition() else self._find_own_problems()
+
+    def _all_problems(self) -> list[Problem]:
+        own = self._find_own_problems()
+        return [*own, *self.other_nodes.besides(own)]
 
     def _values(self) -> dict[str, float | str]:
         self._mqtt_server.backlogs.refresh()

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Callable, Iterator, Sequence
 
 from broker.core.forward_backlog import WaitingMessage
+from broker.core.service import Name, Problem
 from broker.errors import NotFound
 from broker.queues.consumer import Member
 from broker.queues.handlers.consumer import HandlerConsumer
@@ -24,16 +25,17 @@ def find_waiting(member: Member) -> WaitingMessage | None:
     return None if held is None else WaitingMessage(held.record.offset, held.message.topic_name)
 
 
-def describe_holdups(membership: Membership, log_name: str) -> Iterator[str]:
-    queue = shlex.quote(log_name.removeprefix(QUEUE))
+def describe_holdups(membership: Membership, log_name: str) -> Iterator[Problem]:
+    queue = Name("queue", log_name.removeprefix(QUEUE))
     for member in membership.members_of(log_name):
         if member.report and (waiting := find_waiting(member)):
-            yield (
+            text = (
                 f"{member.report.problem}; fix the cause, or make the message on {quote(waiting.topic_name)} "
-                f"a dead letter with `pybroker ctl dead {queue} --reject {waiting.offset}`"
+                f"a dead letter with `pybroker ctl dead {shlex.quote(queue.name)} --reject {waiting.offset}`"
             )
+            yield Problem(text, "queues", (Name("topic", waiting.topic_name), queue))
         elif member.report and member.report.problem and not member.report.waiting_offset:
-            yield member.report.problem
+            yield Problem(member.report.problem, "queues", (queue,))
 
 
 async def wait_for_recall(is_done: Callable[[], bool]) -> None:

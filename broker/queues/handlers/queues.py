@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any
 
 from broker.core.forward_backlog import ForwardBacklog
-from broker.core.service import Problem
+from broker.core.service import Name, Problem
 from broker.errors import Conflict, MqttError, NotFound, StoreUnavailable
 from broker.queues.handlers.consumer import HandlerConsumer
 from broker.queues.handlers.former import WORKERS, FormerQueues
@@ -175,14 +175,19 @@ class HandlerQueues:
     def problems(self, forwards: Container[str]) -> Iterator[Problem]:
         """Leave out the *forwards*, which report their own."""
         skipped = self.forward_logs(forwards)
-        names = [name for name in self._existing if name not in skipped]
-        yield from (Problem(text, "queues") for name, text in self._problems.items() if name not in skipped)
-        texts = {text for name in names for text in describe_holdups(self._membership, name)}
-        texts |= {
-            _describe_late(name) for name in names if self._is_late(name) and name not in self._problems
-        }
-        yield from (Problem(text, "queues") for text in sorted(texts))
-        yield from (Problem(text, "queues") for text in map(self.dead_letters.describe, names) if text)
+        for log_name in self._existing:
+            if log_name not in skipped:
+                yield from self._find_problems(log_name)
+
+    def _find_problems(self, log_name: str) -> Iterator[Problem]:
+        names = (Name("queue", log_name.removeprefix(QUEUE)),)
+        if text := self._problems.get(log_name):
+            yield Problem(text, "queues", names, is_shared=True)
+        elif self._is_late(log_name):
+            yield Problem(_describe_late(log_name), "queues", names, is_shared=True)
+        yield from dict.fromkeys(describe_holdups(self._membership, log_name))
+        if text := self.dead_letters.describe(log_name):
+            yield Problem(text, "queues", names, is_shared=True)
 
     def _reports(self, log_name: str) -> list[WorkerReport]:
         return [each.report for each in self._membership.members_of(log_name) if each.report]

@@ -22,7 +22,7 @@ def test_expected_drop_is_no_problem(site):
 
 def test_service_adds_its_problems(site, monkeypatch):
     monkeypatch.setattr(SysTopics, "problems", lambda self: [Problem("it is down", "topics")])
-    assert site.get("status")["problems"] == [{"text": "it is down", "page": "topics"}]
+    assert site.get("status")["problems"] == [{"text": "it is down", "page": "topics", "names": []}]
 
 
 @pytest.mark.parametrize("event", ["drop", "refusal"])
