@@ -116,9 +116,10 @@ def build_services(core: MqttState) -> list[Service]:
     if core.journal.has_store:
         services.append(BridgeStates(core))
     if node is not None:
+        from broker.cluster.device_history import DeviceHistoryRecords
         from broker.cluster.sessions import ClusterSessions
 
-        services.append(ClusterSessions(core, node, events))
+        services += [ClusterSessions(core, node, events), DeviceHistoryRecords(node)]
     if core.journal.has_store:
         from broker.core.device_records import DeviceRecords
 

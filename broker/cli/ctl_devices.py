@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from datetime import datetime
 from functools import partial
 from itertools import islice
@@ -27,13 +27,7 @@ EVENT_FIELDS = {
     "offline": ("left_at", "left_reason"),
     "refused": ("refused_at", "refused_reason"),
 }
-# The lists of a cluster's nodes are merged in these orders.
-SORT_KEYS: dict[str, Callable[[Device], Any]] = {
-    "id": lambda device: device["client_id"],
-    "state": lambda device: (not device.get("is_denied"), -list(EVENT_FIELDS).index(device["state"])),
-    "active": lambda device: device["active_at"] or 0,
-    "denials": lambda device: -_count_denials(device),
-}
+ORDERS = ("id", "state", "active", "denials")
 
 
 def add_actions(add_action: AddAction, table: Table) -> None:
@@ -52,7 +46,7 @@ def add_actions(add_action: AddAction, table: Table) -> None:
         type=parse_seconds,
         help="list only those that have sent nothing for so long",
     )
-    add("--sort", dest="order", choices=tuple(SORT_KEYS), help="with the suspects first (default: id)")
+    add("--sort", dest="order", choices=ORDERS, help="with the suspects first (default: id)")
     add("--count", action="store_true", help="print only the number in each state")
     add("--limit", metavar="N", type=index_or_all, default=0, help="list only this many")
     add = add_action("device", "show the history of one client", _device).add_argument
@@ -96,7 +90,8 @@ def _devices(table: Table, broker: AdminClient, args: argparse.Namespace) -> Out
         counts.update(device["state"] for device in devices)
         counts.update(denied=sum(device.get("is_denied", 0) for device in devices), all=len(devices))
         return counts, [f"{name:9}{number}" for name, number in counts.items()]
-    devices.sort(key=SORT_KEYS[args.order or "id"])
+    if not args.order:
+        devices.sort(key=lambda device: device["client_id"])
     columns = ["client_id", "user_name", "state", "since", "active", "published", "delivered", "reason"]
     if any(map(_count_denials, devices)):
         columns.insert(-1, "denied")
@@ -168,10 +163,13 @@ def _device(broker: AdminClient, args: argparse.Namespace) -> Output:
 
 
 def _refused(table: Table, broker: AdminClient, args: argparse.Namespace) -> Output:
-    items = broker.call("GET", "/refusals")["items"]
+    answer = broker.call("GET", "/refusals")
+    broker.unreachable += answer.get("unreachable", ())
+    items = answer["items"]
     rows = [
         each
         | {"client_id": each["client_id"] or None, "last": f"{describe_duration(each['seconds_ago'])} ago"}
         for each in items
     ]
-    return items, table(rows, ["client_id", "address", "count", "last", "text"])
+    node = ["node"] if "unreachable" in answer else []
+    return items, table(rows, ["client_id", "address", *node, "count", "last", "text"])

@@ -34,10 +34,15 @@ class Denials:
     def record(self, client_id: str, topic: str) -> None:
         if self._is_paused:
             return
+        self.add(client_id, Denial(self._clock(), topic[:MAX_TEXT_CHARACTERS], 1, is_current=True))
+
+    def add(self, client_id: str, denial: Denial) -> None:
+        """Keep the later of *denial* and the known one, with the sum of their totals."""
         client_id = client_id[:MAX_TEXT_CHARACTERS]
-        previous = self.by_client.pop(client_id, None)
-        total = previous.total + 1 if previous else 1
-        self.by_client[client_id] = Denial(self._clock(), topic[:MAX_TEXT_CHARACTERS], total, is_current=True)
+        if previous := self.by_client.pop(client_id, None):
+            latest = previous if previous.time > denial.time else denial
+            denial = Denial(latest.time, latest.topic, previous.total + denial.total, latest.is_current)
+        self.by_client[client_id] = denial
         if len(self.by_client) > MAX_CLIENTS:
             self.by_client.popitem(last=False)
 

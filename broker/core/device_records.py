@@ -11,14 +11,13 @@ from __future__ import annotations
 
 import json
 import logging
-import zlib
 from collections.abc import Iterator
-from itertools import count, islice
+from itertools import count
 from math import inf
-from typing import Any, Final
+from typing import Final
 
-from broker.core.denials import MAX_TEXT_CHARACTERS, Denial
-from broker.core.devices import MAX_REGULAR, Departure, Visit
+from broker.core.device_rows import DAMAGE, DeviceRows, pack_rows
+from broker.core.devices import Visit
 from broker.core.service import Service
 from broker.core.state import Core
 from broker.runtime.timing import sleep
@@ -40,7 +39,6 @@ class DeviceRecords(Service):
     def __init__(self, core: Core) -> None:
         self._core = core
         self._devices = core.access.devices
-        self._denials = (self._devices.denied_writes, self._devices.denied_reads)
         self._interval = FIRST_INTERVAL_SECONDS
         self._save_at = inf  # until the history is loaded
         self._offset = 0.0  # store time minus the broker's clock
@@ -49,12 +47,12 @@ class DeviceRecords(Service):
 
     async def load(self) -> None:
         core = self._core
-        self._offset = core.store_time.now() - core.clock()
+        self._rows = DeviceRows(core, CRASH_REASON, crash_count=1)
+        self._offset = self._rows.offset
         for key, stored in core.notes.items_with_prefix(DEVICES_PREFIX):
             try:
-                for row in json.loads(zlib.decompress(stored)):
-                    self._restore(row)
-            except (zlib.error, ValueError, TypeError) as error:
+                self._rows.restore(stored)
+            except DAMAGE as error:
                 log.warning("ignoring the damaged history of devices in the note %s: %s", key, error)
         self._save_at = core.clock() + self._interval
 
@@ -122,56 +120,18 @@ class DeviceRecords(Service):
 
     def _save(self) -> Iterator[None]:
         core = self._core
-        known = dict.fromkeys(
-            (*islice(core.access.client_ids(), MAX_REGULAR), *self._devices.history.client_ids())
-        )
         rows = []
-        for client_id in reversed(known):  # the least recent first
-            if departure := self._departure_of(client_id):
-                rows.append(self._encode(client_id, departure))
+        for row in self._rows.encode():
+            rows.append(row)
             yield
         for number in count():
             key = f"{DEVICES_PREFIX}{number}"
             part = rows[number * ROWS_PER_NOTE : (number + 1) * ROWS_PER_NOTE]
             if not core.journal.ready or core.journal.failure or not (part or core.notes.get(key)):
                 return
-            stored = zlib.compress(f"[{','.join(part)}]".encode())
+            stored = pack_rows(part)
             if not part:
                 core.notes.delete(key)
             elif stored != core.notes.get(key) and core.journal.has_room(len(stored)):
                 core.notes.put(key, stored)
             yield
-
-    def _departure_of(self, client_id: str) -> Departure | None:
-        """Return what the next start should know about a client, if anything."""
-        core = self._core
-        last = self._devices.history.last_departure(client_id)
-        if client := core.access.find(client_id):
-            visit = client.describe_visit()
-            first_at = last.first_connected_at if last else visit.connected_at
-            return Departure(
-                visit, core.clock(), "server", CRASH_REASON, last.connections + 1 if last else 1, first_at
-            )
-        return last
-
-    def _encode(self, client_id: str, departure: Departure) -> str:
-        visit = departure.visit
-        names = [text and text[:MAX_TEXT_CHARACTERS] for text in (client_id, visit.user_name, visit.address)]
-        moments = (visit.connected_at, visit.active_at, departure.left_at, departure.first_connected_at)
-        times = [round(each + self._offset) for each in moments]
-        found = (each.of(client_id) for each in self._denials)
-        denials = [each and [round(each.time + self._offset), *each[1:]] for each in found]
-        return json.dumps([*names, times, visit.received, visit.sent, *departure[2:5], denials])
-
-    def _restore(self, row: list[Any]) -> None:
-        client_id, user_name, address, times, received, sent, ended_by, reason, connections, denials = row
-        now = self._core.clock()
-        if len(times) == 3:  # store format 5 lacks the first connection
-            times.append(times[0] if connections == 1 else 0)
-        connected_at, active_at, left_at, first_at = (min(now, each - self._offset) for each in times)
-        reason = reason.replace("is shutting down", "was stopped")
-        visit = Visit(user_name, address, connected_at, active_at, received, sent)
-        self._devices.history.record(client_id, visit, left_at, ended_by, reason, connections, first_at)
-        for table, denial in zip(self._denials, denials, strict=True):
-            if denial:
-                table.by_client[client_id] = Denial(denial[0] - self._offset, *denial[1:])

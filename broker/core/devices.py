@@ -15,7 +15,7 @@ from broker.runtime.bounded import BoundedCache
 MAX_REGULAR: Final = 20_000
 MAX_VISITORS = 5_000
 REGULAR_SECONDS: Final = 60  # a first connection of this length makes a client a regular
-UNKNOWN_TIME: Final = inf
+UNKNOWN_TIME: Final = -inf
 
 
 class Visit(NamedTuple):
@@ -77,6 +77,12 @@ class DeviceHistory:
         table[client_id] = (now, ended_by, reason, connections, first_connected_at, user_name, *visit[1:])
         if len(table) > (MAX_REGULAR if is_regular else MAX_VISITORS):
             table.popitem(last=False)
+
+    def doubt_activity(self, client_id: str) -> None:
+        """Make the time of the client's last packet unknown."""
+        for table in (self._regulars, self._visitors):
+            if row := table.get(client_id):
+                table[client_id] = (*row[:5], *Visit(*row[5:])._replace(active_at=UNKNOWN_TIME))
 
     def forget(self, client_id: str) -> None:
         self._regulars.pop(client_id, None)
@@ -150,9 +156,12 @@ class Devices:
                 self.recorder.record_arrival(client_id, visit)
             self.events.publish("online", client_id, visit)
 
-    def report_lost(self, client_id: str, user_name: str | None, reason: str) -> None:
-        """Announce the end of a connection of which this broker knows nothing else."""
-        self.announce_departure(client_id, Visit(user_name, "", 0, UNKNOWN_TIME, 0, 0), 0, "server", reason)
+    def report_lost(self, client_id: str, user_name: str | None, seconds: float, reason: str) -> None:
+        """Note the end of a connection of which this broker knows only the user and the length."""
+        now = self._clock()
+        visit = Visit(user_name, "", now - seconds, UNKNOWN_TIME, 0, 0)
+        self.history.record(client_id, visit, now, "server", reason)
+        self.announce_departure(client_id, visit, visit.connected_at, "server", reason)
 
     def leave(self, client_id: str, visit: Visit, ended_by: str, reason: str) -> None:
         now = self._clock()

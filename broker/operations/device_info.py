@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from broker.core.denials import MAX_TEXT_CHARACTERS, Denial
-from broker.core.devices import Departure, Visit
+from broker.core.devices import UNKNOWN_TIME, Departure, Visit
 from broker.core.state import Core
 from broker.runtime.unix_time import unix_time
 from broker.stats import Refusal
@@ -82,15 +82,15 @@ def device_ids(core: Core) -> Iterator[str]:
     yield from dict.fromkeys((*connected, *(each for each in remembered if each not in starts), *sessions))
 
 
-def state_of(core: Core, client_id: str) -> State | None:
+def state_of(
+    departure: Departure | None, refusal: Refusal | None, *, is_connected: bool, has_session: bool
+) -> State | None:
     """Return None if the broker knows nothing about the ClientID."""
-    if core.access.find(client_id) is not None:
+    if is_connected:
         return "online"
-    departure = core.access.devices.history.last_departure(client_id)
-    refusal = core.stats.refusals.last_of(client_id)
     if refusal and (departure is None or refusal.time >= departure.left_at):
         return "refused"
-    return "offline" if departure or core.sessions.get(client_id) is not None else None
+    return "offline" if departure or has_session else None
 
 
 def last_visit(core: Core, client_id: str) -> Visit | None:
@@ -112,7 +112,12 @@ def is_denied(core: Core, client_id: str) -> bool:
 
 def describe_device(core: Core, client_id: str) -> DeviceInfo | None:
     """Return None if the broker knows nothing about the ClientID."""
-    state = state_of(core, client_id)
+    devices = core.access.devices
+    departure = devices.history.last_departure(client_id)
+    refusal = core.stats.refusals.last_of(client_id)
+    session = core.sessions.get(client_id)
+    is_connected = core.access.find(client_id) is not None
+    state = state_of(departure, refusal, is_connected=is_connected, has_session=session is not None)
     if state is None:
         return None
     now = core.clock()
@@ -121,12 +126,10 @@ def describe_device(core: Core, client_id: str) -> DeviceInfo | None:
     def to_unix(moment: float) -> float:
         return round(wall - max(0.0, now - moment), 3)
 
-    devices = core.access.devices
     visit = last_visit(core, client_id)
-    refusal = core.stats.refusals.last_of(client_id)
     fields = {
         **_visit_fields(visit, to_unix),
-        **_departure_fields(devices.history.last_departure(client_id), to_unix),
+        **_departure_fields(departure, to_unix),
         **_refusal_fields(refusal, to_unix),
         **_denial_fields("write", devices.denied_writes.of(client_id), to_unix),
         **_denial_fields("read", devices.denied_reads.of(client_id), to_unix),
@@ -134,19 +137,21 @@ def describe_device(core: Core, client_id: str) -> DeviceInfo | None:
     fields["connections"] += state == "online"
     if refusal and state == "refused":
         fields["address"] = refusal.address
-    if visit is None and (session := core.sessions.get(client_id)) is not None:
+    if visit is None and session is not None:
         fields["user_name"] = session.user_name
     return DeviceInfo(client_id=client_id, state=state, is_denied=is_denied(core, client_id), **fields)
 
 
 def _visit_fields(visit: Visit | None, to_unix: ToUnix) -> dict[str, Any]:
+    """Of a connection to a lost node, only the user and the start may be known."""
+    watched = visit if visit and visit.active_at != UNKNOWN_TIME else None
     return {
         "user_name": visit and visit.user_name,
-        "address": visit and visit.address,
+        "address": (visit and visit.address) or None,
         "connected_at": visit and to_unix(visit.connected_at),
-        "active_at": visit and to_unix(visit.active_at),
-        "messages_received": visit and visit.received,
-        "messages_sent": visit and visit.sent,
+        "active_at": watched and to_unix(watched.active_at),
+        "messages_received": watched and watched.received,
+        "messages_sent": watched and watched.sent,
     }
 
 

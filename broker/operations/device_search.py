@@ -1,124 +1,163 @@
-"""Counts, filters and sorts devices, without building a description of each."""
+"""Counts, filters and sorts devices, without building a description of each.
+
+A `Sighting` has what those jobs need of a device. In a cluster, each node that a device has used has one, and
+`combine` makes of them what a single broker would have seen.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from fnmatch import fnmatchcase
 from math import inf
+from typing import NamedTuple, TypeVar
 
-from broker.core.devices import Departure
 from broker.core.state import Core
-from broker.operations.device_info import DeviceInfo, device_ids, is_denied, last_visit, state_of
+from broker.operations.device_info import State, is_denied, state_of
 from broker.runtime.timing import sleep
+from broker.runtime.unix_time import unix_time
 from broker.transport.base import host_of
 
+T = TypeVar("T")
+
 GROUPS = ("all", "attention", "online", "offline", "refused", "denied")
-STATE_RANKS = {"refused": 1, "offline": 2, "online": 3, None: 4}
+STATE_RANKS = {"refused": 1, "offline": 2, "online": 3}
 DEVICES_PER_STEP = 250
 
 
-# The newest ClientID and the time of its first connection, by User Name, host and length of the ClientID.
+class Sighting(NamedTuple):
+    """Times are Unix seconds. Nodes exchange the fields in this order."""
+
+    client_id: str
+    state: State
+    changed_at: float  # its latest departure or refusal, or -inf
+    active_at: float  # its last packet, or -inf if that is unknown
+    arrived_at: float  # its first connection, or inf
+    origin: str  # the host and the user of its last connection, or "" if it had no user
+    has_session: bool
+    is_brief: bool  # it has connected once, and soon left by itself
+    is_denied: bool
+    denials: int
+    is_match: bool  # for the search
+
+
+def sight_devices(
+    core: Core, client_ids: Iterable[str], is_match: Callable[[str], bool] | None
+) -> Iterator[Sighting]:
+    """Yield what this broker or node knows. *is_match* takes a ClientID, and None stands for all."""
+    offset = unix_time(core.store_time) - core.clock()
+    devices = core.access.devices
+    for client_id in client_ids:
+        client = core.access.find(client_id)
+        departure = devices.history.last_departure(client_id)
+        refusal = core.stats.refusals.last_of(client_id)
+        has_session = core.sessions.get(client_id) is not None
+        state = state_of(departure, refusal, is_connected=client is not None, has_session=has_session)
+        if state is None:
+            continue
+        visit = client.describe_visit() if client is not None else departure and departure.visit
+        arrived_at = departure.first_connected_at if departure else visit.connected_at if visit else inf
+        write = devices.denied_writes.of(client_id)
+        read = devices.denied_reads.of(client_id)
+        yield Sighting(
+            client_id,
+            state,
+            offset + max(departure.left_at if departure else -inf, refusal.time if refusal else -inf),
+            offset + visit.active_at if visit else -inf,
+            offset + arrived_at,
+            f"{host_of(visit.address)} {visit.user_name}" if visit and visit.user_name else "",
+            has_session,
+            client is None and departure is not None and departure.is_brief,
+            bool(write or read) and is_denied(core, client_id),
+            (write.total if write else 0) + (read.total if read else 0),
+            is_match is None or is_match(client_id),
+        )
+
+
+def combine(one: Sighting, other: Sighting) -> Sighting:
+    """Return what two nodes together know about a device."""
+    latest = max(one, other, key=lambda each: (each.state == "online", each.changed_at))
+    visited = max(
+        one, other, key=lambda each: (each.state == "online", each.active_at, each.arrived_at < inf)
+    )
+    has_used_both = max(one.arrived_at, other.arrived_at) < inf
+    return visited._replace(
+        state=latest.state,
+        changed_at=latest.changed_at,
+        arrived_at=min(one.arrived_at, other.arrived_at),
+        has_session=one.has_session or other.has_session,
+        is_brief=visited.is_brief and not has_used_both,
+        denials=one.denials + other.denials,
+        is_match=one.is_match or other.is_match,
+    )
+
+
+# The time of the newest ClientID's first connection, and that ID, by origin and length of the ClientID.
 # The IDs that one program generates are equally long.
-Newcomers = dict[tuple[str | None, str, int], tuple[float, str]]
+Newcomers = dict[tuple[str, int], tuple[float, str]]
 
 
-async def find_newcomers(core: Core) -> Newcomers:
+async def find_newcomers(devices: Iterable[Sighting]) -> Newcomers:
     """Find the programs that may have returned under a new ClientID, as Home Assistant does at each start."""
     found: Newcomers = {}
-    async for client_id in each_device(core):
-        visit = last_visit(core, client_id)
-        departure = core.access.devices.history.last_departure(client_id)
-        if visit and visit.user_name and not (departure and departure.is_brief and departure.visit == visit):
-            arrival = (departure.first_connected_at if departure else visit.connected_at, client_id)
-            key = (visit.user_name, host_of(visit.address), len(client_id))
+    async for device in in_steps(devices):
+        if device.origin and not device.is_brief:
+            arrival = (device.arrived_at, device.client_id)
+            key = (device.origin, len(device.client_id))
             found[key] = max(arrival, found.get(key, arrival))
     return found
 
 
-def _has_returned(client_id: str, departure: Departure, newcomers: Newcomers) -> bool:
-    key = (departure.visit.user_name, host_of(departure.visit.address), len(client_id))
-    arrived_at, newcomer = newcomers.get(key, (-inf, ""))
-    return newcomer != client_id and arrived_at >= departure.left_at
+def _has_returned(device: Sighting, newcomers: Newcomers) -> bool:
+    arrived_at, newcomer = newcomers.get((device.origin, len(device.client_id)), (-inf, device.client_id))
+    return newcomer != device.client_id and arrived_at >= device.changed_at
 
 
-def groups_of(core: Core, client_id: str, newcomers: Newcomers) -> list[str]:
+def groups_of(device: Sighting, newcomers: Newcomers) -> tuple[str, ...]:
     """Return the `GROUPS` of a device. A one-off tool and a program's former ClientID need no attention."""
-    state = state_of(core, client_id)
-    if state is None:
-        return []
-    if is_denied(core, client_id):
-        return ["all", state, "denied", "attention"]
+    state = device.state
+    if device.is_denied:
+        return ("all", state, "denied", "attention")
     is_well = state == "online"
-    if state == "offline" and core.sessions.get(client_id) is None:
-        departure = core.access.devices.history.last_departure(client_id)
-        is_well = departure is not None and (
-            departure.is_brief or _has_returned(client_id, departure, newcomers)
-        )
-    return ["all", state] if is_well else ["all", state, "attention"]
+    if state == "offline" and not device.has_session:
+        is_well = device.is_brief or _has_returned(device, newcomers)
+    return ("all", state) if is_well else ("all", state, "attention")
 
 
-def active_at(core: Core, client_id: str) -> float:
-    """Return the time of a device's last packet on the broker's clock, or -inf if that is unknown."""
-    visit = last_visit(core, client_id)
-    return visit.active_at if visit else -inf
-
-
-def silent_seconds(core: Core, client_id: str) -> float:
-    """Return the time since a device's last packet, or since the start if a crash has lost its history."""
-    if visit := last_visit(core, client_id):
-        return core.clock() - visit.active_at
-    return 0 if core.sessions.get(client_id) is None else core.clock() - core.stats.started_at
-
-
-def is_named(device: DeviceInfo, name: str) -> bool:
-    """Return True if *name* is the whole ClientID, user name or address. Only `*` is a wildcard."""
+def is_named(texts: Iterable[str | None], name: str) -> bool:
+    """Return True if *name* is the whole of one of the texts. Only `*` is a wildcard."""
     pattern = re.sub(r"[?\[]", r"[\g<0>]", name)
-    host = (device.address or "").rpartition(":")[0].strip("[]")
-    texts = (device.client_id, device.user_name, device.address, host)
     return any(fnmatchcase(text, pattern) for text in texts if text)
 
 
-def _rank_by_state(core: Core, client_id: str) -> float:
-    return 0 if is_denied(core, client_id) else STATE_RANKS[state_of(core, client_id)]
-
-
-def _rank_by_denials(core: Core, client_id: str) -> float:
-    devices = core.access.devices
-    return -sum(
-        each.total
-        for each in (devices.denied_writes.of(client_id), devices.denied_reads.of(client_id))
-        if each
-    )
-
-
 # Each order puts the suspects first, and then goes by ClientID. A minus sign before its name reverses it.
-RANKS: dict[str, Callable[[Core, str], float]] = {
-    "id": lambda core, client_id: 0,
-    "state": _rank_by_state,
-    "active": active_at,
-    "denials": _rank_by_denials,
+RANKS: dict[str, Callable[[Sighting], float]] = {
+    "id": lambda device: 0,
+    "state": lambda device: 0 if device.is_denied else STATE_RANKS[device.state],
+    "active": lambda device: device.active_at,
+    "denials": lambda device: -device.denials,
 }
 ORDERS = (*RANKS, *(f"-{name}" for name in RANKS))
 
 
-async def each_device(core: Core) -> AsyncIterator[str]:
-    for number, client_id in enumerate(list(device_ids(core)), 1):
+async def in_steps(items: Iterable[T]) -> AsyncIterator[T]:
+    for number, item in enumerate(items, 1):
         if number % DEVICES_PER_STEP == 0:
             await sleep(0)
-        yield client_id
+        yield item
 
 
-async def count_devices(core: Core) -> dict[str, int]:
+async def count_devices(devices: list[Sighting]) -> dict[str, int]:
     counts = dict.fromkeys(GROUPS, 0)
-    newcomers = await find_newcomers(core)
-    async for client_id in each_device(core):
-        for group in groups_of(core, client_id, newcomers):
+    newcomers = await find_newcomers(devices)
+    async for device in in_steps(devices):
+        for group in groups_of(device, newcomers):
             counts[group] += 1
     return counts
 
 
-async def sort_devices(core: Core, order: str) -> list[str]:
+async def sort_devices(devices: list[Sighting], order: str) -> list[str]:
+    """Return the ClientIDs."""
     rank = RANKS[order.removeprefix("-")]
-    ranked = [(rank(core, client_id), client_id) async for client_id in each_device(core)]
+    ranked = [(rank(device), device.client_id) async for device in in_steps(devices)]
     return [client_id for _, client_id in sorted(ranked, reverse=order.startswith("-"))]

@@ -24,6 +24,7 @@ READ_SECONDS = 3
 CHANGE_SECONDS = 20
 IMPORT_USERS = ("POST", "import_users")
 IMPORT_SECONDS = 90
+UNKNOWN_REQUEST = "this node is starting, or has another release"
 
 Json = dict[str, Any]
 RequestName = tuple[str, str]  # the method and the path, for a request that the admin API has too
@@ -35,6 +36,11 @@ def known_nodes(cluster: ClusterNode) -> list[Json]:
     if not any(node["is_self"] for node in nodes):
         nodes.append({"id": cluster.id, "name": cluster.name, "state": "unknown", "is_self": True})
     return nodes
+
+
+def can_read_from(cluster: ClusterNode, node: Json) -> bool:
+    """Return False if waiting for another node's answer would only delay a page."""
+    return node["state"] == "live" and not node["is_silent"] and not cluster.problem()
 
 
 class NodeUnreachable(HttpError):
@@ -62,14 +68,15 @@ class NodeRequests:
             return await self.handlers[name](**arguments)
         if node["state"] != "live" or self.cluster.problem():
             raise NodeUnreachable(node)
-        request = _encode([*name, arguments])
+        if name[0] == "GET" and not can_read_from(self.cluster, node):
+            raise NodeUnreachable(node)
+        request = encode([*name, arguments])
         seconds = (
             READ_SECONDS if name[0] == "GET" else IMPORT_SECONDS if name == IMPORT_USERS else CHANGE_SECONDS
         )
         try:
-            if len(request) > self.cluster.maximum_packet_size:
-                request = await self._send_parts(node, request)
-            status, result = _decode(await self.cluster.ask(node["id"], COMMAND, request, seconds))
+            request = await self.shorten(node, request)
+            status, result = decode(await self.cluster.ask(node["id"], COMMAND, request, seconds))
         except BrokerError:
             raise NodeUnreachable(node) from None
         if status == 503:
@@ -78,14 +85,16 @@ class NodeRequests:
             raise HttpError(status, result)
         return result
 
-    async def _send_parts(self, node: Json, request: bytes) -> bytes:
-        """Send a request in pieces, and return the short one that runs it."""
+    async def shorten(self, node: Json, request: bytes) -> bytes:
+        """Return a request that fits NATS. A long one is sent ahead in pieces, which `expand` joins."""
+        if len(request) <= self.cluster.maximum_packet_size:
+            return request
         key = os.urandom(8).hex()
         size = self.cluster.maximum_packet_size // 2
         for offset in range(0, len(request), size):
             part = f"{key} {offset} ".encode() + request[offset : offset + size]
             await self.cluster.ask(node["id"], PART_COMMAND, part, CHANGE_SECONDS)
-        return _encode([JOIN_METHOD, key, {}])
+        return encode([JOIN_METHOD, key, {}])
 
     async def _keep_part(self, part: bytes) -> bytes:
         key, offset, data = part.split(b" ", 2)
@@ -127,19 +136,26 @@ class NodeRequests:
             raise _join_failures(failures, [] if is_trial else done)
         return result | {"nodes": done}
 
-    async def _answer(self, request: bytes) -> bytes:
-        method, path, arguments = _decode(request)
+    def expand(self, request: bytes) -> tuple[str, str, Json]:
+        """Return the method, the path and the arguments of another node's request. Raise HttpError."""
+        method, path, arguments = decode(request)
         if method == JOIN_METHOD:
             parts = self._parts.pop(path, {})
             if 0 not in parts:
-                return _encode([429, "too many large requests are under way; try again"])
-            method, path, arguments = _decode(b"".join(parts.values()))
+                raise HttpError(429, "too many large requests are under way; try again")
+            method, path, arguments = decode(b"".join(parts.values()))
+        return method, path, arguments
+
+    async def _answer(self, request: bytes) -> bytes:
         try:
-            answer = _encode([200, await self.handlers[method, path](**arguments)])
+            method, path, arguments = self.expand(request)
+            if (method, path) not in self.handlers:
+                raise HttpError(503, UNKNOWN_REQUEST)
+            answer = encode([200, await self.handlers[method, path](**arguments)])
             if len(answer) > self.cluster.maximum_packet_size:
                 raise HttpError(413, "the page exceeds the NATS server's max_payload; use a smaller limit")
         except BrokerError as error:
-            return _encode([error_status(error), str(error)])
+            return encode([error_status(error), str(error)])
         return answer
 
 
@@ -167,9 +183,9 @@ def _merge(result: Json, answer: Json) -> None:
             result[key] = value
 
 
-def _encode(value: list[Any]) -> bytes:
+def encode(value: list[Any]) -> bytes:
     return zlib.compress(json.dumps(value).encode(), 1)
 
 
-def _decode(data: bytes) -> Any:
+def decode(data: bytes) -> Any:
     return json.loads(zlib.decompress(data))

@@ -102,7 +102,8 @@ class Loader:
         self._core.access.forget_reads(client_id)  # the client has logged in elsewhere since they were cached
         try:
             if recorder.head.version:
-                self._core.access.devices.history.forget(client_id)  # it may have been active since
+                if client_id not in self._writer.connecting:  # it may have been active since, on a lost node
+                    self._core.access.devices.history.doubt_activity(client_id)
                 await self._read(recorder)
             if recorder.session is not None and recorder.session.subscriptions:
                 await self._join_replay(recorder)

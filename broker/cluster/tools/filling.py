@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.cluster import members, rewind, runs, snapshot
+from broker.cluster import device_history, members, rewind, runs, snapshot
 from broker.cluster.cable import gaps
 from broker.cluster.connection import Stored
 from broker.cluster.errors import ClusterError, NoAnswer, NoResponders
@@ -24,8 +24,8 @@ from broker.cluster.streams import UNFINISHED, Mark, Stream
 from broker.cluster.tools.maintenance import Maintenance
 from broker.runtime.timing import sleep
 
-# These records exist without any client.
-BOOKKEEPING_KINDS = (gaps.KIND, members.KIND, rewind.KIND, runs.KIND, snapshot.KIND)
+# These records exist without any client, or only describe former ones.
+BOOKKEEPING_KINDS = (device_history.KIND, gaps.KIND, members.KIND, rewind.KIND, runs.KIND, snapshot.KIND)
 PROBES = 3
 STALL_SECONDS = 6.0  # after this, a server has given up a transfer that was interrupted
 

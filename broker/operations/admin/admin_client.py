@@ -126,6 +126,6 @@ class AdminClient:
         cursor: str | None = ""
         while cursor is not None:
             page = self.call("GET", path, **query, limit=500, cursor=cursor)
-            self.unreachable += page.get("unreachable", ())
+            self.unreachable += (each for each in page.get("unreachable", ()) if each not in self.unreachable)
             yield from page["items"]
             cursor = page["next"]

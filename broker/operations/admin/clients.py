@@ -9,7 +9,7 @@ from broker.core.access import ConnectedClient
 from broker.core.state import Core
 from broker.mqtt.client import Client
 from broker.operations.admin.openapi import BOOLEAN, INTEGER, STRING, nullable, record
-from broker.operations.admin.paging import PAGING, Pager, contains, page_of
+from broker.operations.admin.paging import DETAILS, PAGING, Pager, contains, page_of
 from broker.operations.admin.routing import API, Field, Json, not_found, route
 from broker.operations.disconnection import Disconnector
 from broker.operations.management import describe_session, describe_subscription
@@ -51,22 +51,29 @@ class ClientRoutes:
         self._core = core
         self._disconnector = disconnector
         self._pager = pager
+        self._node_name = None if core.cluster is None else core.cluster.name
 
     @route(
         "GET",
         f"{API}/clients",
         page_of(CLIENT),
         Field("search", "Part of a client ID, user name or address.", ""),
+        DETAILS,
         *PAGING,
         scope="pages",
     )
-    async def list_clients(self, search: str, limit: int, cursor: str) -> Json:
+    async def list_clients(self, search: str, limit: int, cursor: str, details: bool = False) -> Json:
         """List the connected clients of every protocol."""
         access = self._core.access
 
         def select(client_id: str) -> Iterator[ConnectedClient]:
             client = access.find(client_id)
-            if client is not None and contains(search, client_id, client.user_name, client.peer.address):
+            if client is None:
+                return
+            others = (
+                (self._node_name, f"{_name_protocol(client)} · {client.peer.transport}") if details else ()
+            )
+            if contains(search, client_id, client.user_name, client.peer.address, *others):
                 yield client
 
         return await self._pager.page("clients", access.client_ids, select, _describe_client, limit, cursor)
@@ -90,11 +97,14 @@ class ClientRoutes:
         f"{API}/sessions",
         page_of(SESSION),
         Field("search", "Part of a client ID or user name.", ""),
+        DETAILS,
         Field("state", "Which sessions to list.", "all", choices=("all", "connected", "offline")),
         *PAGING,
         scope="pages",
     )
-    async def list_sessions(self, search: str, state: str, limit: int, cursor: str) -> Json:
+    async def list_sessions(
+        self, search: str, state: str, limit: int, cursor: str, details: bool = False
+    ) -> Json:
         """List the MQTT sessions."""
         sessions = self._core.sessions
 
@@ -102,7 +112,7 @@ class ClientRoutes:
             session = sessions.get(client_id)
             if session is None or state == ("offline" if session.connected else "connected"):
                 return
-            if contains(search, client_id, session.user_name):
+            if contains(search, client_id, session.user_name, self._node_name if details else None):
                 yield session
 
         describe = self._describe_session
@@ -148,17 +158,20 @@ class ClientRoutes:
         return asdict(describe_session(session, self._core.clock()))
 
 
+def _name_protocol(client: ConnectedClient) -> str:
+    return PROTOCOL_NAMES[client.version] if isinstance(client, Client) else client.info.protocol
+
+
 def _describe_client(client: ConnectedClient) -> Json:
     result: Json = dict.fromkeys(CLIENT["properties"])
     peer = client.peer
     result.update(user_name=client.user_name, address=peer.address, transport=peer.transport)
+    result["protocol"] = _name_protocol(client)
     if not isinstance(client, Client):
-        info = client.info
-        return result | {"client_id": info.client_id, "protocol": info.protocol, "dropped": info.dropped}
+        return result | {"client_id": client.info.client_id, "dropped": client.info.dropped}
     # Reading `info` of an MQTT client would allocate it for the life of the connection.
     result.update(
         client_id=client.client_id,
-        protocol=PROTOCOL_NAMES[client.version],
         keep_alive=client.options.keep_alive,
         dropped=client.dropped,
     )

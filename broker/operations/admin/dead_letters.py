@@ -8,7 +8,8 @@ from broker.errors import NotFound
 from broker.operations.admin.messages import PREVIEW_BYTES, describe_payload
 from broker.operations.admin.openapi import BOOLEAN, DATE_TIME, INTEGER, STRING, record
 from broker.operations.admin.paging import PAGING, counted_page_of
-from broker.operations.admin.routing import API, Answers, Field, Json, route
+from broker.operations.admin.routing import API, Field, Json, route
+from broker.operations.node_queries import Answers
 from broker.queues.api import Queues
 from broker.queues.dead_letters import (
     DeadLetter,

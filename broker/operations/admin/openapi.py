@@ -35,7 +35,7 @@ def _with_nodes(schema: Json, scope: Scope) -> Json:
         return in_cluster(schema, items=array(item), unreachable=array(STRING))
     if scope in ("all", "cluster"):
         return in_cluster(schema, nodes=array(STRING), warnings=array(STRING))
-    if scope == "merged":
+    if scope in ("merged", "queried"):
         return in_cluster(schema, node=STRING, unreachable=array(STRING))
     return in_cluster(schema, node=STRING) if scope == "owner" else schema
 

@@ -29,6 +29,7 @@ PAGING = (
     Field("limit", "The most items to return.", 100, minimum=1, maximum=1000),
     Field("cursor", "The `next` value of the previous page.", ""),
 )
+DETAILS = Field("details", "Also search the other texts that the dashboard shows.", False, is_new=True)
 
 
 def page_of(item: Json) -> Json:
@@ -100,6 +101,10 @@ class Pager:
             position += 1
             if position % KEYS_PER_STEP == 0:
                 await sleep(0)
+
+    def needs_keys(self, table: str, cursor: str) -> bool:
+        """Return False if the listing has copied all its keys, so that `page` will not ask for them."""
+        return not (cursor and self._open(table, cursor)[0].is_complete)
 
     def _open(self, table: str, cursor: str) -> tuple[Listing, int, int]:
         parts = re.fullmatch(r"([0-9a-f]{16})\.([0-9]{1,9})\.([0-9]{1,9})", cursor)

@@ -1,0 +1,220 @@
+"""A cluster lists, counts, sorts and forgets its devices as one broker would."""
+
+import json
+import random
+import secrets
+import time
+import zlib
+
+import pytest
+
+from broker.cluster.device_history import KIND
+from broker.operations.device_search import GROUPS, ORDERS
+from tests.cluster.admin import Admin
+from tests.cluster.harness import KEPT
+from tests.cluster.support import lose
+from tests.conformance import wire
+from tests.operations.admin.support import TOKEN
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def other(cluster):
+    return cluster.node(name="b")
+
+
+@pytest.fixture
+def admin(cluster, other):
+    return Admin(cluster)
+
+
+def rows(admin, *fields, **query):
+    return [tuple(each[name] for name in fields) for each in admin.get("devices", **query)["items"]]
+
+
+def state_of(admin, client_id):
+    status, device = admin.request("GET", f"devices/{client_id}")
+    return device["state"] if status == 200 else None
+
+
+def lose_connection(admin, node, client_id, **options):
+    node.connect(client_id, **options).drop()
+    wait_until(lambda: state_of(admin, client_id) == "offline")
+
+
+def refuse(node, client_id):
+    client = node.client()
+    client.send(wire.connect(client_id, user_name="barred"))
+    client.expect("CONNACK", reason_code=0x8A)
+
+
+@pytest.mark.parametrize("options", [{}, KEPT], ids=["clean", "persistent"])
+def test_device_that_moves_has_one_row(admin, other, options):
+    lose_connection(admin, admin.node, "plug", **options)
+    other.connect("plug", **options)
+    assert rows(admin, "client_id", "state", "node", "connections") == [("plug", "online", "b", 2)]
+    assert rows(admin, "client_id", state="attention") == rows(admin, "client_id", state="offline") == []
+    counts = admin.get("device-counts")
+    assert [counts[group] for group in ("all", "online", "offline", "attention")] == [1, 1, 0, 0]
+
+
+def test_refusal_on_one_node_and_connection_on_another_are_one_device(admin, other):
+    other.run(other.broker.ban(user_name="barred"))
+    device = other.connect("plug", user_name="ann")
+    refuse(admin.node, "plug")
+    assert rows(admin, "state", "node", "refusals") == [("online", "b", 1)]
+    device.drop()
+    wait_until(lambda: state_of(admin, "plug") == "offline")
+    refuse(admin.node, "plug")
+    assert rows(admin, "state", "node", "user_name", "ended_by") == [("refused", "a", "ann", "network")]
+
+
+def test_program_that_returns_to_another_node_under_a_new_id_needs_no_attention(admin, other):
+    lose_connection(admin, admin.node, "ha-1111", user_name="home")
+    assert rows(admin, "client_id", state="attention") == [("ha-1111",)]
+    other.connect("ha-2222", user_name="home")
+    assert rows(admin, "client_id", state="attention") == []
+
+
+def test_every_filter_and_order_gives_what_one_node_gives(make_cluster):
+    def play(admin, nodes):
+        generator = random.Random(7)
+        admin.node.run(admin.node.broker.ban(user_name="barred"))
+        clients = {}
+        for _ in range(60):
+            client_id = f"d{generator.randrange(12)}"
+            node = nodes[generator.randrange(2) % len(nodes)]
+            action = generator.choice(["connect", "connect", "drop", "disconnect", "refuse"])
+            if action == "connect":
+                clients[client_id] = node.connect(client_id, **(KEPT if client_id < "d4" else {}))
+            elif action == "refuse":
+                refuse(node, client_id)
+            elif client_id in clients:
+                getattr(clients.pop(client_id), action)()
+                wait_until(lambda client_id=client_id: state_of(admin, client_id) == "offline")
+            time.sleep(0.005)  # times have three decimals
+        lists = {
+            (state, order): admin.column("devices", "client_id", state=state, order=order, limit=5)
+            for state in GROUPS
+            for order in ORDERS
+            if "active" not in order  # a drop may be noticed before or after a later packet
+        }
+        counts = admin.get("device-counts")
+        return lists, [counts[group] for group in GROUPS]
+
+    alone = Admin(make_cluster())
+    cluster = make_cluster()
+    admin = Admin(cluster)
+    expected = play(alone, [alone.node])
+    assert all(expected[1][:-1])
+    assert play(admin, [admin.node, cluster.node(name="b")]) == expected
+
+
+def test_longest_silent_comes_first_on_whichever_node(admin, other):
+    for node, client_id in ((other, "c"), (admin.node, "b"), (other, "a")):
+        node.connect(client_id)
+        time.sleep(1.1)  # the time of a packet is coarse
+    times = admin.column("devices", "active_at", order="active", limit=2)
+    assert times == sorted(times) and len(set(times)) == 3
+
+
+def test_refusals_and_connections_of_users_cover_all_nodes(cluster, tmp_path):
+    (tmp_path / "acl").write_text("user ann\ntopic t\n")
+    settings = {"acl.file": tmp_path / "acl", "http.token": TOKEN}
+    other = cluster.node(settings, name="b")
+    admin = Admin(cluster, settings)
+    admin.token = TOKEN
+    other.run(other.broker.ban(user_name="barred"))
+    for number, node in enumerate((other, admin.node, other)):
+        node.connect(f"c{number}", user_name="ann")
+        refuse(node, "plug")
+    assert admin.column("users", "connections") == [admin.get("users/ann")["connections"]] == [3]
+    [refusal] = admin.get("refusals")["items"]
+    assert (refusal["client_id"], refusal["count"], refusal["node"]) == ("plug", 3, "b")
+
+
+def test_explain_uses_the_node_that_saw_the_device_last(admin, other):
+    admin.node.connect("plug").disconnect()
+    wait_until(lambda: state_of(admin, "plug") == "offline")
+    other.run(other.broker.ban(user_name="barred"))
+    refuse(other, "plug")
+    assert admin.get("explain", client="plug")["findings"][0]["code"] == "connection_refused"
+
+
+def test_forget_counts_a_device_once_and_spares_one_that_is_online_elsewhere(admin, other):
+    for node in (admin.node, other):
+        lose_connection(admin, node, "retired")
+    lose_connection(admin, admin.node, "moved")
+    other.connect("moved")
+    status, result = admin.request("POST", "device-removals", {"search": "*", "confirm": True})
+    assert (status, result["devices"], result["examples"]) == (200, 1, ["retired"])
+    assert rows(admin, "client_id", "connections") == [("moved", 2)]
+
+
+def test_many_long_client_ids_are_listed_through_a_small_max_payload(make_cluster):
+    cluster = make_cluster(nats_config="max_payload: 65536")
+    admin = Admin(cluster)
+    other = cluster.node(name="b")
+    names = sorted(secrets.token_hex(2000) for _ in range(60))
+    for name in names:
+        other.connect(name)
+    assert admin.column("devices", "client_id", order="id") == names
+
+
+# ---- nodes that end
+
+
+def test_connected_devices_of_a_dead_node_stay_listed(cluster):
+    admin = Admin(cluster)
+    doomed = cluster.daemon(name="b")
+    for client_id, options in (("clean", {}), ("kept", KEPT)):
+        doomed.connect(client_id, user_name="ann", **options).subscribe("t")
+    lose(doomed, admin.node)
+    found = rows(admin, "client_id", "state", "user_name", "left_reason", state="attention", order="id")
+    assert found == [(name, "offline", "ann", "its node was lost") for name in ("clean", "kept")]
+    assert "its node was lost" in json.dumps(admin.get("explain", client="clean"))
+
+
+def test_history_of_a_dead_node_stays(cluster):
+    admin = Admin(cluster)
+    doomed = cluster.daemon(name="b")
+    doomed.connect("present").publish("t", b"x", 1)
+    lose_connection(admin, doomed, "absent")
+    fields = ("client_id", "address", "messages_received", "connections")
+    before = rows(admin, *fields, order="id")
+    records = admin.node.broker._core.cluster.records
+
+    async def read_saved():
+        return b"".join([zlib.decompress(record.value) async for record in records.scan(KIND)])
+
+    wait_until(lambda: b'"network"' in admin.node.run(read_saved()), "a save")
+    lose(doomed, admin.node)
+    wait_until(lambda: rows(admin, *fields, order="id") == before, lambda: rows(admin, *fields))
+    assert rows(admin, "ended_by", order="id") == [("network",), ("server",)]
+
+
+def test_history_outlasts_the_restart_of_all_nodes(cluster):
+    admin = Admin(cluster)
+    other = cluster.node(name="b")
+    for node, client_id in ((admin.node, "near"), (other, "far")):
+        lose_connection(admin, node, client_id)
+    fields = ("client_id", "state", "address", "left_reason", "connections")
+    before = rows(admin, *fields, order="id")
+    for _ in range(2):
+        other.stop()
+        admin.node.stop()
+        admin = Admin(cluster)
+        other = cluster.node(name="b")
+        wait_until(lambda admin=admin: rows(admin, *fields, order="id") == before)
+
+
+def test_node_of_the_previous_release_is_named_as_missing(cluster, previous_release):
+    old = cluster.daemon({"http.listen": "127.0.0.1:0"}, name="b", root=previous_release)
+    admin = Admin(cluster)
+    admin.node.connect("near")
+    old.connect("far")
+    for path in ("devices", "device-counts"):
+        assert admin.get(path)["unreachable"] == ["b"]
+    assert sorted(admin.column("clients", "client_id")) == ["far", "near"]
+    assert admin.get("devices/far")["node"] == "b"
+    assert old.get("/api/v1/devices")[0] == 200
