@@ -135,6 +135,7 @@ class Calls:
             self._reporter.pending.failures += 1
             cause = unwrap_group(error)
             advise_user_name(cause)
+            self._reporter.pending.error = describe_error(cause)
             return None, self._apply_rejection([entry.delivery for entry in entries], cause)
 
     def _apply_rejection(self, deliveries: list[Delivery], error: BaseException) -> BaseException:
@@ -224,6 +225,7 @@ class Calls:
         is_new = not lane.has_failed and self._handler.middleware()
         if is_new and isinstance(error, InvalidValue) and await self._show_unfit(lane, error):
             return
+        self._reporter.pending.error = describe_error(error)
         if self._apply_rejection([lane.deliveries[0]], error) is not error:
             self._policy.give_up(lane, error)
         else:

@@ -11,9 +11,11 @@ if TYPE_CHECKING:
 
 Table = Callable[[Sequence[Mapping[str, Any]], Sequence[str]], list[str]]
 
-SUMMARY = "show memory and disk use, the largest backlogs, slowed publishers and refused clients"
+SUMMARY = "show memory and disk use, what takes the room, slowed publishers and refused clients"
 # The title and the columns of each list.
 SECTIONS = {
+    "contents": ("What takes the room", "kind count bytes place"),
+    "logs": ("Largest queues and streams", "kind name messages bytes"),
     "backlogs": ("Largest backlogs", "client_id connected queued bytes limit_bytes"),
     "slowed": ("Slowed publishers", "publisher subscriber waiting count seconds_ago"),
     "refused": ("Refused clients", "cause count seconds_ago"),
@@ -27,6 +29,6 @@ def show_capacity(table: Table, broker: AdminClient, args: argparse.Namespace) -
     usage = [{"resource": name, **capacity[name]} for name in ("memory", "disk") if capacity[name]]
     lines += table(usage, ["resource", "used_bytes", "limit_bytes", "maximum_bytes"])
     for key, (title, columns) in SECTIONS.items():
-        items = capacity[key]
+        items = capacity.get(key)
         lines += ["", f"{title}:", *table(items, columns.split())] if items else ["", f"{title}: none"]
     return capacity, lines

@@ -101,6 +101,12 @@ def last_visit(core: Core, client_id: str) -> Visit | None:
     return departure.visit if departure else None
 
 
+def find_user(core: Core, client_id: str) -> str | None:
+    """Return the user of the client's session, or else of its last connection."""
+    known = core.sessions.get(client_id) or last_visit(core, client_id)
+    return known.user_name if known else None
+
+
 def is_denied(core: Core, client_id: str) -> bool:
     """Denied reading does not always count, because a subscriber to `#` may be meant to get only a part."""
     devices = core.access.devices

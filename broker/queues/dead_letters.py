@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 
 from broker.errors import Conflict, QuotaExceeded, StoreUnavailable
 from broker.packet.message import Message
-from broker.queues.handlers.names import handler_filter
+from broker.queues.handlers.names import DEAD_SUFFIX, handler_filter
 from broker.queues.messages import (
     DEAD_ERROR,
     DEAD_TIME,
@@ -148,6 +148,17 @@ async def find_dead_letter(logs: Logs, queue: str, position: str) -> DeadLetter 
     if log is None or (record := await _find_record(log, position)) is None:
         return None
     return _describe(record, queue, log)
+
+
+async def find_origin(log: Log) -> str | None:
+    """Return the queue whose dead letters *log* holds. Its name may be longer than that of *log* shows."""
+    for record in (
+        await log.read(log.removed.offsets.advance(log.oldest)) if log.name.endswith(DEAD_SUFFIX) else ()
+    ):
+        queue = read_dead_letter(record.message)[1].get("dead-queue")
+        if queue and dead_log_name(queue) == log.name:
+            return queue
+    return None
 
 
 def end_of_dead_letters(logs: Logs, queues: Iterable[str]) -> str:

@@ -68,6 +68,7 @@ class QueueService(Service):
         self._delays: Delays | None = None
         self.membership = self.make_membership(context)
         self.handler_counts = context.handler_counts
+        self.handler_errors = context.handler_errors
         self.handler_queues = HandlerQueues(
             self.logs, self.membership, core.config.cluster.enabled, self._apply_handler_rules
         )
@@ -119,6 +120,7 @@ class QueueService(Service):
             self._apply_handler_rules()
             if log_name not in self.logs:
                 self.handler_counts.pop(log_name, None)
+                self.handler_errors.pop(log_name, None)
         self.membership.log_changed(log_name)
 
     def close_handler_queues(self) -> None:

@@ -7,10 +7,12 @@ in memory, but a payload that several sessions hold only once.
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING
 
 from broker.packet.message import Message
 from broker.session.window_growth import count_spare_slots
+from broker.store.budget import BACKLOG_ROOM_FACTOR, CLIENT_RESERVE_BYTES
 
 if TYPE_CHECKING:
     from broker.session.session import Session
@@ -53,6 +55,20 @@ def full_at_bytes(session: Session) -> int:
     in_flight = session.inflight.count_messages()
     full_count = maximum_count(session) + in_flight
     return min(limit_bytes, session.backlog_bytes * full_count // (session.queued_count + in_flight))
+
+
+def final_bytes(session: Session) -> int:
+    """Like `full_at_bytes`, for an operator. This allows for the room that the backlog itself takes."""
+    context = session.context
+    is_connected = session.client is not None
+    if is_connected and not session.uses_disk:
+        reachable = session.backlog_bytes + context.budget.pressure_from - context.budget.used
+    else:
+        allowed = context.shortage.backlog_limit(session.uses_disk, is_connected)
+        if context.cluster_limit is not None and session.uses_disk:
+            allowed = _within_cluster_limit(session, sys.maxsize)
+        reachable = (allowed + BACKLOG_ROOM_FACTOR * session.backlog_bytes) // (BACKLOG_ROOM_FACTOR + 1)
+    return max(0, min(full_at_bytes(session), max(reachable, CLIENT_RESERVE_BYTES)))
 
 
 def _within_cluster_limit(session: Session, limit_bytes: int, message: Message | None = None) -> int:

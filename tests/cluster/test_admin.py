@@ -305,3 +305,41 @@ def test_problem_of_another_node_is_listed_with_its_name(cluster):
     assert admin.get("/ready") == {"status": "ready", "nodes": 2}
     other.stop()
     wait_until(lambda: admin.get("status")["problems"] == [], "the end of the problem")
+
+
+def test_handler_shows_its_workers_on_all_nodes(admin, other):
+    @admin.node.broker.on("plant/+", name="save")
+    async def works(message):
+        pass
+
+    @other.broker.on("plant/+", name="save")
+    async def fails(message):
+        raise ConnectionError("no route to the database")
+
+    def workers():
+        return [
+            (each["node"], each["state"])
+            for item in admin.get("handlers")["items"]
+            for each in item["workers"]
+        ]
+
+    wait_until(lambda: workers() == [("a", "active"), ("b", "active")], workers)
+    publisher = other.connect()
+    for number in range(30):
+        publisher.publish(f"plant/{number}", b"x", 1)
+    wait_until(lambda: workers() == [("a", "active"), ("b", "failing")], workers)
+    [handler] = admin.get("handlers")["items"]
+    assert (handler["state"], handler["last_error"]["node"]) == ("failing", "b")
+    assert handler["failures"] > 0
+
+
+def test_request_for_one_node_reaches_a_node_without_http(admin, other):
+    other.connect("far", **KEPT)
+
+    def ask(target, node, method="GET"):
+        return admin.request("POST", "requests", {"method": method, "target": target, "node": node})
+
+    status, answer = ask("status", "b")
+    assert (status, answer["node"], answer["values"]["clients/connected"]) == (200, "b", 1)
+    assert ask("installation", "b")[1]["settings"] is None
+    assert [ask("status", "c")[0], ask("clients", "b")[0], ask("flush", "b", "POST")[0]] == [404, 400, 400]

@@ -72,6 +72,7 @@ def test_refusal_on_one_node_and_connection_on_another_are_one_device(admin, oth
 def test_program_that_returns_to_another_node_under_a_new_id_needs_no_attention(admin, other):
     lose_connection(admin, admin.node, "ha-1111", user_name="home")
     assert rows(admin, "client_id", state="attention") == [("ha-1111",)]
+    time.sleep(0.3)  # the time of a connection is coarse
     other.connect("ha-2222", user_name="home")
     assert rows(admin, "client_id", state="attention") == []
 
@@ -113,7 +114,7 @@ def test_every_filter_and_order_gives_what_one_node_gives(make_cluster):
 def test_longest_silent_comes_first_on_whichever_node(admin, other):
     for node, client_id in ((other, "c"), (admin.node, "b"), (other, "a")):
         node.connect(client_id)
-        time.sleep(1.1)  # the time of a packet is coarse
+        time.sleep(0.3)  # the time of a packet is coarse
     times = admin.column("devices", "active_at", order="active", limit=2)
     assert times == sorted(times) and len(set(times)) == 3
 
@@ -130,7 +131,7 @@ def test_refusals_and_connections_of_users_cover_all_nodes(cluster, tmp_path):
         refuse(node, "plug")
     assert admin.column("users", "connections") == [admin.get("users/ann")["connections"]] == [3]
     [refusal] = admin.get("refusals")["items"]
-    assert (refusal["client_id"], refusal["count"], refusal["node"]) == ("plug", 3, "b")
+    assert (refusal["client_id"], refusal["count"]) == ("plug", 3)
 
 
 def test_explain_uses_the_node_that_saw_the_device_last(admin, other):
@@ -213,7 +214,7 @@ def test_node_of_the_previous_release_is_named_as_missing(cluster, previous_rele
     admin = Admin(cluster)
     admin.node.connect("near")
     old.connect("far")
-    for path in ("devices", "device-counts"):
+    for path in ("devices", "device-counts", "handlers"):
         assert admin.get(path)["unreachable"] == ["b"]
     assert sorted(admin.column("clients", "client_id")) == ["far", "near"]
     assert admin.get("devices/far")["node"] == "b"

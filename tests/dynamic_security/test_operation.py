@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from broker.cli.main import main
+from broker.packet.packets import Publish
 from tests.dynamic_security.support import (
     COMMANDS,
     FILE,
@@ -175,3 +176,31 @@ def test_kills_lose_no_answered_change(start, port, kills):
                         timer.start()
             timer.join()
     assert len(present) > kills
+
+
+def test_explain_names_a_disabled_user_and_the_role_of_a_device_that_has_left(start, run, port):
+    roles = [
+        role("reader", ("subscribePattern", "news/#")),
+        role("sensor", ("publishClientSend", "plant/#"), ("publishClientSend", "plant/secret", False, 1)),
+    ]
+    write_file(FILE, [user("ann", "reader"), user("bob", "sensor")], roles)
+    kept = {"properties": {"session_expiry_interval": 600}}
+
+    def explain(client_id, *words):
+        return run("ctl", "-c", "m.conf", "explain", "--client", client_id, *words)
+
+    with start(), Admin(port) as admin:
+        with connect(port, "ann", "display", **kept) as display:
+            display.subscribe("news/#", 1)
+        with connect(port, "bob", "probe") as probe:
+            probe.ask(Publish("plant/secret", b"x", 1, packet_id=1))
+        wait_until(lambda: "not connected" in explain("probe") and "not connected" in explain("display"))
+        assert "the role 'sensor' denies it" in explain("probe", "--topic", "plant/secret")
+        assert "the role 'sensor' denies it" in explain("probe")
+        assert "the role 'sensor' allows it" in explain("probe", "--topic", "plant/1")
+        assert "will receive" in explain("display", "--topic", "news/a")
+        admin.change("disableClient", username="ann")
+        for words in (("--topic", "news/a"), ()):
+            answer = explain("display", *words)
+            assert "user 'ann' is disabled" in answer and "enableClient" in answer
+            assert "will receive" not in answer and "Reconnect" not in answer

@@ -9,6 +9,7 @@ from typing import get_args
 from broker.config.limits import SMALL_CLIENT_WINDOW
 from broker.config.queues import parse_rule
 from broker.core.drop_reporter import look_up_drop
+from broker.core.service import Name
 from broker.core.state import Core
 from broker.errors import MqttError
 from broker.hook.answers import ALLOWED
@@ -17,6 +18,7 @@ from broker.mqtt.falling_behind import advise_slow_client, name_disk, waits_for_
 from broker.mqtt.window import describe_full_window
 from broker.operations.admin.bridges import find_links
 from broker.operations.admin.drops import DropHistory
+from broker.operations.admin.explain_lockout import add_lockout
 from broker.operations.admin.explain_publisher import (
     advise_rule,
     describe_user,
@@ -24,9 +26,10 @@ from broker.operations.admin.explain_publisher import (
     was_denied_topic,
 )
 from broker.operations.admin.findings import Finding, Level
+from broker.operations.admin.names import NAMES, describe_names
 from broker.operations.admin.openapi import STRING, array, record
 from broker.operations.admin.routing import API, Field, Json, route
-from broker.operations.device_info import describe_device, is_denied
+from broker.operations.device_info import describe_device, find_user, is_denied
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.queues.idle_workers import would_lose_jobs
@@ -43,6 +46,7 @@ from broker.topic.subscription import Subscription
 from broker.transport.http11 import HttpError
 
 MAX_LISTED_FILTERS = 5
+MAX_NAMED_FILTERS = 1000
 MAX_PACKET_BYTES = 268_435_455
 QOS_0_ADVICE = "Reconnect the client. To queue meanwhile, use QoS 1 on both sides or set limits.queue_qos_0."
 SUMMARIES = {
@@ -56,6 +60,7 @@ EXPLANATION = record(
     findings=array(
         record(level={**STRING, "enum": get_args(Level)}, code=STRING, text=STRING, advice=STRING)
     ),
+    names=NAMES,
 )
 
 
@@ -78,9 +83,31 @@ class Explainer:
         scope="owner",
     )
     async def explain(self, client: str, topic: str, qos: int, size: int) -> Json:
-        """Explain whether an MQTT client would receive a message on a topic. Nothing is published."""
-        if not topic:
-            return self._explain_connection(client)
+        """Explain whether an MQTT client would receive a message on a topic. Nothing is published.
+
+        `names` has what the findings mention.
+        """
+        result = self._explain_topic(client, topic, qos, size) if topic else self._explain_connection(client)
+        text = " ".join(each["text"] for each in result["findings"])
+        return result | {"names": describe_names(self._list_names(client, topic, text), text)}
+
+    def _list_names(self, client_id: str, topic_name: str, text: str) -> Iterator[Name]:
+        core = self._core
+        yield Name("client", client_id)
+        yield Name("user", find_user(core, client_id) or "")
+        yield Name("topic", topic_name)
+        session = core.sessions.get(client_id)
+        devices = core.access.devices
+        denials = filter(None, (devices.denied_writes.of(client_id), devices.denied_reads.of(client_id)))
+        topics = [
+            *islice(session.subscriptions if session else (), MAX_NAMED_FILTERS),
+            *(each.topic for each in denials),
+        ]
+        yield from (Name("topic", each) for each in topics if quote(each) in text)
+        publishers = (each.last_client_id for each in self._history.find(client_id, topic_name).values())
+        yield from (Name("client", each) for each in publishers if quote(each) in text)
+
+    def _explain_topic(self, client: str, topic: str, qos: int, size: int) -> Json:
         check_topic_name(topic)
         drops = list(self._recent_drops(client, topic))
         with self._core.access.devices.denied_reads.paused():
@@ -89,13 +116,16 @@ class Explainer:
         has_no_filter = any(each.code in ("no_matching_filter", "no_session") for each in reading)
         has_tried = was_denied_topic(self._core, client, topic)
         if writing is not None and has_no_filter and has_tried:
-            return _explain_publisher([*self._last_refusal(client), writing, *drops], writing)
+            findings = add_lockout(self._core, client, [*self._last_refusal(client), writing, *drops])
+            return _explain_publisher(findings, writing)
         findings = [*self._last_refusal(client), *reading, *drops]
         may_be_publisher = has_no_filter and any(each.code == "not_authorized" for each in reading)
-        if writing is not None and (has_tried or may_be_publisher):
-            findings.append(writing._replace(level="warning"))  # the verdict is about receiving
+        if writing is not None and (has_tried or may_be_publisher or self._core.config.dynamic_security.file):
+            # The verdict is about receiving.
+            findings.append(writing if writing.level == "ok" else writing._replace(level="warning"))
         findings += self._last_flood(client)
         findings.sort(key=lambda each: each.code == "connection_refused" and each.level == "warning")
+        findings = add_lockout(self._core, client, findings)
         levels = {finding.level for finding in findings}
         verdict = "no" if "problem" in levels else "later" if "delay" in levels else "yes"
         summary = SUMMARIES[verdict]
@@ -167,9 +197,11 @@ class Explainer:
     def _check_roles(self, session: Session, topic_name: str, matching: list[Subscription]) -> list[Finding]:
         if not self._core.config.dynamic_security.file:
             return []
-        from broker.operations.admin.explain_roles import examine_roles
+        from broker.operations.admin.explain_roles import examine_reading
 
-        return list(examine_roles(self._core, session, topic_name, [each.topic_filter for each in matching]))
+        return examine_reading(
+            self._core, session.client_id, topic_name, [each.topic_filter for each in matching]
+        )
 
     def _check_permission(self, session: Session, topic_name: str) -> Iterator[Finding]:
         core = self._core
@@ -263,6 +295,9 @@ class Explainer:
             text = f"The client is offline, with {_count_messages(session.queued_count)} queued."
             findings += [*self._last_departure(client_id), Finding("delay", "offline", text)]
         verdict = "yes" if client is not None else "no" if findings[0].level == "problem" else "later"
+        findings = add_lockout(core, client_id, findings)
+        if verdict == "later" and findings[0].level == "problem":
+            verdict = "no"
         summary = "The client is connected." if client is not None else "The client is not connected."
         findings += [*self._last_flood(client_id), *self._denials(client_id)]
         if is_denied(core, client_id):
@@ -295,10 +330,19 @@ class Explainer:
                 text = f"It was not allowed to {action} {last} (denials in all: {denial.total})."
                 if denial.is_current and is_denied(self._core, client_id):
                     has_roles = self._core.config.dynamic_security.file
-                    command = "pybroker ctl explain --topic" if has_roles else "pybroker ctl rules"
-                    yield Finding("problem", "denied", text, f"Correct its topic, or see `{command}`.")
+                    advice = "Correct its topic" + ("." if has_roles else ", or see `pybroker ctl rules`.")
+                    yield Finding("problem", "denied", text, advice)
+                    yield from self._name_role(
+                        client_id, denial.topic, is_write=table is devices.denied_writes
+                    )
                 else:
                     yield Finding("warning", "denied", text)
+
+    def _name_role(self, client_id: str, topic_name: str, *, is_write: bool) -> Iterator[Finding]:
+        if self._core.config.dynamic_security.file:
+            from broker.operations.admin.explain_roles import examine_receiving, examine_writing
+
+            yield (examine_writing if is_write else examine_receiving)(self._core, client_id, topic_name)
 
     def _last_departure(self, client_id: str) -> Iterator[Finding]:
         if departure := self._core.access.devices.history.last_departure(client_id):

@@ -8,7 +8,7 @@ from broker.core.denials import MAX_TEXT_CHARACTERS
 from broker.core.grants import Grant
 from broker.core.state import Core
 from broker.operations.admin.findings import Finding
-from broker.operations.device_info import last_visit
+from broker.operations.device_info import find_user, last_visit
 from broker.runtime.diagnostics import quote
 
 
@@ -37,16 +37,21 @@ def was_denied_topic(core: Core, client_id: str, topic_name: str) -> bool:
 def examine_publisher(core: Core, client_id: str, topic_name: str) -> Finding | None:
     """Return a "problem" if the rules deny publishing, or a "warning" if the client was denied otherwise.
 
-    No hook is asked, because it would take the question for a message.
+    Under dynamic security, an "ok" names the role that allows it. No hook is asked, because it would take
+    the question for a message.
     """
     grants = core.access.grants
-    if core.config.dynamic_security.file:  # `examine_roles` covers publishing
-        return None
     session = core.sessions.get(client_id)
-    known = session or last_visit(core, client_id)
-    user_name = known.user_name if known else None
+    is_known = bool(session or last_visit(core, client_id))
+    user_name = find_user(core, client_id)
     topic = quote(topic_name)
-    if grants is not None and known is not None:
+    if core.config.dynamic_security.file and is_known:
+        from broker.operations.admin.explain_roles import examine_writing
+
+        finding = examine_writing(core, client_id, topic_name)
+        if finding.level == "problem" or not was_denied_topic(core, client_id, topic_name):
+            return finding
+    elif grants is not None and is_known:
         grant: Any = session.optional.grant if session else None
         if not grants.may_write(grant, user_name, client_id, topic_name):
             text = f"The access rules do not let this client ({describe_user(user_name)}) publish to {topic}."

@@ -17,26 +17,15 @@ from broker.operations.admin.streams import (
     describe,
 )
 from broker.queues.api import Queues
-from broker.queues.dead_letters import count_dead_letters
+from broker.queues.dead_letters import count_dead_letters, find_origin
 from broker.queues.descriptions import describe_client
-from broker.queues.handlers.names import handler_filter
-from broker.queues.handlers.reports import HandlerCounts
 from broker.queues.names import DELAYS, QUEUE
 from broker.queues.service import QueueService
 from broker.queues.storage import Cursor, Logs, QueueClient
 from broker.runtime.timing import sleep
 
 QUEUE_SCHEMA = record(**LOG_FIELDS, consumers=INTEGER, lag=INTEGER, waiting=INTEGER, dead_letters=INTEGER)
-HANDLER = record(
-    name=STRING,
-    filter=STRING,
-    active=BOOLEAN,
-    lag=INTEGER,
-    dead_letters=INTEGER,
-    calls=INTEGER,
-    failures=INTEGER,
-    microseconds=INTEGER,
-)
+QUEUE_DETAILS = record(**QUEUE_SCHEMA["properties"], dead_letters_of=nullable(STRING))
 CURSOR = record(
     name=STRING,
     acked_index=INTEGER,
@@ -85,10 +74,12 @@ class QueueRoutes(LogRoutes):
         page = await self._page(search, order, limit, cursor)
         return page | {"items": self._with_lags(page["items"])}
 
-    @route("GET", API + "/queues/{name}", QUEUE_SCHEMA, scope="shared")
+    @route("GET", API + "/queues/{name}", QUEUE_DETAILS, scope="shared")
     async def get_queue(self, name: str) -> Json:
-        """Describe a queue."""
-        return self._with_lags([describe(await self._find(name), self._service.waiting_jobs)])[0]
+        """Describe a queue. `dead_letters_of` names the queue whose dead letters it holds."""
+        log = await self._find(name)
+        [queue] = self._with_lags([describe(log, self._service.waiting_jobs)])
+        return queue | {"dead_letters_of": await find_origin(log)}
 
     @route("DELETE", API + "/queues/{name}", scope="shared")
     async def delete_queue(self, name: str) -> None:
@@ -99,42 +90,6 @@ class QueueRoutes(LogRoutes):
     async def trim_queue(self, name: str, before: int, keep: int) -> Json:
         """Delete the oldest messages of a queue, acknowledged or not. The default is all of them."""
         return await self._trim(name, before, keep)
-
-    @route(
-        "GET",
-        f"{API}/handlers",
-        page_of(HANDLER),
-        Field("forwards", "Whether to include those of forwards.", True),
-        *PAGING,
-        scope="shared",
-    )
-    async def list_handlers(self, forwards: bool, limit: int, cursor: str) -> Json:
-        """List the queues of handlers. The calls are those of this node's workers, since its start."""
-        await self._refresh()
-        hidden = [] if forwards else [each.name for each in self._service.core.config.forwards]
-        skipped = self._service.handler_queues.forward_logs(hidden)
-
-        def names() -> Iterator[str]:
-            return iter(tuple(self._logs.under(QUEUE)))
-
-        def select(log_name: str) -> Iterator[str]:
-            if handler_filter(log_name) and log_name in self._logs and log_name not in skipped:
-                yield log_name
-
-        return await self._pager.page("handlers", names, select, self._describe_handler, limit, cursor)
-
-    def _describe_handler(self, log_name: str) -> Json:
-        counts = self._service.handler_counts.get(log_name) or HandlerCounts()
-        queue: Json = {"name": log_name.removeprefix(QUEUE)}
-        return queue | {
-            "filter": handler_filter(log_name),
-            "active": self._service.membership.has_workers(log_name),
-            "lag": self._service.handler_queues.count_waiting(log_name),
-            "dead_letters": self._count_dead(queue),
-            "calls": counts.calls,
-            "failures": counts.failures,
-            "microseconds": counts.microseconds,
-        }
 
     @route(
         "POST",

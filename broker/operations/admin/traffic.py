@@ -6,6 +6,7 @@ Watched topics leave the fast lane, so each request pays for only a limited numb
 
 from __future__ import annotations
 
+import zlib
 from collections import OrderedDict, deque
 from typing import NamedTuple
 
@@ -30,7 +31,9 @@ MAX_TOPIC_CHARACTERS = 1 << 20  # of all topics of a watch, and again of its tai
 MAX_CLIENT_ID_CHARACTERS = 256  # it is only shown, whereas a topic is a key
 MAX_WHOLE_BYTES = 16 << 20  # of the payloads that are longer than their samples, with their topics
 
-SAMPLE = record(**MESSAGE["properties"], sequence=INTEGER, time=NUMBER, client_id=STRING, retain=BOOLEAN)
+SAMPLE = record(
+    **MESSAGE["properties"], sequence=INTEGER, time=NUMBER, client_id=STRING, retain=BOOLEAN, checksum=INTEGER
+)
 
 
 class Sample(NamedTuple):
@@ -42,6 +45,7 @@ class Sample(NamedTuple):
     retain: bool
     payload: bytes
     size: int
+    checksum: int  # of the whole payload, whose start may equal that of another
 
     def to_json(self) -> Json:
         return self._asdict() | describe_payload(self.payload, self.size)
@@ -173,6 +177,7 @@ class TrafficSampler(TopicSink):
             message.retain,
             message.payload[:PREVIEW_BYTES],
             len(message.payload),
+            zlib.crc32(message.payload),
         )
         self._keep_whole(sample, message.payload)
         for topic_filter, watch in self._active.items():

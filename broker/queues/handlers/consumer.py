@@ -97,7 +97,13 @@ class HandlerConsumer(BaseConsumer):
         self._counts.calls += report.calls
         self._counts.failures += report.failures
         self._counts.microseconds += report.microseconds
-        report.calls = report.failures = report.microseconds = 0  # a member that rejoins brings it again
+        if report.calls or report.error:
+            member.is_failing = report.failures >= report.calls
+        if report.error:
+            self._context.handler_errors[self.log.name] = (report.error, self._core.clock())
+        # A member that rejoins brings its report again.
+        report.calls = report.failures = report.microseconds = 0
+        report.error = ""
         if report.searched_offset in member.assigned and member.measure_use(0) < WIDENING_SHARE:
             self._backlog.widen(report.searched_offset)
         before = self._running.get(member, set())

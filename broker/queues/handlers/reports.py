@@ -52,6 +52,7 @@ class WorkerReport:
     calls: int = 0
     failures: int = 0
     microseconds: int = 0
+    error: str = ""  # of the latest call that failed, or message that did not fit
 
     def encode(self) -> str:
         return json.dumps(vars(self), separators=(",", ":"))
@@ -67,7 +68,7 @@ class WorkerReport:
             numbers = (
                 numbers + report.running + report.queues + ([] if report.order is None else report.order)
             )
-            texts = [report.origin, report.problem, report.service] + report.filters  # noqa: RUF005
+            texts = [report.origin, report.problem, report.error, report.service] + report.filters  # noqa: RUF005
         except (TypeError, RecursionError) as error:
             raise ValueError(error) from None
         if not all(type(each) is int and 0 <= each < 1 << 62 for each in numbers):
@@ -76,6 +77,7 @@ class WorkerReport:
             raise ValueError("expected text")
         report.origin = printable(report.origin)
         report.problem = printable(report.problem)
+        report.error = printable(report.error)
         return report
 
 

@@ -105,6 +105,7 @@ def test_queues(site):
     site.run(acknowledge_second())
     queue = site.get("queues/jobs")
     assert (queue["indexes"], queue["consumers"], queue["lag"]) == ({"oldest": 1, "newest": 3}, 1, 2)
+    assert queue.pop("dead_letters_of") is None
     assert queue in site.get("queues")["items"]
     assert site.get("queue-clients/worker")["subscribed_to"][0]["lag"] == 2
     assert site.column("queue-clients", "name") == ["idle", "worker"]

@@ -167,3 +167,54 @@ def test_metrics_count_the_listed_problems(start):
         count = len(site.get("status")["problems"])
         assert count >= len(hooks)
         assert samples(site)["problems"] == str(count)
+
+
+@pytest.mark.parametrize("is_offline", [True, False])
+def test_limit_of_a_backlog_is_the_size_at_which_it_stops(start, is_offline):
+    site = start("capacity.maximum_bytes=8000000")
+    site.connect("archive", "news", offline=is_offline)
+
+    def fill(count):
+        for number in range(count):
+            site.publish_all(["news"], bytes([number]) * 50_000, qos=1)
+        [backlog] = site.get("capacity")["backlogs"]
+        return backlog
+
+    limit_bytes = fill(3)["limit_bytes"]
+    assert limit_bytes < 8_000_000
+    assert int(samples(site)['session_limit_bytes{client_id="archive"}']) == pytest.approx(
+        limit_bytes, rel=0.01
+    )
+    if is_offline:
+        assert fill(200)["bytes"] == pytest.approx(limit_bytes, rel=0.05)
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+def test_report_says_what_uses_the_room(start, tmp_path, capsys, has_store):
+    site = start(*[f"store.path={tmp_path / 'b.db'}"] * has_store)
+    site.connect("archive", "news", "$stream/plant", offline=True)
+    for topic, count in (("news", 1), ("$queue/jobs", 2), ("plant", 3)):
+        site.publish_all([topic] * count, bytes(100_000), qos=1)
+    site.publish_all([f"cameras/{number}" for number in range(4)], bytes(100_000), retain=True)
+    site.publish_all(["logo"], bytes(190_000), retain=True)
+    capacity = site.get("capacity")
+    found = {each["kind"]: (round(each["bytes"], -5), each["place"]) for each in capacity["contents"]}
+    place = "disk" if has_store else "memory"
+    assert found == {
+        "retained": (600_000, "memory and disk" if has_store else "memory"),
+        "streams": (300_000, place),
+        "queues": (200_000, place),
+        "backlogs": (100_000, found["retained"][1]),
+    }
+    assert [(each["kind"], each["name"]) for each in capacity["logs"]] == [
+        ("stream", "plant"),
+        ("queue", "jobs"),
+    ]
+    sizes = site.get("retained-sizes")["items"]
+    assert [(each["topic"], each["messages"]) for each in sizes[:3]] == [
+        ("cameras", 4),
+        ("logo", 1),
+        ("cameras/3", 1),
+    ]
+    assert main(["ctl", "--url", str(site.http_port), "capacity"]) == 0
+    assert re.search(r"(?s)retained .*queue +jobs", capsys.readouterr().out)

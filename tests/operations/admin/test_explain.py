@@ -1,9 +1,13 @@
+import random
+from contextlib import closing
 from unittest import mock
 
 import pytest
 
 from broker import HookBase
 from broker.packet.packets import Publish
+from tests.conformance.client import Raw
+from tests.conformance.transports import Tcp
 from tests.support.peer import Peer
 
 
@@ -131,3 +135,21 @@ def test_member_that_is_denied_its_group(start, tmp_path):
     assert site.request("POST", "reload", {})[0] < 300
     answer = site.get("explain", client="w", topic="$queue/jobs")
     assert answer["verdict"] == "no" and "may not be in group 'g'" in str(answer)
+
+
+@pytest.mark.parametrize("ban", [{"user_name": "ann"}, {"client_id": "display"}, {"address": "127.0.0.1"}])
+@pytest.mark.parametrize("topic", ["", "news"])
+def test_banned_client_is_promised_nothing(site, ban, topic):
+    with closing(Raw(Tcp(site.broker.addresses[1], rng=random.Random(0)), 5)) as client:
+        client.connect("display", user_name="ann", clean_start=False, session_expiry_interval=600)
+        client.subscribe("news", qos=1)
+        site.run(site.broker.ban(**ban))
+    site.wait_gone("display")
+    answer = site.get("explain", client="display", topic=topic)
+    assert answer["verdict"] == "no"
+    assert "locked_out" in [each["code"] for each in answer["findings"]]
+    assert not [each for each in answer["findings"] if "Reconnect" in each["advice"]]
+    assert [(each["kind"], each["name"]) for each in answer["names"][:2]] == [
+        ("client", "display"),
+        ("user", "ann"),
+    ]
