@@ -36,8 +36,8 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux name
 
 
 @contextlib.contextmanager
-def proxy(name, target, nginx_options=""):
-    """Yield the port of a proxy that forwards everything to *target*."""
+def proxy(name, target, nginx_options="", location=""):
+    """Yield the port of a proxy that forwards everything to *target*, or has this *location* of nginx."""
     with socket.create_server(("127.0.0.1", 0)) as sock:
         sock.setblocking(False)
         number = sock.fileno()
@@ -45,7 +45,7 @@ def proxy(name, target, nginx_options=""):
         if name == "nginx":
             kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
             paths = "".join(f"{kind}_temp_path tmp;" for kind in kinds)
-            location = f"location / {{ proxy_pass http://127.0.0.1:{target}; {nginx_options} }}"
+            location = location or f"location / {{ proxy_pass http://127.0.0.1:{target}; {nginx_options} }}"
             Path("proxy.conf").write_text(
                 "daemon off; pid nginx.pid; events {} http { access_log off;"
                 f"{paths} server {{ listen 127.0.0.1:{listening}; {location} }} }}"

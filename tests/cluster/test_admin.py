@@ -1,4 +1,4 @@
-"""The admin API, the metrics, `ctl` and the dashboard in a cluster."""
+"""The admin API, the metrics and `ctl` in a cluster."""
 
 import json
 import re
@@ -10,11 +10,8 @@ from broker.operations.admin.metrics import CLUSTER_METRICS
 from broker.operations.admin.routing import route
 from tests.app.support import problems
 from tests.cluster.admin import Admin
-from tests.cluster.forwards import half_reachable  # noqa: F401
 from tests.cluster.harness import KEPT, ROOT
 from tests.conformance import wire
-from tests.forwards.conftest import webhook, without_proxies  # noqa: F401
-from tests.operations.admin.chromium import browser, collect_complaints  # noqa: F401
 from tests.operations.admin.prometheus import unpacked_prometheus  # noqa: F401
 from tests.operations.admin.support import Site
 from tests.support.tools import require_tool
@@ -225,68 +222,6 @@ def test_one_dead_letter_is_deleted_for_all_nodes(admin, other):
     wait_until(lambda: not indexes(), "the other node")
     assert not [each for each in admin.get("status")["problems"] if "deleted" in each["text"]]
     assert "deleted" not in problems(other.broker)
-
-
-@pytest.mark.full
-def test_dashboard(cluster, browser, tmp_path):  # noqa: F811
-    from playwright.sync_api import expect
-
-    client = cluster.node(name="edge-2").connect("far")
-    admin = Admin(cluster)
-    page = browser.new_page(viewport={"width": 1280, "height": 900})
-    complaints = []
-    collect_complaints(page, complaints)
-    page.goto(admin.node.http_address)
-    expect(page.locator("#node-list tbody tr")).to_contain_text(["a (this node)live", "edge-2live"])
-    expect(page.get_by_text("The figures below cover only node a.")).to_be_visible()
-    for width in (375, 1280):
-        page.set_viewport_size({"width": width, "height": 900})
-        page.screenshot(path=tmp_path / f"overview-{width}.png")
-        assert page.evaluate("document.documentElement.scrollWidth") <= width
-    page.get_by_role("link", name="Clients").click()
-    expect(page.locator("#client-list")).to_contain_text("edge-2")
-    page.get_by_role("button", name="far").click()
-    page.screenshot(path=tmp_path / "clients.png")
-    page.get_by_role("button", name="Disconnect").click()
-    client.expect("DISCONNECT", reason_code=0x98)
-    page.close()
-    assert not complaints
-
-
-@pytest.mark.full
-def test_focus_follows_a_device_to_another_node(admin, other, browser):  # noqa: F811
-    from playwright.sync_api import expect
-
-    def move(request):
-        admin.node.connect("meter", **KEPT)
-        request.continue_()
-
-    other.connect("meter", **KEPT)
-    with browser.new_page() as page:
-        page.goto(f"{admin.node.http_address}/#clients")
-        page.select_option("#client-kind", "connected")
-        expect(page.locator("#client-list")).to_contain_text("In flight")
-        nodes = page.locator("#client-list td:last-child")
-        expect(nodes).to_have_text(["b"])
-        page.get_by_role("button", name="meter").focus()
-        page.route("**/api/v1/clients?*", move, times=1)
-        expect(nodes).to_have_text(["a"])
-        expect(page.locator("#client-list button:focus")).to_have_text("meter")
-
-
-@pytest.mark.full
-def test_dashboard_shows_the_state_of_a_forward_on_each_node(half_reachable, browser, tmp_path):  # noqa: F811
-    from playwright.sync_api import expect
-
-    page = browser.new_page()
-    page.goto(f"{half_reachable.node.http_address}/#forwards")
-    for text in ("On node 'b', the forward hook is failing", "a working", "b failing"):
-        expect(page.locator("#forward-list")).to_contain_text(text)
-    for width in (375, 1280):
-        page.set_viewport_size({"width": width, "height": 700})
-        page.screenshot(path=tmp_path / f"forwards-{width}.png")
-        assert page.evaluate("document.documentElement.scrollWidth") <= width
-    page.close()
 
 
 def test_problem_of_another_node_is_listed_with_its_name(cluster):

@@ -111,6 +111,6 @@ def _describe_absence(node: Json) -> str:
     if node["state"] == "silent":
         return f"the node {quote(name)} does not answer{heard}"
     return (
-        f"the node {quote(name)} is dead{heard}; start it again, or if it is retired, "
-        f"run `pybroker ctl nodes --dismiss {name}`"
+        f"the node {quote(name)} is dead{heard}; start it again, "
+        f"or run `pybroker ctl nodes --dismiss {name}` if it is retired"
     )

@@ -12,7 +12,7 @@ from broker.core.service import Name, Problem
 from broker.core.state import Core
 from broker.errors import MqttError, ReasonCode
 from broker.mqtt.window import describe_full_window
-from broker.operations.device_info import is_denied
+from broker.operations.device_info import find_user, is_denied
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
 
@@ -26,16 +26,14 @@ class ProblemFinder:
         self._core = core
         self._last_drops: dict[str, tuple[float, str]] = {}  # the time and the ClientID, by reason
         self._last_refusal = ""
-        self._refused_client_id = ""
-        self._refused_topic = ""
+        self._refused = ("", "")  # its ClientID and topic
         self._was_denial = False  # of the last refusal
         core.drop_observers.append(self._record_drop)
         core.publishing.drop_reporter.refusal_observers.append(self._record_refusal)
 
     def _record_refusal(self, client_id: str, message: Message, error: MqttError) -> None:
         self._last_refusal = f"{error!s:.300}"
-        self._refused_client_id = client_id
-        self._refused_topic = message.topic_name
+        self._refused = (client_id, message.topic_name)
         self._was_denial = error.reason == ReasonCode.NOT_AUTHORIZED
 
     def _record_drop(self, client_id: str, message: Message | None, reason: str) -> None:
@@ -63,7 +61,7 @@ class ProblemFinder:
                         denial = self._last_refusal
                         continue
                     cause = self._last_refusal or cause
-                    names += (Name("topic", self._refused_topic),)
+                    names += self._name_refusal()
                 text = f"most recently for {quote(client_id)}: {cause} [{reason}]"
                 yield Problem(f"messages were dropped in the last minute, {text}", names=names)
         yield from self._denied_devices(denial)
@@ -78,11 +76,14 @@ class ProblemFinder:
             last = refusals.recent[-1]
             who = quote(last.client_id) if last.client_id else "one"
             text = f"most recently {who} from {last.address}: {last.text}"
-            names = (Name("client", last.client_id),)
-            if last.user_name and f"user {quote(last.user_name)}" in last.text:  # so it is a known one
-                names += (Name("user", last.user_name),)
+            names = (Name("client", last.client_id), *_name_user(last.user_name, last.text))
             yield Problem(f"clients were refused in the last minute, {text}", "clients", names)
         yield from map(Problem, placeholder_warnings(core.config.http))
+
+    def _name_refusal(self) -> tuple[Name, ...]:
+        client_id, topic_name = self._refused
+        user = _name_user(find_user(self._core, client_id), self._last_refusal)
+        return (Name("client", client_id), Name("topic", topic_name), *user)
 
     def _is_listed_as_denied(self, client_id: str) -> bool:
         return bool(self._core.access.find(client_id)) and is_denied(self._core, client_id)
@@ -91,11 +92,17 @@ class ProblemFinder:
         core = self._core
         devices = core.access.devices
         latest = {**devices.denied_reads.by_client, **devices.denied_writes.by_client}
+        names: tuple[Name, ...]
         if denied := [each for each in latest if self._is_listed_as_denied(each)]:
             example = f"{quote(denied[-1])} on {quote(latest[denied[-1]].topic)}"
             detail = f": {recent_denial}" if recent_denial else f", such as {example}"
             names = (Name("client", denied[-1]), Name("topic", latest[denied[-1]].topic))
             if recent_denial:
-                names = (Name("client", self._refused_client_id), Name("topic", self._refused_topic))
+                names = self._name_refusal()
             text = f"connected devices are denied topics ({len(denied)}){detail}"
             yield Problem(text, "clients/denied", names)
+
+
+def _name_user(user_name: str | None, text: str) -> tuple[Name, ...]:
+    """Name the user only if the text does, because the name of a refused one may be a misplaced password."""
+    return (Name("user", user_name),) if user_name and f"user {quote(user_name)}" in text else ()

@@ -135,6 +135,7 @@ def test_click_through(site, browser, tmp_path, width, scheme):
     check_layout("explain")
 
     click("Clients", "link")
+    expect(page.locator("#explanation")).to_be_hidden()
     click(MARKUP)
     click("Disconnect")
     shows("#client-list", "Nothing matches")

@@ -9,70 +9,14 @@ from broker.packet.packets import Disconnect, Publish
 from tests.auth.support import entry
 from tests.forwards.support import COLUMNS, HTTP, Plant, forward
 from tests.operations.admin.chromium import browser as browser
+from tests.operations.admin.pages import expect
+from tests.operations.admin.pages import operator as operator
 from tests.operations.admin.support import TOKEN
 from tests.support.peer import Peer
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.full
-PHONE_WIDTH = 390
 ODD_NAMES = {"dot": ".", "dots": "..", "emoji": "😀" * 2000}
-
-
-def expect(locator):
-    from playwright.sync_api import expect
-
-    return expect(locator)
-
-
-class Operator:
-    """Uses one tab. `answer` decides about each confirmation, and `questions` has their texts."""
-
-    def __init__(self, page):
-        self.page = page
-        self.dialog = page.locator("dialog[open]")
-        self.questions = []
-        self.answer = lambda: True
-        page.on("dialog", self._confirm)
-
-    def _confirm(self, question):
-        self.questions.append(question.message)
-        if self.answer():
-            question.accept()
-        else:
-            question.dismiss()
-
-    def open(self, site, name):
-        self.page.goto(f"{site.broker.http_address}/#{name}")
-        http = site.broker.config.http
-        if token := http.token or http.read_token:
-            self.page.get_by_label("Token").fill(token)
-            self.page.keyboard.press("Enter")
-
-    def button(self, name):
-        return self.page.get_by_role("button", name=name, exact=True)
-
-    def topic(self, path):
-        return self.page.locator("#tree").get_by_title(path, exact=True)
-
-    def shows(self, selector, text):
-        expect(self.page.locator(selector)).to_contain_text(text)
-
-    def use_phone(self):
-        self.page.set_viewport_size({"width": PHONE_WIDTH, "height": 800})
-
-    def watch(self, site):
-        """Open the Topics page, and wait until the broker samples for it."""
-        with self.page.expect_response("**/api/v1/topics?*"):
-            self.open(site, "topics")
-
-
-@pytest.fixture
-def operator(browser):
-    with browser.new_page() as page:
-        errors = []
-        page.on("pageerror", lambda error: errors.append(error))
-        yield Operator(page)
-    assert not errors
 
 
 @pytest.fixture
@@ -171,7 +115,7 @@ def test_result_of_an_action_does_not_outlive_its_truth(secured, operator):
     operator.button("Save rules").click()
     expect(operator.dialog).to_contain_text("The rules are in force.")
     secured.request("DELETE", "users/ann")
-    expect(operator.dialog).to_contain_text("There is no user 'ann'")
+    expect(operator.dialog).to_contain_text("This name is in no password file")
     expect(operator.dialog).not_to_contain_text("in force")
 
 
@@ -385,7 +329,7 @@ def test_reader_opens_dead_letters_but_cannot_change_them(operator, tmp_path):
         operator.open(plant, "forwards")
         operator.button("1 dead letter").click()
         expect(operator.dialog).to_contain_text("must be a finite number")
-        expect(operator.dialog.get_by_role("button")).to_have_text(["Close"])
+        expect(operator.dialog.locator("button:visible:not(.link)")).to_have_text(["Close"])
 
 
 # ---- any legal name opens

@@ -96,7 +96,7 @@ def click_through(page, url, width):
     expect(page.locator("#tiles")).to_contain_text("4,98020 more offline")
     check_layout("overview")
     page.get_by_role("link", name="Need attention 23").click()
-    names = page.locator("#client-list td button")
+    names = page.locator("#client-list td:first-child > button")
     expect(names).to_have_text([*MISCONFIGURED, *CUT_OFF])
     expect(page.locator("#device-groups")).to_contain_text("All devices 5,000")
     expect(page.locator("#client-list")).to_contain_text("the broker was stopped")
@@ -108,7 +108,7 @@ def click_through(page, url, width):
     page.get_by_role("button", name="Client ID").click()
     expect(names).to_have_text(sorted([*MISCONFIGURED, *CUT_OFF]))
     page.get_by_role("link", name="Users").click()
-    expect(page.locator("#user-list")).to_contain_text(f"{CUT_OFF[0]}banned")
+    expect(page.locator("#user-list")).to_contain_text(f"{CUT_OFF[0]} banned")
     check_layout("users")
     if width < 800:
         page.get_by_role("button", name="Add…").click()

@@ -32,6 +32,7 @@ def test_handler_whose_calls_fail_is_not_active(site, payload, error):
     site.publish_all(["readings"], b"1", qos=1)
     wait_until(lambda: describe(site)["state"] == "active" and not describe(site)["lag"])
     assert error in describe(site)["last_error"]["text"]
+    site.log.lines.clear()
 
 
 def test_dead_letter_queue_names_the_queue_of_its_letters(site):

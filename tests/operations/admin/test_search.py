@@ -60,3 +60,8 @@ def test_tree_is_searched_by_payload_too(site):
     for details, names in (("false", []), ("true", ["1"])):
         found = site.get("retained-tree", prefix="plugs/", search="OFF", details=details)["items"]
         assert [each["name"] for each in found] == names
+
+
+def test_problem_list_names_no_unknown_user(plant):
+    assert "typo" in str(plant.get("status")["problems"])
+    assert "hunter2" not in str(plant.get("status"))

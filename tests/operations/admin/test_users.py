@@ -188,7 +188,6 @@ def test_pages(secured, browser, tmp_path, width, scheme):  # noqa: F811
     page.get_by_role("button", name="Add user").click()
     expect(page.locator("#user-list")).to_contain_text("read commands/kitchen")
     page.fill("#ban-add [name=value]", "203.0.113.9/24")
-    page.once("dialog", lambda question: question.accept())
     page.get_by_role("button", name="Ban and disconnect").click()
     expect(page.locator("#ban-list")).to_contain_text("203.0.113.0/24")
     assert connect(secured, "shellyplusht-08b61fcb00a4", MARKUP, "hunter2").code == 0
@@ -201,7 +200,7 @@ def test_pages(secured, browser, tmp_path, width, scheme):  # noqa: F811
     page.get_by_role("button", name=MARKUP).click()
     look("user")
     page.get_by_role("button", name="Remove user").click()
-    secured.wait_gone("shellyplusht-08b61fcb00a4")
+    expect(page.locator("#user-result")).to_contain_text("Removed")
 
     page.get_by_role("link", name="Clients").click()
     expect(page.locator("#client-list")).to_contain_text("was removed")

@@ -3,13 +3,14 @@
 import { get } from "./api.js";
 import { badge, byId, empty, facts, html, render, withCode } from "./dom.js";
 import { openSetAside } from "./failed-messages.js";
-import { bytes, count, duration, shorten } from "./format.js";
+import { bytes, count, duration } from "./format.js";
+import { linkTo } from "./links.js";
 
 const ago = item => `${duration(item.seconds_ago)} ago`;
 
 function card(bridge) {
   const { name, connected, oldest, last_error: error, retries, set_aside: setAside } = bridge;
-  const retrying = retries.map(({ topic, reason }) => `${shorten(topic)}: ${reason}`);
+  const retrying = retries.map(({ topic, reason }) => html("div", {}, linkTo("topic", topic), `: ${reason}`));
   if (bridge.retrying > retries.length) retrying.push(`and ${count(bridge.retrying - retries.length)} more`);
   return html("div", { key: name, class: "card" },
     html("div", { class: "row heading" },
@@ -18,9 +19,9 @@ function card(bridge) {
     html("dl", {}, facts({
       "Remote broker": bridge.address,
       Backlog: `${count(bridge.queued)} (${bytes(bridge.queued_bytes)})`,
-      "Oldest message": oldest && `${shorten(oldest.topic)}, ${ago(oldest)}`,
+      "Oldest message": oldest && [linkTo("topic", oldest.topic), `, ${ago(oldest)}`],
       Pace: bridge.pace ? `${count(bridge.pace)} messages a second` : null,
-      Retrying: retrying.join("\n") || null,
+      Retrying: retrying.length ? retrying : null,
       "Last error": error && html("span", {}, withCode(`${error.text} (${ago(error)})`)),
       Totals: `${count(bridge.sent)} sent, ${count(bridge.received)} received`,
       Connections: count(bridge.connections),

@@ -2,13 +2,14 @@
 
 import { performing } from "./actions.js";
 import { call, find, get, pathOf } from "./api.js";
-import { GROUPS, groupLinks } from "./device-groups.js";
+import { GROUPS, groupLinks, loadCounts } from "./device-groups.js";
 import { LiveDialog } from "./dialog.js";
-import { badge, byId, empty, facts, html, link, nameOf, render } from "./dom.js";
+import { badge, byId, empty, facts, html, render, reveal } from "./dom.js";
 import { askAbout } from "./explain.js";
-import { bytes, count, counted, dateTime, duration, quoted, shorten } from "./format.js";
-import { inCluster } from "./nodes.js";
-import { PagedTable, onSearch, table } from "./table.js";
+import { bytes, count, counted, dateTime, duration, quoted } from "./format.js";
+import { goTo, linkTo, openers } from "./links.js";
+import { withNode } from "./nodes.js";
+import { PagedTable, missingNotes, onSearch, searchOf, table } from "./table.js";
 import { offerBan } from "./users.js";
 
 const STATE_LEVELS = { online: "ok", offline: "muted", refused: "problem" };
@@ -16,21 +17,21 @@ const order = byId("device-order");
 let group = "all";
 
 const keyOf = client => client.client_id; // without the node, so that a row follows its device to another one
-const clientLink = ({ client_id: id }) => (id ? link(id, () => openDialog(id)) : null);
+const clientLink = client => linkTo("client", client.client_id);
 // A refused device has the name that it sent, which may be mistyped.
 const userNameOf = client => (client.state === "refused" && client.refused_user_name) || client.user_name;
-const user = client => (userNameOf(client) ? shorten(userNameOf(client)) : null);
+const user = client => linkTo("user", userNameOf(client));
 const ago = (device, field) => (device[field] === null ? null : `${duration(Math.max(0, device.now - device[field]))} ago`);
 const moment = (device, field) => (device[field] === null ? null : `${dateTime(device[field])} (${ago(device, field)})`);
 
 function lastDenial(device) {
   const isWrite = device.denied_write_at >= device.denied_read_at;
-  return isWrite ? `may not publish to ${shorten(device.denied_write_topic)}` : `may not read ${shorten(device.denied_read_topic)}`;
+  return [isWrite ? "may not publish to " : "may not read ", linkTo("topic", isWrite ? device.denied_write_topic : device.denied_read_topic)];
 }
 
 function denialsOf(device, action) {
   const field = `denied_${action}`;
-  return `${count(device[`${field}s`])}, most recently ${shorten(device[`${field}_topic`])}\n${moment(device, `${field}_at`)}`;
+  return [`${count(device[`${field}s`])}, most recently `, linkTo("topic", device[`${field}_topic`]), `\n${moment(device, `${field}_at`)}`];
 }
 
 function sortButton(title, name) {
@@ -58,14 +59,16 @@ function describeState(device) {
 
 function showUserOnPhone(device) {
   const name = userNameOf(device);
-  return name && name !== device.client_id ? html("div", { class: "narrow muted" }, shorten(name)) : null;
+  return name && name !== device.client_id ? html("small", { class: "narrow lines muted" }, "user ", user(device)) : null;
 }
+
+const clientAndUser = client => [clientLink(client), showUserOnPhone(client)];
 
 const KINDS = {
   devices: {
     path: "devices",
     columns: [
-      ["Client ID", device => [clientLink(device), showUserOnPhone(device)], "wrap"],
+      ["Client ID", clientAndUser, "wrap"],
       ["User", user, "optional"],
       ["State", describeState, "wrap reason"],
       ["Last active", device => ago(device, "active_at"), "optional"],
@@ -78,7 +81,7 @@ const KINDS = {
     path: "clients",
     emptyText: "No client is connected.",
     columns: [
-      ["Client ID", clientLink, "wrap"],
+      ["Client ID", clientAndUser, "wrap"],
       ["User", user, "optional"],
       ["Address", client => client.address, "optional"],
       ["Protocol", client => `${client.protocol} · ${client.transport}`, "optional"],
@@ -93,7 +96,7 @@ const KINDS = {
     query: { state: "offline" },
     emptyText: "No session is offline.",
     columns: [
-      ["Client ID", clientLink, "wrap"],
+      ["Client ID", clientAndUser, "wrap"],
       ["User", user, "optional"],
       ["Subscriptions", session => count(session.subscriptions), "number optional"],
       ["Queued", session => count(session.queued), "number"],
@@ -109,17 +112,16 @@ const REFUSAL_COLUMNS = [
   ["Times", item => count(item.count), "number"],
   ["Last", item => `${duration(item.seconds_ago)} ago`, "number optional"],
 ];
-const columnsOf = kind => (inCluster ? [...kind.columns, ["Node", client => client.node, "optional"]] : kind.columns);
 
 const clients = new PagedTable(byId("client-list"), () => {
   const kind = KINDS[byId("client-kind").value];
-  const search = byId("client-search").value.trim();
+  const search = searchOf(byId("client-search"));
   byId("device-controls").hidden = kind !== KINDS.devices;
-  if (kind !== KINDS.devices) return { ...kind, key: keyOf, columns: columnsOf(kind), query: { ...kind.query, search } };
-  const columns = columnsOf(kind).map(([title, ...rest]) => [ORDERS[title] ? sortButton(title, ORDERS[title]) : title, ...rest]);
+  if (kind !== KINDS.devices) return { ...kind, key: keyOf, columns: withNode(kind.columns), query: { ...kind.query, ...search } };
+  const columns = withNode(kind.columns).map(([title, ...rest]) => [ORDERS[title] ? sortButton(title, ORDERS[title]) : title, ...rest]);
   const silence = byId("device-silence").value;
   const emptyText = group === "all" && silence === "0" ? "No device has connected yet." : "No device matches these filters.";
-  return { ...kind, key: keyOf, columns, emptyText, query: { search, state: group, order: order.value, silent_for: silence } };
+  return { ...kind, key: keyOf, columns, emptyText, query: { ...search, state: group, order: order.value, silent_for: silence } };
 });
 const subscriptions = new PagedTable(byId("subscription-list"), () => ({
   path: "subscriptions",
@@ -127,7 +129,7 @@ const subscriptions = new PagedTable(byId("subscription-list"), () => ({
   key: each => each.filter,
   emptyText: "No MQTT subscriptions.",
   columns: [
-    ["Topic filter", each => nameOf(each.filter), "wrap"],
+    ["Topic filter", each => linkTo("topic", each.filter), "wrap"],
     ["QoS", each => each.qos, "number"],
   ],
 }));
@@ -162,8 +164,13 @@ async function loadClient(clientId) {
 
 function drawClient({ device, client, session, error }) {
   const kind = client ? KINDS.connected : session && KINDS.offline;
-  const details = kind ? columnsOf(kind).slice(1).map(([title, content]) => [title, content(client ?? session)]) : [];
-  render(byId("client-facts"), facts({ ...(device && historyOf(device)), ...Object.fromEntries(details) }));
+  const details = kind ? kind.columns.slice(1).map(([title, content]) => [title, content(client ?? session)]) : [];
+  const { node } = client ?? session ?? device;
+  render(byId("client-facts"), facts({
+    ...(device && historyOf(device)),
+    ...Object.fromEntries(details),
+    ...(node && { Node: linkTo("node", node) }),
+  }));
   // Each button keeps its place and its meaning when the device comes or goes.
   byId("client-disconnect").disabled = !client;
   byId("client-delete").disabled = !session;
@@ -211,19 +218,32 @@ function followAddress() {
   clients.restart();
 }
 
-export async function refresh() {
-  const [{ items }, counts] = await Promise.all([get("refusals"), inCluster ? null : get("device-counts"), clients.refresh()]);
-  render(byId("device-groups"), groupLinks(counts, group));
-  const key = item => JSON.stringify([item.client_id, item.text]);
-  render(byId("refusal-list"), [items.length ? table(REFUSAL_COLUMNS, items, key) : empty("No client has been refused.")]);
+async function showDevices(search) {
+  byId("client-search").value = search;
+  byId("device-silence").value = "0";
+  await goTo("clients/all");
+  followAddress();
+  byId("client-search").focus();
 }
 
+export async function refresh() {
+  const [{ items, unreachable }, counts] = await Promise.all([get("refusals"), loadCounts(), clients.refresh()]);
+  render(byId("device-groups"), groupLinks(counts, group));
+  const key = item => JSON.stringify([item.client_id, item.text]);
+  render(byId("refusal-list"), [
+    items.length ? table(withNode(REFUSAL_COLUMNS), items, key) : empty("No client has been refused."),
+    ...missingNotes(unreachable, "its refusals are missing"),
+  ]);
+}
+
+openers.client = openDialog;
+openers.devices = showDevices;
 onSearch(byId("client-search"), () => clients.restart());
 for (const id of ["client-kind", "device-order", "device-silence"]) byId(id).onchange = () => clients.restart();
 window.addEventListener("hashchange", followAddress);
 followAddress();
-byId("show-refusals").onclick = () => byId("refusal-list").parentElement.scrollIntoView();
+byId("show-refusals").onclick = () => reveal(byId("refusal-list").parentElement);
 byId("client-explain").onclick = () => askAbout(dialog.subject);
-byId("client-ban").onclick = () => offerBan(dialog.subject);
+byId("client-ban").onclick = () => offerBan("client_id", dialog.subject);
 byId("client-disconnect").onclick = performing(disconnect);
 byId("client-delete").onclick = performing(deleteSession);

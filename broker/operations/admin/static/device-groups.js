@@ -1,5 +1,6 @@
 // Links to the devices in each state, with their numbers.
 
+import { get } from "./api.js";
 import { html } from "./dom.js";
 import { count } from "./format.js";
 
@@ -11,6 +12,13 @@ export const GROUPS = {
   refused: ["Refused", "problem"],
   denied: ["Denied", "problem"],
 };
+
+// Return null on a node that is cut off from its cluster.
+export const loadCounts = () =>
+  get("device-counts").catch(error => {
+    if (error.status !== 503) throw error;
+    return null;
+  });
 
 export function groupLinks(counts, current) {
   return Object.entries(GROUPS).map(([name, [title, level]]) =>

@@ -20,9 +20,17 @@ export const svg = (tag, attributes, ...children) =>
 export const badge = (text, level) => html("span", { class: `badge ${level}` }, text);
 export const empty = text => html("p", { class: "empty" }, text);
 export const nameOf = name => html("span", { class: "mono", title: name }, shorten(name));
-export const link = (name, onclick) => html("button", { class: "link mono", title: name, onclick }, shorten(name));
+export const link = (name, onclick, label = shorten(name)) =>
+  html("button", { type: "button", class: "link mono", title: name, onclick }, label);
 export const facts = values =>
   Object.entries(values).flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, value ?? "–")]);
+
+// Scroll to a card, and let the keyboard continue in it.
+export function reveal(card) {
+  card.tabIndex = -1;
+  card.focus({ preventScroll: true });
+  card.scrollIntoView();
+}
 
 // A quoted name comes from a client, so its backticks mark no command.
 const NAME_OR_COMMAND = /(\B'(?:\\.|[^'\\])*'|\B"(?:\\.|[^"\\])*"|`[^`]+`)/;

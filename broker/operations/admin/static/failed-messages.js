@@ -3,8 +3,9 @@
 import { performing } from "./actions.js";
 import { call, get, pathOf } from "./api.js";
 import { LiveDialog } from "./dialog.js";
-import { byId, html, nameOf, withCode } from "./dom.js";
+import { byId, html, render, withCode } from "./dom.js";
 import { bytes, count, counted, dateTime, duration, quoted } from "./format.js";
+import { linkTo } from "./links.js";
 import { PagedTable } from "./table.js";
 
 // A subject has the paths and the words of one kind of message.
@@ -15,15 +16,19 @@ export function openDeadLetters(queue, owner = queue) {
   return open(`Dead letters of ${owner}`, {
     path: pathOf("dead-letters", queue),
     retryPath: pathOf("dead-letters", queue),
+    queue,
     emptyText: "There are no dead letters.",
     describe: number => `${counted(number, "dead letter")} of ${quoted(owner)}`,
     // Only the queues of handlers and forwards begin with @.
     retryWarning: queue.startsWith("@") ? " Newer messages of those topics may have been handled since." : "",
     select: ({ position }) => ({ position }),
     reason: ({ error, reason }) => error.replace(/^Reject: /, "") || reason.replaceAll("_", " "),
-    details: ({ consumer, time }) => [dateTime(Date.parse(time) / 1000), consumer && nameOf(consumer)],
+    details: ({ consumer, time }) => [dateTime(Date.parse(time) / 1000), linkTo("client", consumer)],
   });
 }
+
+export const deadLetterLink = ({ name, dead_letters: number }) =>
+  (number ? html("button", { class: "link", title: "Dead letters", onclick: () => openDeadLetters(name) }, count(number)) : null);
 
 export function openSetAside(bridge) {
   return open(`Set aside by ${bridge}`, {
@@ -40,6 +45,7 @@ export function openSetAside(bridge) {
 
 function open(title, next) {
   subject = next;
+  render(byId("failed-owner"), next.queue ? [new Text("From the queue "), linkTo("queue", next.queue)] : []);
   wholePayloads.clear();
   messages.clear();
   return dialog.open(subject, title);
@@ -87,7 +93,7 @@ function describeMessage(message) {
   const button = (text, classes, action) =>
     html("button", { key: text, class: classes, onclick: performing(action) }, text);
   return html("div", { class: "failed" },
-    html("div", { class: "mono" }, message.topic),
+    html("div", { class: "mono" }, linkTo("topic", message.topic, message.topic)),
     html("p", { class: "problem" }, withCode(subject.reason(message))),
     html("small", { class: "muted" }, details.flatMap(detail => [" · ", detail]).slice(1)),
     size > 0 && html("pre", {}, truncated ? `${payload}…` : payload),

@@ -4,16 +4,20 @@ import { get } from "./api.js";
 import { badge, byId, empty, facts, html, render, withCode } from "./dom.js";
 import { openDeadLetters } from "./failed-messages.js";
 import { count, counted, duration, sentence } from "./format.js";
+import { linkTo, withLinks } from "./links.js";
+import { missingNotes } from "./table.js";
 
 const LEVELS = { idle: "muted", working: "ok", warning: "warning", failing: "problem" };
 const WHEN_FULL = { reject: "refuses publishers", drop_oldest: "drops the oldest messages" };
+
+const filterOf = pattern => pattern.replace(/\{\w+(:path)?\}/g, (_, isPath) => (isPath ? "#" : "+"));
 
 function cell({ column, value }) {
   return html("div", {}, html("span", { class: "muted" }, `${column} `), value ?? html("i", { class: "muted" }, "NULL"));
 }
 
 function nodeState({ name, state }) {
-  return html("div", {}, html("span", { class: "mono" }, `${name} `), badge(state, LEVELS[state]));
+  return html("div", {}, linkTo("node", name), " ", badge(state, LEVELS[state]));
 }
 
 // Only the facts that apply to this forward.
@@ -30,16 +34,17 @@ function results(forward) {
 
 function card(forward) {
   const { name, state, last_error: error, dead_letters: dead } = forward;
+  const nodeNames = (forward.nodes ?? []).map(node => ({ kind: "node", name: node.name, label: `node '${node.name}'` }));
   return html("div", { key: name, class: "card" },
     html("div", { class: "row heading" }, html("h2", { class: "mono" }, name), badge(state, LEVELS[state])),
-    ...forward.problems.map(text => html("p", { class: LEVELS[state] }, withCode(sentence(text)))),
+    ...forward.problems.map(text => html("p", { class: LEVELS[state] }, withLinks(sentence(text), nodeNames))),
     html("dl", {}, facts({
-      Topic: forward.topic,
+      Topic: linkTo("topic", filterOf(forward.topic), forward.topic),
       Destination: forward.destination,
       ...(forward.nodes && { Nodes: html("div", {}, ...forward.nodes.map(nodeState)) }),
       Saved: `${count(forward.saved)} since the start`,
       ...results(forward),
-      Backlog: count(forward.backlog),
+      Backlog: [count(forward.backlog), forward.queue && " in ", linkTo("queue", forward.queue)],
       "When full": WHEN_FULL[forward.overflow],
       "Last error": error && html("span", {}, withCode(`${error.text} (${duration(error.seconds_ago)} ago)`)),
     })),
@@ -52,7 +57,7 @@ export function show({ forwards }) {
 }
 
 export async function refresh() {
-  const { items, unreachable = [] } = await get("forwards");
-  const notes = unreachable.map(name => html("p", { class: "warning" }, `The node ${name} does not answer, and is left out.`));
+  const { items, unreachable } = await get("forwards");
+  const notes = missingNotes(unreachable, "it is left out");
   render(byId("forward-list"), [...notes, ...(items.length ? items.map(card) : [empty("No forward is configured.")])]);
 }

@@ -1,37 +1,51 @@
-// Problems, totals, rate charts and drops. The page computes rates from the broker's samples of its counters.
+// Problems, totals, rate charts and drops. The page computes rates from each node's samples of its counters, and adds them up.
 
 import { onSubmit } from "./actions.js";
-import { call, get } from "./api.js";
-import { groupLinks } from "./device-groups.js";
+import { call } from "./api.js";
+import { groupLinks, loadCounts } from "./device-groups.js";
 import { byId, empty, facts, html, render, svg, withCode } from "./dom.js";
 import { bytes, compact, count, duration, sentence } from "./format.js";
+import { impliedLinks, linkTo, withLinks } from "./links.js";
+import { askEachNode, getFrom, showMissing } from "./nodes.js";
 
 const WINDOWS_SECONDS = [30, 60, 120, 240, 600, 1200, 3600, 7200, 21600, 43200, 86400]; // the charts widen after a start
 const HISTORY_SECONDS = 2; // how often the broker takes a sample
 const PRESENT_SAMPLES = 3; // the present rate is the mean over these
 const CHART = { height: 190, left: 54, top: 8, bottom: 168 };
 
-let history = { uptime: -Infinity };
+const sum = (items, valueOf) => items.reduce((total, item) => total + valueOf(item), 0);
+
+let histories = []; // one for each node
+let loadedAt = -Infinity; // this node's uptime
 
 // Use the detailed samples if they cover the period.
-function samplesOf({ recent, day, uptime }) {
+function samplesOf({ recent, day }, uptime) {
   const seconds = Math.min(uptime, Number(byId("chart-range").value));
-  return (seconds <= 600 ? recent : day).filter(each => uptime - each.uptime <= seconds);
+  const samples = seconds <= 600 ? recent : day;
+  return samples.filter(each => (recent.at(-1) ?? each).uptime - each.uptime <= seconds);
 }
 
-function rates(counter) {
-  const samples = samplesOf(history);
+// A point has the rate from `age` back to `since` seconds ago.
+function ratesOf(samples, counter) {
+  const ageOf = sample => samples.at(-1).uptime - sample.uptime;
   return samples.slice(1).map((sample, index) => {
     const previous = samples[index];
     const rate = (sample[counter] - previous[counter]) / (sample.uptime - previous.uptime);
-    return { age: samples.at(-1).uptime - sample.uptime, rate: Math.max(0, rate) };
+    return { age: ageOf(sample), since: ageOf(previous), rate: Math.max(0, rate) };
   });
 }
 
+// The node that has run longest gives the points, and each other node adds its rate at those times.
+function rates(counter) {
+  const uptime = Math.max(0, ...histories.map(each => each.recent.at(-1)?.uptime ?? 0));
+  const series = histories.map(each => ratesOf(samplesOf(each, uptime), counter)).sort((a, b) => b.length - a.length);
+  const rateAt = (points, moment) => points.find(({ age, since }) => age <= moment && moment < since)?.rate ?? 0;
+  return (series[0] ?? []).map(({ age, since }) => ({ age, rate: sum(series, points => rateAt(points, (age + since) / 2)) }));
+}
+
 function presentRate(counter, format) {
-  const samples = history.recent.slice(-PRESENT_SAMPLES);
-  const [first, last] = [samples[0], samples.at(-1)];
-  return samples.length < 2 ? "–" : format(Math.max(0, last[counter] - first[counter]) / (last.uptime - first.uptime));
+  const recent = histories.map(each => each.recent.slice(-PRESENT_SAMPLES)).filter(samples => samples.length > 1);
+  return recent.length ? format(sum(recent, samples => ratesOf([samples[0], samples.at(-1)], counter)[0].rate)) : "–";
 }
 
 function gridStep(peak) {
@@ -88,35 +102,57 @@ export function countProblems({ problems }) {
   return problems.length === 1 ? "1 problem" : `${problems.length} problems`;
 }
 
-function problemRow({ text, page }) {
+function problemRow({ text, page, names }) {
   const link = page ? html("a", { href: `#${page}` }, "Details") : null;
-  return html("p", { key: page }, withCode(`${sentence(text)} `), link);
+  return html("p", { key: page }, withLinks(`${sentence(text)} `, names), impliedLinks(names), link);
+}
+
+function addUpDrops(statuses) {
+  const byReason = new Map();
+  for (const drop of statuses.flatMap(each => each.drops)) {
+    const known = byReason.get(drop.reason);
+    byReason.set(drop.reason, known ? { ...known, count: known.count + drop.count } : drop);
+  }
+  return [...byReason.values()].sort((a, b) => b.count - a.count);
+}
+
+async function refreshHistories({ uptime }) {
+  if (Math.abs(uptime - loadedAt) < HISTORY_SECONDS) return;
+  histories = (await askEachNode(node => getFrom(node, "history"))).answers.map(each => each.answer);
+  loadedAt = uptime;
 }
 
 export async function refresh(status) {
-  if (Math.abs(status.uptime - history.uptime) >= HISTORY_SECONDS) history = { ...await get("history"), uptime: status.uptime };
   byId("problems").hidden = !status.problems.length;
   render(byId("problems"), [html("h2", { class: "warning" }, countProblems(status)), ...status.problems.map(problemRow)]);
-  const devices = await get("device-counts");
+  const [{ answers, missing }, devices] = await Promise.all([
+    askEachNode(node => (node.is_self ? status : getFrom(node, "status"))),
+    loadCounts(),
+    refreshHistories(status),
+  ]);
+  showMissing(byId("overview-missing"), missing, "the figures below leave out its clients and messages");
   render(byId("device-summary"), groupLinks(devices));
-  const { values, drops } = status;
-  const total = name => count(values[name]);
+  const statuses = answers.map(each => each.answer);
+  const total = name => sum(statuses, each => each.values[name]);
+  const { values } = status;
   render(byId("tiles"), [
-    tile("MQTT clients", total("clients/connected"), `${count(devices.offline)} more offline`),
-    tile("Subscriptions", total("subscriptions/count"), `Retained topics: ${total("retained messages/count")}`),
-    tile("Messages received", compact(values["publish/messages/received"]),
-      `${presentRate("messages_received", compact)} a second now, ${total("publish/messages/dropped")} dropped`),
-    tile("Memory budget", bytes(values["store/messages/bytes"]), `used of ${bytes(status.memory_limit)}`),
+    tile("MQTT clients", count(total("clients/connected")), devices && `${count(devices.offline)} more offline`),
+    tile("Subscriptions", count(total("subscriptions/count")), `Retained topics: ${count(values["retained messages/count"])}`),
+    tile("Messages received", compact(total("publish/messages/received")),
+      `${presentRate("messages_received", compact)} a second now, ${count(total("publish/messages/dropped"))} dropped`),
+    tile("Memory budget", bytes(total("store/messages/bytes")), `used of ${bytes(sum(statuses, each => each.memory_limit))}`),
   ]);
   drawChart(byId("message-chart"), "Messages per second", "messages", compact);
   drawChart(byId("byte-chart"), "Bytes per second", "bytes", bytes);
+  const drops = addUpDrops(statuses);
   const rows = drops.map(drop => dropRow(drop, drops[0].count));
   render(byId("drops"), rows.length ? rows : [empty("No message has been dropped.")]);
+  render(byId("facts-title"), status.node ? [new Text("This node, "), linkTo("node", status.node)] : [new Text("Broker")]);
   render(byId("facts"), facts({
     Version: status.version,
     Uptime: duration(status.uptime),
     Listeners: status.listeners.join("\n"),
-    Connections: `${total("connections/total")} since the start, ${total("connections/refused")} refused`,
+    Connections: `${count(values["connections/total"])} since the start, ${count(values["connections/refused"])} refused`,
     Store: status.node ? "NATS JetStream" : values["store/state"] ?? "in memory",
   }));
 }

@@ -3,30 +3,28 @@
 import { onSubmit, performing } from "./actions.js";
 import { call, get, pathOf } from "./api.js";
 import { LiveDialog } from "./dialog.js";
-import { badge, byId, facts, html, link, render } from "./dom.js";
-import { openDeadLetters } from "./failed-messages.js";
+import { badge, byId, facts, html, render } from "./dom.js";
+import { deadLetterLink, openDeadLetters } from "./failed-messages.js";
 import { bytes, count, counted, quoted } from "./format.js";
+import { loadHandlerFacts, refreshHandlers } from "./handlers.js";
+import { linkTo, openers } from "./links.js";
+import { inCluster, onNode } from "./nodes.js";
 import { PagedTable, onSearch } from "./table.js";
 
 const key = item => item.name;
-const name = item => html("div", { class: "mono clip", title: item.name }, item.name);
 const lag = item => badge(count(item.lag), item.lag ? "warning" : "ok");
-const deadLetters = ({ name, dead_letters }) =>
-  dead_letters ? html("button", { class: "link", onclick: () => openDeadLetters(name) }, count(dead_letters)) : null;
-const perQueue = content => client => client.subscribed_to.map(cursor => html("div", {}, content(cursor)));
 
 // `kind` is "queue" or "stream".
 function logTable(kind, title, emptyText, moreColumns) {
   const search = byId(`${kind}-search`);
   const largest = byId(`${kind}-largest`);
-  const logLink = log => link(log.name, () => dialog.open({ kind, name: log.name }, log.name));
   const table = new PagedTable(byId(`${kind}-list`), () => ({
     path: `${kind}s`,
     query: { search: search.value.trim(), order: largest.checked ? "largest" : "oldest" },
     emptyText,
     key,
     columns: [
-      [title, logLink, "wrap"],
+      [title, log => linkTo(kind, log.name), "wrap"],
       ["Messages", log => count(log.messages), "number"],
       ["Size", log => bytes(log.bytes), kind === "queue" ? "number optional" : "number"],
       ["Newest index", log => count(log.indexes.newest), "number optional"],
@@ -42,63 +40,59 @@ const queues = logTable("queue", "Queue", "There are no queues. Publish to $queu
   ["Consumers", queue => count(queue.consumers), "number optional"],
   ["Lag", queue => (queue.consumers ? lag(queue) : null), "number"],
   ["Waiting", queue => (queue.waiting ? count(queue.waiting) : null), "number"],
-  ["Dead", deadLetters, "number"],
+  ["Dead", deadLetterLink, "number"],
 ]);
 const streams = logTable("stream", "Topic", "There are no streams. Subscribe to $stream/TOPIC to create one.", []);
+
+// "Subscribed" makes no claim about what the consumer does with its messages. A group may be on several nodes.
+function describeSession({ name, session }) {
+  if (!session) return badge("offline", "muted");
+  const hasOneNode = inCluster && !name.startsWith("$share/");
+  return [badge("subscribed", "ok"), hasOneNode && html("small", { class: "lines" }, onNode(session.node))];
+}
+
+const describeCursor = cursor =>
+  html("div", { class: "cursor" },
+    linkTo("queue", cursor.name),
+    html("span", { class: "muted optional" }, `acknowledged up to ${count(cursor.ack_floor)}`),
+    lag(cursor));
+
 const consumers = new PagedTable(byId("consumer-list"), () => ({
   path: "queue-clients",
   emptyText: "No consumer is registered.",
   key,
   columns: [
-    ["Consumer", name],
-    ["State", client => (client.session ? badge("active", "ok") : badge("offline", "muted"))],
-    ["Queue", perQueue(name)],
-    ["Acknowledged up to", perQueue(cursor => count(cursor.ack_floor)), "number optional"],
-    ["Lag", perQueue(lag), "number"],
+    ["Consumer", client => [linkTo("client", client.name), html("div", { class: "narrow" }, describeSession(client))], "wrap"],
+    ["State", describeSession, "optional"],
+    ["Queues and lag", client => client.subscribed_to.map(describeCursor), "wrap"],
   ],
 }));
-
-const handlerList = html("div", { id: "handler-list" });
-const handlerNote = html("p", { class: "note" }, "Calls are counted since this broker or node started.");
-const handlerCard = html("div", { class: "card" }, html("h2", {}, "Handlers"), handlerList, handlerNote);
-handlerCard.hidden = true;
-byId("queue-list").closest(".card").before(handlerCard);
-const meanTime = ({ calls, microseconds }) => (calls ? `${(microseconds / calls / 1000).toFixed(1)} ms` : null);
-const handlers = new PagedTable(handlerList, () => ({
-  path: "handlers",
-  query: { forwards: "false" },
-  emptyText: "There are no handlers.",
-  key,
-  columns: [
-    ["Queue", name],
-    ["State", handler => (handler.active ? badge("active", "ok") : badge("no worker", "warning")), "optional"],
-    ["Calls", handler => count(handler.calls), "number optional"],
-    ["Failures", handler => count(handler.failures), "number"],
-    ["Mean time", meanTime, "number optional"],
-    ["Lag", lag, "number"],
-    ["Dead", deadLetters, "number"],
-  ],
-}));
-
-async function refreshHandlers() {
-  await handlers.refresh();
-  handlerCard.hidden = !handlerList.querySelector(".mono");
-}
 
 const loadLog = ({ kind, name }) => get(pathOf(`${kind}s`, name));
 
-function drawLog({ messages, indexes, epoch, waiting, ...log }) {
+async function loadDetails(subject) {
+  const [log, handler] = await Promise.all([loadLog(subject), subject.kind === "queue" && loadHandlerFacts(subject.name)]);
+  return { ...log, handler };
+}
+
+function drawLog({ messages, indexes, epoch, waiting, handler, dead_letters_of: origin, ...log }) {
   render(byId("log-facts"), facts({
+    ...(dialog.subject.kind === "stream" && { Topic: linkTo("topic", log.name) }),
+    ...handler,
     Messages: count(messages),
     ...(waiting && { "Waiting jobs": count(waiting) }),
+    ...(log.dead_letters && { "Dead letters": deadLetterLink(log) }),
+    ...(log.consumers && { Consumers: `${count(log.consumers)}, with a lag of up to ${count(log.lag)}` }),
     Size: bytes(log.bytes),
     Indexes: messages ? `${count(indexes.oldest)} to ${count(indexes.newest)}` : null,
     Epoch: epoch,
   }));
+  byId("log-origin").hidden = !origin;
+  byId("log-origin").onclick = () => openDeadLetters(origin);
   byId("log-delete").textContent = `Delete ${dialog.subject.kind}`;
 }
 
-const dialog = new LiveDialog(byId("log-dialog"), loadLog, drawLog);
+const dialog = new LiveDialog(byId("log-dialog"), loadDetails, drawLog);
 
 async function trim({ keep }) {
   const { kind, name } = dialog.subject;
@@ -113,14 +107,17 @@ async function trim({ keep }) {
 
 async function deleteLog() {
   const { kind, name } = dialog.subject;
-  const { messages, waiting } = await loadLog(dialog.subject);
+  const { messages, waiting, dead_letters: dead } = await loadLog(dialog.subject);
   const jobs = kind === "queue" ? ` and ${counted(waiting, "waiting job")}` : "";
-  if (!confirm(`Delete the ${kind} ${quoted(name)} with all that it holds? It has ${counted(messages, "message")}${jobs} now.`)) return;
+  const kept = dead ? ` Its ${counted(dead, "dead letter")} will stay, in the queue whose name ends in ".dead".` : "";
+  const question = `Delete the ${kind} ${quoted(name)} with all that it holds?`;
+  if (!confirm(`${question} It has ${counted(messages, "message")}${jobs} now.${kept}`)) return;
   await call("DELETE", pathOf(`${kind}s`, name));
   dialog.close();
 }
 
 export const refresh = () => Promise.all([refreshHandlers(), queues.refresh(), consumers.refresh(), streams.refresh()]);
 
+for (const kind of ["queue", "stream"]) openers[kind] = name => dialog.open({ kind, name }, name);
 onSubmit(byId("log-trim"), trim);
 byId("log-delete").onclick = performing(deleteLog);

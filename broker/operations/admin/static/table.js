@@ -3,6 +3,7 @@
 import { get } from "./api.js";
 import { empty, html, render } from "./dom.js";
 import { sentence } from "./format.js";
+import { linkTo } from "./links.js";
 
 const PAGE_SIZE = 50;
 const TYPING_PAUSE_MS = 200;
@@ -14,6 +15,15 @@ export function onSearch(input, action) {
     timer = setTimeout(action, TYPING_PAUSE_MS);
   };
 }
+
+// Return the query that finds whatever a row shows.
+export function searchOf(input) {
+  const search = input.value.trim();
+  return search ? { search, details: "true" } : {};
+}
+
+export const missingNotes = (nodeNames = [], effect) =>
+  nodeNames.map(name => html("p", { class: "note warning" }, "Node ", linkTo("node", name), ` does not answer, so ${effect}.`));
 
 export class PagedTable {
   #element;
@@ -54,9 +64,7 @@ export class PagedTable {
       if (!page.items.length && this.#cursors.length > 1) return this.#goTo(this.#cursors.slice(0, -1));
       const note = query?.search ? "Nothing matches the search." : emptyText;
       content = [page.items.length ? table(columns, page.items, key) : empty(note), ...this.#pager(page.next)];
-      for (const name of page.unreachable ?? []) {
-        content.push(html("p", { class: "note warning" }, `Node ${name} does not answer, so its entries are missing.`));
-      }
+      content.push(...missingNotes(page.unreachable, "its entries are missing"));
     } catch (error) {
       if (error.status === 410) return this.restart();
       content = [empty(sentence(error.message))];

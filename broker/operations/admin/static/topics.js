@@ -1,9 +1,11 @@
 // The topic tree, the selected topic, the live tail and the publish form. The broker samples only while this page polls.
 
-import { onSubmit, performing } from "./actions.js";
+import { onSubmit, perform, performing } from "./actions.js";
 import { call, find, get, pathOf } from "./api.js";
-import { badge, byId, empty, html, render } from "./dom.js";
+import { badge, byId, empty, html, link, render } from "./dom.js";
 import { bytes, count, counted, indentJson, quoted, shorten, time } from "./format.js";
+import { goTo, linkTo, openers } from "./links.js";
+import { onNode, showMissing } from "./nodes.js";
 import { numbersIn, plot } from "./plot.js";
 import { Tree } from "./tree.js";
 
@@ -22,7 +24,7 @@ let updating = null; // the update that a refresh has started, until it ends
 
 export async function refresh(status) {
   if (paused) return;
-  if (status.uptime < lastUptime) tree = new Tree(tree.query);
+  if (status.uptime < lastUptime) tree = Object.assign(new Tree(tree.query), { pinned: tree.pinned });
   lastUptime = status.uptime;
   if (Date.now() - tree.polledAt > RESTART_AFTER_MS) tree.history.clear();
   await tree.poll();
@@ -46,7 +48,7 @@ async function update() {
 
 // Run an action that nothing waits for. The next refresh reports a lost connection.
 function act(action) {
-  return () => action().catch(error => { byId("tree-note").textContent = error.message; });
+  return (...args) => action(...args).catch(error => { byId("tree-note").textContent = error.message; });
 }
 
 function preview({ payload, encoding, truncated }) {
@@ -73,9 +75,10 @@ function nodeRow({ name, path, below, liveTopics }, mayOpen, depth) {
   const topics = Math.max(liveTopics.length, below + liveTopics.filter(topic => !tree.describe(topic).retained).length);
   const isOpen = topics ? expanded.get(path) ?? (mayOpen && topics <= OPEN_BRANCH.topics) : undefined;
   const { latest, retained } = tree.describe(path);
-  const onclick = act(() => {
+  const onclick = act(({ detail }) => {
     if (topics) expanded.set(path, !isOpen);
-    return select(path);
+    // A click with the mouse needs no help if the card is beside the tree. Opening a branch stays in the tree.
+    return select(path, !topics && (detail === 0 || byId("tree").offsetWidth > innerWidth / 2));
   });
   return html("div", { key: name },
     html("button", { class: "node", title: path, "aria-expanded": isOpen, "aria-current": path === selected?.path, onclick },
@@ -88,24 +91,42 @@ function nodeRow({ name, path, below, liveTopics }, mayOpen, depth) {
 
 // ---- the selected topic
 
-function select(path) {
+// `path` is null for no topic. With `takesFocus`, the card also scrolls into view.
+async function select(path, takesFocus = false) {
   selected = path === null ? null : { path, whole: {} };
+  tree.pinned = selected && { path };
+  for (const { index } of path?.matchAll("/") ?? []) expanded.set(path.slice(0, index), true);
   byId("selected").querySelector("output").replaceChildren();
-  return update();
+  draw();
+  if (takesFocus) {
+    byId("selected-close").focus({ preventScroll: true });
+    const { top, bottom } = byId("selected").getBoundingClientRect();
+    if (top < 0 || bottom > innerHeight) byId("selected").scrollIntoView();
+  }
+  await tree.loadPinned();
+  await update();
 }
+
+function closeSelected() {
+  byId("tree").querySelector('[aria-current="true"]')?.focus();
+  return select(null);
+}
+
+const describeSelected = () => tree.describe(selected.path, tree.pinned?.branch);
 
 // Return the topic's latest message and its retained one, if they differ, by the route that has the whole payload.
 function selectedMessages() {
-  const { latest, retained } = tree.describe(selected.path);
+  const { latest, retained } = describeSelected();
   return Object.entries({ topics: latest === retained ? null : latest, retained }).filter(([, message]) => message);
 }
 
 async function loadWholePayloads() {
   const target = selected;
   for (const [route, message] of target ? selectedMessages() : []) {
-    const version = JSON.stringify([message.sequence, message.size, message.payload]);
+    const version = JSON.stringify([message.key, message.size, message.checksum]);
     if (!message.truncated || target.whole[route]?.version === version) continue;
-    target.whole[route] = { version, message: { ...message, ...await find(route, target.path) } };
+    const nodeId = route === "topics" && !message.node.is_self ? message.node.id : "";
+    target.whole[route] = { version, message: { ...message, ...await find(route, target.path, nodeId) } };
     drawSelected();
   }
 }
@@ -126,14 +147,18 @@ function drawPlot() {
 function describeMessage([route, sample]) {
   // The previous whole payload stays until the next one has arrived, so that the text does not jump.
   const message = (sample.truncated && selected.whole[route]?.message) || sample;
-  const details = [
-    route === "retained" ? "Retained" : "Not retained",
-    message.time && `${time(message.time)} from ${shorten(message.client_id) || "the broker"}`,
-    `QoS ${message.qos}`,
-    bytes(message.size),
+  const origin = message.time && [
+    ` · ${time(message.time)} from `, linkTo("client", message.client_id) ?? "the broker", onNode(message.node.name),
   ];
   return html("div", { key: route },
-    html("pre", {}, indentJson(preview(message))), html("p", { class: "note" }, details.filter(Boolean).join(" · ")));
+    html("pre", {}, indentJson(preview(message))),
+    html("p", { class: "note" }, route === "retained" ? "Retained" : "Not retained", origin, ` · QoS ${message.qos} · ${bytes(message.size)}`));
+}
+
+function describeAbsence(below) {
+  if (!tree.pinned?.branch) return "Loading…";
+  const text = "No message is retained on this topic, and none has arrived while you watched.";
+  return below ? `${text} The branch below it has ${counted(below, "retained message")}.` : text;
 }
 
 function drawSelected() {
@@ -141,10 +166,10 @@ function drawSelected() {
   if (!selected) return;
   render(byId("selected-name"), [new Text(selected.path || "(empty)")]);
   const messages = selectedMessages().map(describeMessage);
-  const note = html("p", { class: "muted" }, "This topic has no message. The tail shows the topics below it.");
+  const { retained, below } = describeSelected();
+  const note = html("p", { class: "muted" }, describeAbsence(below));
   render(byId("selected-message"), messages.length ? messages : [note]);
   drawPlot();
-  const { retained, below } = tree.describe(selected.path);
   byId("delete-retained").hidden = !retained && !below;
   byId("delete-message").disabled = !retained;
   byId("delete-branch").disabled = !below;
@@ -187,9 +212,10 @@ async function deleteBranch() {
 function drawTail() {
   const messages = tree.tail.filter(({ topic }) => !selected || `${topic}/`.startsWith(`${selected.path}/`));
   const rows = messages.slice(-SHOWN_TAIL_MESSAGES).reverse().map(message =>
-    html("div", { key: message.sequence, class: "message mono" },
+    html("div", { key: message.key, class: "message mono" },
       html("span", { class: "muted" }, time(message.time)),
-      html("span", { class: "clip", title: message.topic }, shorten(message.topic)),
+      // These rows move too fast for the keyboard, which finds each topic in the tree.
+      html("span", { class: "clip" }, Object.assign(link(message.topic, act(() => select(message.topic, true))), { tabIndex: -1 })),
       html("span", { class: "clip in", title: preview(message) }, preview(message))));
   render(byId("tail"), rows.length ? rows : [empty("Waiting for messages.")]);
 }
@@ -202,6 +228,7 @@ function draw() {
     (tree.overflowed ? "Of the topics without a retained message, only the most recent are shown. " : "") +
     (tree.sampled ? "Heavy traffic was sampled, so some values may be out of date. " : "") +
     (tree.overflowed || tree.sampled ? "A narrower filter shows more." : "");
+  showMissing(byId("topics-missing"), tree.missing, "the live messages of its clients are missing");
   drawSelected();
   drawTail();
 }
@@ -211,21 +238,35 @@ function setPaused(value) {
   byId("pause").textContent = paused ? "Resume" : "Pause";
 }
 
+async function watch(query, path) {
+  const next = new Tree(query);
+  await next.poll();
+  tree = next;
+  setPaused(false);
+  await select(path, path !== null);
+}
+
+async function openTopic(name) {
+  const isFilter = /[+#]/.test(name);
+  const { filter } = byId("watch").elements;
+  filter.value = isFilter ? name : `${name}/#`;
+  selected = null;
+  byId("selected").hidden = true;
+  await goTo("topics");
+  filter.focus();
+  await perform(filter, () => watch(filter.value, isFilter ? null : name));
+}
+
+openers.topic = openTopic;
 byId("pause").onclick = () => setPaused(!paused);
-byId("selected-close").onclick = act(() => select(null));
+byId("selected-close").onclick = act(closeSelected);
 byId("plot-field").onchange = ({ target }) => {
   selected.field = target.value;
   drawPlot();
 };
 byId("delete-message").onclick = performing(deleteMessage);
 byId("delete-branch").onclick = performing(deleteBranch);
-onSubmit(byId("watch"), async ({ filter }) => {
-  const next = new Tree(filter);
-  await next.poll();
-  tree = next;
-  setPaused(false);
-  await select(null);
-});
+onSubmit(byId("watch"), ({ filter }) => watch(filter, null));
 onSubmit(byId("publish"), async ({ topic, payload, qos, retain }) => {
   const { matched } = await call("POST", "publish", { topic, payload, qos: Number(qos), retain: Boolean(retain) });
   return matched ? "Published." : "Published. No subscription matches.";

@@ -1,6 +1,7 @@
 // The model of the topic tree: retained branches, which are loaded when they open, merged with live messages.
 
 import { get } from "./api.js";
+import { askEachNode, getFrom } from "./nodes.js";
 
 const PAGE_LEVELS = 200;
 const MAX_LIVE_TOPICS = 3000;
@@ -10,38 +11,60 @@ const MIN_RELOAD_MS = 2000;
 const RELOAD_PAUSE_FACTOR = 20; // a reload searches whole branches, so large ones are reloaded less often
 const collator = new Intl.Collator("en", { numeric: true });
 
+const parentOf = path => path.slice(0, path.lastIndexOf("/") + 1);
+
 export class Tree {
   branches = new Map(); // by prefix: the loaded levels by name, the number that remain, and when they were requested
   history = new Map(); // by topic: the live messages, oldest first
   tail = [];
-  sequence = 0;
+  sequences = new Map(); // of the latest answer, by node and filter
+  missing = []; // the names of the nodes that did not answer
+  pinned = null; // the selected topic's path and a branch with only that, which no folding or filter affects
   overflowed = false;
   sampled = false;
   polledAt = 0;
   reloadAt = 0;
 
-  // `query` is a topic filter, or a word to search for.
+  // `query` is a filter if one of its levels is a wildcard, and otherwise a text to search for.
   constructor(query) {
+    const levels = query.split("/");
+    const isFilter = levels.includes("+") || levels.includes("#");
     this.query = query;
-    this.search = /[/+#]|^\$/.test(query) ? "" : query.trim().toLowerCase();
-    this.filter = this.search ? "#" : query;
+    this.search = isFilter ? "" : query.trim().toLowerCase();
+    this.filter = isFilter ? query : /^\$[^+#]*$/.test(levels[0]) ? `${levels[0]}/#` : "#";
+    // The broker samples heavy traffic, so a text that may be a whole topic is also watched by itself.
+    this.exactTopic = /[+#]/.test(query) ? null : query;
+  }
+
+  async #watch(node, filter) {
+    const source = JSON.stringify([node.is_self || node.id, filter]);
+    const live = await getFrom(node, "topics", { filter, after: this.sequences.get(source) ?? 0 });
+    this.sequences.set(source, live.sequence);
+    const isWanted = ({ topic, payload }) =>
+      (topic === this.exactTopic) === (filter === this.exactTopic) && `${topic}\0${payload}`.toLowerCase().includes(this.search);
+    const mark = message => ({ ...message, node, key: `${source} ${message.sequence}` });
+    return { ...live, topics: live.topics.filter(isWanted).map(mark), tail: live.tail.filter(isWanted).map(mark) };
   }
 
   async poll() {
-    const live = await get("topics", { filter: this.filter, after: this.sequence });
-    for (const key of ["topics", "tail"]) live[key] = live[key].filter(({ topic }) => topic.toLowerCase().includes(this.search));
-    const messages = new Map([...live.topics, ...live.tail].map(message => [message.sequence, message]));
-    for (const message of [...messages.values()].sort((a, b) => a.sequence - b.sequence)) {
+    const filters = this.exactTopic ? [this.filter, this.exactTopic] : [this.filter];
+    const { answers, missing } = await askEachNode(node => Promise.all(filters.map(filter => this.#watch(node, filter))));
+    const watches = answers.flatMap(each => each.answer);
+    const oldestFirst = (a, b) => (a.node === b.node ? a.sequence - b.sequence : a.time - b.time);
+    const tail = watches.flatMap(each => each.tail).sort(oldestFirst);
+    const messages = new Map([...watches.flatMap(each => each.topics), ...tail].map(message => [message.key, message]));
+    for (const message of [...messages.values()].sort(oldestFirst)) {
       const earlier = this.history.get(message.topic) ?? [];
       message.seenAt = performance.now();
       this.history.delete(message.topic);
       if (message.size || !message.retain) this.history.set(message.topic, [...earlier, message].slice(-MAX_HISTORY));
     }
-    this.overflowed ||= live.overflowed || this.history.size > MAX_LIVE_TOPICS;
-    [...this.history.keys()].slice(0, -MAX_LIVE_TOPICS).forEach(topic => this.history.delete(topic));
-    this.tail = [...this.tail, ...live.tail].slice(-MAX_TAIL_MESSAGES);
-    this.sampled ||= live.sampled;
-    this.sequence = live.sequence;
+    this.overflowed ||= watches.some(each => each.overflowed) || this.history.size > MAX_LIVE_TOPICS;
+    const oldest = [...this.history.keys()].slice(0, -MAX_LIVE_TOPICS);
+    oldest.filter(topic => topic !== this.pinned?.path).forEach(topic => this.history.delete(topic));
+    this.tail = [...this.tail, ...tail].slice(-MAX_TAIL_MESSAGES);
+    this.sampled ||= watches.some(each => each.sampled);
+    this.missing = missing;
     this.polledAt = Date.now();
   }
 
@@ -49,9 +72,10 @@ export class Tree {
   async load(prefix, extra = 0) {
     const wanted = Math.max(PAGE_LEVELS, (this.branches.get(prefix)?.levels.size ?? 0) + extra);
     const branch = { levels: new Map(), remaining: 1, requestedAt: performance.now() };
+    const query = { prefix, filter: this.filter, search: this.search, details: "true" };
     for (let offset = 0; offset < wanted && branch.remaining; offset += 1000) {
       const limit = Math.min(1000, wanted - offset);
-      const { items, remaining } = await get("retained-tree", { prefix, filter: this.filter, search: this.search, offset, limit });
+      const { items, remaining } = await get("retained-tree", { ...query, offset, limit });
       items.forEach(item => branch.levels.set(item.name, item));
       branch.remaining = remaining;
     }
@@ -72,6 +96,15 @@ export class Tree {
     }
   }
 
+  async loadPinned() {
+    const { pinned } = this;
+    if (!pinned) return;
+    const requestedAt = performance.now();
+    const { items } = await get("retained-tree", { prefix: parentOf(pinned.path), filter: `${pinned.path}/#` });
+    if (pinned.branch?.requestedAt > requestedAt) return;
+    pinned.branch = { levels: new Map(items.map(item => [item.name, item])), remaining: 0, requestedAt };
+  }
+
   loadMore(prefix) {
     return this.load(prefix, 1000);
   }
@@ -80,6 +113,7 @@ export class Tree {
   async reloadIfDue(visible) {
     if (Date.now() < this.reloadAt) return;
     const started = Date.now();
+    await this.loadPinned();
     for (const prefix of [...this.branches.keys()]) {
       if (visible.has(prefix)) await this.load(prefix);
       else this.branches.delete(prefix);
@@ -104,16 +138,14 @@ export class Tree {
   }
 
   // Return a topic's latest message, its retained message, which may be an older one, and the retained topics below it.
-  describe(path) {
-    const start = path.lastIndexOf("/") + 1;
-    const branch = this.branches.get(path.slice(0, start));
-    const level = branch?.levels.get(path.slice(start));
+  describe(path, branch = this.branches.get(parentOf(path))) {
+    const level = branch?.levels.get(path.slice(parentOf(path).length));
     const messages = this.history.get(path) ?? [];
     let retained = level?.message;
     const live = messages.findLast(message => message.retain);
     if (live) {
       const isNews = !branch || live.seenAt >= branch.requestedAt || (!level && branch.remaining);
-      if (isNews || (live.payload === retained?.payload && live.size === retained.size)) retained = live;
+      if (isNews || (live.size === retained?.size && live.checksum === retained.checksum)) retained = live;
     }
     const last = messages.at(-1);
     return { latest: last && !last.retain ? last : retained, retained, below: level?.below ?? 0 };

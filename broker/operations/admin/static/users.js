@@ -1,16 +1,18 @@
 // Users with their access rules, the rules that all clients share, and bans.
 
 import { onSubmit, performing } from "./actions.js";
-import { call, get, pathOf } from "./api.js";
+import { call, find, get, pathOf } from "./api.js";
 import { LiveDialog } from "./dialog.js";
-import { badge, byId, facts, html, link, nameOf, render } from "./dom.js";
+import { badge, byId, facts, html, nameOf, render, reveal } from "./dom.js";
 import { count, counted, duration, quoted, sentence, shorten } from "./format.js";
+import { goTo, linkTo, openers } from "./links.js";
 import { inCluster } from "./nodes.js";
 import { RulesField, toRules } from "./rules-field.js";
-import { PagedTable, onSearch } from "./table.js";
+import { PagedTable, onSearch, searchOf } from "./table.js";
 
 const BAN_KINDS = { address: "Address", user_name: "User", client_id: "Client ID" };
 const BAN_NOUNS = { address: "address or network", user_name: "user", client_id: "client ID" };
+const BAN_LINKS = { user_name: "user", client_id: "client" };
 const MAX_LISTED_RULES = 6;
 const addForm = byId("user-add");
 const passwordForm = byId("user-password");
@@ -21,17 +23,19 @@ const commonRules = ["everyone", "anonymous"].map(audience => {
   return { audience, form, field: new RulesField(form.elements.rules) };
 });
 let files = {};
-let offeredId; // the client ID that another page has put into the ban form
+let offered; // the name that a dialog has put into the ban form
 
 // Follow a confirmation with what else the broker did.
 function report(text, { notes = [], warnings = [] }) {
   return [text, ...notes.map(sentence), ...warnings.map(warning => `Warning: ${warning}.`)].join(" ");
 }
 
-const describeName = ({ user_name: name, is_banned: isBanned }) => [
-  files.dynamic_security_file ? nameOf(name) : link(name, () => openDialog(name)),
-  isBanned && badge("banned", "problem"),
-];
+const describeName = user => [linkTo("user", user.user_name), " ", user.is_banned && badge("banned", "problem")];
+
+function describeRule(rule) {
+  const [, access, filter] = rule.match(/^(read|write|readwrite|deny) (.+)$/s) ?? [];
+  return html("div", { class: "mono rule" }, access ? [html("span", {}, `${access} `), linkTo("topic", filter)] : nameOf(rule));
+}
 
 // 128 random bits need no slow hash.
 function generateLogin() {
@@ -42,14 +46,13 @@ function generateLogin() {
 function describeRules({ rules }) {
   if (!files.acl_file && !files.notes) return "every topic";
   if (!rules.length) return "none of its own";
-  const maximum = files.dynamic_security_file ? Infinity : MAX_LISTED_RULES; // such a user has no dialog to show the rest
-  const listed = rules.slice(0, maximum).map(rule => html("span", { class: "mono lines rule", title: rule }, shorten(rule)));
+  const listed = rules.slice(0, MAX_LISTED_RULES).map(describeRule);
   return [...listed, rules.length > listed.length && `and ${count(rules.length - listed.length)} more`];
 }
 
 const users = new PagedTable(byId("user-list"), () => ({
   path: "users",
-  query: { search: byId("user-search").value.trim() },
+  query: searchOf(byId("user-search")),
   emptyText: "There are no users.",
   key: user => user.user_name,
   columns: [
@@ -66,7 +69,7 @@ const bans = new PagedTable(byId("ban-list"), () => ({
   key: ban => `${ban.kind} ${ban.value}`,
   columns: [
     ["Kind", ban => BAN_KINDS[ban.kind], "optional"],
-    ["Banned", ban => nameOf(ban.value), "wrap"],
+    ["Banned", ban => (ban.kind === "address" ? nameOf(ban.value) : linkTo(BAN_LINKS[ban.kind], ban.value)), "wrap"],
     ["Reason", ban => (ban.reason ? html("span", { title: ban.reason }, shorten(ban.reason)) : null), "wrap optional"],
     ["Ends in", ban => (ban.expires_in === null ? "never" : duration(ban.expires_in))],
     ["", ban => html("button", { onclick: performing(() => lift(ban)) }, "Lift"), "number"],
@@ -75,16 +78,34 @@ const bans = new PagedTable(byId("ban-list"), () => ({
 
 const loadUser = name => get(pathOf("users", name));
 
-function drawUser({ user_name: name, rules, has_password: hasPassword, connections, is_banned: isBanned }) {
-  render(byId("user-facts"), facts({ Connections: count(connections), ...(isBanned && { State: badge("banned", "problem") }) }));
-  userRules.follow(rules);
-  byId("user-rules").hidden = !files.acl_file;
-  passwordForm.elements.user_name.value = name;
-  passwordForm.hidden = !files.password_file && !hasPassword;
-  passwordForm.querySelector("button").textContent = hasPassword ? "Change password" : "Set password";
+// A client's user need not be in any file. It may come from a token or a hook, or be mistyped.
+async function loadDetails(name) {
+  let user;
+  [files, user] = await Promise.all([get("common-rules"), find("users", name)]);
+  return user;
 }
 
-const dialog = new LiveDialog(byId("user-dialog"), loadUser, drawUser);
+function drawUser(user) {
+  const isEditable = Boolean(user) && !files.dynamic_security_file;
+  byId("user-rules").hidden = !isEditable || !files.acl_file;
+  passwordForm.hidden = !isEditable || (!files.password_file && !user.has_password);
+  byId("user-remove").hidden = !isEditable;
+  if (!user) {
+    byId("user-dialog").querySelector("output").replaceChildren(); // it was about the account
+    render(byId("user-facts"), facts({ Account: "This name is in no password file and has no rules of its own." }));
+    return;
+  }
+  render(byId("user-facts"), facts({
+    Connections: count(user.connections),
+    ...(user.is_banned && { State: badge("banned", "problem") }),
+    ...(!isEditable && { Roles: user.rules.join("\n") || "none" }),
+  }));
+  userRules.follow(user.rules);
+  passwordForm.elements.user_name.value = user.user_name;
+  passwordForm.querySelector("button").textContent = user.has_password ? "Change password" : "Set password";
+}
+
+const dialog = new LiveDialog(byId("user-dialog"), loadDetails, drawUser);
 
 function openDialog(name) {
   userRules.clear();
@@ -95,7 +116,7 @@ function openDialog(name) {
 async function removeUser() {
   const { user_name: name, rules, connections } = await loadUser(dialog.subject);
   const question = `Remove the user ${quoted(name)} with ${counted(rules.length, "rule")} and all its sessions?`;
-  if (!confirm(`${question} Its clients will be disconnected. It has ${counted(connections, "connection")} to this broker now.`)) return;
+  if (!confirm(`${question} Its clients will be disconnected. It has ${counted(connections, "connection")} now.`)) return;
   const result = await call("DELETE", pathOf("users", name));
   dialog.close();
   byId("user-result").value = report(`Removed ${quoted(name)}.`, result);
@@ -108,11 +129,11 @@ async function lift({ kind, value }) {
   return report(`Lifted the ban of ${quoted(value)}.`, { warnings: items.map(ban => `the ban of ${quoted(ban.value)} still applies`) });
 }
 
-export function offerBan(clientId) {
-  banForm.elements.kind.value = "client_id";
-  banForm.elements.value.value = offeredId = clientId;
-  location.hash = "users";
-  setTimeout(() => banForm.elements.reason.focus(), 50);
+export async function offerBan(kind, name) {
+  banForm.elements.kind.value = kind;
+  banForm.elements.value.value = offered = name;
+  await goTo("users");
+  banForm.elements.reason.focus();
 }
 
 export async function refresh() {
@@ -128,9 +149,12 @@ export async function refresh() {
   await Promise.all([users.refresh(), bans.refresh()]);
 }
 
+openers.user = openDialog;
+byId("user-devices").onclick = () => openers.devices(dialog.subject);
+byId("user-ban").onclick = () => offerBan("user_name", dialog.subject);
 onSearch(byId("user-search"), () => users.restart());
-byId("show-user-add").onclick = () => addForm.scrollIntoView();
-byId("show-bans").onclick = () => byId("ban-list").parentElement.scrollIntoView();
+byId("show-user-add").onclick = () => reveal(addForm);
+byId("show-bans").onclick = () => reveal(byId("ban-list").parentElement);
 byId("user-remove").onclick = performing(removeUser);
 onSubmit(addForm, async ({ user_name, password, rules }) => {
   const login = password ? { password } : generateLogin();
@@ -155,7 +179,7 @@ for (const { audience, form, field } of commonRules) {
     report("The rules are in force.", await field.save(edits => call("POST", "common-rules", { audience, ...edits }))));
 }
 onSubmit(banForm, async ({ kind, value, seconds, reason }) => {
-  const exact = value === offeredId ? value : value.trim(); // a client ID may begin or end with a space
+  const exact = value === offered ? value : value.trim(); // a client ID may begin or end with a space
   if (!confirm(`Ban the ${BAN_NOUNS[kind]} ${quoted(exact)}, and disconnect every client that matches?`)) return "";
   const ban = await call("POST", "bans", { kind, value: exact, seconds: Number(seconds), reason });
   banForm.reset();
