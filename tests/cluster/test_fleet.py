@@ -9,7 +9,7 @@ import zlib
 import pytest
 
 from broker.cluster.device_history import KIND
-from broker.operations.device_search import GROUPS, ORDERS
+from broker.operations.admin.device_search import GROUPS, ORDERS
 from tests.cluster.admin import Admin
 from tests.cluster.harness import KEPT
 from tests.cluster.support import lose
@@ -56,6 +56,11 @@ def test_device_that_moves_has_one_row(admin, other, options):
     assert rows(admin, "client_id", state="attention") == rows(admin, "client_id", state="offline") == []
     counts = admin.get("device-counts")
     assert [counts[group] for group in ("all", "online", "offline", "attention")] == [1, 1, 0, 0]
+    listed = [node.run(node.broker.list_devices()) for node in (admin.node, other)]
+    assert [[(each.state, each.connections) for each in devices] for devices in listed] == [
+        [],
+        [("online", 2)],
+    ]
 
 
 def test_refusal_on_one_node_and_connection_on_another_are_one_device(admin, other):

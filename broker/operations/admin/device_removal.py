@@ -7,15 +7,14 @@ from math import inf
 
 from broker.core.device_records import MAX_INTERVAL_SECONDS
 from broker.core.state import Core
+from broker.operations.admin.device_search import DEVICES_PER_STEP, Search, in_steps
 from broker.operations.admin.devices import SILENT_FOR
-from broker.operations.admin.fleet import Fleet, Search, join_surveys
+from broker.operations.admin.fleet import Fleet, join_surveys
 from broker.operations.admin.openapi import INTEGER, STRING, array, record
 from broker.operations.admin.routing import API, Field, Json, route
-from broker.operations.device_search import DEVICES_PER_STEP, in_steps
 from broker.operations.node_queries import NodeQueries
 from broker.operations.service import Operations
 from broker.runtime.diagnostics import describe_duration, quote
-from broker.runtime.unix_time import unix_time
 from broker.transport.http11 import HttpError
 
 FORGET = ("POST", "forget_devices")
@@ -72,17 +71,23 @@ class DeviceRemovalRoutes:
         if unreachable:
             raise HttpError(503, f"nothing was deleted, because node {quote(unreachable[0])} does not answer")
         devices = await join_surveys(surveys)
-        found = [each async for each in in_steps(devices) if each.is_match and each.state != "online"]
+        found = [
+            each
+            async for step in in_steps(devices)
+            for each in step
+            if each.is_match and each.state != "online"
+        ]
         if not silent_for:
             return [each.client_id for each in found]
         # Only the node that has a session is sure to have seen its last connection.
         unsure = {
             each.client_id
             for survey in surveys
-            async for each in in_steps(survey)
+            async for step in in_steps(survey)
+            for each in step
             if each.has_session and each.active_at == -inf
         }
-        latest = unix_time(self._core.store_time) - silent_for
+        latest = self._core.store_time.now() - silent_for
         return [
             each.client_id
             for each in found

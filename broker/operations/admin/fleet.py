@@ -5,19 +5,22 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from dataclasses import fields
-from functools import partial
 from itertools import islice
-from typing import NamedTuple
 
 from broker.core.state import Core
-from broker.operations.admin.paging import contains
+from broker.operations.admin.device_search import (
+    EVERY_DEVICE,
+    Search,
+    Sighting,
+    combine,
+    in_steps,
+    sight_devices,
+)
 from broker.operations.admin.routing import Json
 from broker.operations.device_info import DeviceInfo, describe_device, device_ids
-from broker.operations.device_search import Sighting, combine, in_steps, is_named, sight_devices
 from broker.operations.node_queries import NodeQueries, gather_answers
 from broker.runtime.bounded import BoundedCache
 from broker.runtime.unix_time import unix_time
-from broker.transport.base import host_of
 from broker.transport.http11 import HttpError
 
 DEVICES_PER_ANSWER = 2000  # encoding an answer blocks the event loop
@@ -33,16 +36,6 @@ EVENT_FIELDS = {
     "denied_write_at": ("denied_write_topic",),
     "denied_read_at": ("denied_read_topic",),
 }
-
-
-class Search(NamedTuple):
-    text: str = ""
-    is_whole: bool = False  # the text is a whole name, in which `*` stands for any text
-    has_details: bool = False  # it covers all that a row of the dashboard shows
-    has_refused_names: bool = False  # the caller may see those, so a match reveals nothing
-
-
-EVERY_DEVICE = Search()
 
 
 class Fleet:
@@ -86,48 +79,39 @@ class Fleet:
         ]
         return found, answers.unreachable
 
+    async def list_own(self) -> list[DeviceInfo]:
+        """Return the devices that no other node has seen later, so that each is on one node's list."""
+        own_name = self._queries.nodes()[0]["name"]
+        devices = []
+        async for client_ids in in_steps(list(device_ids(self._core))):
+            found, _ = await self.describe(client_ids)
+            own = (device for _, device in found if device["node"] == own_name)
+            devices += [DeviceInfo(**{name: device[name] for name in FIELD_NAMES}) for device in own]
+        return devices
+
     # ---- this node
 
     async def _survey_here(self, search: Search, key: str | None) -> tuple[list[Sighting], str]:
         """Return the next devices, and the key that continues the survey, or "" at its end."""
         core = self._core
         if key is None:
-            search = Search(*search)
-            is_match = partial(self._is_match, search) if search.text else None
-            remaining = sight_devices(core, list(device_ids(core)), is_match)
+            remaining = sight_devices(core, list(device_ids(core)), Search(*search))
         elif (unfinished := self._surveys.pop(key, None)) is not None:
             remaining = unfinished
         else:
             raise HttpError(429, "too many lists of devices are under way; try again")
-        devices = [each async for each in in_steps(islice(remaining, DEVICES_PER_ANSWER))]
+        devices = [each async for step in in_steps(islice(remaining, DEVICES_PER_ANSWER)) for each in step]
         if len(devices) < DEVICES_PER_ANSWER:
             return devices, ""
         key = os.urandom(8).hex()
         self._surveys.store(key, remaining)
         return devices, key
 
-    def _is_match(self, search: Search, client_id: str) -> bool:
-        device = describe_device(self._core, client_id)
-        if device is None:
-            return False
-        texts = [client_id, device.user_name, device.address]
-        if search.is_whole:
-            return is_named([*texts, host_of(device.address or "")], search.text)
-        if search.has_refused_names and device.state == "refused":
-            texts.append(device.refused_user_name)
-        if search.has_details:
-            texts.append({"offline": device.left_reason, "refused": device.refused_reason}.get(device.state))
-            texts.append(None if self._core.cluster is None else self._core.cluster.name)
-            if device.is_denied:
-                texts += (device.denied_write_topic, device.denied_read_topic)
-            # Only a whole word, or a search for line-3 would begin with every device that is online.
-            if search.text.casefold() in (device.state, device.is_denied and "denied"):
-                return True
-        return contains(search.text, *texts)
-
     async def _describe_here(self, client_ids: list[str]) -> list[tuple[Sighting, Json | None]]:
-        sightings = sight_devices(self._core, client_ids, None)
-        return [(each, describe_locally(self._core, each.client_id)) async for each in in_steps(sightings)]
+        found = []
+        async for step in in_steps(sight_devices(self._core, client_ids, EVERY_DEVICE)):
+            found += [(each, describe_locally(self._core, each.client_id)) for each in step]
+        return found
 
 
 def describe_locally(core: Core, client_id: str) -> Json | None:
@@ -145,8 +129,9 @@ async def join_surveys(surveys: list[list[Sighting]]) -> list[Sighting]:
         return surveys[0]
     devices: dict[str, Sighting] = {}
     for survey in surveys:
-        async for device in in_steps(survey):
-            _add(devices, device)
+        async for step in in_steps(survey):
+            for device in step:
+                _add(devices, device)
     return list(devices.values())
 
 

@@ -7,15 +7,20 @@ A `Sighting` has what those jobs need of a device. In a cluster, each node that 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from fnmatch import fnmatchcase
+from itertools import islice
 from math import inf
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from broker.core.denials import Denial
+from broker.core.devices import Departure, Visit
 from broker.core.state import Core
+from broker.operations.admin.paging import contains
 from broker.operations.device_info import State, is_denied, state_of
 from broker.runtime.timing import sleep
-from broker.runtime.unix_time import unix_time
+from broker.stats import Refusal
 from broker.transport.base import host_of
 
 T = TypeVar("T")
@@ -26,7 +31,7 @@ DEVICES_PER_STEP = 250
 
 
 class Sighting(NamedTuple):
-    """Times are Unix seconds. Nodes exchange the fields in this order."""
+    """Times are in store time. Nodes exchange the fields in this order."""
 
     client_id: str
     state: State
@@ -41,24 +46,38 @@ class Sighting(NamedTuple):
     is_match: bool  # for the search
 
 
-def sight_devices(
-    core: Core, client_ids: Iterable[str], is_match: Callable[[str], bool] | None
-) -> Iterator[Sighting]:
-    """Yield what this broker or node knows. *is_match* takes a ClientID, and None stands for all."""
-    offset = unix_time(core.store_time) - core.clock()
+class Search(NamedTuple):
+    text: str = ""
+    is_whole: bool = False  # the text is a whole name, in which `*` stands for any text
+    has_details: bool = False  # it covers all that a row of the dashboard shows
+    has_refused_names: bool = False  # the caller may see those, so a match reveals nothing
+
+
+EVERY_DEVICE = Search()
+
+
+def sight_devices(core: Core, client_ids: Iterable[str], search: Search) -> Iterator[Sighting]:
+    """Yield what this broker or node knows."""
+    offset = core.store_time.now() - core.clock()
     devices = core.access.devices
+    has_denials = bool(devices.denied_writes.by_client or devices.denied_reads.by_client)
     for client_id in client_ids:
         client = core.access.find(client_id)
         departure = devices.history.last_departure(client_id)
         refusal = core.stats.refusals.last_of(client_id)
-        has_session = core.sessions.get(client_id) is not None
-        state = state_of(departure, refusal, is_connected=client is not None, has_session=has_session)
+        session = core.sessions.get(client_id)
+        state = state_of(departure, refusal, is_connected=client is not None, has_session=session is not None)
         if state is None:
             continue
         visit = client.describe_visit() if client is not None else departure and departure.visit
         arrived_at = departure.first_connected_at if departure else visit.connected_at if visit else inf
-        write = devices.denied_writes.of(client_id)
-        read = devices.denied_reads.of(client_id)
+        denials = _find_denials(core, client_id) if has_denials else []
+        is_denied_now = bool(denials) and is_denied(core, client_id)
+        is_match = True
+        if search.text:
+            names = [client_id, visit.user_name if visit else session and session.user_name]
+            topics = [each.topic for each in denials] if is_denied_now else []
+            is_match = _is_match(core, search, state, names, topics, visit, departure, refusal)
         yield Sighting(
             client_id,
             state,
@@ -66,12 +85,48 @@ def sight_devices(
             offset + visit.active_at if visit else -inf,
             offset + arrived_at,
             f"{host_of(visit.address)} {visit.user_name}" if visit and visit.user_name else "",
-            has_session,
+            session is not None,
             client is None and departure is not None and departure.is_brief,
-            bool(write or read) and is_denied(core, client_id),
-            (write.total if write else 0) + (read.total if read else 0),
-            is_match is None or is_match(client_id),
+            is_denied_now,
+            sum(each.total for each in denials) if denials else 0,
+            is_match,
         )
+
+
+def _find_denials(core: Core, client_id: str) -> list[Denial]:
+    devices = core.access.devices
+    return [*filter(None, (devices.denied_writes.of(client_id), devices.denied_reads.of(client_id)))]
+
+
+def _is_match(
+    core: Core,
+    search: Search,
+    state: State,
+    names: list[Any],
+    denied_topics: list[str],
+    visit: Visit | None,
+    departure: Departure | None,
+    refusal: Refusal | None,
+) -> bool:
+    """*names* are the ClientID and the user."""
+    if state != "refused":
+        refusal = None
+    address = refusal.address if refusal else visit.address if visit else ""
+    texts = [*names, address]
+    if search.is_whole:
+        pattern = re.sub(r"[?\[]", r"[\g<0>]", search.text)  # only * is a wildcard
+        return any(fnmatchcase(text, pattern) for text in (*texts, host_of(address)) if text)
+    if refusal and search.has_refused_names:
+        texts.append(refusal.user_name)
+    if search.has_details:
+        # Only a whole word, or a search for line-3 would begin with every device that is online.
+        if search.text.casefold() in (state, "denied" if denied_topics else None):
+            return True
+        texts.append(
+            refusal.text if refusal else departure.reason if departure and state == "offline" else None
+        )
+        texts += (*denied_topics, None if core.cluster is None else core.cluster.name)
+    return contains(search.text, *texts)
 
 
 def combine(one: Sighting, other: Sighting) -> Sighting:
@@ -100,11 +155,12 @@ Newcomers = dict[tuple[str, int], tuple[float, str]]
 async def find_newcomers(devices: Iterable[Sighting]) -> Newcomers:
     """Find the programs that may have returned under a new ClientID, as Home Assistant does at each start."""
     found: Newcomers = {}
-    async for device in in_steps(devices):
-        if device.origin and not device.is_brief:
-            arrival = (device.arrived_at, device.client_id)
-            key = (device.origin, len(device.client_id))
-            found[key] = max(arrival, found.get(key, arrival))
+    async for step in in_steps(devices):
+        for device in step:
+            if device.origin and not device.is_brief:
+                arrival = (device.arrived_at, device.client_id)
+                key = (device.origin, len(device.client_id))
+                found[key] = max(arrival, found.get(key, arrival))
     return found
 
 
@@ -124,12 +180,6 @@ def groups_of(device: Sighting, newcomers: Newcomers) -> tuple[str, ...]:
     return ("all", state) if is_well else ("all", state, "attention")
 
 
-def is_named(texts: Iterable[str | None], name: str) -> bool:
-    """Return True if *name* is the whole of one of the texts. Only `*` is a wildcard."""
-    pattern = re.sub(r"[?\[]", r"[\g<0>]", name)
-    return any(fnmatchcase(text, pattern) for text in texts if text)
-
-
 # Each order puts the suspects first, and then goes by ClientID. A minus sign before its name reverses it.
 RANKS: dict[str, Callable[[Sighting], float]] = {
     "id": lambda device: 0,
@@ -140,24 +190,25 @@ RANKS: dict[str, Callable[[Sighting], float]] = {
 ORDERS = (*RANKS, *(f"-{name}" for name in RANKS))
 
 
-async def in_steps(items: Iterable[T]) -> AsyncIterator[T]:
-    for number, item in enumerate(items, 1):
-        if number % DEVICES_PER_STEP == 0:
+async def in_steps(items: Iterable[T]) -> AsyncIterator[list[T]]:
+    """Yield a few items at a time, and let other work run in between."""
+    remaining = iter(items)
+    while step := list(islice(remaining, DEVICES_PER_STEP)):
+        yield step
+        if len(step) == DEVICES_PER_STEP:
             await sleep(0)
-        yield item
 
 
 async def count_devices(devices: list[Sighting]) -> dict[str, int]:
-    counts = dict.fromkeys(GROUPS, 0)
+    counts = Counter(dict.fromkeys(GROUPS, 0))
     newcomers = await find_newcomers(devices)
-    async for device in in_steps(devices):
-        for group in groups_of(device, newcomers):
-            counts[group] += 1
-    return counts
+    async for step in in_steps(devices):
+        counts.update(group for device in step for group in groups_of(device, newcomers))
+    return dict(counts)
 
 
 async def sort_devices(devices: list[Sighting], order: str) -> list[str]:
     """Return the ClientIDs."""
     rank = RANKS[order.removeprefix("-")]
-    ranked = [(rank(device), device.client_id) async for device in in_steps(devices)]
+    ranked = [(rank(device), device.client_id) async for step in in_steps(devices) for device in step]
     return [client_id for _, client_id in sorted(ranked, reverse=order.startswith("-"))]
