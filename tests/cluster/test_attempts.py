@@ -1,6 +1,5 @@
 """A connection attempt or a will that a node handles late never overrides a newer connection."""
 
-import json
 import time
 from contextlib import AsyncExitStack
 
@@ -159,7 +158,7 @@ async def test_node_whose_clock_is_ahead_locks_no_client_out(cluster):
 )
 def test_will_of_a_dead_node_leaves_a_later_value(cluster, publisher, is_later, delivered, retained):
     """The device has no ClientID, so it comes back as another client."""
-    node = cluster.node({"http.listen": "127.0.0.1:0"})
+    node = cluster.node()
     doomed = cluster.daemon(lease=4, checkpoint_interval=0.1)
     device = doomed.connect("", version=4, will=WILL)
     will = WILL if publisher == "same will" else wire.will("status", b"gone", 1, True)
@@ -174,10 +173,7 @@ def test_will_of_a_dead_node_leaves_a_later_value(cluster, publisher, is_later, 
     watcher = node.connect("watcher")
     watcher.subscribe("status", retain_handling=2)
     wait_until(
-        lambda: (
-            gauge(node, "adopted_sessions") == 1
-            and len(json.loads(node.get("/api/v1/nodes")[1])["items"]) == 1
-        )
+        lambda: gauge(node, "adopted_sessions") == 1 and len(node.broker._core.cluster.describe_nodes()) == 1
     )
     watcher.publish("status", b"end", 1)
     for payload in [*delivered, b"end"]:

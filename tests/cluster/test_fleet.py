@@ -63,6 +63,13 @@ def test_device_that_moves_has_one_row(admin, other, options):
     ]
 
 
+def test_device_with_a_long_client_id_has_one_row(admin, other):
+    client_id = "x" * 400
+    lose_connection(admin, admin.node, client_id)
+    other.connect(client_id)
+    assert rows(admin, "client_id", "state", "connections") == [(client_id, "online", 2)]
+
+
 def test_refusal_on_one_node_and_connection_on_another_are_one_device(admin, other):
     other.run(other.broker.ban(user_name="barred"))
     device = other.connect("plug", user_name="ann")

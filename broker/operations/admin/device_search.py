@@ -208,7 +208,9 @@ async def count_devices(devices: list[Sighting]) -> dict[str, int]:
 
 
 async def sort_devices(devices: list[Sighting], order: str) -> list[str]:
-    """Return the ClientIDs."""
+    """Return the ClientIDs. *order* is one of ORDERS, or `none`."""
+    if order == "none":
+        return [device.client_id for device in devices]
     rank = RANKS[order.removeprefix("-")]
     ranked = [(rank(device), device.client_id) async for step in in_steps(devices) for device in step]
     return [client_id for _, client_id in sorted(ranked, reverse=order.startswith("-"))]

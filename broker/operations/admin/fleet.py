@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import fields
 from itertools import islice
 
+from broker.core.denials import MAX_TEXT_CHARACTERS
 from broker.core.state import Core
 from broker.operations.admin.device_search import (
     EVERY_DEVICE,
@@ -119,9 +120,8 @@ def describe_locally(core: Core, client_id: str) -> Json | None:
     device = describe_device(core, client_id)
     if device is None:
         return None
-    return {name: getattr(device, name) for name in FIELD_NAMES} | {
-        "now": round(unix_time(core.store_time), 3)
-    }
+    description = {name: getattr(device, name) for name in FIELD_NAMES}
+    return description | {"now": round(unix_time(core.store_time), 3)}
 
 
 async def join_surveys(surveys: list[list[Sighting]]) -> list[Sighting]:
@@ -132,6 +132,10 @@ async def join_surveys(surveys: list[list[Sighting]]) -> list[Sighting]:
         async for step in in_steps(survey):
             for device in step:
                 _add(devices, device)
+    # A history keeps only the start of a long ClientID, which must not look like another device.
+    for client_id in [each for each in devices if len(each) > MAX_TEXT_CHARACTERS]:
+        if start := devices.pop(client_id[:MAX_TEXT_CHARACTERS], None):
+            _add(devices, start._replace(client_id=client_id))
     return list(devices.values())
 
 
