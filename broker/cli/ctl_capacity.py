@@ -14,6 +14,7 @@ Table = Callable[[Sequence[Mapping[str, Any]], Sequence[str]], list[str]]
 SUMMARY = "show memory and disk use, what takes the room, slowed publishers and refused clients"
 # The title and the columns of each list.
 SECTIONS = {
+    "limits": ("Other limits", "setting used maximum"),
     "contents": ("What takes the room", "kind count bytes place"),
     "logs": ("Largest queues and streams", "kind name messages bytes"),
     "backlogs": ("Largest backlogs", "client_id connected queued bytes limit_bytes"),

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import shlex
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -99,4 +101,15 @@ def _dead(table: Table, broker: AdminClient, args: argparse.Namespace) -> Output
     if {each["consumer"] for each in letters} == {f"$share/{HANDLER_GROUP}"}:
         columns.remove("consumer")
     rows = [each | {"error": (each.get("error") or "").removeprefix("Reject: ")} for each in letters]
-    return letters, table(rows, columns)
+    return letters, table(rows, columns) + ([] if letters else _point_to_origin(broker, args.queue))
+
+
+def _point_to_origin(broker: AdminClient, queue: str) -> list[str]:
+    """A queue of dead letters has none of its own, but is all that is left of a deleted queue."""
+    with suppress(BrokerError):  # it is the name of a handler
+        description = broker.call("GET", f"/queues/{quote(queue, safe='', errors='surrogateescape')}")
+        if origin := description.get("dead_letters_of"):
+            return [
+                f"this queue holds dead letters; to list them, run `pybroker ctl dead {shlex.quote(origin)}`"
+            ]
+    return []

@@ -3,6 +3,9 @@
 Each node saves its whole history as a few records, at a stop and at intervals that grow with its size. Once
 the sessions of a former node have been adopted, one node adds those records to its own history. It saves that
 before it deletes them, so an interruption can count a connection twice, but cannot lose a device.
+
+The records are named after the process, so a node that joins again after an outage still owns them. If it was
+away for so long that another has taken them, it forgets its own copy.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import asyncio
 import logging
 from collections.abc import Iterator
 from contextlib import suppress
+from math import inf
 
 from broker.cluster.errors import ClusterError, Fenced
 from broker.cluster.node import Node
@@ -21,7 +25,7 @@ from broker.runtime.timing import sleep
 
 log = logging.getLogger("broker.cluster")
 
-KIND = "devices"  # a record's name is the node's ID, a space and a number
+KIND = "devices"  # a record's name is `Node.process_id`, a space and a number
 LOST_REASON = "its node was lost"
 SAVE_SECONDS = 5.0  # the shortest interval
 ROWS_PER_SECOND = 200  # on average
@@ -36,19 +40,37 @@ class DeviceHistoryRecords(Service):
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._saved: list[bytes] = []  # the parts under the node's present ID
+        self._saved: list[bytes] = []  # the parts in NATS
+        self._saved_at = -inf
+        self._saving = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._node_ended = asyncio.Event()
         node.members.on_dead.append(lambda node_id: self._node_ended.set())
         node.on_rejoin.append(self.start)
+        node.on_save_devices.append(self._save)
 
     async def start(self) -> None:
         # The adoption of its session counts the connection that a crash has ended.
         self._rows = DeviceRows(self._node.core, LOST_REASON, crash_count=0)
-        self._saved = []
+        await self._forget_inherited()
+        self._saved = [b""] * len(self._saved)  # NATS may have lost them
+        self._saving = asyncio.Lock()  # the event loop may be a new one
         self._node_ended = asyncio.Event()
         self._node_ended.set()
         self._task = self._node.spawn(self._run())
+
+    async def _forget_inherited(self) -> None:
+        node = self._node
+        if not self._saved:
+            return
+        first = await node.records.get(KIND, f"{node.process_id} 1")
+        if first.sequence and not first.value:  # it was deleted, and not lost
+            devices = node.core.access.devices
+            for client_id in list(devices.history.client_ids()):
+                if (
+                    departure := devices.history.last_departure(client_id)
+                ) and departure.left_at <= self._saved_at:
+                    devices.forget(client_id)
 
     async def stop(self) -> None:
         task = self._task
@@ -90,7 +112,7 @@ class DeviceHistoryRecords(Service):
             return []
         records = [record async for record in node.records.scan(KIND, skips_newer=True)]
         await node.shared.catch_up()  # an unknown owner may have just joined
-        former = [each for each in records if not node.members.is_known(each.name.partition(" ")[0])]
+        former = [each for each in records if not node.members.has_process(each.name.partition(" ")[0])]
         for record in former:
             try:
                 self._rows.restore(record.value)
@@ -103,9 +125,14 @@ class DeviceHistoryRecords(Service):
 
     async def _save(self) -> int:
         """Write the parts that have changed, and return the number of rows."""
+        async with self._saving:
+            return await self._write_parts()
+
+    async def _write_parts(self) -> int:
         node = self._node
         if node.quota.is_full:  # messages need the room more
             return 0
+        started_at = node.core.clock()
         rows = []
         for row in self._rows.encode():
             rows.append(row)
@@ -115,12 +142,13 @@ class DeviceHistoryRecords(Service):
         for count, part in enumerate(_split(rows, min(MAX_PART_BYTES, node.maximum_packet_size)), 1):
             packed = pack_rows(part)
             if self._saved[count - 1 : count] != [packed]:
-                await node.records.put(KIND, f"{node.id} {count}", packed)
+                await node.records.put(KIND, f"{node.process_id} {count}", packed)
                 self._saved[count - 1 : count] = [packed]
             await sleep(0)
         while len(self._saved) > count:
-            await node.records.delete(KIND, f"{node.id} {len(self._saved)}")
+            await node.records.delete(KIND, f"{node.process_id} {len(self._saved)}")
             self._saved.pop()
+        self._saved_at = started_at
         return len(rows)
 
 

@@ -71,11 +71,18 @@ class ClusterNode(Service, ABC):
 
     @abstractmethod
     def describe_lost_nodes(self) -> list[dict[str, Any]]:
-        """Return the dead nodes that have neither returned, been replaced nor been dismissed."""
+        """Return the dead nodes that have neither returned, been replaced nor been dismissed.
+
+        While this node is fenced, that includes the nodes that it knew before.
+        """
 
     @abstractmethod
     async def dismiss_node(self, name: str) -> None:
         """Take a node out of `describe_lost_nodes` on all nodes. Raise BrokerError."""
+
+    @abstractmethod
+    async def save_devices(self) -> None:
+        """Store this node's history of devices now. Raise BrokerError."""
 
     @abstractmethod
     def on_command(self, name: str, handler: CommandHandler) -> None:

@@ -32,6 +32,7 @@ class DeviceRows:
         self._denials = (self._devices.denied_writes, self._devices.denied_reads)
         self._crash_reason = crash_reason
         self._crash_count = crash_count
+        self._node_name = "" if core.cluster is None else core.cluster.name
         self.offset = core.store_time.now() - core.clock()
 
     def encode(self) -> Iterator[str]:
@@ -61,7 +62,8 @@ class DeviceRows:
         times = [None if each == -inf else round(each + self.offset) for each in moments]
         found = (each.of(client_id) for each in self._denials)
         denials = [each and [round(each.time + self.offset), *each[1:]] for each in found]
-        return json.dumps([*names, times, visit.received, visit.sent, *departure[2:5], denials])
+        node = [departure.node or self._node_name] if self._node_name else []
+        return json.dumps([*names, times, visit.received, visit.sent, *departure[2:5], denials, *node])
 
     def restore(self, part: bytes) -> None:
         """Add the rows of a part to what the broker knows. Raise one of DAMAGE."""
@@ -69,7 +71,10 @@ class DeviceRows:
             self._restore(row)
 
     def _restore(self, row: list[Any]) -> None:
-        client_id, user_name, address, times, received, sent, ended_by, reason, connections, denials = row
+        client_id, user_name, address, times, received, sent, ended_by, reason, connections, denials = row[
+            :10
+        ]
+        node = row[10] if len(row) > 10 else ""  # only a cluster stores it
         now = self._core.clock()
         if len(times) == 3:  # store format 5 lacks the first connection
             times.append(times[0] if connections == 1 else 0)
@@ -85,7 +90,8 @@ class DeviceRows:
             first_at = min(first_at, known.first_connected_at)
             if known.left_at > left_at:
                 left_at, ended_by, reason = known.left_at, known.ended_by, known.reason
-        history.record(client_id, visit, left_at, ended_by, reason, connections, first_at)
+                node = known.node
+        history.record(client_id, visit, left_at, ended_by, reason, connections, first_at, node)
         for table, denial in zip(self._denials, denials, strict=True):
             if denial:
                 time, topic, total, is_current = denial

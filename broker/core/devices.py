@@ -38,6 +38,7 @@ class Departure(NamedTuple):
     reason: str
     connections: int  # that have ended, including this one
     first_connected_at: float
+    node: str = ""  # in a cluster, the name of the node that had the connection, unless that is this one
 
     @property
     def is_brief(self) -> bool:
@@ -64,6 +65,7 @@ class DeviceHistory:
         reason: str,
         connections: int = 1,
         first_connected_at: float | None = None,
+        node: str = "",
     ) -> None:
         client_id = client_id[:MAX_TEXT_CHARACTERS]
         previous = self._regulars.pop(client_id, None) or self._visitors.pop(client_id, None)
@@ -74,15 +76,18 @@ class DeviceHistory:
         table = self._regulars if is_regular else self._visitors
         user_name = visit.user_name and visit.user_name[:MAX_TEXT_CHARACTERS]
         reason = reason[:MAX_TEXT_CHARACTERS]
-        table[client_id] = (now, ended_by, reason, connections, first_connected_at, user_name, *visit[1:])
+        table[client_id] = (
+            now,
+            ended_by,
+            reason,
+            connections,
+            first_connected_at,
+            node,
+            user_name,
+            *visit[1:],
+        )
         if len(table) > (MAX_REGULAR if is_regular else MAX_VISITORS):
             table.popitem(last=False)
-
-    def doubt_activity(self, client_id: str) -> None:
-        """Make the time of the client's last packet unknown."""
-        for table in (self._regulars, self._visitors):
-            if row := table.get(client_id):
-                table[client_id] = (*row[:5], *Visit(*row[5:])._replace(active_at=UNKNOWN_TIME))
 
     def forget(self, client_id: str) -> None:
         self._regulars.pop(client_id, None)
@@ -91,7 +96,7 @@ class DeviceHistory:
     def last_departure(self, client_id: str) -> Departure | None:
         client_id = client_id[:MAX_TEXT_CHARACTERS]
         row = self._regulars.get(client_id) or self._visitors.get(client_id)
-        return None if row is None else Departure(Visit(*row[5:]), *row[:5])
+        return None if row is None else Departure(Visit(*row[6:]), *row[:6])
 
     def client_ids(self) -> Iterator[str]:
         """Yield the regulars and then the others, each with the most recent first."""
@@ -156,11 +161,13 @@ class Devices:
                 self.recorder.record_arrival(client_id, visit)
             self.events.publish("online", client_id, visit)
 
-    def report_lost(self, client_id: str, user_name: str | None, seconds: float, reason: str) -> None:
-        """Note the end of a connection of which this broker knows only the user and the length."""
+    def report_lost(
+        self, client_id: str, user_name: str | None, seconds: float, reason: str, node: str
+    ) -> None:
+        """Note the end of a connection to another node, of which only the user and the length are known."""
         now = self._clock()
         visit = Visit(user_name, "", now - seconds, UNKNOWN_TIME, 0, 0)
-        self.history.record(client_id, visit, now, "server", reason)
+        self.history.record(client_id, visit, now, "server", reason, node=node)
         self.announce_departure(client_id, visit, visit.connected_at, "server", reason)
 
     def leave(self, client_id: str, visit: Visit, ended_by: str, reason: str) -> None:

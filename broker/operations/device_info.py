@@ -101,6 +101,13 @@ def last_visit(core: Core, client_id: str) -> Visit | None:
     return departure.visit if departure else None
 
 
+def find_node(core: Core, state: State, departure: Departure | None) -> str | None:
+    """Return the name of the node that has seen a device in this state, or None for a single broker."""
+    if core.cluster is None:
+        return None
+    return (departure.node if departure and state == "offline" else "") or core.cluster.name
+
+
 def find_user(core: Core, client_id: str) -> str | None:
     """Return the user of the client's session, or else of its last connection."""
     known = core.sessions.get(client_id) or last_visit(core, client_id)

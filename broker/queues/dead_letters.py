@@ -249,9 +249,12 @@ class DeadLetterRetry:
         async for page in self._read_pages():
             await self._move_page(page)
         if self._deleted_consumer:
+            remedy = (
+                "start its handler" if handler_filter(QUEUE + self._queue) else "subscribe with that name"
+            )
             raise Conflict(
                 f"{quote(self._deleted_consumer)} is no longer a consumer of the queue {quote(self._queue)}; "
-                "subscribe with that name, and retry again"
+                f"{remedy}, and retry again"
             )
 
     async def _read_pages(self) -> AsyncIterator[list[Record]]:

@@ -63,6 +63,10 @@ class SessionDirectory:
         """Return True if the cluster has a persistent session with this ClientID that has not expired."""
         return False
 
+    def has_moved_since(self, client_id: str, moment: float) -> bool:
+        """Return True if the session has come from another node after *moment*, on the broker's clock."""
+        return False
+
     def attach_recorder(self, session: Session) -> None:
         """Begin storing a session, within `claim`. Call this after setting its expiry interval."""
         if self._journal is not None:

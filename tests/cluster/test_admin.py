@@ -3,10 +3,13 @@
 import json
 import re
 import subprocess
+import time
 
 import pytest
 
+from broker import Reject
 from broker.operations.admin.metrics import CLUSTER_METRICS
+from broker.operations.admin.other_problems import CHECK_SECONDS
 from broker.operations.admin.routing import route
 from tests.app.support import problems
 from tests.cluster.admin import Admin
@@ -278,3 +281,16 @@ def test_request_for_one_node_reaches_a_node_without_http(admin, other):
     assert (status, answer["node"], answer["values"]["clients/connected"]) == (200, "b", 1)
     assert ask("installation", "b")[1]["settings"] is None
     assert [ask("status", "c")[0], ask("clients", "b")[0], ask("flush", "b", "POST")[0]] == [404, 400, 400]
+
+
+def test_problem_of_the_whole_cluster_ends_on_all_nodes_at_once(admin, other):
+    @other.broker.on("t", name="save")
+    async def save(message):
+        raise Reject("no")
+
+    wait_until(lambda: admin.get("handlers")["items"])
+    other.connect().publish("t", b"x", 1)
+    wait_until(lambda: "1 dead letter" in problems(admin.node.broker))
+    time.sleep(CHECK_SECONDS + 1)
+    assert admin.request("DELETE", "dead-letters/save") == (200, {"deleted": 1})
+    assert [each for each in admin.get("status")["problems"] if each["text"].startswith("on node")] == []

@@ -9,10 +9,11 @@ import zlib
 import pytest
 
 from broker.cluster.device_history import KIND
+from broker.operations.admin import device_removal, fleet
 from broker.operations.admin.device_search import GROUPS, ORDERS
 from tests.cluster.admin import Admin
 from tests.cluster.harness import KEPT
-from tests.cluster.support import lose
+from tests.cluster.support import gauge, lose, problems
 from tests.conformance import wire
 from tests.operations.admin.support import TOKEN
 from tests.support.waiting import wait_until
@@ -174,7 +175,39 @@ def test_many_long_client_ids_are_listed_through_a_small_max_payload(make_cluste
     assert admin.column("devices", "client_id", order="id") == names
 
 
+def test_survey_continues_over_many_answers(admin, other, monkeypatch):
+    monkeypatch.setattr(fleet, "DEVICES_PER_ANSWER", 2)
+    for number in range(9):
+        (other if number < 5 else admin.node).connect(str(number))
+    assert admin.column("devices", "client_id", order="id", limit=4) == list("012345678")
+
+
+def test_what_one_node_knows_counts_although_another_has_later_news(admin, other):
+    other.run(other.broker.ban(user_name="barred"))
+    for node in (admin.node, other):
+        node.connect("tool").disconnect()
+        wait_until(lambda: state_of(admin, "tool") == "offline")
+    assert rows(admin, "client_id", state="attention") == [("tool",)]  # it is no one-off
+    refuse(admin.node, "tool")
+    assert rows(admin, "client_id", search="barred") == [("tool",)]
+
+
 # ---- nodes that end
+
+
+def read_records(node):
+    async def read():
+        return [record async for record in node.broker._core.cluster.records.scan(KIND)]
+
+    return node.run(read())
+
+
+def read_saved(node):
+    return b"".join(zlib.decompress(record.value) for record in read_records(node))
+
+
+def read_names(node):
+    return {record.name.split()[0] for record in read_records(node)}
 
 
 def test_connected_devices_of_a_dead_node_stay_listed(cluster):
@@ -185,6 +218,7 @@ def test_connected_devices_of_a_dead_node_stay_listed(cluster):
     lose(doomed, admin.node)
     found = rows(admin, "client_id", "state", "user_name", "left_reason", state="attention", order="id")
     assert found == [(name, "offline", "ann", "its node was lost") for name in ("clean", "kept")]
+    assert rows(admin, "node") == rows(admin, "node", search="b", details="true") == [("b",), ("b",)]
     assert "its node was lost" in json.dumps(admin.get("explain", client="clean"))
 
 
@@ -195,12 +229,7 @@ def test_history_of_a_dead_node_stays(cluster):
     lose_connection(admin, doomed, "absent")
     fields = ("client_id", "address", "messages_received", "connections")
     before = rows(admin, *fields, order="id")
-    records = admin.node.broker._core.cluster.records
-
-    async def read_saved():
-        return b"".join([zlib.decompress(record.value) async for record in records.scan(KIND)])
-
-    wait_until(lambda: b'"network"' in admin.node.run(read_saved()), "a save")
+    wait_until(lambda: b'"network"' in read_saved(admin.node), "a save")
     lose(doomed, admin.node)
     wait_until(lambda: rows(admin, *fields, order="id") == before, lambda: rows(admin, *fields))
     assert rows(admin, "ended_by", order="id") == [("network",), ("server",)]
@@ -211,7 +240,7 @@ def test_history_outlasts_the_restart_of_all_nodes(cluster):
     other = cluster.node(name="b")
     for node, client_id in ((admin.node, "near"), (other, "far")):
         lose_connection(admin, node, client_id)
-    fields = ("client_id", "state", "address", "left_reason", "connections")
+    fields = ("client_id", "state", "address", "left_reason", "connections", "node")
     before = rows(admin, *fields, order="id")
     for _ in range(2):
         other.stop()
@@ -219,6 +248,100 @@ def test_history_outlasts_the_restart_of_all_nodes(cluster):
         admin = Admin(cluster)
         other = cluster.node(name="b")
         wait_until(lambda admin=admin: rows(admin, *fields, order="id") == before)
+
+
+def test_rolling_restart_keeps_the_details_of_a_persistent_device(cluster):
+    other = cluster.node(name="b")
+    admin = Admin(cluster)
+    device = admin.node.connect("meter", **KEPT)
+    device.publish("t", b"x", 1)
+    device.drop()
+    wait_until(lambda: state_of(admin, "meter") == "offline")
+    fields = ("address", "messages_received", "connections", "node")
+    before = rows(admin, *fields)
+    admin.node.stop()
+    wait_until(lambda: [each.address for each in other.run(other.broker.list_devices())] == [before[0][0]])
+    other.stop()
+    admin = Admin(cluster)
+    wait_until(lambda: rows(admin, *fields) == before and admin.column("sessions", "client_id"))
+
+
+@pytest.mark.parametrize("is_alone", [True, False], ids=["all nodes are cut off", "one is"])
+def test_outage_counts_no_connection_twice(cluster, monkeypatch, is_alone):
+    monkeypatch.setattr("broker.cluster.device_history.SAVE_SECONDS", 0.1)
+    link = cluster.proxy()
+    admin = Admin(cluster, servers=link.url, lease=4)
+    other = cluster.node(name="b", **({"servers": link.url, "lease": 4} if is_alone else {}))
+    wait_until(lambda: len(admin.get("nodes")["items"]) == 2)
+    lose_connection(admin, admin.node, "plug", **KEPT)
+    time.sleep(1)
+    link.cut()
+    wait_until(lambda: gauge(admin.node, "state") == "fenced")
+    assert [(each["name"], each["state"]) for each in admin.get("nodes")["items"]] == [
+        ("a", "unknown"),
+        ("b", "unknown"),
+    ]
+    if not is_alone:
+        wait_until(
+            lambda: any(each.address for each in other.run(other.broker.list_devices())), "the takeover"
+        )
+        time.sleep(1)
+    link.heal()
+    wait_until(lambda: [each["state"] for each in admin.get("nodes")["items"]] == ["live", "live"])
+    time.sleep(1)
+    assert rows(admin, "client_id", "connections", "messages_received", "node") == [("plug", 1, 0, "a")]
+
+
+def test_forgotten_device_stays_forgotten_when_its_node_dies(cluster):
+    admin = Admin(cluster)
+    doomed = cluster.daemon(name="b")
+    for client_id in ("retired", "kept"):
+        lose_connection(admin, doomed, client_id)
+    wait_until(lambda: b"kept" in read_saved(admin.node), "a save")
+    assert admin.request("POST", "device-removals", {"search": "retired", "confirm": True})[0] == 200
+    lose(doomed, admin.node)
+    assert wait_until(lambda: rows(admin, "client_id")) == [("kept",)]
+
+
+def test_forget_spares_a_session_that_has_moved_without_its_device(cluster, monkeypatch):
+    """Its former node may have died before it saved a later connection."""
+    monkeypatch.setattr(device_removal, "MAX_INTERVAL_SECONDS", 0)
+    admin = Admin(cluster)
+    other = cluster.node(name="b")
+    lose_connection(admin, other, "meter", **KEPT)
+    other.stop()
+    lose_connection(admin, admin.node, "local", **KEPT)
+    wait_until(
+        lambda: len(rows(admin, "client_id")) == 2 and None not in admin.column("devices", "active_at")
+    )
+    time.sleep(1.5)
+    assert admin.request("POST", "device-removals", {"silent_for": 1})[1]["examples"] == ["local"]
+
+
+def test_denial_on_a_former_node_does_not_mark_a_device_that_works_here(cluster, tmp_path):
+    (tmp_path / "acl").write_text("topic allowed\n")
+    settings = {"acl.file": tmp_path / "acl", "http.token": TOKEN}
+    other = cluster.node(settings, name="b")
+    admin = Admin(cluster, settings)
+    admin.token = TOKEN
+    for node, client_id, count in ((other, "plug", 2), (admin.node, "plug", 1), (admin.node, "lamp", 2)):
+        client = node.connect(client_id)
+        for _ in range(count):
+            client.send(wire.publish("forbidden", b"", qos=1, packet_id=client.next_id()))
+            client.expect("PUBACK", reason_code=0x87)
+    assert rows(admin, "client_id", "denied_writes", order="denials") == [("plug", 3), ("lamp", 2)]
+    other.connect("fan").send(wire.publish("forbidden", b""))
+    wait_until(lambda: len(rows(admin, "client_id", state="denied")) == 3)
+    admin.node.connect("fan")
+    other.stop()
+    wait_until(
+        lambda: (
+            len(read_names(admin.node)) == 1
+            and b"fan" in read_saved(admin.node)
+            and admin.get("devices/fan")["denied_writes"]
+        )
+    )
+    assert rows(admin, "is_denied", "denied_writes", search="fan") == [(False, 1)]
 
 
 def test_node_of_the_previous_release_is_named_as_missing(cluster, previous_release):
@@ -231,3 +354,4 @@ def test_node_of_the_previous_release_is_named_as_missing(cluster, previous_rele
     assert sorted(admin.column("clients", "client_id")) == ["far", "near"]
     assert admin.get("devices/far")["node"] == "b"
     assert old.get("/api/v1/devices")[0] == 200
+    assert "the node 'b' runs an earlier release" in problems(admin.node)

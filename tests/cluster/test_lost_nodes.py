@@ -71,6 +71,7 @@ def test_stalled_node_is_reported_long_before_its_lease_ends(cluster):
     assert admin.metrics()['cluster_node_live{node="b"}'] == 0
     assert admin.get("/ready") == {"status": "ready", "nodes": 2}
     assert admin.request("DELETE", "nodes/b")[0] == 409
+    assert admin.get("devices")["unreachable"] == ["b"]
     stalled.resume()
     wait_until(lambda: states(admin) == [("a", "live"), ("b", "live")])
     assert problems(admin.node) == ""

@@ -99,11 +99,10 @@ class Loader:
         """Make a ClientID that has just been claimed this node's own. Cancel either all loads or none."""
         client_id = recorder.head.client_id
         self._writer.loading[client_id] = recorder
+        recorder.arrived_at = self._core.clock()
         self._core.access.forget_reads(client_id)  # the client has logged in elsewhere since they were cached
         try:
             if recorder.head.version:
-                if client_id not in self._writer.connecting:  # it may have been active since, on a lost node
-                    self._core.access.devices.history.doubt_activity(client_id)
                 await self._read(recorder)
             if recorder.session is not None and recorder.session.subscriptions:
                 await self._join_replay(recorder)

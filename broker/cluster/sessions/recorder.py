@@ -83,10 +83,33 @@ class Recorder:
     """
 
     __slots__ = (
-        "_attempt_sequence", "_changes", "_deliveries", "_is_spill_changed", "_last_delivery",
-        "_saved_attempt_at", "_saver", "_source_bytes", "encode_source", "head", "held_ids", "id",
-        "is_contested", "is_persistent", "lost_at", "needs_flush", "needs_rewrite", "prerequisites",
-        "recheck", "rules", "sequence", "session", "token", "unsaved_bytes", "unstored_payloads", "will",
+        "_attempt_sequence",
+        "_changes",
+        "_deliveries",
+        "_is_spill_changed",
+        "_last_delivery",
+        "_saved_attempt_at",
+        "_saver",
+        "_source_bytes",
+        "arrived_at",
+        "encode_source",
+        "head",
+        "held_ids",
+        "id",
+        "is_contested",
+        "is_persistent",
+        "lost_at",
+        "needs_flush",
+        "needs_rewrite",
+        "prerequisites",
+        "recheck",
+        "rules",
+        "sequence",
+        "session",
+        "token",
+        "unsaved_bytes",
+        "unstored_payloads",
+        "will",
     )  # fmt: skip
 
     is_committed = True
@@ -96,6 +119,7 @@ class Recorder:
         self._saver = saver
         self.head = head
         self.token = token  # the stream sequence of the claim
+        self.arrived_at = 0.0  # on this node, by its clock
         self.sequence = token  # of the latest write
         self.id = token
         self.session: Session | None = None

@@ -141,6 +141,10 @@ class ClusterSessions(Service, SessionDirectory):
     async def has_persistent_session(self, client_id: str) -> bool:
         return await self._claims.has_persistent_session(client_id)
 
+    def has_moved_since(self, client_id: str, moment: float) -> bool:
+        recorder = self._writer.owned.get(client_id)
+        return recorder is not None and recorder.arrived_at > moment
+
     def attach_recorder(self, session: Session) -> None:
         recorder = self._writer.owned.get(session.client_id)
         try:

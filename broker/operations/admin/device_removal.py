@@ -18,6 +18,7 @@ from broker.runtime.diagnostics import describe_duration, quote
 from broker.transport.http11 import HttpError
 
 FORGET = ("POST", "forget_devices")
+SAVE = ("POST", "save_devices")
 FORGOTTEN = record(devices=INTEGER, sessions=INTEGER, queued=INTEGER, examples=array(STRING))
 MAX_EXAMPLES = 10
 
@@ -31,6 +32,7 @@ class DeviceRemovalRoutes:
         self._queries = queries
         if self._nodes is not None:
             self._nodes.handlers[FORGET] = self._forget_here
+            self._nodes.handlers[SAVE] = self._save_here
 
     @route(
         "POST",
@@ -58,6 +60,8 @@ class DeviceRemovalRoutes:
                 step = await self._nodes.call_all(FORGET, arguments, is_trial=not confirm)
             returned.update(step.pop("returned"))
             result = step | {name: result[name] + step[name] for name in ("sessions", "queued")}
+        if confirm and found and self._nodes is not None:
+            await self._nodes.call_all(SAVE, {})
         found = [each for each in found if each not in returned]
         return {"devices": len(found), **result, "examples": found[:MAX_EXAMPLES]}
 
@@ -79,20 +83,8 @@ class DeviceRemovalRoutes:
         ]
         if not silent_for:
             return [each.client_id for each in found]
-        # Only the node that has a session is sure to have seen its last connection.
-        unsure = {
-            each.client_id
-            for survey in surveys
-            async for step in in_steps(survey)
-            for each in step
-            if each.has_session and each.active_at == -inf
-        }
         latest = self._core.store_time.now() - silent_for
-        return [
-            each.client_id
-            for each in found
-            if -inf < each.active_at <= latest and each.client_id not in unsure
-        ]
+        return [each.client_id for each in found if -inf < each.active_at <= latest and not each.is_unsure]
 
     def _check_time_to_return(self, silent_for: int) -> None:
         """After a crash, a long stop or a restore, working devices look silent until they connect again."""
@@ -124,3 +116,9 @@ class DeviceRemovalRoutes:
 
         await asyncio.gather(*map(forget, client_ids))
         return result
+
+    async def _save_here(self) -> Json:
+        """Otherwise the node that takes over after a crash would list the devices again."""
+        assert self._nodes is not None
+        await self._nodes.cluster.save_devices()
+        return {}

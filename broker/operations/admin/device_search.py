@@ -18,7 +18,7 @@ from broker.core.denials import Denial
 from broker.core.devices import Departure, Visit
 from broker.core.state import Core
 from broker.operations.admin.paging import contains
-from broker.operations.device_info import State, is_denied, state_of
+from broker.operations.device_info import State, find_node, is_denied, state_of
 from broker.runtime.timing import sleep
 from broker.stats import Refusal
 from broker.transport.base import host_of
@@ -40,6 +40,7 @@ class Sighting(NamedTuple):
     arrived_at: float  # its first connection, or inf
     origin: str  # the host and the user of its last connection, or "" if it had no user
     has_session: bool
+    is_unsure: bool  # its session has not seen it since it came to its node, so a later visit may be unknown
     is_brief: bool  # it has connected once, and soon left by itself
     is_denied: bool
     denials: int
@@ -86,11 +87,18 @@ def sight_devices(core: Core, client_ids: Iterable[str], search: Search) -> Iter
             offset + arrived_at,
             f"{host_of(visit.address)} {visit.user_name}" if visit and visit.user_name else "",
             session is not None,
+            client is None and session is not None and _is_unsure(core, client_id, departure),
             client is None and departure is not None and departure.is_brief,
             is_denied_now,
             sum(each.total for each in denials) if denials else 0,
             is_match,
         )
+
+
+def _is_unsure(core: Core, client_id: str, departure: Departure | None) -> bool:
+    if departure is None or departure.node:
+        return True
+    return core.sessions.directory.has_moved_since(client_id, departure.left_at)
 
 
 def _find_denials(core: Core, client_id: str) -> list[Denial]:
@@ -125,7 +133,7 @@ def _is_match(
         texts.append(
             refusal.text if refusal else departure.reason if departure and state == "offline" else None
         )
-        texts += (*denied_topics, None if core.cluster is None else core.cluster.name)
+        texts += (*denied_topics, find_node(core, state, departure))
     return contains(search.text, *texts)
 
 
@@ -141,6 +149,7 @@ def combine(one: Sighting, other: Sighting) -> Sighting:
         changed_at=latest.changed_at,
         arrived_at=min(one.arrived_at, other.arrived_at),
         has_session=one.has_session or other.has_session,
+        is_unsure=one.is_unsure or other.is_unsure,
         is_brief=visited.is_brief and not has_used_both,
         denials=one.denials + other.denials,
         is_match=one.is_match or other.is_match,

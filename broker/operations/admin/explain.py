@@ -372,7 +372,10 @@ class Explainer:
         device = describe_device(self._core, client_id)
         if device is not None and device.state == "refused":
             yield Finding(
-                "problem", "connection_refused", text, "Remove that cause, and connect the client again."
+                "problem",
+                "connection_refused",
+                text,
+                "If that cause remains, remove it. Then connect the client again.",
             )
         else:
             yield Finding("warning", "connection_refused", text)

@@ -9,6 +9,7 @@ from broker.operations.admin.findings import Finding
 from broker.operations.device_info import find_user, last_visit
 from broker.runtime.diagnostics import describe_duration, quote
 
+ADVICE_FOR_MISSING_USER = "Add that user again, or give the device another one."
 BAN_NOUNS = {"address": "address", "user_name": "user", "client_id": "client ID"}
 
 
@@ -35,13 +36,17 @@ def _find_lockout(core: Core, client_id: str) -> Finding | None:
     if user_name is None:
         return None
     if core.config.dynamic_security.file:
-        from broker.operations.admin.explain_roles import is_disabled
+        from broker.operations.users.dynamic_users import current_model
 
-        if is_disabled(core, user_name):
+        account = current_model(core).clients.get(user_name)
+        if account is None:
+            text = f"It cannot connect as before, because dynamic security has no user {quote(user_name)}."
+            return Finding("problem", "locked_out", text, ADVICE_FOR_MISSING_USER)
+        if account.is_disabled:
             text = f"It cannot connect, because the user {quote(user_name)} is disabled."
             advice = f"Enable it with `mosquitto_ctrl dynsec enableClient {shlex.quote(user_name)}`."
             return Finding("problem", "locked_out", text, advice)
     if access.verifies_names and not access.can_log_in(user_name):
         text = f"It cannot connect as before, because the user {quote(user_name)} no longer has a login."
-        return Finding("problem", "locked_out", text, "Add that user again, or give the device another one.")
+        return Finding("problem", "locked_out", text, ADVICE_FOR_MISSING_USER)
     return None

@@ -33,9 +33,6 @@ def _examine(core: Core, client_id: str, action: str, topic: str) -> Finding:
     text = f"{VERBS[action]} {quote(topic)}: {decision.describe(action)}."
     if decision.allows:
         return Finding("ok", "authorized", f"It may {text}")
-    return Finding("problem", "not_authorized", f"It may not {text}", ADVICE)
-
-
-def is_disabled(core: Core, user_name: str) -> bool:
-    client = current_model(core).clients.get(user_name)
-    return client is not None and client.is_disabled
+    return Finding(
+        "problem", "not_authorized", f"It may not {text}", ADVICE if decision.is_user_known else ""
+    )

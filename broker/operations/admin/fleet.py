@@ -18,7 +18,7 @@ from broker.operations.admin.device_search import (
     sight_devices,
 )
 from broker.operations.admin.routing import Json
-from broker.operations.device_info import DeviceInfo, describe_device, device_ids
+from broker.operations.device_info import DeviceInfo, describe_device, device_ids, find_node
 from broker.operations.node_queries import NodeQueries, gather_answers
 from broker.runtime.bounded import BoundedCache
 from broker.runtime.unix_time import unix_time
@@ -86,7 +86,7 @@ class Fleet:
         devices = []
         async for client_ids in in_steps(list(device_ids(self._core))):
             found, _ = await self.describe(client_ids)
-            own = (device for _, device in found if device["node"] == own_name)
+            own = (device for _, device in found if device["remembered_by"] == own_name)
             devices += [DeviceInfo(**{name: device[name] for name in FIELD_NAMES}) for device in own]
         return devices
 
@@ -121,6 +121,8 @@ def describe_locally(core: Core, client_id: str) -> Json | None:
     if device is None:
         return None
     description = {name: getattr(device, name) for name in FIELD_NAMES}
+    if node := find_node(core, device.state, core.access.devices.history.last_departure(client_id)):
+        description["node"] = node
     return description | {"now": round(unix_time(core.store_time), 3)}
 
 
@@ -145,14 +147,14 @@ def _add(devices: dict[str, Sighting], device: Sighting) -> None:
 
 
 def merge_descriptions(found: list[tuple[str, Json]]) -> Json:
-    """Describe a device by all nodes that know it. Its `node` has the connection or the latest news."""
+    """Describe a device by all nodes that know it. `remembered_by` has its connection or latest news."""
 
     def rank(device: Json, *times: str) -> tuple[bool, float, bool]:
         latest = max(device[name] or 0 for name in times)
         return device["state"] == "online", latest, device["user_name"] is not None
 
     node, latest = max(found, key=lambda each: rank(each[1], "left_at", "refused_at"))
-    merged = latest | ({"node": node} if node else {})
+    merged = ({"node": node, "remembered_by": node} if node else {}) | latest
     devices = [device for _, device in found]
     if len(devices) == 1:
         return merged

@@ -22,6 +22,7 @@ NODE = record(
     uptime=nullable(INTEGER),
     silent_for=nullable(INTEGER),
     is_self=BOOLEAN,
+    is_older=BOOLEAN,
 )
 
 
@@ -35,7 +36,8 @@ class NodeRoutes:
     async def list_nodes(self) -> Json:
         """List the nodes of the cluster. The list is empty for a single broker.
 
-        A `silent` node has not been heard for some seconds, and becomes `dead` when its lease ends.
+        A `silent` node has not been heard for some seconds, and becomes `dead` when its lease ends. One that
+        `is_older` runs a release that cannot add its part to the lists of devices and handlers.
         """
         result: Json = {"items": self.describe()}
         if self._access_files is not None:
@@ -78,6 +80,7 @@ class NodeRoutes:
         elif state == "live" and node["is_silent"]:
             state = "silent"
         description = {key: node.get(key) for key in NODE["properties"]} | {"state": state, "clients": None}
+        description["is_older"] = node.get("is_older", False)
         if state == "live":
             description["clients"] = node["clients"]
             description["uptime"] = max(0, int(now - node["started_at"]))
@@ -97,8 +100,13 @@ class NodeRoutes:
             names = tuple(Name("node", node["name"]) for node in nodes if quote(node["name"]) in text)
             yield Problem(text, names=names, is_shared=True)
         for node in nodes:
+            names = (Name("node", node["name"]),)
             if node["state"] in ("silent", "dead"):
-                yield Problem(_describe_absence(node), names=(Name("node", node["name"]),), is_shared=True)
+                yield Problem(_describe_absence(node), names=names, is_shared=True)
+            elif node["state"] == "live" and node["is_older"]:
+                effect = "so the lists of devices and handlers lack its part; upgrade it"
+                text = f"the node {quote(node['name'])} runs an earlier release, {effect}"
+                yield Problem(text, names=names, is_shared=True)
 
 
 def _describe_absence(node: Json) -> str:

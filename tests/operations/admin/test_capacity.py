@@ -218,3 +218,12 @@ def test_report_says_what_uses_the_room(start, tmp_path, capsys, has_store):
     ]
     assert main(["ctl", "--url", str(site.http_port), "capacity"]) == 0
     assert re.search(r"(?s)retained .*queue +jobs", capsys.readouterr().out)
+
+
+def test_report_has_the_limits_on_counts(start):
+    site = start("capacity.maximum_retained_messages=2", "capacity.maximum_connections=6")
+    site.publish_all(["a", "b"], retain=True)
+    site.connect("one")
+    found = {each["setting"]: (each["used"], each["maximum"]) for each in site.get("capacity")["limits"]}
+    assert found["capacity.maximum_retained_messages"] == (2, 2)
+    assert found["capacity.maximum_connections"] == (1, 6)

@@ -56,7 +56,7 @@ def test_open_topic_keeps_its_message_while_the_tree_changes(site, operator):
     expect(operator.topic("house/m")).to_have_count(0)
     operator.shows("#selected", "21.5")
     site.request("DELETE", "retained/house/m")
-    operator.shows("#selected", "No message is retained")
+    operator.shows("#selected", "no retained message")
 
 
 def test_retry_after_a_deletion_keeps_the_order(site, operator):
@@ -207,6 +207,13 @@ def test_name_opens(plant, operator, page, steps, selector, text):
     assert operator.page.evaluate("document.activeElement !== document.body")
 
 
+def test_client_that_is_named_like_a_part_of_the_broker_opens(site, operator):
+    site.connect("$program")
+    operator.open(site, "clients")
+    operator.follow("#client-list", "$program")
+    operator.shows("#client-facts", "online")
+
+
 def test_explanation_links_what_it_mentions(plant, operator, tmp_path):
     operator.open(plant, "clients")
     operator.follow("#client-list", "ann")
@@ -265,7 +272,7 @@ def test_topic_opens_in_view_and_gives_the_focus_back(site, operator, tmp_path):
     operator.open(site, "topics")
     operator.topic("t1").click()
     expect(operator.page.locator("#selected pre")).to_be_in_viewport(ratio=1)
-    operator.page.keyboard.press("Enter")  # on Close
+    operator.page.keyboard.press("Escape")
     expect(operator.topic("t1")).to_be_focused()
     operator.page.set_viewport_size({"width": 1280, "height": 800})
     operator.page.keyboard.press("Enter")

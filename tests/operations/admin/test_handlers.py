@@ -3,6 +3,7 @@
 import pytest
 
 from broker import Reject, Unavailable
+from broker.cli.main import main
 from tests.support.waiting import wait_until
 
 
@@ -35,7 +36,7 @@ def test_handler_whose_calls_fail_is_not_active(site, payload, error):
     site.log.lines.clear()
 
 
-def test_dead_letter_queue_names_the_queue_of_its_letters(site):
+def test_dead_letter_queue_names_the_queue_of_its_letters(site, capsys):
     long_name = "q" * 255
     for name in ("sms", long_name, "plain.dead"):
         site.publish_all([f"$queue/{name}"], qos=1)
@@ -45,3 +46,5 @@ def test_dead_letter_queue_names_the_queue_of_its_letters(site):
         assert site.get(f"queues/{name[:250]}.dead")["dead_letters_of"] == name
         assert site.get(f"dead-letters/{name}")["total"] == 1
     assert site.get("queues/plain.dead")["dead_letters_of"] is None
+    assert main(["ctl", "--url", str(site.http_port), "dead", "sms.dead"]) == 0
+    assert "pybroker ctl dead sms`" in capsys.readouterr().out

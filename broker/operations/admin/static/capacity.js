@@ -12,7 +12,7 @@ const MAX_BACKLOGS = 20;
 const RETAINED_PAUSE_FACTOR = 20; // measuring reads every retained message
 const CONTENTS = { backlogs: "Backlogs of sessions", retained: "Retained messages", queues: "Queues", streams: "Streams" };
 
-const keyOf = item => JSON.stringify([item.client_id, item.publisher, item.subscriber, item.cause, item.kind, item.name, item.topic]);
+const keyOf = item => JSON.stringify([item.client_id, item.publisher, item.subscriber, item.cause, item.kind, item.name, item.topic, item.setting]);
 const ago = item => `${duration(item.seconds_ago)} ago`;
 const size = ["Size", item => bytes(item.bytes), "number"];
 let measureRetainedAt = 0;
@@ -23,8 +23,18 @@ function meter(used, limit) {
   return svg("svg", { class: `meter level ${level}` }, svg("rect", { width: `${100 * share}%`, height: "100%" }));
 }
 
+function describeUse({ setting, used, maximum }) {
+  const format = setting.endsWith("_bytes") ? bytes : count;
+  return html("span", { class: used >= maximum ? "problem" : "" }, `${format(used)} of ${format(maximum)}`);
+}
+
 // The text for an empty list, and the columns.
 const LISTS = {
+  limits: ["", () => withNode([
+    ["Setting", item => nameOf(item.setting), "wrap"],
+    ["Used", describeUse, "number wrap"],
+    ["", item => meter(item.used, item.maximum), "share optional"],
+  ])],
   contents: ["", () => [
     ["Data", item => CONTENTS[item.kind], "wrap"],
     ["Kept in", item => item.place, "wrap"],
@@ -102,6 +112,8 @@ export async function refresh() {
   render(byId("disk-usage"), [own.disk ? usage(own.disk) : html("p", { class: "muted" }, noDisk)]);
   drawList("contents", largestFirst(addUpContents(own.contents, joined("contents"))));
   drawList("backlogs", largestFirst(joined("backlogs")).slice(0, MAX_BACKLOGS));
+  const isShared = limit => limit.setting.includes("retained");
+  drawList("limits", [...joined("limits").filter(limit => !isShared(limit)), ...own.limits.filter(isShared)]);
   drawList("logs", own.logs);
   drawList("slowed", latestFirst(joined("slowed")));
   drawList("refused", joined("refused"));

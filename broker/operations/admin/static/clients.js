@@ -4,7 +4,7 @@ import { performing } from "./actions.js";
 import { call, find, get, pathOf } from "./api.js";
 import { GROUPS, groupLinks, loadCounts } from "./device-groups.js";
 import { LiveDialog } from "./dialog.js";
-import { badge, byId, empty, facts, html, render, reveal } from "./dom.js";
+import { badge, byId, empty, facts, html, link, render, reveal } from "./dom.js";
 import { askAbout } from "./explain.js";
 import { bytes, count, counted, dateTime, duration, quoted } from "./format.js";
 import { goTo, linkTo, openers } from "./links.js";
@@ -17,7 +17,8 @@ const order = byId("device-order");
 let group = "all";
 
 const keyOf = client => client.client_id; // without the node, so that a row follows its device to another one
-const clientLink = client => linkTo("client", client.client_id);
+// Each of these is a client, even if its ID looks like that of a group.
+const clientLink = ({ client_id: id }) => (id ? link(id, () => openDialog(id)) : null);
 // A refused device has the name that it sent, which may be mistyped.
 const userNameOf = client => (client.state === "refused" && client.refused_user_name) || client.user_name;
 const user = client => linkTo("user", userNameOf(client));
@@ -165,7 +166,7 @@ async function loadClient(clientId) {
 function drawClient({ device, client, session, error }) {
   const kind = client ? KINDS.connected : session && KINDS.offline;
   const details = kind ? kind.columns.slice(1).map(([title, content]) => [title, content(client ?? session)]) : [];
-  const { node } = client ?? session ?? device;
+  const { node } = client ?? device ?? session;
   render(byId("client-facts"), facts({
     ...(device && historyOf(device)),
     ...Object.fromEntries(details),

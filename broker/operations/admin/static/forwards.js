@@ -5,6 +5,7 @@ import { badge, byId, empty, facts, html, render, withCode } from "./dom.js";
 import { openDeadLetters } from "./failed-messages.js";
 import { count, counted, duration, sentence } from "./format.js";
 import { linkTo, withLinks } from "./links.js";
+import { absentNodes } from "./nodes.js";
 import { missingNotes } from "./table.js";
 
 const LEVELS = { idle: "muted", working: "ok", warning: "warning", failing: "problem" };
@@ -57,7 +58,7 @@ export function show({ forwards }) {
 }
 
 export async function refresh() {
-  const { items, unreachable } = await get("forwards");
-  const notes = missingNotes(unreachable, "it is left out");
+  const { items, unreachable = [] } = await get("forwards");
+  const notes = missingNotes([...new Set([...unreachable, ...absentNodes()])], "its state and counts are left out");
   render(byId("forward-list"), [...notes, ...(items.length ? items.map(card) : [empty("No forward is configured.")])]);
 }

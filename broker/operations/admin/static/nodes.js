@@ -6,7 +6,7 @@ import { LiveDialog } from "./dialog.js";
 import { badge, byId, facts, html, render } from "./dom.js";
 import { bytes, count, duration, quoted } from "./format.js";
 import { linkTo, openers } from "./links.js";
-import { missingNotes, table } from "./table.js";
+import { missingNotes, olderNodes, table } from "./table.js";
 
 const LEVELS = { live: "ok", silent: "warning", dead: "problem" };
 const state = node => badge(node.state, LEVELS[node.state] ?? "muted");
@@ -26,10 +26,13 @@ export let inCluster = false;
 export function show({ node, nodes }) {
   inCluster = node !== null;
   members = nodes;
+  olderNodes.clear();
+  nodes.filter(each => each.is_older && each.state === "live").forEach(each => olderNodes.add(each.name));
   for (const element of document.querySelectorAll(".cluster-only")) element.hidden = !inCluster;
   if (inCluster) render(byId("node-list"), [table(COLUMNS, nodes, each => each.id)]);
 }
 
+export const absentNodes = () => members.filter(node => !node.is_self && !["live", "stopped"].includes(node.state)).map(node => node.name);
 export const getFrom = (node, path, query) => get(path, query, node.is_self ? "" : node.id);
 
 // Return the `answers` of `ask(node)` with this node's first, each as { node, answer }, and the names of the `missing` nodes.
@@ -80,7 +83,6 @@ function drawNode({ node, status }) {
     }),
   }));
   byId("node-dismiss").hidden = byId("node-advice").hidden = node.state !== "dead";
-  byId("node-devices").hidden = node.state !== "live";
 }
 
 const dialog = new LiveDialog(byId("node-dialog"), loadNode, drawNode);

@@ -22,8 +22,11 @@ export function searchOf(input) {
   return search ? { search, details: "true" } : {};
 }
 
+export const olderNodes = new Set(); // the names of those that run an earlier release
+
 export const missingNotes = (nodeNames = [], effect) =>
-  nodeNames.map(name => html("p", { class: "note warning" }, "Node ", linkTo("node", name), ` does not answer, so ${effect}.`));
+  nodeNames.map(name => html("p", { class: "note warning" },
+    "Node ", linkTo("node", name), ` ${olderNodes.has(name) ? "runs an earlier release" : "does not answer"}, so ${effect}.`));
 
 export class PagedTable {
   #element;

@@ -157,7 +157,7 @@ function describeMessage([route, sample]) {
 
 function describeAbsence(below) {
   if (!tree.pinned?.branch) return "Loading…";
-  const text = "No message is retained on this topic, and none has arrived while you watched.";
+  const text = "This topic has no retained message and no live value.";
   return below ? `${text} The branch below it has ${counted(below, "retained message")}.` : text;
 }
 
@@ -260,6 +260,7 @@ async function openTopic(name) {
 openers.topic = openTopic;
 byId("pause").onclick = () => setPaused(!paused);
 byId("selected-close").onclick = act(closeSelected);
+byId("selected").onkeydown = act(async ({ key }) => key === "Escape" && closeSelected());
 byId("plot-field").onchange = ({ target }) => {
   selected.field = target.value;
   drawPlot();
