@@ -6,8 +6,10 @@ import re
 import pytest
 
 from broker import Reject, Unavailable
+from broker.packet.packets import Publish
 from tests.auth.support import entry
 from tests.auth.test_default_proxies import proxy
+from tests.dynamic_security import support as dynsec
 from tests.operations.admin.chromium import MARKUP
 from tests.operations.admin.chromium import browser as browser
 from tests.operations.admin.pages import expect
@@ -111,6 +113,34 @@ def test_phone_tells_handlers_apart_and_shows_which_fails(site, operator, tmp_pa
     operator.shows("#log-facts .badge", "active")
     wait_until(lambda: not any(site.column("handlers", "lag")))
     site.log.lines.clear()
+
+
+def test_explain_names_the_refusing_role_and_the_disabled_user(start, operator, tmp_path):
+    sensor = dynsec.role("sensor", ("subscribePattern", "news"), ("publishClientSend", "secret", False))
+    dynsec.write_file(tmp_path / "security.json", [dynsec.user("bob", "sensor")], [sensor])
+    site = start(f"dynamic_security.file={tmp_path}/security.json", f"http.token={TOKEN}")
+    with dynsec.connect(site.port(), "bob", "probe") as probe:
+        probe.ask(Publish("secret", b"x", 1, packet_id=1))
+    with dynsec.connect(site.port(), "bob", "display", expiry=600) as display:
+        display.subscribe("news", 1)
+    site.wait_gone("probe")
+    site.wait_gone("display")
+
+    def ask(client_id, topic):
+        operator.page.get_by_label("Client ID", exact=True).fill(client_id)
+        operator.page.get_by_label("Topic (optional)").fill(topic)
+        operator.page.keyboard.press("Enter")
+
+    operator.open(site, "explain")
+    ask("probe", "secret")
+    operator.shows("#explanation", "the role 'sensor' denies it")
+    ask("display", "news")
+    operator.shows("#explanation", "will receive")
+    with dynsec.Admin(site.port()) as admin:
+        admin.change("disableClient", username="bob")
+    operator.shows("#explanation", re.compile("does not receive.*user 'bob' is disabled"))
+    operator.follow("#explanation", "user 'bob'")
+    operator.shows("#user-facts", re.compile(r"disabled\s+role sensor"))
 
 
 # ---- every name leads somewhere
