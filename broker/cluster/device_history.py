@@ -42,6 +42,7 @@ class DeviceHistoryRecords(Service):
         self._node = node
         self._saved: list[bytes] = []  # the parts in NATS
         self._saved_at = -inf
+        self._inherited: list[str] = []  # the names of the records to delete after the next save
         self._saving = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._node_ended = asyncio.Event()
@@ -67,9 +68,8 @@ class DeviceHistoryRecords(Service):
         if first.sequence and not first.value:  # it was deleted, and not lost
             devices = node.core.access.devices
             for client_id in list(devices.history.client_ids()):
-                if (
-                    departure := devices.history.last_departure(client_id)
-                ) and departure.left_at <= self._saved_at:
+                departure = devices.history.last_departure(client_id)
+                if departure and departure.left_at <= self._saved_at:
                     devices.forget(client_id)
 
     async def stop(self) -> None:
@@ -93,27 +93,28 @@ class DeviceHistoryRecords(Service):
                     while self._node.members.dead():
                         await sleep(ADOPTION_POLL_SECONDS)
             try:
-                inherited = await self._inherit()
+                await self._inherit()
                 seconds = max(SAVE_SECONDS, await self._save() / ROWS_PER_SECOND)
-                for name in inherited:
-                    await self._node.records.delete(KIND, name)
             except Fenced:
                 raise
             except (ClusterError, MqttError) as error:
                 log.debug("cannot save the history of devices: %s", error)  # the node reports the cause
 
-    async def _inherit(self) -> list[str]:
-        """Add the histories of former nodes, if it is this node's job. Return the names of their records."""
+    async def _inherit(self) -> None:
+        """Add the histories of former nodes, if it is this node's job."""
         node = self._node
         if not self._node_ended.is_set() or node.members.dead():
-            return []
+            return
         self._node_ended.clear()
         if not node.members.is_first():
-            return []
+            return
         records = [record async for record in node.records.scan(KIND, skips_newer=True)]
         await node.shared.catch_up()  # an unknown owner may have just joined
         former = [each for each in records if not node.members.has_process(each.name.partition(" ")[0])]
         for record in former:
+            if record.name in self._inherited:
+                continue
+            self._inherited.append(record.name)
             try:
                 self._rows.restore(record.value)
             except DAMAGE as error:
@@ -121,7 +122,6 @@ class DeviceHistoryRecords(Service):
                     "ignoring the damaged history of devices in the record %s: %s", record.name, error
                 )
             await sleep(0)
-        return [record.name for record in former]
 
     async def _save(self) -> int:
         """Write the parts that have changed, and return the number of rows."""
@@ -133,6 +133,7 @@ class DeviceHistoryRecords(Service):
         if node.quota.is_full:  # messages need the room more
             return 0
         started_at = node.core.clock()
+        inherited = list(self._inherited)
         rows = []
         for row in self._rows.encode():
             rows.append(row)
@@ -149,6 +150,9 @@ class DeviceHistoryRecords(Service):
             await node.records.delete(KIND, f"{node.process_id} {len(self._saved)}")
             self._saved.pop()
         self._saved_at = started_at
+        for name in inherited:
+            await node.records.delete(KIND, name)
+            self._inherited.remove(name)
         return len(rows)
 
 

@@ -39,9 +39,8 @@ def revise(stored: Sequence[Run], members: Sequence[Run]) -> list[Run]:
             runs[member.id] = known._replace(state=member.state, heard_at=member.heard_at)
     member_ids = {member.id for member in members}
     for run in tuple(runs.values()):
-        if (
-            run.state == "live" and run.id not in member_ids
-        ):  # a node of release 0.16.0 has deleted its record
+        # A node of release 0.16.0 deletes a record without noting how its run ended.
+        if run.state == "live" and run.id not in member_ids:
             runs[run.id] = run._replace(state="gone")
     _end_losses(runs)
     return _without_old_names(list(runs.values()), member_ids)

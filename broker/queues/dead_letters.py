@@ -152,9 +152,9 @@ async def find_dead_letter(logs: Logs, queue: str, position: str) -> DeadLetter 
 
 async def find_origin(log: Log) -> str | None:
     """Return the queue whose dead letters *log* holds. Its name may be longer than that of *log* shows."""
-    for record in (
-        await log.read(log.removed.offsets.advance(log.oldest)) if log.name.endswith(DEAD_SUFFIX) else ()
-    ):
+    if not log.name.endswith(DEAD_SUFFIX):
+        return None
+    for record in await log.read(log.removed.offsets.advance(log.oldest)):
         queue = read_dead_letter(record.message)[1].get("dead-queue")
         if queue and dead_log_name(queue) == log.name:
             return queue

@@ -292,6 +292,27 @@ def test_outage_counts_no_connection_twice(cluster, monkeypatch, is_alone):
     assert rows(admin, "client_id", "connections", "messages_received", "node") == [("plug", 1, 0, "a")]
 
 
+def test_former_history_stays_in_nats_while_a_full_store_keeps_it_from_being_saved(cluster, monkeypatch):
+    monkeypatch.setattr("broker.cluster.device_history.SAVE_SECONDS", 0.1)
+    admin = Admin(cluster)
+    other = cluster.node(name="b")
+    lose_connection(admin, other, "plug")
+    with monkeypatch.context() as patch:
+        quota = admin.node.broker._core.cluster.quota
+        patch.setattr(
+            quota,
+            "__class__",
+            type("Full", (type(quota),), {"is_full": property(lambda _: True, lambda *_: None)}),
+        )
+        other.stop()
+        wait_until(lambda: rows(admin, "remembered_by") == [("a",)])
+        time.sleep(0.5)
+        assert b"plug" in read_saved(admin.node)
+    own = {admin.node.broker._core.cluster.process_id}
+    wait_until(lambda: read_names(admin.node) == own)
+    assert rows(admin, "client_id", "connections") == [("plug", 1)]
+
+
 def test_forgotten_device_stays_forgotten_when_its_node_dies(cluster):
     admin = Admin(cluster)
     doomed = cluster.daemon(name="b")
