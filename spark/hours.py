@@ -36,13 +36,21 @@ def key_in(path: str) -> str:
     return key_of(*found.groups()) if found else ""
 
 
-def hour_key(flag: str, given: str, up: bool) -> str:
-    """Return the hour that contains a time or, with *up*, the first that starts at or after it."""
+def _moment(flag: str, given: str) -> datetime:
     try:
         moment = datetime.fromisoformat(given)
     except ValueError as error:
         raise Refused(f"invalid {flag} {given!r}: expected a time such as 2026-11-27T21:00") from error
-    moment = moment.replace(tzinfo=moment.tzinfo or UTC).astimezone(UTC)
+    return moment.replace(tzinfo=moment.tzinfo or UTC).astimezone(UTC)
+
+
+def seconds_of(given: str) -> int:
+    return int(_moment("time", given).timestamp())
+
+
+def hour_key(flag: str, given: str, up: bool) -> str:
+    """Return the hour that contains a time or, with *up*, the first that starts at or after it."""
+    moment = _moment(flag, given)
     whole = moment.replace(minute=0, second=0, microsecond=0)
     return (whole + timedelta(hours=1) if up and whole < moment else whole).strftime(HOUR_FORMAT)
 

@@ -15,10 +15,35 @@ OPEN_METERS = 6
 OPEN_MONTHS = 2
 OPEN_DAYS = 7
 UNKNOWN = "unknown"
-UNKNOWN_REASON = (
-    "Unknown: the meter made a step that may be no consumption, as when it is exchanged."
-    " The column doubtful_step of gold/intervals has it."
-)
+OMISSIONS = {
+    "falls": "Left out, because they often fall (declare each as a total, a counter or a gauge)",
+    "limit": "Left out for lack of room (--series chooses others)",
+}
+LEFT_OUT = OMISSIONS | {
+    "repeat": "Left out, because they repeat a meter above",
+    "zero": "Left out, because they have only read 0",
+}
+
+
+def left_out_lines(left_out: Mapping[str, Any]) -> list[str]:
+    """Return a sentence for each reason, with the names of its meters."""
+    lines = []
+    for reason, words in LEFT_OUT.items():
+        names = [name_of(each) for each in left_out["meters"] if each["reason"] == reason]
+        if reason == "limit" and left_out["more"]:
+            names.append(f"up to {left_out['more']:,} more")
+        if names:
+            lines.append(f"{words}: {', '.join(names)}.")
+    return lines
+
+
+def name_of(row: Mapping[str, Any]) -> str:
+    return f"{n.name(row['field'], 200)} of {n.name(row['series'], 200)}"
+
+
+def notes_of(row: Mapping[str, Any]) -> list[str]:
+    """Return the sentences that belong beside the figures of a meter or another series."""
+    return list(filter(None, (*row.get("doubts", ()), row.get("mismatch"), row.get("advice"))))
 
 
 def meter_grid(meters: Sequence[Mapping[str, Any]]) -> str:
@@ -41,8 +66,9 @@ def _meter(meter: Mapping[str, Any]) -> str:
     body = _months(months[:OPEN_MONTHS]) + _days(days[:OPEN_DAYS], days)
     if earlier := _days(days[OPEN_DAYS:], days) + _months(months[OPEN_MONTHS:]):
         body += f"<details><summary>Earlier</summary>{earlier}</details>"
-    for note in (None in meter["months"].values() and UNKNOWN_REASON, meter["mismatch"]):
-        body += f'<p class="note mismatch">{escape(note)}</p>' if note else ""
+    body += "".join(f'<p class="note mismatch">{escape(note)}</p>' for note in notes_of(meter))
+    if meter.get("line"):
+        body += f'<p class="note"><code>{escape(meter["line"])}</code></p>'
     series, field = (plots.breakable(n.name(meter[name], 200)) for name in ("series", "field"))
     return f'<div class="meter series"><h3>{series}</h3><p class="note">{field}</p>{body}</div>'
 

@@ -155,7 +155,10 @@ for (const canvas of document.querySelectorAll(".timeline")) {
     const amount = each.bar ? sum : `${each.count.toLocaleString("en")} ${range}`;
     const note = `${each.series} · ${amount}`;
     figure.append(element("h3", each.field), element("p", note, "note"), canvas);
-    if (each.mismatch) figure.append(element("p", each.mismatch, "note mismatch"));
+    const remedy = each.sum === null ? [each.advice, each.line] : [];
+    for (const doubt of [...(each.doubts ?? []), each.mismatch, ...remedy]) {
+      if (doubt) figure.append(element("p", doubt, "note mismatch"));
+    }
     plots.prepend(figure);
     figures.set(each, { figure, canvas, line });
     draw(each, canvas, line);

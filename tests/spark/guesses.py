@@ -282,7 +282,7 @@ SHAPES = {
     "plain id": Shape(
         run(lambda n: {"id": n % 2, "t": two(n)}),
         "id, t",
-        "mixed warning, ready",
+        "mixed warning, comment",
         corrected=[("t id=0", "t", 20.5, None)],
     ),
     "nested label": Shape(
@@ -300,7 +300,7 @@ SHAPES = {
     "label in a known shape": Shape(
         run(lambda n: {"ts": T + n, "values": {"room": "ab"[n % 2], "t": two(n)}}),
         "room@, t@",
-        "mixed warning, ready",
+        "mixed warning, comment",
         corrected=[("t values.room=a", "room", "a", T), ("t values.room=a", "t", 20.5, T)],
     ),
     "awkward key": Shape(
@@ -393,7 +393,7 @@ SHAPES = {
     "numbered names": Shape(
         run(lambda n: {"id": f"pump-{100 - n}", "t": 4}),
         "id, t; 39 by id: t",
-        "mixed warning, ready",
+        "mixed warning, comment",
         corrected=[("t id=pump-100", "t", 4, None)],
     ),
     "milliseconds": Shape(
@@ -423,7 +423,7 @@ SHAPES = {
     "new unit": Shape(
         run(lambda n: {"value": 900, "unit": "W"} if n < 39 else {"value": 1.1, "unit": "kW"}),
         "value, unit",
-        "mixed warning, ready",
+        "mixed warning, comment",
         corrected=[("t unit=W", "value", 900, None)],
     ),
     # No rule is safe without the user's knowledge.
@@ -461,7 +461,9 @@ SHAPES = {
         "meter warning, comment",
         says='value = "KIND"',
     ),
-    "sleeping inverter": Shape(run(lambda n: 0 if 10 < n < 20 else 8000 + n), "value"),
+    "sleeping inverter": Shape(
+        run(lambda n: 0 if 10 < n < 20 else 8000 + n), "value", "meter warning, comment"
+    ),
     "stuck later": Shape(
         run(lambda n: {"ts": T + min(n, 9), "v": 20 + n % 2}), "v@", "time note, comment", says="stands still"
     ),
@@ -492,7 +494,7 @@ SHAPES = {
     ),
     "dip": Shape(run(lambda n: 0.42 if n == 9 else 8000 + n), "value"),
     "tele/gas/SENSOR": Shape(run(lambda n: {"Gas": {"m3": 0 if n == 9 else 5000 + n}}), "Gas.m3"),
-    "tank": Shape(run(lambda n: 30 if n == 9 else 100 + n), "value"),
+    "tank": Shape(run(lambda n: 30 if n == 9 else 100 + n), "value", "meter warning, comment"),
     "tele/probes/SENSOR": Shape(
         run(lambda n: {"DS18B20-1": {"Id": f"0316E{n // 30}", "Temperature": two(n // 30)}}),
         "DS18B20-1.Id, DS18B20-1.Temperature",
@@ -511,9 +513,9 @@ SHAPES = {
         run(lambda n: hive(n, 500), 1500), "hive, kg", "mixed note, comment", says='["hive"]'
     ),
     "two rules": Shape(
-        run(lambda n: {"room": "ab"[n % 2], "t": two(n), "taken": T - 200_000 + n}, 9),
-        "room, t, taken",
-        "mixed warning, ready; time note, comment",
+        run(lambda n: {"t": f"{20 + n},5", "taken": T - 200_000 + n}, 9),
+        "t, taken",
+        "text warning, ready; time note, comment",
         says="A ready rule is also given for this topic",
     ),
     "stopped": Shape(
@@ -535,7 +537,7 @@ SHAPES = {
     "rooms": Shape(
         run(lambda n: [{"ts": T + n - k, "room": room, "t": 20.5} for k, room in enumerate("abc")], 30),
         "room@, t@",
-        "mixed warning, ready",
+        "mixed warning, comment",
     ),
     # Any whole number or text may name sensors, so some readings draw a needless note.
     "addresses from 1": Shape(
@@ -605,7 +607,7 @@ SHAPES = {
     "inverter and room": Shape(
         run(lambda n: {"room": "ab"[n % 2], "kwh": with_outage(n)}),
         "room, kwh",
-        "mixed warning, ready; meter warning, comment",
+        "mixed warning, comment; meter warning, comment",
     ),
     "inverter and id": Shape(
         run(lambda n: {"id": n, "kwh": with_outage(n)}),

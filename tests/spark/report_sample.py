@@ -6,6 +6,8 @@ import copy
 import math
 from typing import Any
 
+from spark.silver.suggestions import printable
+
 MINUTE = 60_000
 NOON = 1_795_780_800_000
 EMPTY: dict[str, Any] = {
@@ -16,6 +18,7 @@ EMPTY: dict[str, Any] = {
     "top": {"topic": [], "client": []},
     "sizes": {"counts": []},
     **{name: [] for name in ("drops", "late", "clients", "dead", "quarantine", "audit", "consumption")},
+    "left_out_meters": {"meters": [], "more": 0},
     "zone": "UTC",
     "ok": True,
 }
@@ -74,7 +77,7 @@ def full(*, audit: list[dict[str, Any]] | None = None, topic: str = "plant/line/
         "highs": [1],
     }
     report["unmatched"] = [{"topic": "plant/other", "messages": 3, "bytes": 9}]
-    report["values"] = {"total": 1, "at": [NOON], "series": [series]}
+    report["values"] = {"total": 1, "withheld": 0, "at": [NOON], "series": [series]}
     report["audit"] = [book("messages"), book("events")] if audit is None else audit
     report["ok"] = all(each["ok"] for each in report["audit"])
     return report
@@ -120,8 +123,15 @@ def nasty() -> dict[str, Any]:
         **{key: [-1e9, None, 1 - 1e9] for key in ("means", "lows", "highs")},
     }
     plotted = [{"topic": name, "field": name, **series} for name in NASTY[:6]]
-    report["values"] = {"total": 6, "at": [NOON + n * MINUTE for n in range(3)], "series": plotted}
+    report["values"] = {
+        "total": 6,
+        "withheld": 0,
+        "at": [NOON + n * MINUTE for n in range(3)],
+        "series": plotted,
+    }
     report["quarantine"] = [{"rule": name, "reason": name, "count": 99_999} for name in NASTY]
     used = {"months": {"2026-11": None, "2026-12": 1e14}, "days": {"2026-11-30": None, "2026-12-01": 1e14}}
-    report["consumption"] = [{"series": name, "field": name, "mismatch": None, **used} for name in NASTY]
+    names = [{"series": name, "field": name} for name in NASTY]
+    report["consumption"] = [each | used | {"doubts": [printable(each["field"])]} for each in names]
+    report["left_out_meters"]["meters"] = [each | {"reason": "zero"} for each in names]
     return report

@@ -74,7 +74,7 @@ def test_shuffled_batches_give_the_tables_of_one_batch(spark, tmp_path, monkeypa
 
 
 @FULL
-def test_misread_days_are_those_of_one_batch(spark, tmp_path):
+def test_mixed_series_are_those_of_one_batch(spark, tmp_path):
     lake = Lake(spark, tmp_path)
     rng = random.Random(1)
     for batch in range(5):
@@ -89,7 +89,6 @@ def test_misread_days_are_those_of_one_batch(spark, tmp_path):
                 messages["units"]["unit"] = "kWh"
             lake.publish(*messages.items(), at=second * SECOND)
         lake.decode().update_sensors()
-    assert {row["misread"] for row in lake.rows("gold/intervals")} >= {None, "units"}
     check_against_one_batch(lake)
 
 

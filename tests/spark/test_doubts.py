@@ -146,11 +146,17 @@ def test_advice_merges_topics_and_is_bounded():
     doubts = [Doubt(f"same/{n}", "text", "m", "s", 'format = "text"') for n in range(30)]
     doubts += [Doubt("温度", "mixed", "m", "s", f'format = "json"\nmax_bytes = {n + 1}') for n in range(30)]
     found = json.loads(json.dumps(advice(doubts)))
-    assert [each["kind"] for each in found] == ["mixed"] * 12 + ["text"]
+    assert [each["kind"] for each in found] == ["mixed"] * 13 + ["text"]
     assert (len(found[-1]["topics"]), found[-1]["topic_count"]) == (20, 30)
     assert len(pasted(doubts)[12].other_filters) == 29
 
 
 def test_a_fleet_of_meters_shares_one_doubt_with_a_bounded_list_of_figures():
     [found] = advice([Doubt(f"t{n:02}", "meter", "is off", "", "", figures=[f"m{n}"]) for n in range(80)])
-    assert found["figures"] == [*(f"m{n}" for n in range(50)), "gold/latest has the others"]
+    assert found["figures"] == [*(f"m{n}" for n in range(50)), "and others"]
+
+
+def test_the_topics_beyond_twelve_warnings_are_named_too():
+    found = advice([Doubt(f"t{n:02}", "meter", "is off", "", "", f"max_bytes = {n}") for n in range(15)])
+    assert [each["topic_count"] for each in found] == [1] * 12 + [3]
+    assert (found[-1]["figures"], found[-1]["warning"]) == (["t12", "t13", "t14"], True)

@@ -1,6 +1,7 @@
 """A household's days and months, its first plots, and its secrets, with no option but the zone."""
 
 import json
+import math
 from datetime import UTC, datetime
 
 import pytest
@@ -17,6 +18,7 @@ from tests.spark.test_document import ROOT
 
 FULL = pytest.mark.full
 NEW_YORK = "America/New_York"
+INVERTER = "roof/sensor/total_yield/state"
 SECRETS = [
     ("cmnd/garage/Backlog", "SSId2 Guest; Password2 hunter2"),
     ("cmnd/garage/Backlog0", "Password1 hunter2;1"),
@@ -36,10 +38,16 @@ def flat(report, periods):
     return {(row["series"], row["field"], key): each for row in meters for key, each in row[periods].items()}
 
 
+def listed(home, pattern):
+    """Return the figures that the report should list. The inverter sends 0 at night, and is undeclared."""
+    figures = home.by_period(pattern).items()
+    return {key: None if key[0] == INVERTER else each for key, each in figures if "/events/" not in key[0]}
+
+
 def check_report(report, home):
-    assert flat(report, "days") == pytest.approx(home.by_period("%Y-%m-%d"))
-    assert flat(report, "months") == pytest.approx(home.by_period("%Y-%m"))
-    assert [each for each in report["doubts"] if each["warning"]] == []
+    assert flat(report, "days") == pytest.approx(listed(home, "%Y-%m-%d"))
+    assert flat(report, "months") == pytest.approx(listed(home, "%Y-%m"))
+    assert [each["topics"] for each in report["doubts"] if each["warning"]] == [[INVERTER]]
 
 
 @pytest.fixture(scope="module")
@@ -65,8 +73,8 @@ def test_the_manuals_query_gives_the_same_days(lake, monkeypatch):
     names = {}
     [code] = blocks_under(ROOT / "docs/analytics/meters.md", "Get the consumption by day and month", "python")
     exec(code, names)
-    expected = flat(lake.report, "days")
-    assert {key: names["consumption"][key] for key in expected} == pytest.approx(expected)
+    expected = {key: math.nan if each is None else each for key, each in flat(lake.report, "days").items()}
+    assert {key: names["consumption"][key] for key in expected} == pytest.approx(expected, nan_ok=True)
 
 
 def test_the_first_plots_show_what_people_measure(lake):
@@ -111,7 +119,7 @@ def test_a_week_across_a_change_of_the_clocks(spark, tmp_path, capsys, zone, fir
     check_report(json.loads(capsys.readouterr().out), home)
     last_hour = datetime.fromtimestamp(home.records[-1].at // SECOND, UTC).isoformat()
     assert flat(lake.pipeline().report(since=last_hour), "months") == pytest.approx(
-        {key: each for key, each in home.by_period("%Y-%m").items() if key[2] > first_day[:7]}
+        {key: each for key, each in listed(home, "%Y-%m").items() if key[2] > first_day[:7]}
     )
 
 

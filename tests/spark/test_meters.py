@@ -30,36 +30,39 @@ CASES = [  # the kind and the readings; the increase, assumed resets, ignored re
     ("total", (18, 19, 550, 20), 2, 0, 1, None),
     ("total", (5000, 5001, 3, 4, 5), None, 0, 0, 4998),
     ("total", (5000, 5001, 3, 4, 5002), 2, 0, 2, None),
-    ("total", (900, 901, 850, 850, 902, 903), 3, 0, 0, None),
+    ("total", (900, 901, 850, 850, 902, 903), 3, 0, 2, None),
     ("total", (0.42, 5000, 5001), None, 0, 0, 4999.58),
     ("total", (12.05, 12.07, 1208, 1209, 1211), None, 0, 0, 1195.93),  # it has changed its unit
     ("total", (12.07, 12.07, 1207, 1207), None, 0, 0, 1194.93),
     ("total", (0.01, 0.01, 0.25, 0.5, 0.5, 0.61), 0.6, 0, 0, None),  # a new plug
-    ("total", DIP, None, 0, 0, 301),
+    ("total", (0, 0, 0.2, 0.4), 0.4, 0, 2, None),
+    ("total", (0, 0.15, 0.15), None, 0, 1, 0.15),
+    ("rated", (0, 0, 0.5, 1), 1, 0, 2, None),
+    ("total", DIP, None, 0, 0, 300),
     ("rated", DIP, 2, 0, 2, 301),
     ("rated", (5000, 5001, 0, *range(3, 11), 9), 7, 0, 2, 4998),
-    ("unknown", DIP, None, 0, 0, 301),
-    ("counter", (0.5, 0.4, 0.3, 0.2, 0.1), None, 0, 0, 0.1),
+    ("unknown", DIP, None, 0, 0, 300),
+    ("counter", (5000, 5001, 4950, 4951), None, 0, 0, 51),
     ("counter", (0, 1, 2, 3, 4, 100, 101, 200, 0), 200, 0, 0, None),  # a kettle
     ("counter", (18, 20, 0, 20, 22, 3), 27, 0, 0, None),
     ("counter", (500, 503, 502, 504), 4, 0, 0, None),
     ("counter", (3151, 3152, 1597, 1598), None, 0, 0, 1555),
-    ("counter", (5000, 5001, 0, *range(5001, 5010)), 9, 0, 0, None),  # a device that starts
+    ("counter", (5000, 5001, 0, *range(5001, 5010)), 9, 0, 1, None),  # a device that starts
     ("counter", NIGHT, None, 0, 0, 8001),
     ("counter", (0, 113.5, *[0] * 30, 113.5, 113.5), 227, 0, 0, None),
     ("gauge", NIGHT, None, 0, 0, None),
-    ("unknown", NIGHT, 2, 0, 0, None),
-    ("unknown", MORNINGS, 1.6, 0, 0, None),
+    ("unknown", NIGHT, None, 0, 0, 8001),
+    ("unknown", MORNINGS, None, 0, 0, 8001.2),
     ("unknown", (20, 20.5, *[0] * 20, 20.5, 21), None, 0, 0, 20.5),
     ("unknown", (0, 5, 10, *[0] * 20, 5, 10, *[0] * 20, 12, 14), 34, 2, 0, None),  # a daily counter
-    ("unknown", (1000, 1050, 1000.5, 1050.5, 1001, 1051, 1001.5), None, 0, 0, 49.5),  # two meters
+    ("unknown", (1000, 1050, 1000.5, 1050.5, 1001, 1051, 1001.5), None, 0, 0, 50),  # two meters
     ("unknown", BOOT, None, 0, 0, 5000.1),
     ("unknown", SAVED, None, 0, 0, 1.8),
     ("unknown", (8000, 8001, *[1] * 6, 8002), None, 1, 0, 8001),
-    ("unknown", (1008, 1009, 0, 1010), 2, 0, 1, None),
+    ("unknown", (*range(1000, 1010), 0, 1010), 10, 0, 1, None),
     ("unknown", (123, 128, 0, 5), 10, 1, 0, None),
-    ("unknown", (0, 2000, 2004, 1999, 2003, 0), None, 0, 0, 2000),  # a heater, which is no meter
-    ("unknown", (0, 1, 1, 0), 1, 0, 0, None),
+    ("unknown", (0, 2000, 2004, 1999, 2003, 0), None, 0, 0, 2003),  # a heater, which is no meter
+    ("unknown", (0, 1, 1, 0), None, 0, 0, 1),
 ]
 GAPS = (60, 600, 86_400)
 SILENCE = (None,) * 720

@@ -421,3 +421,20 @@ def test_marked_warnings_come_first_and_then_topics_with_a_doubtful_step() -> No
     page = document(full() | {"doubts": doubts})
     shown = re.findall(r'class="doubt">(.*?)<p>(.*?)</p>', page)
     assert [(says, "Warning" in head) for head, says in shown] == [found[n][1:] for n in (0, 2, 3, 1)]
+
+
+@pytest.mark.parametrize(
+    ("part", "change", "badge"),
+    [
+        ("values", {}, 'ok">Audit passed'),
+        ("values", {"total": 7}, 'warn">Some series are left out'),
+        ("values", {"withheld": 1}, 'warn">Some series are left out'),
+        ("left_out_meters", {"more": 1}, 'warn">Some series are left out'),
+        ("left_out_meters", {"meters": [{"series": "s", "field": "f", "reason": "falls"}]}, 'warn">Some'),
+        ("left_out_meters", {"meters": [{"series": "s", "field": "f", "reason": "repeat"}]}, 'ok">Audit'),
+    ],
+)
+def test_no_green_badge_stands_above_omitted_series(part, change, badge):
+    report = full()
+    report[part] |= change
+    assert f'<div class="pill {badge}' in document(report)

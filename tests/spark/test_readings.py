@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 import numpy as np
 import pandas as pd
 import pytest
+from pyspark.sql import functions as F
 
 from broker.message_log.line import MessageRecord, Publisher
 from spark.frames import decode, read_log, readings, summarize
@@ -99,43 +100,13 @@ def replaced_time(rows, row):
     return min(time, following[0]) if newest and following and following[0] >= newest[0] else time
 
 
-def falls_far(earlier, later):
-    return earlier - later > 0.1 * abs(earlier)
-
-
-def is_glitch(levels, times, index):
-    own = levels[index]
-    for start in range(max(index - 5, 0), index):
-        for end in range(index + 1, min(start + 7, len(levels))):
-            old, *run, new = levels[start : end + 1]
-            others = levels[max(index - 6, 0) : start] + levels[end + 1 : index + 7]
-            sides = [abs(each - own) - abs(each - old) for each in others]
-            beside = [abs(old - each) for each in levels[max(start - 1, 0) : start]]
-            beside += [abs(new - each) for each in levels[end + 1 : end + 2]]
-            huge = 100 * max(abs(new - old), min(beside, default=0))
-            is_mixed = min(run) < old < max(run)
-            distance = max(0.1 * abs(old), abs(new - old), 0 if is_mixed else run[-1] - run[0])
-            if times[end] - times[start + 1] > 1200:
-                distance = max(distance, huge)
-            if (
-                (max(run) - old > huge if is_mixed else falls_far(old, run[0]) or falls_far(run[-1], new))
-                and old != 0
-                and not falls_far(old, new)
-                and all(abs(each - old) > distance for each in run)
-                and (own == 0 or sum(each > 0 for each in sides) >= sum(each < 0 for each in sides))
-            ):
-                return True
-    return False
-
-
 def steps_of(kind, levels, times, own):
     """Return the increase, resets and ignored readings of the indexes *own*, from the whole series."""
     if kind == "gauge":
         return None, 0, 0
     whole = Interval(np.array(levels, float), np.array(times), own, kind if kind in KINDS else None)
     [result] = steps([whole])
-    glitches = sum(kind != "counter" and is_glitch(levels, times, index) for index in own)
-    return result.increase, result.assumed_resets, glitches
+    return result.increase, result.assumed_resets, result.ignored_readings
 
 
 def rounded(number):
@@ -306,8 +277,14 @@ def test_the_increase_tells_resets_from_small_falls_glitches_and_unset_clocks(sp
             for n, v in enumerate(levels)
         )
     )
-    totals = summarize(decode(read_log(spark, lake.log)).points).groupBy("series").sum("increase")
-    assert dict(totals.collect()) == {f"{name}/{gap}": total for (name, gap), (_, total) in cases.items()}
+    intervals = summarize(decode(read_log(spark, lake.log)).points)
+    totals = intervals.groupBy("series").agg(F.expr("if(count(doubtful_step) = 0, sum(increase), NULL)"))
+    found = dict(totals.collect())
+    assert all(found[f"{name}/{gap}"] in (total, None) for (name, gap), (_, total) in cases.items()), found
+    # These need a declaration, at some or all of their gaps.
+    unclear = {"cycles", "long dip", "frequent dips", "long spike", "below zero"}
+    unclear |= {"spike and zero", "zero and spike"}
+    assert {name for name, gap in cases if found[f"{name}/{gap}"] is None} == unclear.union(slow)
 
 
 @FULL
@@ -401,7 +378,7 @@ def test_the_rule_for_a_quality_in_flat_json_leaves_out_the_bad_readings(spark, 
 def test_the_rules_for_a_quality_and_a_clock_are_comments(guess, shift):
     sample = {"arrival": NOW, "stated": NOW - 7200, "unread_time": None}
     row = {"rule": "auto", "topic": "radio", "sample": sample, "used": 40, "by_arrival": 0}
-    row |= {"implausible": 0, "unreadable": 0, "shift": shift, "unjudged": guess}
+    row |= {"implausible": 0, "unreadable": 0, "most_lag": 0, "shift": shift, "unjudged": guess}
     printed = warnings(advice(add_doubts([], [row], {"auto": {"format": "auto"}})))
     assert tomllib.loads(printed) == {}
     assert ("quality = {" in printed, "clock = " in printed) == (True, bool(shift))
@@ -411,7 +388,7 @@ def test_the_rules_for_a_quality_and_a_clock_are_comments(guess, shift):
 def test_a_shift_is_reported_even_if_the_stored_zone_is_unknown(zone, suggested):
     sample = {"arrival": NOW, "stated": NOW - 6 * 3600, "unread_time": None}
     row = {"rule": "r", "topic": "plug", "sample": sample, "used": 40, "by_arrival": 0}
-    row |= {"implausible": 0, "unreadable": 0, "shift": 6 * 3600, "unjudged": None}
+    row |= {"implausible": 0, "unreadable": 0, "most_lag": 0, "shift": 6 * 3600, "unjudged": None}
     [doubt] = add_doubts([], [row], {"r": {"format": "json", "event_time": {"path": "t", "zone": zone}}})
     assert "steadily 6 h behind" in doubt.message
     assert suggested in doubt.possible if suggested else not doubt.possible
@@ -420,7 +397,7 @@ def test_a_shift_is_reported_even_if_the_stored_zone_is_unknown(zone, suggested)
 def test_time_doubts_keep_their_causes_apart_and_spare_good_times():
     def topic(name, unread_time=None, **counts):
         sample = {"arrival": NOW, "stated": 5, "unread_time": unread_time}
-        nothing = {"implausible": 0, "unreadable": 0, "shift": None, "unjudged": None}
+        nothing = {"implausible": 0, "unreadable": 0, "most_lag": 0, "shift": None, "unjudged": None}
         row = {"rule": "auto", "topic": name, "sample": sample, "used": 5, "by_arrival": sum(counts.values())}
         return nothing | row | counts
 

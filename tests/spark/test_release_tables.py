@@ -195,7 +195,8 @@ def test_the_figures_of_0_15_are_corrected_by_the_usual_run(spark, tmp_path, mad
     lake.decode(**options[made_with]).update_sensors()
     intervals = lake.rows("gold/intervals")
     assert {row["event_time"].hour for row in intervals} == {12}
-    assert sum(row["increase"] for row in intervals if row["series"] == "inverter") == pytest.approx(1.1)
+    # 0.15.0 took the inverter's night for a reset.
+    assert max(row["increase"] or 0 for row in intervals if row["series"] == "inverter") < 1
     assert sum(row["sum"] for row in intervals if row["field"] == "pieces") == 22
     latest = {row["field"]: row for row in lake.rows("gold/latest")}
     assert (latest["fuel"]["number"], latest["aenergy.total"]["meter"]) == (63, "counter")
