@@ -15,6 +15,7 @@ from pathlib import Path
 
 from tests.compare import choices
 from tests.compare.comparison import Comparison
+from tests.compare.figures import compare_figures
 from tests.compare.intended import Intended
 from tests.compare.versions import CompareError, Lanes, Version
 from tests.support.releases import ROOT
@@ -35,6 +36,7 @@ def parse_arguments():
     only.add_argument("--consumer", help="play only the sites of these consumers, separated by commas")
     only.add_argument("--site", help="play this site, and print all its figures")
     only.add_argument("--file", help="start only what this page or example has, and print all rights")
+    only.add_argument("--figures", action="store_true", help="compare only the figures of the Spark pipeline")
     parser.add_argument("--reduce", action="store_true", help="first make the site as plain as it can be")
     parser.add_argument("--intended", type=Path, default=Path(__file__).with_name("intended.toml"))
     parser.add_argument("--folder", type=Path, default=ROOT / "build/compare", help="for copies and logs")
@@ -59,12 +61,16 @@ def run(comparison, arguments):
         if arguments.file not in comparison.list_sources():
             raise CompareError(f"the old version has no page or example {arguments.file!r}")
         comparison.compare_access([arguments.file], shows_rights=True)
+    elif arguments.figures:
+        compare_figures(comparison)
     else:
         default = SITES_OF_ONE_CONSUMER if arguments.consumer else DEFAULT_SITES
         sites = choices.generate(arguments.seed, arguments.consumers)
         comparison.compare_sites(list(islice(sites, default if arguments.sites is None else arguments.sites)))
         if not arguments.consumer:
             comparison.compare_access(comparison.list_sources())
+            if arguments.sites is None:
+                compare_figures(comparison)
 
 
 def summarize(counts, intended, seconds):
@@ -74,7 +80,8 @@ def summarize(counts, intended, seconds):
     for line, reason in intended.reasons.items():
         print(f"  {line}: {reason}{'' if line in intended.used else ' (not needed in this run)'}")
     print(
-        f"\nSites: {counts['sites']:d}, installations: {counts['installations']:d}, seconds: {seconds:.0f}. "
+        f"\nSites: {counts['sites']:d}, installations: {counts['installations']:d}, "
+        f"devices: {counts['devices']:d}, seconds: {seconds:.0f}. "
         f"Worse: {counts['worse']:d}, intended: {counts['intended']:d}, better: {counts['better']:d}, "
         f"failing in both: {counts['failing']:d}, not confirmed by a replay: {counts['unconfirmed']:d}."
     )

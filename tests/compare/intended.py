@@ -5,8 +5,8 @@ import tomllib
 from tests.compare.choices import check_choice
 from tests.compare.ledger import FIGURES
 
-ACCESS_FIGURES = ("start", "gains", "losses")
-ACCESS_CHOICES = ("file", "client")
+OTHER_FIGURES = ("start", "gains", "losses", "null", "wrong")  # of installations, and of the pipeline
+OTHER_CHOICES = ("file", "client", "topic")
 
 
 def parse_line(line, reason):
@@ -16,13 +16,13 @@ def parse_line(line, reason):
     conditions = {name: values.split(",") for name, _, values in (word.partition("=") for word in words)}
     if not isinstance(reason, str) or not reason.strip():
         raise ValueError("it needs a reason")
-    for figure in set(figures) - {*FIGURES, *ACCESS_FIGURES}:
+    for figure in set(figures) - {*FIGURES, *OTHER_FIGURES}:
         raise ValueError(
-            f"unknown figure {figure!r}; the figures are {', '.join([*FIGURES, *ACCESS_FIGURES])}"
+            f"unknown figure {figure!r}; the figures are {', '.join([*FIGURES, *OTHER_FIGURES])}"
         )
     if not conditions:
         raise ValueError("it needs at least one NAME=VALUE, or it would excuse every site")
-    for name in conditions.keys() - ACCESS_CHOICES:
+    for name in conditions.keys() - OTHER_CHOICES:
         for value in conditions[name]:
             check_choice(name, value)
     return figures, conditions

@@ -1,5 +1,6 @@
 """Which sites are generated, what counts as worse, and what an intended difference excuses."""
 
+from collections import Counter
 from itertools import islice
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 
 from tests.compare import choices
 from tests.compare.__main__ import DEFAULT_SITES
+from tests.compare.figures import report_figures
 from tests.compare.intended import Intended
 from tests.compare.ledger import FIGURES, Ledger, find_worse
 from tests.compare.story import Story
@@ -161,3 +163,18 @@ def test_mistake_in_an_intended_difference_is_named(tmp_path, text, message):
 def test_file_of_intended_differences_and_its_examples_are_valid(tmp_path):
     text = Path(__file__).with_name("intended.toml").read_text()
     assert len(read_intended(tmp_path, text.replace('#   "', '"')).reasons) >= 2
+
+
+def test_a_figure_that_turns_null_or_wrong_is_printed(tmp_path, capsys):
+    def rows(**found):
+        return [[[topic, "kwh", "increase", "2026-11-25"], 5, *each] for topic, each in found.items()]
+
+    right, null, wrong = (5, "right"), (None, "null"), (9, "wrong")
+    old = rows(a=right, b=right, c=null, d=wrong, e=right, f=right)
+    new = rows(a=null, b=wrong, c=wrong, d=null, e=right, f=null)
+    (tmp_path / "intended.toml").write_text('"null topic=f,b" = "It needs a declaration."')
+    counts = Counter()
+    report_figures(old, new, Intended(tmp_path / "intended.toml"), counts)
+    assert counts == {"devices": 6, "worse": 3, "intended": 1, "better": 1}
+    expected = "WORSE: null topic=a\n  increase of kwh on 2026-11-25: 5 -> null; true: 5\n"
+    assert capsys.readouterr().out.startswith(expected)

@@ -16,6 +16,7 @@ from tests.support.releases import ROOT
 
 MAX_LANES = 8
 HARNESS = ("compare", "system/outages", "support", "project/manual.py", "conformance/wire.py")
+HARNESS += ("spark/devices.py", "spark/meter_corpus.py", "spark/data/meters.json.xz", "spark/lake.py")
 KINDS = {"play": "sites", "prepare": "access", "probe": "access"}
 
 
