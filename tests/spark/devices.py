@@ -140,6 +140,8 @@ class Devices:
                 self._send(topic, second, {"energy": total}, increase=step)
             total, step = self._total("zigbee2mqtt/idle", "energy", 0, 14.21)
             self._send("zigbee2mqtt/idle", second, {"energy": total if n < 100 else 14.2}, increase=step)
+            total, step = self._total("zigbee2mqtt/idle_total", "energy", 0.5)
+            self._send("zigbee2mqtt/idle_total", second, {"energy": total}, increase=step)
             total, step = self._total("zigbee2mqtt/heater", "energy", 0.25)
             periods = {"energy_today": n % 96 / 4, "energy_month": n / 4, "energy_mode": n // 100}
             self._send("zigbee2mqtt/heater", second, {"energy": total} | periods, increase=step)

@@ -19,7 +19,7 @@ from tests.spark.decoding import decoded
 
 def find_doubts(topic, payloads):
     found = advise_on_text(payloads)
-    findings = [Finding(*found, is_certain=True)] if found else []
+    findings = [Finding(*found)] if found else []
     return doubts_of(topic, RuleFacts("auto", AUTO, ["#"]), findings, Example("", [], uses_times=False))
 
 

@@ -246,3 +246,13 @@ def test_the_manual_gives_consumption_and_the_mean_by_time(lake):
         f"rated/fleet device={name}": moved for name, (_, _, moved, _) in RATED.items()
     } | dict.fromkeys(WITHOUT_RATE, 5)
     assert [(row.series, row.mean) for row in hourly] == [("kettle", 100)]
+
+
+@pytest.mark.full
+def test_the_report_shows_a_negative_day_only_for_a_meter_that_may_run_backwards(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    for day, (net, exchanged) in enumerate(((902, 499), (900, 3), (903, 4))):
+        lake.publish(("net", {"v": net}), ("exchanged", {"v": exchanged}), at=NOON + day * 86_400 * SECOND)
+    report = lake.decode(rule("all", filter="#", meters="total", max_per_hour=30)).report()
+    days = {row["series"]: list(row["days"].values()) for row in report["consumption"]}
+    assert days == {"net": [0, -2, 3], "exchanged": [0, None, 1]}
