@@ -8,9 +8,10 @@ _MOMENT = "struct<time:bigint,points:bigint,low:double,high:double,since:bigint,
 _SUMMARY = (
     "rule string, series string, field string, node string, topic string, points bigint, numbers bigint, "
     "timed bigint, by_device bigint, judged bigint, labels bigint, changes bigint, repeats bigint, "
-    "min_number double, max_number double, min_arrival bigint, max_arrival bigint, "
-    "min_text string, max_text string, tags array<string>, units array<string>, texts array<string>, "
-    f"hashes array<bigint>, first_hash bigint, last_hash bigint, recent array<double>, newest {_MOMENT}, "
+    "min_number double, max_number double, min_arrival bigint, max_arrival bigint, min_time bigint, "
+    "max_time bigint, min_text string, max_text string, tags array<string>, units array<string>, "
+    "texts array<string>, hashes array<bigint>, first_hash bigint, last_hash bigint, "
+    f"recent array<double>, newest {_MOMENT}, "
     "start struct<node:string,epoch:bigint,offset:bigint,arrival:bigint,number:double>, "
     f"oldest {_MOMENT}, stalled bigint"
 )

@@ -84,11 +84,11 @@ _SENSORS_DAILY = {
     + _typed("double", "mean first_value last_value increase previous_value carried")
     + f", readings bigint, {_VALUE}, {_NUMBERS}, {_SOURCE}, {_EVIDENCE}, zeros bigint, "
     + _typed("double", "doubtful_step last_nonzero mean_by_time area area_seconds lead_seconds")
-    + f", {_typed('double', 'max_per_hour unexpected_fall')}"
+    + f", {_typed('double', 'max_per_hour unexpected_fall excess_rise')}"
     + ", unexplained double, carried_unexplained double, misread string, zero_second bigint",
     "sensor_days": f"{_SERIES}, day date, readings bigint, first timestamp, last timestamp, "
     f"previous_value double, last_value double, {_VALUE}, pauses array<double>, {_NUMBERS}, "
-    f"{_SOURCE}, {_EVIDENCE}, last_nonzero double, usual_step double, "
+    f"{_SOURCE}, {_EVIDENCE}, last_nonzero double, usual_step double, excess_rise double, "
     + _typed(_STEP, "doubtful unexpected_fall largest_excess")
     + f", {_AMOUNTS}, zero_second bigint",
 }

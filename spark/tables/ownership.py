@@ -15,7 +15,7 @@ from spark.tables.base import MARK_PROPERTY, Table, struct_type
 
 _OF_SERIES = {"topic", "tags", "meter", "assumed_resets", "ignored_readings", "unexplained"}
 _OF_METERS = _OF_SERIES | {"numbers", "hash_before", "hash_after", "steady_increase", "small_falls"}
-_OF_METERS |= {"last_nonzero", "unexpected_fall", "max_per_hour", "zero_second"}
+_OF_METERS |= {"last_nonzero", "unexpected_fall", "excess_rise", "max_per_hour", "zero_second"}
 # Columns that an unmarked table may lack, by the start of its name. List here each column that a table gains.
 LATER_COLUMNS = {
     "silver/": {"extra", "record_checksum"},

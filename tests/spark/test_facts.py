@@ -36,8 +36,11 @@ def facts(lake):
 
 
 def paste(lake, result):
+    """Paste the ready rules, and those that a warning about mixed sensors has as comments."""
+    mixed = (each for each in result["doubts"] if each["kind"] == "mixed" and each["warning"])
     path = lake.folder / "pasted.toml"
-    path.write_text(f"builtin = true\n{printed(result['doubts'])}")
+    rules = (printed(result["doubts"]), *(each["possible_rule"] for each in mixed))
+    path.write_text("\n".join(["builtin = true", *rules]))
     return path
 
 

@@ -107,9 +107,8 @@ def test_a_command_leaves_the_session_of_its_caller_as_it_was(spark, tmp_path, m
         before = settings_of(spark)
         assert command.main(flags) == 0
         assert settings_of(spark) == before and spark.range(2).count() == 2
-    advice = (
-        capsys.readouterr().err.partition("# Check these topics")[2].partition("\n")[2].rpartition("\n[")[0]
-    )
+    lines = capsys.readouterr().err.partition("without the # signs:")[2].splitlines()
+    advice = "\n".join(line.removeprefix("# ") for line in lines if line.startswith("# "))
     (tmp_path / "rules.toml").write_text(f"builtin = true\n{advice}")
     assert command.main([*flags, "--schemas", "rules.toml"]) == 0
     report = json.loads((tmp_path / "report.json").read_text())

@@ -298,7 +298,7 @@ def test_daily_increases_survive_glitches_at_midnight_and_the_deletion_of_old_da
     lake = Lake(spark, tmp_path)
 
     def send(day, *messages):
-        lake.publish(*messages, at=NOON + day * DAY * SECOND)
+        lake.publish(*messages, at=NOON + (DAY // 2 - 300 + day * 600) * SECOND)
         lake.decode().update_sensors()
 
     def increases():
