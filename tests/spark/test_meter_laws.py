@@ -190,6 +190,15 @@ def test_a_total_that_starts_with_zeros(readings, max_per_hour, expected):
         assert increase(readings, "total", max_per_hour, cuts) == pytest.approx(expected)
 
 
+def test_a_total_that_had_a_level_before_its_zeros_is_not_new():
+    [result] = steps([Interval(np.array([0, 0, 2.0, 3]), np.arange(4), range(2, 4), "total", level=1.5)])
+    assert result.increase == 1
+
+
+def test_a_change_from_watt_hours_to_kilowatt_hours_is_no_reset():
+    assert increase([57_000, 57_100, 57.2, 57.3]) is None
+
+
 def test_a_new_plug_is_right_or_null():
     right = 0
     for rng in map(random.Random, SEEDS):
@@ -211,6 +220,7 @@ def test_a_new_plug_is_right_or_null():
         ([603_743, 605_315, 900, 2400], 3972),
         ([250, 500, 750, 1000, 250, 500], 1250),
         ([0, 0, 8, 8, 8, 3, 3], 11),
+        ([2000, 2001, 150, 151, 152], 153),  # a kettle boils just after the reset
     ],
 )
 def test_a_counters_false_reading_is_no_reset_however_seldom_it_reports(readings, expected):
