@@ -115,10 +115,15 @@ def test_loss_of_the_remote_session_is_logged(site, start, caplog, settings, war
 
 
 def test_unreliable_link_is_no_takeover(site, start):
-    relay = site.relay(site.mosquitto())
+    port = site.mosquitto()
+    relay = site.relay(port)
     edge = start(relay.port, "host")
+    sender = site.client(port)
     for count in range(1, 5):
         site.wait_for_log("commands/#", count)
+        # A command follows the SUBACK. After a cut before that, the bridge would suspect its subscription.
+        sender.publish("commands/a", b"%d" % count, 1)
+        wait_until(lambda count=count: b"%d" % count in edge.commands)
         relay.cut()
     site.wait_for_log("commands/#", 5)
     assert problems(edge) == []
