@@ -7,7 +7,7 @@ import pytest
 
 from spark import __main__ as command
 from spark.errors import Refused
-from spark.frames import decode, read_log, summarize
+from spark.frames import decode, read_log, readings, summarize
 from spark.pipeline import Pipeline
 from spark.session import settings_of, temporary_settings
 from tests.spark.decoding import NOON, SECOND, sparkplug
@@ -83,6 +83,21 @@ def test_a_stream_is_decoded_and_summarized(spark, tmp_path):
         writer.trigger(availableNow=True).start().awaitTermination()
     assert spark.sql("SELECT field, mean FROM means").collect() == [("t", 2)]
     assert sorted(spark.sql("SELECT extra FROM zigbee").collect()) == [('{"t":1}',), ('{"t":3}',)]
+
+
+def test_a_stream_keeps_a_plug_in_another_zone_at_its_arrival(spark, tmp_path):
+    arrivals = [AT.replace(minute=minute) for minute in range(0, 60, 10)]
+    payloads = [json.dumps({"Time": f"{at:%Y-%m-%dT%H:%M:%S}", "ENERGY": {"Total": 5}}) for at in arrivals]
+    rows = [("tele/plug/SENSOR", each.encode(), at) for each, at in zip(payloads, arrivals, strict=True)]
+    batch = spark.createDataFrame(rows, "topic string, payload binary, received_at timestamp")
+    batch.write.parquet(str(tmp_path / "in"))
+    stream = spark.readStream.schema(batch.schema).parquet(str(tmp_path / "in"))
+    placed = readings(decode(stream, zone="Europe/Berlin").points, watermark="10 minutes")
+    placed.writeStream.format("memory").queryName("plug").trigger(
+        availableNow=True
+    ).start().awaitTermination()
+    found = spark.sql("SELECT unix_seconds(time) FROM plug WHERE field = 'ENERGY.Total' AND used").collect()
+    assert sorted(found) == [(at.timestamp(),) for at in arrivals]
 
 
 def test_one_batch_uses_all_cores(spark, tmp_path):
