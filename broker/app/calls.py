@@ -29,6 +29,7 @@ from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.misspellings import advise_user_name
 from broker.runtime.outages import unwrap_group
 from broker.runtime.payloads import encode_result
+from broker.runtime.placeholders import LiteralTopic
 from broker.runtime.refusals import is_rejectable
 from broker.runtime.timing import monotonic
 
@@ -270,7 +271,9 @@ class Calls:
         correlation = request.properties.get("correlation_data")
         properties = None if correlation is None else {"correlation_data": correlation}
         try:
-            await self._host.publish(topic_name, encode_result(result), qos=1, properties=properties)
+            await self._host.publish(
+                LiteralTopic(topic_name), encode_result(result), qos=1, properties=properties
+            )
         except Exception as error:
             text = "cannot send the result of handler %s to %s: %s"
             self._warnings.log(logging.ERROR, "answer", "", text, name, quote(topic_name), error)

@@ -36,6 +36,7 @@ from broker.queues.handlers.names import SHARED, handler_log_name
 from broker.queues.handlers.reports import MAX_REPORTED_QUEUES, WorkerReport, queue_key
 from broker.queues.remote import RemoteQueues
 from broker.runtime.payloads import Payload
+from broker.runtime.placeholders import warn_of_placeholder
 from broker.runtime.threads import (
     await_in_loop,
     call_in_loop,
@@ -346,4 +347,5 @@ class RemoteBroker(Router):
         """Like `Broker.get_retained`."""
         check_text("topic_name", topic_name)
         check_topic_name(topic_name)
+        warn_of_placeholder(topic_name)
         return await self._call(lambda caller: caller.get_retained(topic_name))

@@ -17,6 +17,7 @@ from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
 from broker.runtime.futures import cancel_and_wait, resolve, start_task
 from broker.runtime.locks import KeyedLocks
+from broker.runtime.placeholders import warn_of_placeholder
 from broker.runtime.timing import sleep
 from broker.topic.name import check_topic_name
 
@@ -82,6 +83,7 @@ class Requests:
         if reply_topic is not None:
             check_text("reply_topic", reply_topic)
             check_topic_name(reply_topic)
+            warn_of_placeholder(reply_topic)
             if reply_topic == message.topic_name:
                 raise ValueError("reply_topic must differ from the topic, or the request would answer itself")
         request = Request(message, asyncio.get_running_loop().time() + timeout)

@@ -21,6 +21,7 @@ from broker.config.schema import (
 )
 from broker.errors import TopicFilterInvalid
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
+from broker.runtime.placeholders import warn_of_placeholder
 from broker.topic.name import check_topic_filter
 
 LOOP_PROPERTY = "pybroker-via"  # the User Property of `loop_detection`
@@ -78,6 +79,7 @@ class BridgeTopic(Section):
         return share, self.filter.removeprefix(share)
 
     def validate(self) -> None:
+        warn_of_placeholder(self.filter)
         share, topic_filter = self.split_share()
         for prefix in (self.local_prefix, self.remote_prefix):
             try:

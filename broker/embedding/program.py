@@ -17,6 +17,7 @@ from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.properties import Place, convert_properties, property_block
 from broker.runtime.diagnostics import quote
 from broker.runtime.payloads import Payload, encode_payload
+from broker.runtime.placeholders import refuse_placeholder, warn_of_placeholder
 from broker.runtime.threads import running_loop
 from broker.topic.name import check_topic_filter, split_share
 from broker.topic.subscription import Subscription
@@ -47,6 +48,8 @@ def build_message(
 ) -> Message:
     """Make a Message from the arguments of `Broker.publish`. Raise TypeError or ProtocolError."""
     check_text("topic_name", topic_name)
+    if "{" in topic_name:
+        warn_of_placeholder(topic_name)
     if qos not in (0, 1, 2):
         raise ProtocolError(f"qos is 0, 1 or 2, not {qos!r}")
     forwarded = forwarded_properties(properties) if properties else NO_PROPERTIES
@@ -79,6 +82,7 @@ def check_subscription(topic_filter: str, qos: int, maximum: int) -> None:
     check_qos(qos)
     if not isinstance(maximum, int | float):
         raise wrong_type("maximum", "a number of messages", maximum)
+    refuse_placeholder(topic_filter)
     check_topic_filter(topic_filter)
 
 

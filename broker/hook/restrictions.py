@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.login import REPLY_PREFIX, Action, Login, TopicRules
 from broker.runtime.diagnostics import quote
+from broker.runtime.placeholders import refuse_placeholder
 from broker.topic.match import EVERY_TOPIC, common_filters, covers, match
 from broker.topic.name import check_topic_filter, has_wildcard
 from broker.topic.tree import WildcardFilters
@@ -114,7 +115,7 @@ class Permissions:
     """The topics that a client may use. A login returns it to admit the client.
 
     Every other topic is denied, except that the client may answer a `request`. The constructor raises
-    ValueError for an invalid Topic Filter.
+    ValueError for an invalid Topic Filter, and for one with `{name}`.
 
     Attributes:
         publish: The Topic Filters to which it may publish.
@@ -130,6 +131,7 @@ class Permissions:
             for topic_filter in topic_filters:
                 if not isinstance(topic_filter, str):
                     raise TypeError(f"{name} must be a list of Topic Filters, but has {topic_filter!r:.60}")
+                refuse_placeholder(topic_filter)
                 _check_filter(topic_filter, is_literal=True)
             object.__setattr__(self, name, topic_filters)
         if len(self.publish) + len(self.subscribe) > MAX_RULES:

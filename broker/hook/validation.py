@@ -28,6 +28,7 @@ from broker.packet.packets import NO_PROPERTIES, SubscribeRequest
 from broker.packet.properties import Place, convert_properties, property_block
 from broker.runtime.diagnostics import LogLimiter
 from broker.runtime.misspellings import advise_user_name
+from broker.runtime.placeholders import warn_of_placeholder
 from broker.runtime.timing import monotonic
 from broker.topic.name import check_topic_name
 
@@ -235,14 +236,14 @@ def validate_type(kind: type[T], method: HookMethod, value: Any) -> T:
     raise invalid_result_error(method, value, kind.__name__)
 
 
-def validate_message(method: HookMethod, value: Any) -> Message:
+def validate_message(method: HookMethod, value: Any, earlier_topic_name: str = "") -> Message:
     """Return a copy of *value*, which the hook cannot change later, if it can be encoded and stored.
 
     Raise MqttError otherwise. An invalid Topic Name gives 0x90, as it does for a client.
     """
     message = value if isinstance(value, Message) else validate_type(Message, method, value)
     try:
-        return _checked_copy(message)
+        copy = _checked_copy(message)
     except TopicNameInvalid as error:
         log.error("%s.%s set an invalid topic_name: %s", method.hook, method.event, error)
         raise
@@ -251,6 +252,9 @@ def validate_message(method: HookMethod, value: Any) -> Message:
             raise invalid_result_error(method, value, "Message", f" ({error})") from error
         log.error("%s.%s made the message invalid: %s", method.hook, method.event, error)
         raise ImplementationSpecificError(f"{method.hook}.{method.event} made the message invalid") from error
+    if earlier_topic_name and "{" in copy.topic_name:
+        warn_of_placeholder(copy.topic_name, earlier_topic_name)
+    return copy
 
 
 def _checked_copy(message: Any) -> Message:
@@ -319,7 +323,7 @@ def adopt_changes(method: HookMethod, copy: Message, original: Message) -> None:
     """Apply a hook's assignments to a message that has not been routed. Raise MqttError for invalid ones."""
     if is_unchanged(copy, original):
         return
-    valid = validate_message(method, copy)
+    valid = validate_message(method, copy, original.topic_name)
     original.topic_name = valid.topic_name
     original.payload = valid.payload
     original.qos = valid.qos

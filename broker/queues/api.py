@@ -46,6 +46,7 @@ from broker.queues.policy import QueuePolicy
 from broker.queues.service import QueueService
 from broker.queues.sink import ProgramAppend
 from broker.queues.storage import Log, QueueClient
+from broker.runtime.placeholders import warn_of_placeholder
 from broker.topic.name import check_topic_name
 
 OFFSETS_PER_QUEUE = 10**12  # keeps the offsets of the dead letters of several queues apart
@@ -411,6 +412,7 @@ class Streams(LogAdministration):
     async def record(self, topic_name: str) -> QueueDescription:
         """Record a topic for as long as it has messages, whether or not it has readers."""
         self._check()
+        warn_of_placeholder(topic_name)
         return describe_log(await self._logs.record(stream_target(self._log_name(topic_name)).log_name))
 
     def subscribe(
@@ -423,6 +425,7 @@ class Streams(LogAdministration):
         """
         check_text("topic_name", topic_name)
         check_topic_name(topic_name)
+        warn_of_placeholder(topic_name)
         feed = LocalFeed(self._service, f"$local/stream-{next(self._numbers)}", ack_wait=0)
         options = ReadOptions(parse_start("start", start), epoch=epoch)
         return StreamSubscription(feed, [stream_target(topic_name)], options)

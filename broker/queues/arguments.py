@@ -10,6 +10,7 @@ from broker.errors import ClientIdentifierNotValid, TopicNameInvalid
 from broker.packet.message import Message
 from broker.packet.packets import Properties
 from broker.queues.names import DELAY_PROPERTY, QUEUE, format_seconds, usable_log_name
+from broker.runtime.placeholders import LiteralTopic, warn_of_placeholder
 from broker.topic.name import MAXIMUM_LENGTH
 
 
@@ -20,6 +21,7 @@ def queue_log_names(queues: object) -> list[str]:
     names = [queues] if isinstance(queues, str) else list(queues)
     for name in names:
         check_text("a queue name", name)
+        warn_of_placeholder(name)
     return [usable_log_name(name) for name in dict.fromkeys(names)]
 
 
@@ -38,7 +40,7 @@ def build_job(
     names = [name.removeprefix(QUEUE) for name in queue_log_names(queues)]
     if not names:
         raise TopicNameInvalid("publish needs at least one queue")
-    message = build_message(QUEUE + ",".join(names), payload, 1, False, properties)
+    message = build_message(LiteralTopic(QUEUE + ",".join(names)), payload, 1, False, properties)
     message.client_id = client
     if delay is not None:
         pairs = [

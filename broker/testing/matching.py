@@ -14,6 +14,7 @@ from broker.embedding.arguments import check_text, wrong_type
 from broker.embedding.program import forwarded_properties
 from broker.errors import ProtocolError
 from broker.packet.properties import PROPERTIES, STAYS_BEHIND, Place
+from broker.runtime.placeholders import refuse_placeholder
 from broker.testing.history import MAX_SHOWN_CHARACTERS, RecordedMessage, Records, shorten
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter
@@ -42,6 +43,7 @@ class Expectation:
 
     def __post_init__(self) -> None:
         check_text("topic_filter", self.topic_filter)
+        refuse_placeholder(self.topic_filter)
         check_topic_filter(self.topic_filter)
         payload: object = self.payload
         if not (isinstance(payload, bytes | bytearray | str | re.Pattern | None) or callable(payload)):

@@ -14,6 +14,7 @@ from broker.operations.admin.paging import PAGING, Pager, page_of
 from broker.operations.admin.routing import API, Field, Json, not_found, route
 from broker.packet.message import Message
 from broker.packet.wire import decode_text
+from broker.runtime.placeholders import LiteralTopic
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter, check_topic_name
 from broker.transport.http11 import HttpError
@@ -69,7 +70,10 @@ class MessageRoutes:
         keys: Callable[[], Iterable[str]] = self._core.retained.topic_names
         lookup: Callable[[str], Message | None] = self._get_builtin
         if self._core.hooks.replaces_retained_store:
-            found = {each.topic_name: each for each in await self._broker.list_retained(filter or "#")}
+            found = {
+                each.topic_name: each
+                for each in await self._broker.list_retained(LiteralTopic(filter or "#"))
+            }
             keys = found.keys
             lookup = found.get
 
@@ -82,7 +86,7 @@ class MessageRoutes:
     @route("GET", API + "/retained/{topic}", MESSAGE, scope="shared")
     async def get_retained(self, topic: str) -> Json:
         """Return a retained message with its whole payload."""
-        message = await self._broker.get_retained(topic)
+        message = await self._broker.get_retained(LiteralTopic(topic))
         if message is None:
             raise not_found("retained message on", topic)
         return _describe(message, None)
@@ -90,7 +94,7 @@ class MessageRoutes:
     @route("DELETE", API + "/retained/{topic}", scope="shared")
     async def delete_retained(self, topic: str) -> None:
         """Delete a retained message by publishing an empty one, which subscribers receive."""
-        if not await self._broker.delete_retained(topic):
+        if not await self._broker.delete_retained(LiteralTopic(topic)):
             raise not_found("retained message on", topic)
 
     @route(
@@ -118,7 +122,7 @@ class MessageRoutes:
         maximum = self._core.config.limits.maximum_packet_size
         if len(data) > maximum:
             raise HttpError(413, f"the payload is too large (limits.maximum_packet_size = {maximum})")
-        reason = await self._broker.publish(topic, data, qos=qos, retain=retain)
+        reason = await self._broker.publish(LiteralTopic(topic), data, qos=qos, retain=retain)
         return {"matched": reason == ReasonCode.SUCCESS}
 
     def _get_builtin(self, topic_name: str) -> Message | None:

@@ -16,6 +16,7 @@ from broker.operations.admin.openapi import BOOLEAN, INTEGER, STRING, array, nul
 from broker.operations.admin.paging import DETAILS, contains
 from broker.operations.admin.routing import API, Field, Json, route
 from broker.packet.message import Message, Retained, as_message, retained_size
+from broker.runtime.placeholders import LiteralTopic
 from broker.runtime.timing import sleep
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter, check_topic_name
@@ -125,7 +126,9 @@ class TreeRoutes:
         chosen = names[:MAX_DELETIONS]
         for start in range(0, len(chosen), DELETIONS_PER_STEP):
             step = chosen[start : start + DELETIONS_PER_STEP]
-            await asyncio.gather(*(self._broker.publish(each, b"", qos=1, retain=True) for each in step))
+            await asyncio.gather(
+                *(self._broker.publish(LiteralTopic(each), b"", qos=1, retain=True) for each in step)
+            )
         return {"deleted": len(chosen), "more": len(names) > MAX_DELETIONS}
 
     async def _find(self, topic_filter: str) -> AsyncIterator[list[tuple[str, Retained]]]:
