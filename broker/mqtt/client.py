@@ -187,7 +187,7 @@ class Client:
             self._client_id, self.version, self._user_name, None, self.options.clean_start,
             self.options.keep_alive, peer.address, peer.transport, peer.listener, peer.local,
             peer.certificate, authenticated=self.phase is Phase.CONNECTED, dropped=self.dropped,
-            asgi_scope=peer.asgi_scope,
+            asgi_scope=peer.asgi_scope, server_name=peer.server_name,
         )  # fmt: skip
         return self.cached_info
 

@@ -83,6 +83,7 @@ class Peer(NamedTuple):
     remote_reason: str = ""
     asgi_scope: MutableMapping[str, Any] | None = None
     psk: PreSharedKey | None = None
+    server_name: str = ""  # the host that it has asked for
 
 
 class PeerCache:

@@ -13,9 +13,10 @@ from typing import Literal
 
 from broker.errors import ConfigError
 from broker.transport.base import READ_BYTES, FramingError, LayeredConnection, Octets, RawConnection
-from broker.transport.failures import PREFIX_BYTES, HandshakeError, interrupted, tls_failure, wrong_protocol
+from broker.transport.failures import HandshakeError, interrupted, tls_failure, wrong_protocol
 from broker.transport.handshake_thread import HandshakeThread
 from broker.transport.psk import PSK_CIPHERS, PskContext
+from broker.transport.server_name import MAX_HELLO_BYTES, name_in_hello
 
 MAX_RECORD_BYTES = 16 * 1024  # of plaintext
 
@@ -187,10 +188,11 @@ async def handshake(
     try:
         async with asyncio.timeout(seconds):
             while data := await raw.read():
-                prefix += data[: PREFIX_BYTES - len(prefix)]
+                prefix += data[: MAX_HELLO_BYTES - len(prefix)]
                 if await connection.continue_handshake(data, step, thread):
                     if psk_context:
                         connection.record_psk(psk_context, identity)
+                    connection.peer = connection.peer._replace(server_name=name_in_hello(prefix))
                     return connection
         raise ConnectionError("end of stream")
     except HandshakeError:

@@ -83,7 +83,7 @@ async def test_hooks_see_what_middleware_adds_to_the_scope():
     class WebLogin(LoginHook):
         def authenticate(self, client, packet):
             seen.append((client.transport, client.listener, client.local, client.address.partition(":")[0]))
-            return client.asgi_scope["user"] == "ann"
+            return client.asgi_scope["user"] == "ann" and client.server_name == "127.0.0.1"
 
     async def middleware(scope, receive, send):
         await broker.asgi_app(scope | {"user": "ann"}, receive, send)
