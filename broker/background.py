@@ -20,9 +20,12 @@ from broker.embedding.program import DEFAULT_MAXIMUM
 from broker.embedding.thread import BrokerLoop, BrokerThread, EmbeddedBrokerLoop, blocking, stop_at_exit
 from broker.errors import BrokerError
 from broker.hook.base import HookBase
+from broker.mqtt.client import Client
 from broker.packet.message import Message
 from broker.runtime.futures import start_task
+from broker.runtime.misspellings import advise_arguments
 from broker.runtime.timing import monotonic
+from broker.stats import Stats
 
 T = TypeVar("T")
 
@@ -43,6 +46,7 @@ class BackgroundBroker(Router):
         broker (Broker): The underlying broker, for its other features.
     """
 
+    @advise_arguments
     def __init__(
         self,
         config: Config | str | os.PathLike[str] | None = None,
@@ -73,6 +77,16 @@ class BackgroundBroker(Router):
     def addresses(self) -> list[str]:
         """The URLs that the broker listens on, with the bound ports."""
         return self.broker.addresses
+
+    @property
+    def clients(self) -> dict[str, Client]:
+        """The connected MQTT clients by ClientID. It is a copy, so any thread can iterate over it."""
+        return self.broker._core.clients.copy()
+
+    @property
+    def stats(self) -> Stats:
+        """The broker's counters."""
+        return self.broker.stats
 
     def login(self, function: F) -> F:
         """Like `Broker.login`."""
@@ -227,6 +241,7 @@ class BackgroundBroker(Router):
         """Apply changed permissions, as `Broker.ask_again` does."""
         self.broker.ask_again(client_id)
 
+    @advise_arguments
     def subscribe(
         self,
         topic_filter: str,

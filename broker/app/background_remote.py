@@ -15,6 +15,7 @@ from broker.embedding.blocking import BlockingSubscription, CallbackThread, chec
 from broker.embedding.program import DEFAULT_MAXIMUM
 from broker.embedding.thread import BrokerThread, blocking, stop_at_exit
 from broker.packet.message import Message
+from broker.runtime.misspellings import advise_arguments
 from broker.runtime.timing import monotonic
 
 T = TypeVar("T")
@@ -31,6 +32,7 @@ class BackgroundRemoteBroker(Router):
         broker (RemoteBroker): The underlying object, for coroutines.
     """
 
+    @advise_arguments
     def __init__(
         self,
         address: str | Iterable[str] = "tcp://localhost:1883",
@@ -110,6 +112,7 @@ class BackgroundRemoteBroker(Router):
     def __exit__(self, *exc_info: object) -> None:
         self.stop()
 
+    @advise_arguments
     def subscribe(
         self,
         topic_filter: str,

@@ -26,7 +26,7 @@ from broker.errors import Reject, Unavailable
 from broker.packet.message import Message
 from broker.queues.handlers.reports import REJECTED_BY_OPERATOR, WorkerReport
 from broker.runtime.diagnostics import LogLimiter, quote
-from broker.runtime.misspellings import advise_user_name
+from broker.runtime.misspellings import add_advice
 from broker.runtime.outages import unwrap_group
 from broker.runtime.payloads import encode_result
 from broker.runtime.placeholders import LiteralTopic
@@ -135,7 +135,7 @@ class Calls:
                 raise
             self._reporter.pending.failures += 1
             cause = unwrap_group(error)
-            advise_user_name(cause)
+            add_advice(cause)
             self._reporter.pending.error = describe_error(cause)
             return None, self._apply_rejection([entry.delivery for entry in entries], cause)
 

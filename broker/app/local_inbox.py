@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 
+from broker.core.drop_reporter import look_up_drop
 from broker.core.state import Core
 from broker.packet.message import Message
+from broker.runtime.diagnostics import quote
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
 
@@ -32,6 +35,18 @@ class LocalInbox:
         if topic_filter in self._filters:
             self._filters.remove(topic_filter)
             self._core.subscriptions.remove(self, topic_filter)
+
+    def observe_drops(self, record: Callable[[Message, str], None]) -> None:
+        """Call *record* with each request that a subscriber misses unexpectedly, and with an explanation."""
+
+        def observe(client_id: str, message: Message | None, reason: str) -> None:
+            if message is None or "response_topic" not in message.properties:
+                return
+            if look_up_drop(reason).level == logging.WARNING:
+                explanation = self._core.publishing.drop_reporter.explain(reason, client_id)
+                record(message, f"it was dropped for client {quote(client_id)}: {explanation}")
+
+        self._core.drop_observers.append(observe)
 
     def may_have_subscribers(self, topic_name: str) -> bool:
         return self._core.publishing.distributor.has_subscribers(topic_name)

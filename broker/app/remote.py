@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, NoReturn, Self, TypeVar
+from typing import Any, Never, NoReturn, Self, TypeVar
 
 from broker.app.application import Router
 from broker.app.blocking import block_on
@@ -35,6 +35,7 @@ from broker.packet.packets import Properties
 from broker.queues.handlers.names import SHARED, handler_log_name
 from broker.queues.handlers.reports import MAX_REPORTED_QUEUES, WorkerReport, queue_key
 from broker.queues.remote import RemoteQueues
+from broker.runtime.misspellings import advise_arguments, refuse_arguments
 from broker.runtime.payloads import Payload
 from broker.runtime.placeholders import warn_of_placeholder
 from broker.runtime.threads import (
@@ -70,6 +71,7 @@ class RemoteBroker(Router):
         grace_time: The seconds that running handlers have to finish at a stop.
     """
 
+    @advise_arguments
     def __init__(
         self,
         address: str | Iterable[str] = "tcp://localhost:1883",
@@ -280,6 +282,7 @@ class RemoteBroker(Router):
 
     async def publish(
         self,
+        /,
         topic_name: str,
         payload: Payload = b"",
         *,
@@ -287,6 +290,7 @@ class RemoteBroker(Router):
         qos: int = 1,
         retain: bool = False,
         properties: Properties | None = None,
+        **_unknown: Never,
     ) -> int:
         """Like `Broker.publish`, with the permissions of this login. Also raise ConnectionError.
 
@@ -294,11 +298,14 @@ class RemoteBroker(Router):
         so it may arrive twice. With `qos=0` the broker does not answer, so the result is 0 even if it denies
         the topic or has no subscriber.
         """
+        if _unknown:
+            refuse_arguments(self.publish, _unknown)
         message = build_message(topic_name, payload, qos, retain, properties, json)
         message = mark_hop(message, self._application)
         check_topic_name(topic_name)
         return await self._call(lambda caller: caller.publish_message(message))
 
+    @advise_arguments
     def publish_blocking(
         self,
         topic_name: str,
@@ -315,6 +322,7 @@ class RemoteBroker(Router):
 
     async def request(
         self,
+        /,
         topic_name: str,
         payload: Payload = b"",
         *,
@@ -322,13 +330,17 @@ class RemoteBroker(Router):
         timeout: float = DEFAULT_TIMEOUT_SECONDS,
         reply_topic: str | None = None,
         properties: Properties | None = None,
+        **_unknown: Never,
     ) -> Message:
         """Like `Broker.request`. Raise ConnectionError if the broker is away when the time is up."""
+        if _unknown:
+            refuse_arguments(self.request, _unknown)
         message = build_message(topic_name, payload, 1, False, properties, json)
         check_topic_name(topic_name)
         with step_aside():
             return await self._call(lambda caller: caller.request(message, timeout, reply_topic))
 
+    @advise_arguments
     def subscribe(
         self, topic_filter: str, *, qos: int = 2, retained: bool = True, maximum: int = DEFAULT_MAXIMUM
     ) -> LocalSubscription:

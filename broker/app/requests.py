@@ -7,7 +7,7 @@ import os
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from broker.app.reply_turns import Inbox, Interrupted, ReplyTurns
 from broker.embedding.arguments import check_text
@@ -30,6 +30,9 @@ NO_ANSWER_ADVICE = (
     "; an MQTT 3 device needs reply_topic=. With an ACL file, a token or may_publish, the device must be "
     "allowed to write $reply/#, and a RemoteBroker to read it"
 )
+UNSEEN_DROP_ADVICE = (
+    ". The broker's log says if the request was dropped, as one above the device's Maximum Packet Size is"
+)
 UNSENT_ADVICE = "; it was not sent, because an earlier request on that reply_topic still had its turn"
 
 
@@ -38,6 +41,18 @@ class Request:
     message: Message
     deadline: float  # in the event loop's time
     has_turn: bool = False
+    drop: str = ""  # why a subscriber has missed it
+
+
+class Exchange(NamedTuple):
+    """A request that has been published."""
+
+    request: Request
+    correlation_data: bytes
+    answer: asyncio.Future[Message]
+
+    def is_named_by(self, message: Message) -> bool:
+        return message.properties.get("correlation_data") == self.correlation_data
 
 
 class Requests:
@@ -45,15 +60,18 @@ class Requests:
 
     Each request has a Response Topic of its own, so a device need not copy the Correlation Data. They share
     one subscription, because a change of subscriptions discards the broker's cached routes.
-    *publish* may raise Interrupted, after which the request begins again.
+    *publish* may raise Interrupted, after which the request begins again. *sees_all_drops* says that
+    `record_drop` is called for every subscriber.
     """
 
-    def __init__(self, inbox: Inbox, publish: Callable[[Message], Awaitable[int]]) -> None:
+    def __init__(
+        self, inbox: Inbox, publish: Callable[[Message], Awaitable[int]], *, sees_all_drops: bool = False
+    ) -> None:
+        self._drop_advice = "" if sees_all_drops else UNSEEN_DROP_ADVICE
         self._inbox = inbox
         self._publish = publish
         self._prefix = f"{REPLY_PREFIX}{os.urandom(8).hex()}/"
-        # The Correlation Data and the answer of each request, by the topic of the answer.
-        self._waiting: dict[str, tuple[bytes, asyncio.Future[Message]]] = {}
+        self._waiting: dict[str, Exchange] = {}  # by the topic of the answer
         self._late_waits: set[asyncio.Task[None]] = set()
         self._own_turns = KeyedLocks()
         self._shared_turns = ReplyTurns(inbox, publish)
@@ -62,11 +80,17 @@ class Requests:
         return response_topic in self._waiting
 
     def receive(self, message: Message) -> None:
-        expected, answer = self._waiting.get(message.topic_name, (b"", None))
-        named = message.properties.get("correlation_data")
-        if not named or named == expected or message.topic_name.startswith(self._prefix):
-            resolve(answer, message)
+        if exchange := self._waiting.get(message.topic_name):
+            is_unnamed = not message.properties.get("correlation_data")
+            if is_unnamed or exchange.is_named_by(message) or message.topic_name.startswith(self._prefix):
+                resolve(exchange.answer, message)
         self._shared_turns.receive(message)
+
+    def record_drop(self, message: Message, explanation: str) -> None:
+        """Keep the cause for the timeout's error. Another subscriber may still answer."""
+        exchange = self._waiting.get(message.properties["response_topic"])
+        if exchange and exchange.is_named_by(message):
+            exchange.request.drop = explanation
 
     async def close(self) -> None:
         """Stop waiting for late answers."""
@@ -95,17 +119,22 @@ class Requests:
         except TimeoutError:
             if not limit.expired():
                 raise
-            advice = NO_ANSWER_ADVICE
-            if reply_topic is not None:
-                advice = "" if request.has_turn else UNSENT_ADVICE
+            advice = self._explain_timeout(request, reply_topic)
             text = f"the request to {quote(message.topic_name)} got no answer within {timeout:g} s{advice}"
             raise TimeoutError(text) from None
+
+    def _explain_timeout(self, request: Request, reply_topic: str | None) -> str:
+        if request.drop:
+            return f"; {request.drop}"
+        if reply_topic is None:
+            return NO_ANSWER_ADVICE + self._drop_advice
+        return self._drop_advice if request.has_turn else UNSENT_ADVICE
 
     async def _ask(self, request: Request, reply_topic: str | None) -> Message:
         deadline = request.deadline
         if reply_topic is None:
             await self._inbox.listen(self._prefix + "+")
-            return await self._exchange(request.message, deadline, self._prefix + os.urandom(12).hex())
+            return await self._exchange(request, self._prefix + os.urandom(12).hex())
         async with AsyncExitStack() as turn:
             await turn.enter_async_context(self._own_turns.lock(reply_topic))
             await turn.enter_async_context(self._shared_turns.take(reply_topic))
@@ -113,7 +142,7 @@ class Requests:
             turn.callback(self._inbox.ignore, reply_topic)
             await self._inbox.listen(reply_topic)
             late_until = deadline + LATE_SHARE * (deadline - asyncio.get_running_loop().time())
-            exchange = start_task(self._exchange(request.message, deadline, reply_topic))
+            exchange = start_task(self._exchange(request, reply_topic))
             try:
                 return await asyncio.shield(exchange)
             except asyncio.CancelledError:
@@ -130,17 +159,18 @@ class Requests:
             async with turn, asyncio.timeout_at(until):
                 await exchange
 
-    async def _exchange(self, message: Message, deadline: float, topic_name: str) -> Message:
+    async def _exchange(self, request: Request, topic_name: str) -> Message:
         """Call this when connected and subscribed, so that the expiry counts only the time that is left."""
         loop = asyncio.get_running_loop()
+        message = request.message
         properties: dict[str, Any] = {
             "correlation_data": os.urandom(12).hex().encode(),
-            "message_expiry_interval": max(1, int(deadline - loop.time() + ROUNDING_SECONDS)),
+            "message_expiry_interval": max(1, int(request.deadline - loop.time() + ROUNDING_SECONDS)),
             **message.properties,
             "response_topic": topic_name,
         }
         answer: asyncio.Future[Message] = loop.create_future()
-        self._waiting[topic_name] = (properties["correlation_data"], answer)
+        self._waiting[topic_name] = Exchange(request, properties["correlation_data"], answer)
         try:
             if (
                 await self._publish(message.with_(properties=properties))

@@ -14,7 +14,7 @@ from broker.embedding.arguments import check_callable
 from broker.embedding.local import NOT_A_DECORATOR, LocalSubscription
 from broker.packet.message import Message
 from broker.runtime.diagnostics import quote
-from broker.runtime.misspellings import advise_user_name
+from broker.runtime.misspellings import add_advice
 from broker.runtime.timing import monotonic
 
 log = logging.getLogger("broker")
@@ -113,7 +113,7 @@ class CallbackThread(threading.Thread):
         try:
             self._callback(message)
         except Exception as error:
-            advise_user_name(error)
+            add_advice(error)
             text = "the callback for %s failed on %s"
             log.exception(text, quote(self._topic_filter), quote(message.topic_name))
 

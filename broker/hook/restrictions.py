@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.login import REPLY_PREFIX, Action, Login, TopicRules
 from broker.runtime.diagnostics import quote
+from broker.runtime.misspellings import advise_arguments
 from broker.runtime.placeholders import refuse_placeholder
 from broker.topic.match import EVERY_TOPIC, common_filters, covers, match
 from broker.topic.name import check_topic_filter, has_wildcard
@@ -125,6 +126,7 @@ class Permissions:
     publish: tuple[str, ...]
     subscribe: tuple[str, ...]
 
+    @advise_arguments
     def __init__(self, *, publish: str | Iterable[str] = (), subscribe: str | Iterable[str] = ()) -> None:
         for name, value in (("publish", publish), ("subscribe", subscribe)):
             topic_filters = (value,) if isinstance(value, str) else tuple(value)

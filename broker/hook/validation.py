@@ -27,7 +27,7 @@ from broker.packet.message import Message, _as_subclass
 from broker.packet.packets import NO_PROPERTIES, SubscribeRequest
 from broker.packet.properties import Place, convert_properties, property_block
 from broker.runtime.diagnostics import LogLimiter
-from broker.runtime.misspellings import advise_user_name
+from broker.runtime.misspellings import add_advice
 from broker.runtime.placeholders import warn_of_placeholder
 from broker.runtime.timing import monotonic
 from broker.topic.name import check_topic_name
@@ -95,7 +95,7 @@ def log_hook_failure(method: HookMethod) -> Answer:
     """Report the exception being handled, and return its meaning."""
     error = sys.exception()
     assert error is not None
-    advise_user_name(error)
+    add_advice(error)
     answer = method.outages.judge(method.hook, method.event, error)
     for observer in method.observers:
         observer(f"{method.hook}.{method.event}", error)

@@ -8,7 +8,7 @@ them.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from typing import Any, Final, NoReturn
 
 from broker.packet.enums import Version
@@ -180,6 +180,12 @@ class SubscribeRequest:
     no_local: bool = False
     retain_as_published: bool = False
     retain_handling: int = 0
+
+    def __eq__(self, other: object) -> bool:
+        """Raise TypeError for text, since a hook's `request != "secret/#"` would grant everything."""
+        if isinstance(other, str):
+            raise TypeError("a SubscribeRequest is not text; compare its plain_filter")
+        return isinstance(other, SubscribeRequest) and astuple(self) == astuple(other)
 
     @property
     def share_name(self) -> str:

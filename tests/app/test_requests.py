@@ -229,3 +229,33 @@ async def test_stop_ends_the_wait_for_a_late_answer(form):
         asking.cancel()
         await asyncio.wait([asking])
     await until(lambda: asyncio.all_tasks() == before)
+
+
+def small_device(broker, name):
+    properties = Properties(PacketTypes.CONNECT)
+    properties.MaximumPacketSize = 500
+    return device(broker, identifier=name, properties=properties)
+
+
+@pytest.mark.parametrize("reply_topic", [None, "pump/state"])
+@FORMS
+@run_async
+async def test_request_beyond_the_packet_size_of_a_device_says_so(form, reply_topic):
+    async with application(form) as (broker, app), small_device(broker, "pump") as pump:
+        await pump.subscribe("cmd/pump", 1)
+        await app.publish("warm-up")
+        with pytest.raises(TimeoutError, match="Maximum Packet Size") as raised:
+            await app.request("cmd/pump", b"x" * 1000, timeout=1, reply_topic=reply_topic)
+        if form == "embedded":
+            assert "client 'pump'" in str(raised.value) and "ACL" not in str(raised.value)
+            with pytest.raises(TimeoutError) as raised:  # it fits, and the device is merely silent
+                await app.request("cmd/pump", "x", timeout=0.05)
+            assert "Maximum Packet Size" not in str(raised.value)
+
+
+@run_async
+async def test_small_observer_does_not_fail_a_large_request():
+    async with Broker(listen=ANY_PORT) as broker, small_device(broker, "watcher") as watcher:
+        broker.on("cmd/pump")(lambda payload: len(payload))
+        await watcher.subscribe("cmd/#", 1)
+        assert (await broker.request("cmd/pump", b"x" * 1000, timeout=30)).text == "1000"

@@ -1,5 +1,7 @@
 """A wrong first guess fails with advice."""
 
+import inspect
+import re
 from dataclasses import dataclass, replace
 from functools import partial
 from types import SimpleNamespace
@@ -7,12 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 import broker as package
-from broker import BackgroundBroker, RemoteBroker, Version
+from broker import BackgroundBroker, BackgroundRemoteBroker, Broker, Http, Permissions, RemoteBroker, Version
 from broker.hook.login import Login
 from broker.mqtt.client import Client
+from broker.testing import MqttBroker
+from tests.app.support import ANY_PORT, application, device
 from tests.support.made import hook
 from tests.support.peer import Peer, memory_broker, run_async
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 
 
 def check_decorator_fails(broker):
@@ -127,3 +131,119 @@ def test_subclass_can_have_a_username():
     assert "username" in dir(Account("a", username="b"))
     with pytest.raises(TypeError, match="username"):
         Account("a")
+
+
+@pytest.mark.parametrize("form", ["embedded", "remote"])
+@run_async
+async def test_awaited_subscribe_shows_the_right_form(form):
+    async with application(form) as (broker, app):
+        with pytest.raises(TypeError, match=r"not awaited; write `async with broker\.subscribe"):
+            await app.subscribe("t")
+        await until(lambda: not broker.clients)
+        assert await broker.publish("t") == 0x10  # the mistake has left no subscription
+
+
+@pytest.mark.parametrize(
+    ("keyword", "advice"),
+    [
+        ({"expiry": 60}, 'write properties={"message_expiry_interval": SECONDS}'),
+        ({"ttl": 60}, 'write properties={"message_expiry_interval": SECONDS}'),
+        ({"content_type": "a/b"}, 'write properties={"content_type": ...}'),
+        ({"user_properties": {}}, 'write properties={"user_property": {"key": "value"}}'),
+        ({"retained": True}, "topic_name, payload, json, "),
+    ],
+)
+def test_unknown_argument_of_a_message_names_the_right_form(keyword, advice):
+    with (
+        BackgroundBroker(listen=ANY_PORT) as local,
+        BackgroundRemoteBroker(local.addresses[0]) as remote,
+        MqttBroker() as kit,
+        local.subscribe("t") as messages,
+    ):
+        calls = [local.publish, local.request, local.broker.publish_blocking, partial(local.send, "c")]
+        for call in (*calls, remote.publish, remote.request, remote.broker.publish_blocking, kit.publish):
+            with pytest.raises(TypeError, match=re.escape(advice)):
+                call("t", "x", **keyword)
+        assert messages.get(timeout=0) is None
+
+
+def test_calls_with_advice_are_still_coroutine_functions():
+    """Schedulers and web frameworks would otherwise run them in a thread, and never await them."""
+    for method in (Broker.publish, Broker.send, Broker.request, RemoteBroker.publish, RemoteBroker.request):
+        assert inspect.iscoroutinefunction(method)
+
+
+@pytest.mark.parametrize(
+    ("guess", "advice"),
+    [
+        (lambda: Broker(users={"ann": "secret"}), "@broker.login"),
+        (lambda: BackgroundBroker(passwords={}), "@broker.login"),
+        (lambda: Broker(http=9883), 'Broker(Config(http=Http(listen="127.0.0.1:9883")))'),
+        (lambda: BackgroundBroker(http_port=9883), "Config(http=Http("),
+        (lambda: Broker(limits={}), "Broker(Config(limits=Limits(...)))"),
+        (lambda: Broker(certfile="a.pem"), "Config(tls=Tls(certificate="),
+        (lambda: Broker(db="a.db"), "It takes config, hooks, host, port, listen, store"),
+        (lambda: RemoteBroker(host="localhost"), "It takes address, user_name, password"),
+        (lambda: BackgroundRemoteBroker(username="ann"), "It takes address, user_name, password"),
+        (lambda: Http(port=9883), "It takes listen, "),
+        (lambda: Permissions(read="a"), "It takes publish and subscribe"),
+        (lambda: Broker().on("a", qos=1), "It takes topic, name, concurrency"),
+        (lambda: Broker().subscribe("a", callback=print), "@broker.on"),
+        (lambda: MqttBroker().expect("a", timeout=1), "write within="),
+        (lambda: MqttBroker().expect_none("a", timeout=1), "write within="),
+        (lambda: MqttBroker().wait_for_subscription("a", timeout=1), "write within="),
+        (lambda: Broker().retained, "delete_retained, get_retained or list_retained"),
+        (lambda: Broker().connected_clients, "clients"),
+        (lambda: Broker().kick, "disconnect"),
+        (lambda: Broker().port, "addresses"),
+        (lambda: Broker().every, "async with broker:"),
+        (lambda: Broker().on_startup, "async with broker:"),
+        (lambda: Broker().on_message, "@broker.on"),
+        (lambda: Broker().on_connect, "Broker(hooks=[...])"),
+        (lambda: BackgroundBroker().publish_blocking, "Did you mean publish"),
+        (lambda: BackgroundBroker().queues, "broker.broker.queues"),
+        (lambda: Broker(hooks=[hook(on_startup=lambda: None)]), "Did you mean init?"),
+    ],
+)
+def test_guess_names_the_right_form(guess, advice):
+    with pytest.raises((TypeError, AttributeError), match=re.escape(advice)):
+        guess()
+
+
+def test_advice_hides_no_error_of_a_subclass():
+    class Mine(Broker):
+        @property
+        def size(self):
+            return "".missing
+
+    with pytest.raises(AttributeError, match="'str' object has no attribute 'missing'"):
+        _ = Mine().size
+
+
+@run_async
+async def test_background_broker_lists_its_clients():
+    with BackgroundBroker(listen=ANY_PORT) as broker:
+        async with device(broker, identifier="pump") as pump:
+            await pump.publish("t", qos=1)
+            clients = broker.clients
+        await until(lambda: not broker.clients)
+        assert list(clients) == ["pump"]  # a copy, so another thread can iterate over it
+        assert broker.stats.publish_received == 1
+
+
+def test_log_says_how_a_handler_gets_the_whole_message(caplog):
+    with BackgroundBroker(listen="memory:") as broker:
+        broker.on("t", attempts=1)(lambda msg: msg.topic)
+        broker.publish("t")
+        wait_until(lambda: "annotated as Message" in caplog.text, "the log has no advice")
+
+
+@pytest.mark.parametrize(
+    "is_allowed", [lambda each: each != "secret/#", lambda each: each not in ["secret/#"]]
+)
+@run_async
+async def test_request_that_is_compared_with_text_grants_nothing(is_allowed, caplog):
+    async with memory_broker(hooks=[hook(on_subscribe=lambda client, wish: is_allowed(wish))]) as broker:
+        await (peer := Peer(broker)).connect("c")
+        assert (await peer.subscribe("secret/#")).reason_codes[0] >= 0x80
+    assert "compare its plain_filter" in caplog.text
