@@ -17,6 +17,7 @@ from tests.support.process import daemon
 DOCS = ROOT / "docs"
 # These pages need a server, a client or data, which the named tests provide.
 TESTED_ELSEWHERE = {
+    "files": "tests/project/examples/test_service_tasks.py",
     **dict.fromkeys(JOURNEYS, "tests/project/examples/test_journeys.py"),
     "broadcast-queue": "tests/broadcast/test_embedded.py",
     "cable": "tests/cable/test_controllers.py",

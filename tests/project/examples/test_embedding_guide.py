@@ -9,11 +9,12 @@ import socket
 import subprocess
 import sys
 import time
+from functools import partial
 
 import nbformat
 import paho.mqtt.client as paho
 import pytest
-from paho.mqtt import publish, subscribe
+from paho.mqtt import MQTTException, publish, subscribe
 from paho.mqtt.enums import CallbackAPIVersion
 
 import _pybroker
@@ -168,14 +169,15 @@ def test_jupyter(tmp_path):
     subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT | {"HOME": str(tmp_path)}, check=True, timeout=240)
 
 
-def over_websocket(port, path, session, **headers):
+def over_websocket(port, path, session, topic_filter="ann/#", **headers):
     client = paho.Client(CallbackAPIVersion.VERSION2, transport="websockets")
     client.ws_set_options(path, {"Cookie": f"session={session}", **headers})
+    client.username_pw_set("pump-7")  # a page can claim any name
     events = []
     client.on_connect = lambda _, __, ___, reason, ____: events.append(reason.value)
     client.on_message = lambda _, __, message: events.append(message.payload)
     client.connect("127.0.0.1", port)
-    client.subscribe("ann/#")
+    client.subscribe(topic_filter)
     while len(events) < 2 and client.loop() == 0:
         pass
     client.disconnect()
@@ -189,10 +191,16 @@ def test_fastapi(tmp_path):
         topics = ("ann/lamp", "house/lamp", "anna/lamp", "ann/+")
         assert [put(port, topic, "example-session") for topic in topics] == [204, 403, 403, 400]
         assert [put(port, "ann/door", session) for session in (None, "guessed")] == [401, 401]
-        assert subscribe.simple("#", hostname="127.0.0.1", port=mqtt_port).topic == "ann/lamp"
         for path in ("/mqtt", "/mqtt/"):
             assert over_websocket(port, path, "example-session") == [0, b"on"]
         assert over_websocket(port, "/mqtt", "guessed") == [0x87]
+        for address in ({"port": mqtt_port}, {"port": port, "transport": "websockets"}):
+            send = partial(publish.single, qos=1, retain=True, hostname="127.0.0.1", **address)
+            send("devices/pump-7/state", str(address), auth={"username": "pump-7", "password": "secret"})
+            for user_name, password in [("pump-7", "wrong"), ("pump-7", None), ("ann", ""), ("eve", None)]:
+                with pytest.raises(MQTTException, match="Not authorized"):
+                    send("devices/pump-7/state", "forged", auth={"username": user_name, "password": password})
+            assert over_websocket(port, "/mqtt", "example-session", "devices/#") == [0, str(address).encode()]
     assert "Traceback" not in (tmp_path / "log.txt").read_text()
 
 
