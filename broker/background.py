@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Self, TypeVar, cast
 
 from broker.app.application import F, Router
+from broker.app.loops import is_in_handler_of
 from broker.broker import Broker
 from broker.config import Config
 from broker.embedding.blocking import BlockingSubscription, CallbackThread, check_callback
@@ -134,7 +135,10 @@ class BackgroundBroker(Router):
 
         Callbacks first have `capacity.grace_time` to handle the messages that are waiting for them.
         """
-        self._stop(close_thread=True)
+        if is_in_handler_of(self._application):
+            self.broker._lifecycle.begin_stop()
+        else:
+            self._stop(close_thread=True)
 
     def _stop(self, close_thread: bool) -> None:
         thread = self._thread

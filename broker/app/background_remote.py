@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import Any, NoReturn, Self, TypeVar, cast
 
 from broker.app.application import Router
+from broker.app.loops import is_in_handler_of
 from broker.app.remote import RemoteBroker
 from broker.embedding.blocking import BlockingSubscription, CallbackThread, check_callback
 from broker.embedding.program import DEFAULT_MAXIMUM
@@ -90,7 +91,10 @@ class BackgroundRemoteBroker(Router):
 
     def stop(self) -> None:
         """Stop as `RemoteBroker.stop` does, and end the threads."""
-        self._stop(close_thread=True)
+        if is_in_handler_of(self._application):
+            self.broker._begin_stop()
+        else:
+            self._stop(close_thread=True)
 
     def _stop(self, close_thread: bool) -> None:
         thread = self._thread

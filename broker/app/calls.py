@@ -156,7 +156,7 @@ class Calls:
             arguments = {name: [entry.arguments[name] for entry in entries] for name in arguments}
         label = (entries[0].lane.name, messages[0].id) if len(entries) == 1 else (None, None)
         started_at = monotonic()
-        call = HandlerCall(messages, started_at)
+        call = HandlerCall(self._host.application, messages, started_at)
         token = current_call.set(call)
         try:
             if self.threads.abandoned:

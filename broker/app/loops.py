@@ -19,6 +19,7 @@ PACED_SECONDS = 0.5  # a handler that waits this long before it publishes repeat
 
 @dataclass(slots=True)
 class HandlerCall:
+    application: Application
     messages: Sequence[Message]
     started_at: float
     is_running: bool = True  # a task that the handler has started may outlast the call
@@ -31,6 +32,12 @@ def handles_acknowledged_message() -> bool:
     """Return True inside a handler's call for a message with QoS 1 or 2."""
     call = current_call.get()
     return call is not None and call.is_running and any(message.qos for message in call.messages)
+
+
+def is_in_handler_of(application: Application) -> bool:
+    """Return True inside a call of one of its handlers, which must not wait for a stop that waits for it."""
+    call = current_call.get()
+    return call is not None and call.is_running and call.application is application
 
 
 def count_hops(message: Message) -> int:

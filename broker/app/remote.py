@@ -17,7 +17,7 @@ from broker.app.application import Router
 from broker.app.blocking import block_on
 from broker.app.calls import Host
 from broker.app.handler import Handler
-from broker.app.loops import mark_hop
+from broker.app.loops import is_in_handler_of, mark_hop
 from broker.app.places import step_aside
 from broker.app.remote_calls import Caller
 from broker.app.remote_session import RemoteSession
@@ -35,6 +35,7 @@ from broker.packet.packets import Properties
 from broker.queues.handlers.names import SHARED, handler_log_name
 from broker.queues.handlers.reports import MAX_REPORTED_QUEUES, WorkerReport, queue_key
 from broker.queues.remote import RemoteQueues
+from broker.runtime.futures import start_task
 from broker.runtime.misspellings import advise_arguments, refuse_arguments
 from broker.runtime.payloads import Payload
 from broker.runtime.placeholders import warn_of_placeholder
@@ -100,6 +101,7 @@ class RemoteBroker(Router):
         self._loop: asyncio.AbstractEventLoop | None = None  # in which the handlers run
         self._runners: Runners | None = None
         self._stopping = asyncio.Event()
+        self._stopper: asyncio.Task[None] | None = None  # the stop that a handler has begun
         self._taken_ids: set[str] = set()
         self._queue_keys: list[int] = []  # all reports share it, so they include handlers that come later
         self._is_lent = False  # the test kit starts and stops it
@@ -215,16 +217,32 @@ class RemoteBroker(Router):
             call_in_loop(self._loop, self._runners.remove, handler, self._grace_time)
 
     async def stop(self) -> None:
-        """Give running handlers `grace_time` to finish, and close the connections."""
+        """Give running handlers `grace_time` to finish, and close the connections.
+
+        In a handler, it returns as soon as the stop has begun.
+        """
+        if is_in_handler_of(self._application):
+            self._begin_stop()
+            return
         await self._application.leave()
         if not self._is_lent:
             await self._stop()
+
+    def _begin_stop(self) -> None:
+        def begin() -> None:
+            self._stopper = self._stopper or start_task(self._stop())
+
+        if not self._is_lent:
+            call_in_loop(self._loop, begin)
 
     async def _stop(self) -> None:
         if self._process_id != os.getpid():
             return
         if self._loop is not None and runs_in_other_thread(self._loop):
             await await_in_loop(self._loop, self._stop())
+            return
+        if self._stopper is not None and self._stopper is not asyncio.current_task():
+            await asyncio.wait([self._stopper])
             return
         runners = self._runners
         self._runners = self._application.on_added = None
@@ -234,7 +252,7 @@ class RemoteBroker(Router):
                 await runners.stop(self._grace_time)
         finally:
             links = self._links
-            self._links = self._loop = None
+            self._links = self._loop = self._stopper = None
             if links is not None:
                 queues, caller = links
                 await queues._call(caller.close())
