@@ -78,6 +78,8 @@ def check_subscription(topic_filter: str, qos: int, maximum: int) -> None:
     """Validate the arguments of `Broker.subscribe`."""
     if callable(topic_filter):
         raise TypeError(NOT_A_DECORATOR)
+    if type(topic_filter) in (list, tuple):
+        raise TypeError("topic_filter must be a string; subscribe to each filter, or use a wildcard")
     check_text("topic_filter", topic_filter)
     check_qos(qos)
     if not isinstance(maximum, int | float):

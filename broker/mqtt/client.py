@@ -31,6 +31,7 @@ from broker.errors import (
     QuotaExceeded,
     StreamEnded,
 )
+from broker.hook.addresses import ip_address_in
 from broker.hook.base import ClientInfo
 from broker.hook.cancellation import cancel_after_hook, cancel_task
 from broker.hook.eager import PendingResult
@@ -175,6 +176,11 @@ class Client:
     def peer(self) -> Peer:
         """The remote end of the connection."""
         return self.connection.peer
+
+    @property
+    def host(self) -> str:
+        """The peer's IP address, as in `info`."""
+        return ip_address_in(self.peer.address)
 
     @property
     def info(self) -> ClientInfo:

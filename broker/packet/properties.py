@@ -204,7 +204,8 @@ def property_block(properties: Properties, where: Place) -> bytes:
     for name, value in properties.items():
         row = rows.get(name)
         if row is None:
-            raise ValueError(f"{name} is not a property of {where.name}")
+            known = ", ".join(each for each in rows if each not in STAYS_BEHIND)
+            raise ValueError(f"{name} is not a property of {where.name}; use {known}")
         if name == "user_property":
             _check_pairs(value)
         for item in value if where in row.repeats else (value,):

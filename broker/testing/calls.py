@@ -69,7 +69,7 @@ class Calls:
         place = next(
             f"{frame.f_code.co_filename}:{line}"
             for frame, line in traceback.walk_stack(inspect.currentframe())
-            if frame.f_globals.get("__package__") != __package__
+            if frame.f_globals.get("__package__") not in (__package__, "broker.runtime")
         )
         self._coroutines.append((coroutine, f"{name}() at {place}"))
         return coroutine

@@ -9,7 +9,18 @@ from types import SimpleNamespace
 import pytest
 
 import broker as package
-from broker import BackgroundBroker, BackgroundRemoteBroker, Broker, Http, Permissions, RemoteBroker, Version
+from broker import (
+    BackgroundBroker,
+    BackgroundRemoteBroker,
+    Broker,
+    Config,
+    Http,
+    Limits,
+    Permissions,
+    ProtocolError,
+    RemoteBroker,
+    Version,
+)
 from broker.hook.login import Login
 from broker.mqtt.client import Client
 from broker.testing import MqttBroker
@@ -186,6 +197,13 @@ def test_calls_with_advice_are_still_coroutine_functions():
         (lambda: RemoteBroker(host="localhost"), "It takes address, user_name, password"),
         (lambda: BackgroundRemoteBroker(username="ann"), "It takes address, user_name, password"),
         (lambda: Http(port=9883), "It takes listen, "),
+        (lambda: Config(max_connections=2), "Config(capacity=Capacity(maximum_connections=...))"),
+        (lambda: Limits(max_connections=2), "Config(capacity=Capacity(maximum_connections=...))"),
+        (lambda: Config(max_packet_size=2), "Config(limits=Limits(maximum_packet_size=...))"),
+        (lambda: Broker(max_packet_size=2), "Config(limits=Limits(...))"),
+        (lambda: Config(password_file="a"), "Config(auth=Auth(password_file=...))"),
+        (lambda: Broker().subscribe(["a", "b"]), "subscribe to each filter"),
+        (lambda: Broker().on("a")(lambda celsius, humidity: None), "take one dict, dataclass"),
         (lambda: Permissions(read="a"), "It takes publish and subscribe"),
         (lambda: Broker().on("a", qos=1), "It takes topic, name, concurrency"),
         (lambda: Broker().subscribe("a", callback=print), "@broker.on"),
@@ -227,6 +245,7 @@ async def test_background_broker_lists_its_clients():
             await pump.publish("t", qos=1)
             clients = broker.clients
         await until(lambda: not broker.clients)
+        assert clients["pump"].host == "127.0.0.1"
         assert list(clients) == ["pump"]  # a copy, so another thread can iterate over it
         assert broker.stats.publish_received == 1
 
@@ -247,3 +266,16 @@ async def test_request_that_is_compared_with_text_grants_nothing(is_allowed, cap
         await (peer := Peer(broker)).connect("c")
         assert (await peer.subscribe("secret/#")).reason_codes[0] >= 0x80
     assert "compare its plain_filter" in caplog.text
+
+
+@run_async
+async def test_unknown_property_names_the_known_ones():
+    with pytest.raises(ProtocolError, match=r"use .*user_property"):
+        await Broker().publish("t", properties={"user_properties": {"a": "b"}})
+
+
+@run_async
+async def test_forgotten_await_in_a_test_is_reported_at_its_line():
+    with pytest.raises(AssertionError, match=rf"publish\(\) at {re.escape(__file__)}:"):
+        async with MqttBroker() as kit:
+            kit.publish("t")
