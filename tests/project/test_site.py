@@ -1,19 +1,21 @@
 """Build the manual, and check the result."""
 
-import json
 import os
 import re
 import subprocess
 import sys
+import tomllib
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 import pytest
+from playwright.sync_api import expect
 
 import broker.testing
 from docs.api_reference import regenerate
 from docs.build import find_pages
+from tests.operations.admin.chromium import browser as browser
 from tests.project.manual import ROOT
 
 pytestmark = pytest.mark.xdist_group("site")  # build only once
@@ -56,15 +58,69 @@ def test_links_resolve_and_nothing_loads_from_other_hosts(pages):
             assert not url.fragment or url.fragment in pages[target].anchors, where
 
 
-def test_search_index_puts_guides_above_rules_pages(pages):
+@pytest.fixture(scope="module")
+def search(pages, browser):
+    """Return a function that types into the site's search, and returns the locator of the results."""
     site = min(pages, key=lambda path: len(path.parts)).parent
-    items = json.loads((site / "search.json").read_text())["items"]
-    found = [each["location"] for each in items if "batches" in each["title"].lower()]
-    assert found and not any("-rules" in each for each in found)
-    assert "reference/handler-rules.html#batches" in [
-        each["location"] for each in items if "Batches" in each["path"]
-    ]
-    assert "-rules" in items[-1]["location"]
+    page = browser.new_page()
+    complaints = []
+    page.on("pageerror", lambda error: complaints.append(error))
+    page.route(
+        "http://127.0.0.1/**", lambda route: route.fulfill(path=site / urlsplit(route.request.url).path[1:])
+    )
+    page.goto("http://127.0.0.1/index.html")
+    page.locator(".md-search__button").click()
+    status = page.locator("[role=status][aria-live]")
+
+    def type_in(text):
+        page.get_by_role("combobox").fill("zzzzzz")
+        expect(status).to_have_text("No results")
+        page.get_by_role("combobox").fill(text)
+        expect(status).to_have_text(re.compile(r"[\d,]+ results?"))
+        return page.get_by_role("option")
+
+    yield type_in
+    assert complaints == []
+
+
+def first_hit(results):
+    return results.first.evaluate("link => link.pathname.slice(1).replace('.html', '') + link.hash")
+
+
+def test_first_hit_is_the_right_guide_for_nine_searches_in_ten(search):
+    questions = tomllib.loads(Path(__file__).with_name("searches.toml").read_text())["question"]
+    searches = [(term, each["answers"]) for each in questions for term in each["terms"]]
+    misses = {term: hit for term, answers in searches if (hit := first_hit(search(term))) not in answers}
+    assert len(misses) <= len(searches) / 10, misses
+
+
+@pytest.mark.parametrize(
+    ("text", "start"),
+    [
+        ("firmware", "python/files"),
+        ("firmw", "python/files"),
+        ("How do I ban a user?", "operations/users#ban-"),
+        ("SNI", "python/hooks#find-the-host-name"),
+        ("cookie login", "python/embedding#log-in-browsers"),
+        ("latest value slow consumer", "python/handlers-in-production#let-a-slow-consumer"),
+        ("quotas", "python/hooks#give-each-device-a-quota"),
+        ("batches", "python/applications#save-messages-in-batches"),
+        ("LiteralTopic", "reference/api#literaltopic"),
+        ("list_subscriptions", "reference/api#brokerlist_subscriptions"),
+        ("constructor <b> quota", "python/hooks#give-each-device-a-quota"),
+    ],
+)
+def test_first_hit(search, text, start):
+    assert first_hit(search(text)).startswith(start)
+
+
+def test_search_marks_the_words_and_loads_more_results(search):
+    results = search("retaining")
+    expect(results.first.locator("mark").first).to_have_text(re.compile("^[Rr]etain"))
+    results.last.scroll_into_view_if_needed()
+    expect(results.nth(15)).to_be_attached()
+    links = results.evaluate_all("links => links.map(link => link.href)")
+    assert len(set(links)) == len(links)
 
 
 @pytest.mark.parametrize("path", API_PAGES, ids=lambda path: path.name)
