@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from itertools import count
-from typing import Any
+from typing import Any, cast
 
 from broker.core.state import Core
 from broker.embedding.arguments import check_qos, check_text, wrong_type
@@ -78,7 +78,7 @@ def check_subscription(topic_filter: str, qos: int, maximum: int) -> None:
     """Validate the arguments of `Broker.subscribe`."""
     if callable(topic_filter):
         raise TypeError(NOT_A_DECORATOR)
-    if type(topic_filter) in (list, tuple):
+    if isinstance(cast(object, topic_filter), list | tuple):
         raise TypeError("topic_filter must be a string; subscribe to each filter, or use a wildcard")
     check_text("topic_filter", topic_filter)
     check_qos(qos)
