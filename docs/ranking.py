@@ -13,6 +13,7 @@ import re
 import shutil
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from copy import deepcopy
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
@@ -24,13 +25,21 @@ DOCS = Path(__file__).absolute().parent
 WORD = re.compile(r"[^\W_]+(?:'[^\W\d_]+)?")  # as in search.js
 LINK = re.compile(r"\[([^\[\]]+)\]\((?![a-z]+:)([^)#\s]*)(#[^)\s]+)?\)")
 STOP_WORDS = frozenset(
-    """a an and any are as at be been being by can could do does for has have how i if in into is it its me my
-    of on or should so than that the their them then there this to via was we what when which while why
-    with would you your get know possible support use using want way""".split()
+    WORD.findall(
+        "a an and any are as at be been being by can could do does for get has have how i if in into is it "
+        "its know me my of on or possible should so support than that the their them then there this to use "
+        "using via want was way we what when which while why with would you your"
+    )
 )
-# The first prefix of a page's path decides.
-PAGE_WEIGHTS = {"index": 0.3, "reference/": 0.55, "repository/": 0.6, "analytics/": 0.8, "messaging/": 0.8}
-PAGE_WEIGHTS |= {"tutorials/": 0.8, "": 1.0}
+PAGE_WEIGHTS = {  # the first prefix of a page's path decides
+    "index": 0.3,
+    "reference/": 0.55,
+    "repository/": 0.6,
+    "analytics/": 0.8,
+    "messaging/": 0.8,
+    "tutorials/": 0.8,
+    "": 1.0,
+}
 TITLE_WEIGHT = 6.0  # these three are relative to a word of the text
 LINK_WEIGHT = 1.5  # for the text of a link to the section
 PATH_WEIGHT = 1.0  # for the titles of its page and of the sections around it
@@ -80,7 +89,7 @@ def read_links(pages: Path) -> Iterator[tuple[str, str]]:
 
 def count_terms(sections: list[Section], links: dict[str, set[str]]) -> Weights:
     """Return how often each term occurs, by the weight of its field. A word of a long field counts less."""
-    counts: Weights = defaultdict(Counter)
+    counts: Weights = defaultdict(lambda: defaultdict(float))
     for weight, texts in (
         (TITLE_WEIGHT, [each["title"] for each in sections]),
         (TITLE_WEIGHT, read_search_terms(sections)),
@@ -91,14 +100,15 @@ def count_terms(sections: list[Section], links: dict[str, set[str]]) -> Weights:
         fields = list(map(terms_in, texts))
         mean_length = sum(map(len, fields)) / sum(map(bool, fields))
         for number, terms in enumerate(fields):
+            dilution = 1 - LENGTH_EFFECT + LENGTH_EFFECT * len(terms) / mean_length
             for term in terms:
-                counts[term][number] += weight / (1 - LENGTH_EFFECT + LENGTH_EFFECT * len(terms) / mean_length)
+                counts[term][number] += weight / dilution
     return counts
 
 
 def add_synonyms(counts: Weights, groups: list[list[str]]) -> Weights:
     """Return counts in which a term also stands for its synonyms."""
-    merged: Weights = defaultdict(Counter, {term: Counter(found) for term, found in counts.items()})
+    merged = deepcopy(counts)
     for group in groups:
         terms = {" ".join(map(stem, words_in(each))) for each in group}
         for term in terms:
@@ -117,10 +127,10 @@ def weigh(term: str, counts: dict[int, float], page_weights: list[float]) -> lis
 
 
 def rank(site: Path, pages: Path) -> None:
-    """Add the weights to the index of the built *site*, whose sources are in *pages*, and replace its worker."""
+    """Add the weights to the index of the *site* that was built from *pages*, and replace its worker."""
     index = json.loads((site / "search.json").read_text(encoding="utf-8"))
     sections = index["items"]
-    links = defaultdict(set)
+    links: dict[str, set[str]] = defaultdict(set)
     for location, text in read_links(pages):
         links[location].add(text)
     groups = [line.split(", ") for line in read_lines("synonyms.txt")]
