@@ -14,10 +14,11 @@ from broker.runtime.diagnostics import LogLimiter, quote
 
 # A field of an f-string or of str.format. The lookahead spares GUIDs and MAC addresses.
 PLACEHOLDER = re.compile(r"""\{(?![0-9A-Fa-f:-]{12,}\})(?:\w[\w.:!'"()\[\]-]*)?\}""")
+FOREIGN_WILDCARD = re.compile(r"\*+|<[\w:]+>|:[A-Za-z_]\w*")  # a level, as in a shell, Flask or Express
 
 warnings = LogLimiter(logging.getLogger("broker"))
-# The names of the client that is logging in. A login's f-string puts their braces into `Permissions`.
-client_names: ContextVar[str] = ContextVar("pybroker_client_names", default="")
+# The names of the client that logs in, or the topics that a handler gets. An f-string passes their braces on.
+client_text: ContextVar[str] = ContextVar("pybroker_client_text", default="")
 
 
 class LiteralTopic(str):
@@ -33,6 +34,16 @@ def refuse_placeholder(topic: object, derived_from: object = "") -> None:
     """Raise ValueError if *topic* is a string with a placeholder that the text *derived_from* lacks."""
     if text := _describe_placeholder(topic, derived_from):
         raise ValueError(text)
+    warn_of_foreign_wildcard(topic)
+
+
+def warn_of_foreign_wildcard(topic_filter: object) -> None:
+    if not isinstance(topic_filter, str) or isinstance(topic_filter, LiteralTopic):
+        return
+    levels = topic_filter.partition("$queue/")[0].split("/")  # the queue of a handler has * in its name
+    if level := next(filter(FOREIGN_WILDCARD.fullmatch, levels), None):
+        text = "%s in %s is plain text; the wildcards are + and #. If it is meant, use LiteralTopic(...)"
+        warnings.log(logging.WARNING, "wildcard", topic_filter, text, quote(level), quote(topic_filter))
 
 
 def warn_of_placeholder(topic: object, derived_from: object = "") -> None:
@@ -44,7 +55,7 @@ def warn_of_placeholder(topic: object, derived_from: object = "") -> None:
 def _describe_placeholder(topic: object, derived_from: object) -> str:
     if not isinstance(topic, str) or "{" not in topic or isinstance(topic, LiteralTopic):
         return ""
-    known = set(PLACEHOLDER.findall(f"{derived_from} {client_names.get()}"))
+    known = set(PLACEHOLDER.findall(f"{derived_from} {client_text.get()}"))
     found = next((each for each in PLACEHOLDER.findall(topic) if each not in known), None)
     if found is None:
         return ""

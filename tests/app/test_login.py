@@ -10,7 +10,7 @@ import pytest
 from broker import Auth, Broker, BrokerError, Config, HookBase, LoginHook, Permissions, Unavailable
 from broker.auth.hashes import hash_pbkdf2
 from tests.app.support import ANY_PORT, device, receive
-from tests.support.peer import run_async
+from tests.support.peer import Peer, run_async
 from tests.support.waiting import until
 
 V311 = aiomqtt.ProtocolVersion.V311
@@ -174,3 +174,22 @@ async def test_log_names_the_login_if_its_permissions_withhold_a_message(caplog)
         await client.subscribe("cmd/#", 1)
         await broker.publish("cmd/other", "secret", qos=1)
     assert "may not read 'cmd/other' (the permissions of its login, " in caplog.text
+
+
+@pytest.mark.parametrize(("user_name", "is_admitted"), [("+", False), ("a/#", False), ("ann+x@b.c", True)])
+@pytest.mark.parametrize("kind", ["function", "hook"])
+@run_async
+async def test_wildcard_that_the_login_sets_as_the_name_gets_no_permissions(kind, user_name, is_admitted):
+    def login(client):
+        client.user_name = user_name
+        return Permissions(publish="a" if is_admitted else f"users/{user_name}")
+
+    class Cookie(LoginHook):
+        def authenticate(self, client, packet):
+            return login(client)
+
+    broker = Broker(listen="memory:", hooks=[Cookie()] if kind == "hook" else [])
+    if kind == "function":
+        broker.login(login)
+    async with broker:
+        assert (await Peer(broker).connect("c")).reason_code == (0 if is_admitted else 0x87)

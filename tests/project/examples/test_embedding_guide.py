@@ -169,7 +169,7 @@ def test_jupyter(tmp_path):
     subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT | {"HOME": str(tmp_path)}, check=True, timeout=240)
 
 
-def over_websocket(port, path, session, topic_filter="ann/#", **headers):
+def over_websocket(port, path, session, topic_filter="users/ann/#", **headers):
     client = paho.Client(CallbackAPIVersion.VERSION2, transport="websockets")
     client.ws_set_options(path, {"Cookie": f"session={session}", **headers})
     client.username_pw_set("pump-7")  # a page can claim any name
@@ -188,9 +188,9 @@ def test_fastapi(tmp_path):
     mqtt_port = free_port()
     save(FASTAPI, tmp_path / "app.py", mqtt_port)
     with web_server("-m uvicorn app:app --reload --port {port}", tmp_path) as port:
-        topics = ("ann/lamp", "house/lamp", "anna/lamp", "ann/+")
+        topics = ("users/ann/lamp", "house/lamp", "users/anna/lamp", "users/ann/+")
         assert [put(port, topic, "example-session") for topic in topics] == [204, 403, 403, 400]
-        assert [put(port, "ann/door", session) for session in (None, "guessed")] == [401, 401]
+        assert [put(port, "users/ann/door", session) for session in (None, "guessed")] == [401, 401]
         for path in ("/mqtt", "/mqtt/"):
             assert over_websocket(port, path, "example-session") == [0, b"on"]
         assert over_websocket(port, "/mqtt", "guessed") == [0x87]
@@ -213,7 +213,7 @@ def test_fastapi_behind_the_nginx_of_the_manual(tmp_path, monkeypatch):
         web_server("-m uvicorn app:app --port {port}", tmp_path) as upstream,
         proxy("nginx", upstream, options) as port,
     ):
-        assert [put(port, "ann/door", session) for session in (None, "example-session")] == [401, 204]
+        assert [put(port, "users/ann/door", session) for session in (None, "example-session")] == [401, 204]
         page = {"Host": "example.com", "Origin": "https://example.com"}
         assert over_websocket(port, "/mqtt", "example-session", **page) == [0, b"on"]
         with pytest.raises(paho.WebsocketConnectionError):
