@@ -217,6 +217,7 @@ class BackgroundBroker(Router):
         return thread
 
     publish = blocking(Broker.publish)
+    publish_blocking = publish  # so that a plain handler runs on every kind of broker
     request = blocking(Broker.request)
     disconnect_user = blocking(Broker.disconnect_user)
     send = blocking(Broker.send)

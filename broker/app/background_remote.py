@@ -141,5 +141,6 @@ class BackgroundRemoteBroker(Router):
         return self._call(subscribe)
 
     publish = blocking(RemoteBroker.publish)
+    publish_blocking = publish  # as in BackgroundBroker
     request = blocking(RemoteBroker.request)
     get_retained = blocking(RemoteBroker.get_retained)

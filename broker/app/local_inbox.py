@@ -44,7 +44,8 @@ class LocalInbox:
                 return
             if look_up_drop(reason).level == logging.WARNING:
                 explanation = self._core.publishing.drop_reporter.explain(reason, client_id)
-                record(message, f"it was dropped for client {quote(client_id)}: {explanation}")
+                recipient = f" for client {quote(client_id)}" if client_id else ""
+                record(message, f"it was dropped{recipient}: {explanation}")
 
         self._core.drop_observers.append(observe)
 

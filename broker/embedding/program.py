@@ -52,7 +52,10 @@ def build_message(
         warn_of_placeholder(topic_name)
     if qos not in (0, 1, 2):
         raise ProtocolError(f"qos is 0, 1 or 2, not {qos!r}")
-    forwarded = forwarded_properties(properties) if properties else NO_PROPERTIES
+    forwarded: Properties = NO_PROPERTIES
+    if properties:
+        forwarded = forwarded_properties(properties)
+        warn_of_placeholder(properties.get("response_topic"))
     return Message(topic_name, encode_payload(payload, json), qos, retain, forwarded)
 
 

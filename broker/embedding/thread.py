@@ -93,8 +93,8 @@ class BrokerThread(threading.Thread):
             raise other_process_error(self._process_id)
         if threading.current_thread() is self:
             raise BrokerError(
-                "a hook cannot wait for its own thread; use the broker passed to init(). "
-                "An async handler must await the calls of `broker.broker` instead"
+                "a blocking call cannot wait for its own thread. In an async handler, await the underlying "
+                "broker, as in `await broker.broker.publish(...)`. In a hook, use the broker passed to init()"
             )
 
     def submit(self, work: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:

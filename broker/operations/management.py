@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 from broker.core.bans import Ban
 from broker.core.source import PROGRAM, Sender
 from broker.embedding.arguments import check_qos, check_text
+from broker.errors import TopicNameInvalid
 from broker.mqtt.handlers.subscribe import add_subscription, remove_subscription
 from broker.mqtt.retained_feed import InitialWork, RetainedFeed
 from broker.mqtt.state import MqttState
@@ -20,7 +21,7 @@ from broker.runtime.timing import sleep
 from broker.session import owed_feeds
 from broker.session.context import NEVER
 from broker.session.session import Session
-from broker.topic.name import check_topic_filter, check_topic_name, split_share
+from broker.topic.name import check_topic_filter, check_topic_name, has_wildcard, split_share
 from broker.topic.subscription import Subscription
 
 if TYPE_CHECKING:
@@ -156,6 +157,8 @@ class Management:
 
     async def get_retained(self, topic_name: str) -> Message | None:
         check_text("topic_name", topic_name)
+        if has_wildcard(topic_name):
+            raise TopicNameInvalid("topic name contains a wildcard; for a filter, loop over list_retained()")
         check_topic_name(topic_name)
         return next(
             (each for each in await self.list_retained(topic_name) if each.topic_name == topic_name), None

@@ -259,3 +259,11 @@ async def test_small_observer_does_not_fail_a_large_request():
         broker.on("cmd/pump")(lambda payload: len(payload))
         await watcher.subscribe("cmd/#", 1)
         assert (await broker.request("cmd/pump", b"x" * 1000, timeout=30)).text == "1000"
+
+
+@run_async
+async def test_request_beyond_the_packet_size_of_a_group_says_so():
+    async with Broker(listen=ANY_PORT) as broker, small_device(broker, "pump") as pump:
+        await pump.subscribe("$share/pumps/cmd", 1)
+        with pytest.raises(TimeoutError, match=r"it was dropped: .*Maximum Packet Size"):
+            await broker.request("cmd", b"x" * 1000, timeout=1)

@@ -19,6 +19,7 @@ from broker import (
     Permissions,
     ProtocolError,
     RemoteBroker,
+    TopicNameInvalid,
     Version,
 )
 from broker.hook.login import Login
@@ -218,7 +219,7 @@ def test_calls_with_advice_are_still_coroutine_functions():
         (lambda: Broker().on_startup, "async with broker:"),
         (lambda: Broker().on_message, "@broker.on"),
         (lambda: Broker().on_connect, "Broker(hooks=[...])"),
-        (lambda: BackgroundBroker().publish_blocking, "Did you mean publish"),
+        (lambda: BackgroundBroker().publish_sync, "Did you mean publish"),
         (lambda: BackgroundBroker().queues, "broker.broker.queues"),
         (lambda: Broker(hooks=[hook(on_startup=lambda: None)]), "Did you mean init?"),
     ],
@@ -279,3 +280,25 @@ async def test_forgotten_await_in_a_test_is_reported_at_its_line():
     with pytest.raises(AssertionError, match=rf"publish\(\) at {re.escape(__file__)}:"):
         async with MqttBroker() as kit:
             kit.publish("t")
+
+
+def test_plain_handler_publishes_in_the_same_way_on_a_background_broker(caplog):
+    with BackgroundBroker(listen=ANY_PORT) as local, BackgroundRemoteBroker(local.addresses[0]) as remote:
+        local.on("a")(lambda: local.publish_blocking("b"))
+        remote.on("b")(lambda: remote.publish_blocking("c", "done"))
+
+        @local.on("a", attempts=1)
+        async def awaits():
+            await local.publish("never")
+
+        with local.subscribe("c") as messages:
+            local.publish("a")
+            assert messages.get(timeout=30).text == "done"
+        wait_until(lambda: "await broker.broker.publish" in caplog.text, "the log has no advice")
+
+
+@run_async
+async def test_filter_for_a_retained_message_names_the_call_that_takes_one():
+    for call in (Broker().get_retained, Broker().delete_retained):
+        with pytest.raises(TopicNameInvalid, match="list_retained"):
+            await call("settings/#")

@@ -60,6 +60,7 @@ WARNING = {
     "local.send": lambda broker, topic: broker.send("c", topic),
     "local.request": lambda broker, topic: broker.request(topic),
     "local.reply_topic": lambda broker, topic: broker.request("nobody", reply_topic=topic),
+    "local.response_topic": lambda broker, topic: broker.publish("t", properties={"response_topic": topic}),
     "local.get_retained": lambda broker, topic: broker.get_retained(topic),
     "local.delete_retained": lambda broker, topic: broker.delete_retained(topic),
     "local.unsubscribe_client": lambda broker, topic: broker.unsubscribe_client("c", topic),
@@ -119,7 +120,7 @@ def test_other_braces_are_text(level):
 
 @pytest.mark.parametrize("form", ["embedded", "remote"])
 @run_async
-async def test_handler_names_and_passes_on_the_braces_of_a_client(form):
+async def test_handler_names_and_passes_on_the_braces_of_a_client(form, caplog):
     async with application(form) as (broker, app), device(broker) as client:
 
         @app.on("raw/{machine}")
@@ -135,6 +136,7 @@ async def test_handler_names_and_passes_on_the_braces_of_a_client(form):
         await client.publish("raw/other", "no", qos=1)
         await client.publish("raw/{id}", "yes", qos=1)
         assert (await receive(client)).payload == b"yes"
+        assert "placeholder" not in caplog.text
         assert [each.text for each in await broker.list_retained(LiteralTopic("clean/{id}"))] == ["yes"]
         for message in await broker.list_retained("clean/#"):
             assert await broker.delete_retained(message.topic_name)
@@ -165,6 +167,24 @@ async def test_device_with_braces_in_its_name_gets_its_own_topics(names):
         assert not await broker.subscribe_client("{other}", "cmd/{other}")
         with pytest.raises(ValueError, match=ADVICE):
             Permissions(publish="lab/{chip}/#")
+
+
+def test_literal_topic_gives_a_handler_no_level():
+    with pytest.raises(TypeError, match=r"LiteralTopic has no placeholders"):
+        Broker().on(LiteralTopic("{site}/{device}"))(lambda device: None)
+
+
+@pytest.mark.parametrize(
+    ("topic", "is_warned"),
+    [("rooms/*", True), ("**", True), ("rooms/<room>", True), ("rooms/:room/t", True), ("a*b/12:30", False)],
+)
+def test_wildcard_of_another_library_gets_a_warning(topic, is_warned, caplog):
+    for use in (Broker().on, Broker().subscribe, lambda text: Permissions(publish=text)):
+        caplog.clear()
+        use(LiteralTopic(topic))
+        assert not caplog.text
+        use(topic := f"x/{topic}")
+        assert ("the wildcards are + and #" in caplog.text) == is_warned
 
 
 def assign_topic(client, message):
@@ -205,6 +225,6 @@ async def test_admin_api_and_answers_take_braces_as_text(caplog):
         assert (await http.get("/retained/{a}")).json()["payload"] == "1"
         assert (await http.delete("/retained/{a}")).is_success
         answers = broker.subscribe("+")
-        await broker.publish("ask", properties={"response_topic": "{b}"})
+        await broker.publish("ask", properties={"response_topic": LiteralTopic("{b}")})
         await until(lambda: answers.waiting_count == 2)
     assert "placeholder" not in caplog.text
