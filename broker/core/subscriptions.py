@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from itertools import chain, islice
@@ -15,8 +16,10 @@ from broker.core.source import Source
 from broker.errors import MqttError, NotAuthorized, QuotaExceeded, TopicFilterInvalid
 from broker.hook.base import ClientInfo
 from broker.hook.hooks import Hooks
+from broker.hook.restrictions import LoginRules
 from broker.packet.message import Message, Retained, as_message
 from broker.packet.packets import NO_PROPERTIES, Properties, SubscribeRequest
+from broker.runtime.diagnostics import LogLimiter, quote
 from broker.session import withdrawal
 from broker.session.context import SessionContext
 from broker.session.session import Session
@@ -24,6 +27,8 @@ from broker.store.base import RetainedSearch
 from broker.store.retained import EMPTY_SEARCH
 from broker.topic.name import check_topic_filter, has_wildcard, levels, split_share
 from broker.topic.subscription import Subscriber, Subscription, footprint
+
+log = logging.getLogger("broker.access")
 
 PROVIDED_CHUNK_MESSAGES: Final = 256
 
@@ -47,6 +52,7 @@ class Subscriptions:
         self._tree = router.tree
         self._context = context
         self._flush_pending = flush_pending
+        self._warnings = LogLimiter(log)
         self._providers: list[tuple[str, FilterProvider]] = []
         self._prefixes: tuple[str, ...] = ("$share/",)  # filters that may have a provider
         self._restored: list[tuple[FilterProvider, Session, Subscription]] = []
@@ -112,6 +118,19 @@ class Subscriptions:
         topic_filter = self.permission_filter(topic_filter)
         if (_is_exclusive(providers) or info.protocol != "mqtt") and not has_wildcard(topic_filter):
             permissions.check(info, split_share(topic_filter)[1])
+        rules = None if info.login is None else info.login.rules
+        if isinstance(rules, LoginRules) and rules.rules_out(
+            info.user_name, info.client_id, split_share(topic_filter)[1]
+        ):
+            text = "client %s gets no messages on %s, because its login lets it read no such topic"
+            self._warnings.log(
+                logging.WARNING,
+                "unreadable",
+                info.client_id,
+                text,
+                quote(info.client_id),
+                quote(topic_filter),
+            )
 
     def _check_filter(self, topic_filter: str) -> None:
         check_topic_filter(topic_filter)

@@ -17,7 +17,7 @@ from broker.hook.login import REPLY_PREFIX, Action, Login, TopicRules
 from broker.runtime.diagnostics import quote
 from broker.runtime.misspellings import advise_arguments
 from broker.runtime.placeholders import refuse_placeholder
-from broker.topic.match import EVERY_TOPIC, common_filters, covers, match
+from broker.topic.match import EVERY_TOPIC, common_filters, covers, filters_overlap, match
 from broker.topic.name import check_topic_filter, has_wildcard
 from broker.topic.tree import WildcardFilters
 
@@ -87,6 +87,13 @@ class LoginRules:
                 covers(each, topic_filter) for each in earlier.find(topic_filter)
             ):
                 yield topic_filter
+
+    def rules_out(self, user_name: str | None, client_id: str, topic_filter: str) -> bool:
+        """Return True if it is certain that no topic of *topic_filter* may be read."""
+        granted = (each for each in self.rules if each.allows and each.action == "read")
+        return self.is_complete and not any(
+            filters_overlap(each.fill_names(user_name, client_id), topic_filter) for each in granted
+        )
 
     def __hash__(self) -> int:
         return self._hash  # it is part of the key of every cached permission

@@ -335,6 +335,8 @@ def adopt_changes(method: HookMethod, copy: Message, original: Message) -> None:
 
 
 def validate_request(method: HookMethod, value: Any) -> SubscribeRequest:
+    if value is None:
+        raise invalid_result_error(method, value, "SubscribeRequest", "; return True to allow the request")
     request = validate_type(SubscribeRequest, method, value)
     has_valid_options = request.qos in (0, 1, 2) and request.retain_handling in (0, 1, 2)
     if not has_valid_options or not isinstance(request.topic_filter, str):

@@ -193,3 +193,18 @@ async def test_wildcard_that_the_login_sets_as_the_name_gets_no_permissions(kind
         broker.login(login)
     async with broker:
         assert (await Peer(broker).connect("c")).reason_code == (0 if is_admitted else 0x87)
+
+
+@pytest.mark.parametrize(
+    ("topic_filter", "is_warned"),
+    [("cmd/d2", True), ("cmd/d2/#", True), ("data/d1", True), ("$share/g/cmd/d2", True), ("$SYS/#", True),
+     ("cmd/d1", False), ("cmd/+", False), ("#", False), ("$share/g/cmd/d1", False)],
+)  # fmt: skip
+@run_async
+async def test_log_names_a_subscription_that_the_permissions_leave_empty(topic_filter, is_warned, caplog):
+    broker = Broker(listen="memory:")
+    broker.login(lambda: Permissions(publish="data/d1", subscribe="cmd/d1"))
+    async with broker:
+        await (peer := Peer(broker)).connect("d1")
+        assert list((await peer.subscribe(topic_filter, qos=1)).reason_codes) == [1]
+    assert (f"client 'd1' gets no messages on {topic_filter!r}" in caplog.text) == is_warned

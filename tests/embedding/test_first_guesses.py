@@ -200,6 +200,8 @@ def test_calls_with_advice_are_still_coroutine_functions():
         (lambda: Http(port=9883), "It takes listen, "),
         (lambda: Config(max_connections=2), "Config(capacity=Capacity(maximum_connections=...))"),
         (lambda: Limits(max_connections=2), "Config(capacity=Capacity(maximum_connections=...))"),
+        (lambda: Broker(max_connections=2), "Config(capacity=Capacity(maximum_connections=...))"),
+        (lambda: BackgroundBroker().subscribe("a", timeout=1), "get(timeout=SECONDS)"),
         (lambda: Config(max_packet_size=2), "Config(limits=Limits(maximum_packet_size=...))"),
         (lambda: Broker(max_packet_size=2), "Config(limits=Limits(...))"),
         (lambda: Config(password_file="a"), "Config(auth=Auth(password_file=...))"),
@@ -302,3 +304,11 @@ async def test_filter_for_a_retained_message_names_the_call_that_takes_one():
     for call in (Broker().get_retained, Broker().delete_retained):
         with pytest.raises(TopicNameInvalid, match="list_retained"):
             await call("settings/#")
+
+
+@run_async
+async def test_on_subscribe_without_a_result_is_told_what_to_return(caplog):
+    async with memory_broker(hooks=[hook(on_subscribe=lambda client, request: None)]) as broker:
+        await (peer := Peer(broker)).connect("c")
+        await peer.subscribe("t")
+    assert "return True to allow" in caplog.text
