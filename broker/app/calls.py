@@ -29,7 +29,7 @@ from broker.runtime.diagnostics import LogLimiter, quote
 from broker.runtime.misspellings import add_advice
 from broker.runtime.outages import unwrap_group
 from broker.runtime.payloads import encode_result
-from broker.runtime.placeholders import LiteralTopic, client_text
+from broker.runtime.placeholders import LiteralTopic, spare_client_text
 from broker.runtime.refusals import is_rejectable
 from broker.runtime.timing import monotonic
 
@@ -160,7 +160,7 @@ class Calls:
         token = current_call.set(call)
         for message in messages:
             if "{" in message.topic_name:
-                client_text.set(" ".join(each.topic_name for each in messages))
+                spare_client_text(" ".join(each.topic_name for each in messages))
                 break
         try:
             if self.threads.abandoned:

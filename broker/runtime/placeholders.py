@@ -17,8 +17,7 @@ PLACEHOLDER = re.compile(r"""\{(?![0-9A-Fa-f:-]{12,}\})(?:\w[\w.:!'"()\[\]-]*)?\
 FOREIGN_WILDCARD = re.compile(r"\*+|<[\w:]+>|:[A-Za-z_]\w*")  # a level, as in a shell, Flask or Express
 
 warnings = LogLimiter(logging.getLogger("broker"))
-# The names of the client that logs in, or the topics that a handler gets. An f-string passes their braces on.
-client_text: ContextVar[str] = ContextVar("pybroker_client_text", default="")
+_from_client: ContextVar[frozenset[str]] = ContextVar("pybroker_client_braces", default=frozenset())
 
 
 class LiteralTopic(str):
@@ -28,6 +27,11 @@ class LiteralTopic(str):
     """
 
     __slots__ = ()
+
+
+def spare_client_text(text: str) -> None:
+    """Accept the braces of a client's name or topic in this context, where an f-string may pass them on."""
+    _from_client.set(frozenset(PLACEHOLDER.findall(text)))
 
 
 def refuse_placeholder(topic: object, derived_from: object = "") -> None:
@@ -55,8 +59,9 @@ def warn_of_placeholder(topic: object, derived_from: object = "") -> None:
 def _describe_placeholder(topic: object, derived_from: object) -> str:
     if not isinstance(topic, str) or "{" not in topic or isinstance(topic, LiteralTopic):
         return ""
-    known = set(PLACEHOLDER.findall(f"{derived_from} {client_text.get()}"))
-    found = next((each for each in PLACEHOLDER.findall(topic) if each not in known), None)
+    known = set(PLACEHOLDER.findall(str(derived_from)))
+    spared = _from_client.get()
+    found = next((each for each in PLACEHOLDER.findall(topic) if not (each in known or each in spared)), None)
     if found is None:
         return ""
     return (
