@@ -119,7 +119,7 @@ def test_broker_can_be_stopped_from_inside_and_started_again(stopper, tmp_path):
     class Stop(HookBase):
         def on_taken(self, client, message, dup, origin):
             if stopper == "hook" and message.topic_name == "stop":
-                with pytest.raises(BrokerError, match="cannot wait for its own thread.*In a hook, use"):
+                with pytest.raises(BrokerError, match=r"cannot wait for its own thread.*In a hook, use"):
                     broker.stop()
                 broker.broker.request_stop()
 
