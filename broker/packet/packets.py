@@ -182,9 +182,9 @@ class SubscribeRequest:
     retain_handling: int = 0
 
     def __eq__(self, other: object) -> bool:
-        """Raise TypeError for text, since a hook's `request != "secret/#"` would grant everything."""
+        """Also equal `plain_filter`, or a hook's `request != "secret/#"` would grant everything."""
         if isinstance(other, str):
-            raise TypeError("a SubscribeRequest is not text; compare its plain_filter")
+            return other == self.plain_filter
         return isinstance(other, SubscribeRequest) and astuple(self) == astuple(other)
 
     @property

@@ -264,11 +264,11 @@ def test_log_says_how_a_handler_gets_the_whole_message(caplog):
     "is_allowed", [lambda each: each != "secret/#", lambda each: each not in ["secret/#"]]
 )
 @run_async
-async def test_request_that_is_compared_with_text_grants_nothing(is_allowed, caplog):
+async def test_request_that_is_compared_with_text_refuses_that_filter(is_allowed):
     async with memory_broker(hooks=[hook(on_subscribe=lambda client, wish: is_allowed(wish))]) as broker:
         await (peer := Peer(broker)).connect("c")
-        assert (await peer.subscribe("secret/#")).reason_codes[0] >= 0x80
-    assert "compare its plain_filter" in caplog.text
+        suback = await peer.subscribe("secret/#", "$share/g/secret/#", "open/#", qos=1)
+    assert list(suback.reason_codes) == [0x87, 0x87, 1]
 
 
 @run_async
