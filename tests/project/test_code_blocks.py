@@ -43,6 +43,7 @@ OUTPUT = {"queues": "orders 1 b'first'\n"}
         for path in find_pages()
         for number, code in enumerate(blocks(path, "python"))
         if path.stem not in TESTED_ELSEWHERE and "Remote" not in code
+        if not code.startswith("# display.py")  # it never ends; test_service_tasks.py runs it
     ],
 )
 def test_python_block(page, code, tmp_path, monkeypatch, capsys):

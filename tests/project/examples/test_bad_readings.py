@@ -16,7 +16,8 @@ HANDLER_TOPIC = re.compile(r'@\w+\.on\("([^$"]+)"')
 NUMBER = "21.5"
 OBJECT = '{"celsius": 21.5, "number": 1, "value": 21.5}'
 BAD_PAYLOADS = [OBJECT.replace(NUMBER, "null"), "null", "nan", OBJECT.replace(NUMBER, "NaN"), "", OBJECT[:14]]
-OTHER_TESTS = ("pytest.md", "influxdb_router.py")  # the first holds tests, and the second needs its server
+# The first holds tests, the second needs its server, and the third takes offsets in a file.
+OTHER_TESTS = ("pytest.md", "influxdb_router.py", "files.md")
 
 
 def find_programs():
