@@ -267,3 +267,15 @@ async def test_request_beyond_the_packet_size_of_a_group_says_so():
         await pump.subscribe("$share/pumps/cmd", 1)
         with pytest.raises(TimeoutError, match=r"it was dropped: .*Maximum Packet Size"):
             await broker.request("cmd", b"x" * 1000, timeout=1)
+
+
+@run_async
+async def test_request_is_not_blamed_for_the_drop_of_another_message():
+    async with Broker(listen=ANY_PORT) as broker, small_device(broker, "pump") as pump:
+        await pump.subscribe("cmd/pump", 1)
+        asking = asyncio.create_task(broker.request("cmd/pump", "on", timeout=2, reply_topic="pump/state"))
+        await receive(pump)
+        await broker.publish("cmd/pump", b"x" * 1000, properties={"response_topic": "pump/state"})
+        with pytest.raises(TimeoutError, match=r"no answer within 2 s$"):
+            await asking
+        assert broker.stats.dropped["packet_too_large"] == 1

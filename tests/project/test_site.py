@@ -100,6 +100,7 @@ def test_first_hit_is_the_right_guide_for_nine_searches_in_ten(search):
         ("firmware", "python/files"),
         ("firmw", "python/files"),
         ("How do I ban a user?", "operations/users#ban-"),
+        ("k8s", "operations/deployment#run-on-kubernetes"),
         ("SNI", "python/hooks#find-the-host-name"),
         ("cookie login", "python/embedding#log-in-browsers"),
         ("latest value slow consumer", "python/handlers-in-production#let-a-slow-consumer"),

@@ -3,7 +3,6 @@
 import hashlib
 import os
 import random
-import signal
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
@@ -109,8 +108,8 @@ def test_slow_consumer_skips_to_the_newest_value_of_each_topic(tmp_path):
         while not {"sensors/a 199.0\n", "sensors/b 199.0\n"} <= set(lines):
             lines.append(display.stdout.readline())
             assert lines[-1] and len(lines) < 100
-        display.send_signal(signal.SIGINT)
-        assert display.stdout.read() == ""
+        publish.single("sensors/c", 1, qos=1, hostname="127.0.0.1", port=port)
+        assert display.stdout.readline() == "sensors/c 1.0\n"  # no older value was still waiting
 
 
 def define(program, name):
