@@ -19,6 +19,7 @@ SETUPS = {
     "plain": Setup("clean sessions", "3.1.1"),
     "stored": Setup("persistent sessions", "3.1.1 session"),
     "retained": Setup("retained", "3.1.1 retain"),
+    "log": Setup("message log", "3.1.1 log"),
 }
 # Its default settings would also log every packet.
 AMQTT_SETTINGS = """

@@ -225,6 +225,7 @@ class Contender:
         self._broker = compare.Broker(setup.title, command, settings, on_core(0), str(peers.CACHE), True, env)
         ports = free_ports()
         plain_port, tls_port = next(ports), next(ports)
+        self.port = plain_port
         self._broker.start(plain_port, tls_port)
         stack.callback(self._broker.stop)
         self._load = load_command(setup, tls_port if setup.has("tls") else plain_port)

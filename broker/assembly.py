@@ -390,6 +390,7 @@ async def open_store(core: Core) -> list[Session]:
     journal = core.journal
     hooks = core.hooks
     pager = core.pager
+    journal.still_held = hooks.still_held
     if journal.store is None or pager is None:
         return []
     from broker.session.restore import Restore
@@ -403,7 +404,6 @@ async def open_store(core: Core) -> list[Session]:
     journal.on_status_change = lambda failure: (
         hooks.on_store_failed(failure) if failure else hooks.on_store_recovered()
     )
-    journal.still_held = hooks.still_held
     pager.check_permissions = partial(check_paged_messages, core)
     pager.offer_shared = core.router.offer_shared
     journal.start(stored_clock, partial(unix_time, core.store_time))

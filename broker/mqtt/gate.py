@@ -94,7 +94,7 @@ class GateOwner(Protocol):
 class Gate:
     """The waiting packets, which leave in order. An output queue has a gate only while there are some."""
 
-    __slots__ = ("_budget", "_is_closed", "_owner", "_size", "entries")
+    __slots__ = ("_budget", "_is_closed", "_owner", "_size", "entries", "has_holds")
 
     def __init__(self, budget: ByteBudget, owner: GateOwner) -> None:
         self._budget = budget
@@ -102,9 +102,12 @@ class Gate:
         self._is_closed = False
         self._size = 0  # the entries' share of the memory budget
         self.entries: deque[GateEntry] = deque()  # oldest first
+        self.has_holds = False  # a PUBACK may be waiting for a hook that is in no hurry
 
     def add(self, entry: GateEntry) -> None:
         self.entries.append(entry)
+        if entry.data[0] == PUBACK and (entry.logged is not None or isinstance(entry.subject, HeldAck)):
+            self.has_holds = True
         self._adjust_size(len(entry.data))
 
     @property

@@ -155,12 +155,14 @@ class Journal:
         self._loop_was_busy = True  # until that time
         self._stall = StallDetector("" if store is None else store.path)
         self._pacer = CommitPacer()
+        self.fleet = self._pacer.fleet
         self._is_urgent = False  # the open batch changes a table that is not paced, or holds up a backlog
         self._is_hurried = False  # more than the acknowledgement of a message waits for it
         self._awaits_subscribers = False  # it is kept open for them, without sustained load
         self._close_at = 0.0  # the `monotonic` time until which the open batch is kept open, or 0
         self._close_timer: asyncio.TimerHandle | None = None
-        self._delays = 1  # how many of a fleet's delays the open batch has been given
+        self._opened_at = 0.0  # when that delay began
+        self._is_extended = False  # to a fleet's full delay
         self._timer_seconds = 0.0  # the delay that `_close_timer` serves
         self._completed_deliveries = 0  # since the latest commit, before their rows were stored
 
@@ -427,16 +429,15 @@ class Journal:
         if self._waiting.setdefault(waiter, batch) > batch:
             self._waiting[waiter] = batch
         if self._writer is not None:
-            key = 0 if type(waiter) in FUTURE_WAITERS else id(waiter)  # all futures may have one caller
-            waits = self._pacer.waits
-            waits[key] = waits.get(key, 0) + 1
-        if not (self._busy or (self._close_at and self._pacer.serves_fleet)):
+            # All futures may have one caller.
+            self.fleet.count_wait(0 if type(waiter) in FUTURE_WAITERS else id(waiter))
+        if not (self._busy or (self._close_at and self.fleet.may_wait and may_await_subscribers)):
             self._schedule()
 
     def hurry(self) -> None:
-        """Stop keeping the open batch open for subscribers, because a delivery waits behind its commit."""
+        """Shorten the wait of the open batch, because a delivery waits behind its commit."""
         self._is_hurried = True
-        if self._close_at and not self._pacer.is_sustained:
+        if self._is_extended or (self._close_at and not self._pacer.is_sustained):
             self._schedule()
 
     def close_soon(self) -> None:
@@ -506,7 +507,8 @@ class Journal:
             self._hand_over_scheduled = True
             self._loop.call_soon(self._close_unless_quiet)
         elif not self._close_at:
-            self._close_at = monotonic() + self._pacer.delay_seconds
+            self._opened_at = monotonic()
+            self._close_at = self._opened_at + self._pacer.delay_seconds
             self._timer_seconds = self._pacer.delay_seconds
             if self._close_timer is None:
                 self._close_timer = self._loop.call_later(self._pacer.delay_seconds, self._on_close_timer)
@@ -514,7 +516,9 @@ class Journal:
     def _may_stay_open(self) -> bool:
         if self._is_urgent or not self._pacer.is_sustained:
             return False
-        if not self._waiting or self._pacer.serves_fleet:
+        if self._is_extended:
+            return self._may_extend_delay()
+        if not self._waiting or self.fleet.may_wait:
             return True
         return self._pacer.subscribers_are_faster and bool(self._unwritten[PART] or self._unwritten[DELIVERY])
 
@@ -556,7 +560,7 @@ class Journal:
         return pacing.QUIET_REMOVAL_DELAY_SECONDS if changes[DELIVERY] or changes[PART] else 0.0
 
     def close_if_delivered(self) -> None:
-        """Close a fleet's batch if it is nearly due and subscribers have acknowledged all of its messages.
+        """Close a fleet's batch if it is old enough and subscribers have acknowledged all of its messages.
 
         Call this after handling a PUBACK completely, because it may notify the waiters. By the next
         iteration of the loop, the batch would usually hold another message.
@@ -565,24 +569,20 @@ class Journal:
             return
         if self._hand_over_scheduled or self._open[RETAINED] or self._open[BACKLOG] or not self._waiting:
             return
-        is_due = self._delays > 1 or self._close_at - monotonic() <= pacing.FLEET_WINDOW_SECONDS
-        if self._pacer.serves_fleet and is_due:
+        if self.fleet.may_wait and monotonic() - self._opened_at >= pacing.MIN_FLEET_DELAY_SECONDS:
             self._hand_over()
 
     def _may_extend_delay(self) -> bool:
-        """Return True if only the PUBACK packets of a patient fleet wait for rows in the open batch."""
-        pacer = self._pacer
-        if not (pacer.fleet_is_patient and pacer.is_sustained) or self._delays >= pacing.PATIENT_FLEET_DELAYS:
-            return False
-        return any(self._open.values()) and not (self._is_hurried or self._is_urgent)
+        """Return True if only the PUBACK packets of a fleet wait for the open batch."""
+        return self.fleet.may_wait and not (self._is_hurried or self._is_urgent)
 
     def _on_close_timer(self) -> None:
         """Close a batch that has waited long enough. Most close earlier, so they share one timer."""
         self._close_timer = None
         now = monotonic()
-        while 0 < self._close_at <= now and self._may_extend_delay():  # the timer may be late
-            self._delays += 1
-            self._close_at += self._pacer.delay_seconds
+        if 0 < self._close_at <= now and self._may_extend_delay() and any(self._open.values()):
+            self._is_extended = True
+            self._close_at = self._opened_at + pacing.FLEET_DELAY_SECONDS
         remaining = self._close_at - now
         if remaining > 0:
             self._close_timer = asyncio.get_running_loop().call_later(remaining, self._on_close_timer)
@@ -618,9 +618,9 @@ class Journal:
         """Close the open batch and pass it to the writer."""
         self._hand_over_scheduled = False
         self._close_at = 0.0
-        self._delays = 1
-        if not self._pacer.is_sustained:  # no later batch would share the timer, so it would wake us in vain
+        if self._is_extended or not self._pacer.is_sustained:  # no later batch could share the timer
             self._cancel_close_timer()
+        self._is_extended = False
         if self._busy or self._writer is None:
             return
         self._is_urgent = False

@@ -272,21 +272,20 @@ async def test_commit_waits_briefly_for_a_subscriber_that_is_faster_than_the_dis
         assert (await subscriber.expect(Publish)).payload == b"unacknowledged"
 
 
-@pytest.mark.parametrize("devices", [1, pacing.MIN_FLEET_WAITERS])
+@pytest.mark.parametrize("devices", [1, pacing.MIN_FLEET_CLIENTS])
 @run_async
 async def test_occasional_publishers_share_a_commit_and_a_busy_one_does_not_wait(
     tmp_path, monkeypatch, devices
 ):
-    for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS", "FLEET_DELAY_SECONDS"):
+    for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS"):
         monkeypatch.setattr(pacing, constant, 3600)
     async with Machine(tmp_path, by_hand()) as machine:
         broker = machine.broker
         await leave_session(broker, "s", "t")
         publishers = [await connected(broker, f"p{number}") for number in range(devices)]
-        for number in range(pacing.MIN_FLEET_WAITERS):
+        for number in range(pacing.MIN_FLEET_CLIENTS + 2):
             await publishers[number % devices].publish("t", b"old", 1)
-        monkeypatch.setattr(pacing, "SAMPLE_SECONDS", 0)
-        await publishers[0].publish("t", b"old", 1)
+        monkeypatch.setattr(pacing, "HURRIED_FLEET_DELAY_SECONDS", 3600)
 
         commits = journal_of(broker).commits
         for publisher in publishers:
@@ -301,7 +300,7 @@ async def test_occasional_publishers_share_a_commit_and_a_busy_one_does_not_wait
 
         await machine.restart_as(kill=True)
         subscriber = await connected(machine.broker, "s", **PERSISTENT)
-        for payload in [b"old"] * (pacing.MIN_FLEET_WAITERS + 1) + [b"new"] * devices:
+        for payload in [b"old"] * (pacing.MIN_FLEET_CLIENTS + 2) + [b"new"] * devices:
             packet = await subscriber.expect(Publish)
             subscriber.send(Puback(packet.packet_id))
             assert packet.payload == payload
@@ -312,7 +311,6 @@ async def test_occasional_publishers_share_a_commit_and_a_busy_one_does_not_wait
 async def test_only_pubacks_wait_for_the_long_batch_of_a_patient_fleet(tmp_path, monkeypatch, reason):
     for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS"):
         monkeypatch.setattr(pacing, constant, 3600)
-    monkeypatch.setattr(pacing, "PATIENT_FLEET_DELAYS", 10**9)
     async with Machine(tmp_path, by_hand()) as machine:
         broker = machine.broker
 
@@ -324,15 +322,14 @@ async def test_only_pubacks_wait_for_the_long_batch_of_a_patient_fleet(tmp_path,
         async def react(payload: bytes):
             pass
 
-        devices = [await connected(broker, f"p{n}", f"to/{n}") for n in range(pacing.MIN_FLEET_WAITERS)]
+        devices = [await connected(broker, f"p{n}", f"to/{n}") for n in range(pacing.MIN_FLEET_CLIENTS)]
         for device in devices:
             await device.publish("state", b"old", 1, retain=True)
         await committed(broker)
-        pacer = journal_of(broker)._pacer
-        pacer.serves_fleet = pacer.fleet_is_patient = True  # the next test covers how it finds that out
+        monkeypatch.setattr(pacing, "FLEET_DELAY_SECONDS", 3600)
 
         devices[0].send(Publish("state", b"new", 1, retain=True, packet_id=1))
-        await asyncio.sleep(5 * pacing.FLEET_DELAY_SECONDS)
+        await asyncio.sleep(5 * pacing.HURRIED_FLEET_DELAY_SECONDS)
         await devices[0].expect_nothing()
         if reason == "a login":
             await connected(broker, "newcomer", **PERSISTENT)
@@ -356,24 +353,21 @@ async def test_backlog_behind_a_small_window_ends_the_pause_between_wakeups(wait
         assert broker._core.loop_iteration.expects_reply == is_hurried
 
 
-@pytest.mark.parametrize(
-    ("fleet_rate", "busiest_rate", "delays"), [(3000, 2, 4), (3000, 40, 1), (3000, 500, 0), (500, 2, 1)]
-)
-def test_the_rates_of_a_fleet_and_of_its_busiest_publisher_limit_the_delay(fleet_rate, busiest_rate, delays):
-    pacer = pacing.CommitPacer()
+@pytest.mark.parametrize(("busiest_rate", "waits"), [(2, True), (10, True), (40, False), (500, False)])
+def test_the_rate_of_a_fleets_busiest_publisher_decides_whether_it_waits(busiest_rate, waits):
+    fleet = pacing.Fleet()
     now = next_at = 0.0
     chosen = []
-    for batch in range(2000):
-        count = pacer.serves_fleet * (pacing.PATIENT_FLEET_DELAYS if pacer.fleet_is_patient else 1)
-        chosen.append(count)
-        first = round(now * fleet_rate)
-        now += count * pacing.FLEET_DELAY_SECONDS + 0.001
-        pacer.waits.update(dict.fromkeys(range(first + 1, round(now * fleet_rate) + 1), 1))
+    for batch in range(200):
+        now += pacing.FLEET_DELAY_SECONDS
+        for device in range(60 * batch + 1, 60 * batch + 61):
+            fleet.count_wait(device)
         if now >= next_at:
-            pacer.waits[0] = pacer.waits.get(0, 0) + 1
-            next_at = now + 1 / (2 if batch < 500 else busiest_rate)
-        pacer.batch_closed(now)
-    assert set(chosen[600:]) == {delays}
+            fleet.count_wait(0)
+            chosen.append(fleet.may_wait)
+            next_at = now + 1 / busiest_rate
+        fleet.batch_closed(now)
+    assert set(chosen[2:]) == {waits}
 
 
 def test_a_fleet_that_sends_in_bursts_stays_patient():
@@ -382,10 +376,11 @@ def test_a_fleet_that_sends_in_bursts_stays_patient():
     chosen = []
     for batch in range(200):
         now += 0.02 if batch % 10 else 2
-        pacer.waits.update(dict.fromkeys(range(60 * batch, 60 * batch + 60), 1))
+        for device in range(6 * batch, 6 * batch + 6):
+            pacer.fleet.count_wait(device)
         pacer.batch_closed(now)
         pacer.batch_committed(now + 0.001, 0, 0)
-        chosen.append(pacer.fleet_is_patient)
+        chosen.append(pacer.fleet.may_wait and pacer.is_sustained)
     assert all(chosen[20:])
 
 
@@ -396,19 +391,17 @@ def test_a_fleet_that_sends_in_bursts_stays_patient():
 async def test_a_fleets_batch_closes_without_a_commit_once_its_messages_are_delivered(
     tmp_path, monkeypatch, case
 ):
-    for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS", "FLEET_DELAY_SECONDS"):
+    for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS"):
         monkeypatch.setattr(pacing, constant, 3600)
-    if case != "early":
-        monkeypatch.setattr(pacing, "FLEET_WINDOW_SECONDS", 3600)
+    monkeypatch.setattr(pacing, "MIN_FLEET_DELAY_SECONDS", 3600 if case == "early" else 0)
     async with Machine(tmp_path, by_hand()) as machine:
         broker = machine.broker
         await leave_session(broker, "offline", "warm-up")
         subscriber = await connected(broker, "s", "t", **PERSISTENT)
-        devices = [await connected(broker, f"p{number}") for number in range(pacing.MIN_FLEET_WAITERS)]
+        devices = [await connected(broker, f"p{number}") for number in range(pacing.MIN_FLEET_CLIENTS)]
         for device in devices:
             await device.publish("warm-up", b"", 1)
-        monkeypatch.setattr(pacing, "SAMPLE_SECONDS", 0)
-        await devices[0].publish("warm-up", b"", 1)
+        monkeypatch.setattr(pacing, "HURRIED_FLEET_DELAY_SECONDS", 3600)
 
         commits = journal_of(broker).commits
         properties = {"content_type": "text"} if case == "properties" else {}

@@ -379,6 +379,7 @@ def _attach_session(
     if core.journal.failure is None:
         client.output.cork(core.journal.require_commit(changes))
     _send_connack(client, present and packet.version is not Version.MQTT_3_1, connack_properties)
+    core.journal.fleet.count_connection(id(client.output))
     log_connected(client, present)
     if core.hooks.has_hooks:
         if present:

@@ -88,7 +88,7 @@ BOUNDED: dict[str, int] = {
     "Peer": 3 * MAX_CACHED_PEERS * len(Peer._fields),  # as tuples they are tables
     "EpollPoller._connections": 20_000,  # the highest descriptor that there was
     "EpollPoller._wakers": SAMPLED_WAKEUPS,
-    "CommitPacer.waits": 1000,  # the waiters of the last tenth of a second
+    **dict.fromkeys(("Fleet._sample", "Fleet._open", "Fleet._last", "Fleet._second_last"), 1000),  # a batch
     **dict.fromkeys(("SubscriptionTree._new_names", "SubscriptionTree._sorted_names"), MAX_CACHED_ROUTES),
     "SubscriptionTree._common_filters": MAX_COMMON_ROUTES,
     "SubscriptionTree._common_routes": MAX_COMMON_ROUTES,

@@ -1,0 +1,161 @@
+"""A fleet shares the store's commits and the message log's syncs, and a client in a hurry does not wait.
+
+The fleet's delay is an hour here, so a packet that waits for it fails the test.
+"""
+
+import asyncio
+import contextlib
+import random
+
+import pytest
+
+from broker import MessageLog
+from broker.packet.packets import Puback, Publish, Pubrec
+from broker.store import pacing
+from tests.mqtt.fastlane.by_hand import by_hand
+from tests.support.durable import Machine
+from tests.support.peer import Peer, memory_broker, run_async
+
+
+async def connected(broker, client_id):
+    peer = Peer(broker)
+    await peer.connect(client_id)
+    return peer
+
+
+class Site:
+    """A broker with a fleet. Its messages need the store or else the message log."""
+
+    def __init__(self, broker, retain):
+        self.broker = broker
+        self.retain = retain
+        self.devices = []
+
+    def send(self, peer, qos=1):
+        peer.send(Publish("state", b"x", qos, retain=self.retain, packet_id=1))
+
+    async def expect_to_wait(self, peer):
+        self.send(peer)
+        await asyncio.sleep(0.05)
+        await peer.expect_nothing()
+
+    async def hurry(self):
+        """End the delay, as a script that connects for each message does."""
+        script = await connected(self.broker, "script")
+        self.send(script)
+        await script.expect(Puback)
+
+
+@pytest.fixture(params=["store", "message log"])
+def fleet(request, tmp_path, monkeypatch):
+    @contextlib.asynccontextmanager
+    async def start(size=pacing.MIN_FLEET_CLIENTS):
+        monkeypatch.setattr(pacing, "SAMPLE_SECONDS", 3600)
+        async with contextlib.AsyncExitStack() as stack:
+            if request.param == "store":
+                broker = (await stack.enter_async_context(Machine(tmp_path, by_hand()))).broker
+            else:
+                log = MessageLog(tmp_path / "log", fsync_interval=3600)
+                broker = await stack.enter_async_context(memory_broker(by_hand(), hooks=[log]))
+            site = Site(broker, retain=request.param == "store")
+            await broker.publish("state", b"begins the first sample", qos=1, retain=True)
+            site.devices = [await connected(broker, f"device-{number}") for number in range(size)]
+            for device in site.devices:
+                site.send(device)
+                await device.expect(Puback)
+            monkeypatch.setattr(pacing, "FLEET_DELAY_SECONDS", 3600)
+            monkeypatch.setattr(pacing, "HURRIED_FLEET_DELAY_SECONDS", 0.001)
+            yield site
+
+    return start
+
+
+@run_async
+async def test_too_few_devices_do_not_wait(fleet):
+    async with fleet(pacing.MIN_FLEET_CLIENTS - 1) as site:
+        site.send(site.devices[0])
+        await site.devices[0].expect(Puback)
+
+
+@run_async
+async def test_a_fleet_waits_until_a_script_connects_and_publishes(fleet):
+    async with fleet() as site:
+        for device in site.devices[:3]:
+            await site.expect_to_wait(device)
+        await site.hurry()
+        for device in site.devices[:3]:
+            await device.expect(Puback)
+        await site.expect_to_wait(site.devices[3])
+        await site.hurry()
+
+
+@run_async
+async def test_a_fleet_is_acknowledged_after_its_delay(fleet, monkeypatch):
+    async with fleet() as site:
+        monkeypatch.setattr(pacing, "FLEET_DELAY_SECONDS", 0.02)
+        for device in site.devices[:10]:
+            site.send(device)
+            await asyncio.sleep(0.007)
+        for device in site.devices[:10]:
+            await device.expect(Puback)
+
+
+@run_async
+async def test_a_client_that_waits_for_each_puback_is_delayed_only_twice(fleet):
+    async with fleet() as site:
+        client = site.devices[0]
+        for _ in range(2):
+            await site.expect_to_wait(client)
+            await site.hurry()
+            await client.expect(Puback)
+        for device in site.devices[1:20]:
+            site.send(client)
+            site.send(device)  # must not put off the sync that has been asked for
+            await client.expect(Puback)
+        await site.hurry()
+
+
+@run_async
+async def test_qos_2_does_not_wait_long(fleet):
+    async with fleet() as site:
+        site.send(site.devices[0], qos=2)
+        await site.devices[0].expect(Pubrec)
+
+
+@run_async
+async def test_a_command_behind_a_puback_does_not_wait_long(fleet):
+    async with fleet() as site:
+        device, sender = site.devices[:2]
+        await device.subscribe("command", qos=1)
+        await sender.expect_nothing()
+        await site.expect_to_wait(device)
+        sender.send(Publish("command", b"open", 1, packet_id=1))
+        assert {type(await device.recv()) for _ in range(2)} == {Puback, Publish}
+
+
+def simulate(devices, rate, is_regular):
+    """Return the commits a second that *devices* cause with *rate* messages a second together."""
+    rng = random.Random(1)
+    fleet = pacing.Fleet()
+    now = 0.0
+    close_at = None
+    commits = 0
+    for number in range(10 * rate):
+        now += 1 / rate if is_regular else rng.expovariate(rate)
+        if close_at is not None and close_at <= now:
+            fleet.batch_closed(close_at)
+            close_at = None
+            commits += 1
+        fleet.count_wait(number % devices if is_regular else rng.randrange(devices))
+        delay = pacing.FLEET_DELAY_SECONDS if fleet.may_wait else 0.001
+        close_at = min(close_at or now + delay, now + delay)
+    return commits / 10
+
+
+@pytest.mark.parametrize("is_regular", [True, False])
+@pytest.mark.parametrize(
+    ("devices", "rate", "most_commits"),
+    [(200, 300, 55), (2000, 3000, 70), (300, 3000, 200), (100, 4000, 450)],
+)
+def test_commits_of_a_fleet(devices, rate, is_regular, most_commits):
+    assert simulate(devices, rate, is_regular) <= most_commits
