@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterator, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from broker.topic.match import match
 from broker.topic.name import has_wildcard
@@ -18,6 +18,7 @@ _Node = tuple[str, ...] | dict[str | None, "_Node"]
 
 MAX_LEAF_NAMES: Final = 16
 SKIPPED_NAMES_PER_STEP: Final = 16  # a search rules out so many together for the price of matching one
+MAX_LOOKED_UP_ENDING: Final = 256  # characters; a longer one would cost more to copy than the names to read
 
 
 class TopicIndex(Generic[V]):
@@ -98,6 +99,9 @@ class TopicIndex(Generic[V]):
             return
         levels = topic_filter.split("/")
         ending = "" if levels[-1] == "#" else topic_filter.rpartition("+")[2]  # rules out most names cheaply
+        # At the filter's last wildcard, each child of a branch can have only one matching name.
+        has_short_ending = levels[-1] != "#" and len(ending) <= MAX_LOOKED_UP_ENDING
+        lookup_depth = len(levels) - 1 - ending.count("/") if has_short_ending else -1
         # Each entry holds a snapshot of unvisited children and their depth.
         stack: list[tuple[Iterator[_Node], int]] = [(iter((self._root,)), 0)]
         lengths = [] if held is None else held  # one for each entry of the stack
@@ -115,7 +119,12 @@ class TopicIndex(Generic[V]):
                     yield len(part), [name for name in likely if match(topic_filter, name)]
                 else:
                     yield len(part) // SKIPPED_NAMES_PER_STEP + 1, ()
-            if branch is not None:
+            if branch is not None and depth == lookup_depth:
+                keys = _matching_levels(branch, depth)
+                lengths.append(len(keys))
+                yield from self._look_up(_prefix(branch, depth), keys, ending, limit)
+                lengths.pop()
+            elif branch is not None:
                 yield 1, ()
                 children = _matching_children(branch, depth, wanted)
                 stack.append((iter(children), depth + 1))
@@ -123,6 +132,17 @@ class TopicIndex(Generic[V]):
             elif not names:
                 stack.pop()
                 lengths.pop()
+
+    def _look_up(
+        self, prefix: str, levels: list[str], ending: str, limit: int
+    ) -> Iterator[tuple[int, Sequence[str]]]:
+        """Like `_walk`, for the names that have one of *levels* between *prefix* and *ending*."""
+        between = f"{ending}#{prefix}"  # no name contains a wildcard
+        for at in range(0, len(levels), limit):
+            part = levels[at : at + limit]
+            candidates = f"{prefix}{between.join(part)}{ending}".split("#")
+            names = list(filter(self._values.__contains__, candidates))
+            yield max(len(names), len(part) // SKIPPED_NAMES_PER_STEP + 1), names
 
     def _add(self, topic_name: str) -> None:
         parent: dict[str | None, _Node] | None = None
@@ -210,12 +230,26 @@ def _filter_level(levels: list[str], depth: int) -> str | None:
     return "#" if levels[-1] == "#" else None
 
 
+def _prefix(branch: dict[str | None, _Node], depth: int) -> str:
+    """Return the *depth* levels that the names in *branch* share, each with its slash."""
+    node: _Node = branch
+    while isinstance(node, dict):
+        node = next(iter(node.values()), ())
+    return "".join([level + "/" for level in node[0].split("/", depth)[:depth]]) if node else ""
+
+
+def _matching_levels(branch: dict[str | None, _Node], depth: int) -> list[str]:
+    """Return the levels in *branch* that `+` matches."""
+    levels: list[Any] = list(branch)
+    if None in branch:
+        levels.remove(None)
+    return levels if depth else [level for level in levels if not level.startswith("$")]  # [MQTT-4.7.2-1]
+
+
 def _matching_children(node: dict[str | None, _Node], depth: int, wanted: str | None) -> list[_Node]:
     """Return the children of *node* that can contain matching names."""
     if wanted not in ("+", "#"):
         return [node[wanted]] if wanted in node else []
-    if depth == 0:  # [MQTT-4.7.2-1]
-        return [child for level, child in node.items() if not (level or "").startswith("$")]
-    if wanted == "+" and None in node:
-        return [child for level, child in node.items() if level is not None]
+    if wanted == "+" or depth == 0:  # the root has no name that ends there
+        return [node[level] for level in _matching_levels(node, depth)]
     return list(node.values())
