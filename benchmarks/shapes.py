@@ -43,6 +43,7 @@ PAYLOAD = bytes(80)
 WARM_UP_OPERATIONS = 20
 MEASURE_SECONDS = 2.0
 MAX_OPERATIONS = 5000
+OWN_TOPICS = "pattern readwrite dev/%c/#\n"
 
 Operation = Callable[[int], object]
 
@@ -159,6 +160,29 @@ def search_retained(site: Site, size: int) -> Operation:
     return operate
 
 
+def hide_topics(site: Site, size: int, *, topics: int = 8, reconnects: bool = False) -> Operation:
+    """All devices subscribe to `dev/#`, and may read only their own *topics*. With 0, each topic is new."""
+
+    def connect(number: int) -> Client:
+        device = site.connect(f"device-{number}")
+        device.subscribe("dev/#", qos=0)
+        return device
+
+    devices = [connect(number) for number in range(size)]
+
+    def operate(number: int) -> None:
+        turn, index = divmod(number, size)
+        if reconnects and number % 100 == 99:
+            devices[index].leave()
+            devices[index] = connect(index)
+        devices[index].publish(f"dev/device-{index}/{turn % topics if topics else turn}", 0)
+        devices[index].expect(PUBLISH)
+
+    for number in range(size * topics):
+        operate(number)
+    return operate
+
+
 def queue_for_absent(site: Site, size: int, *, backlog: int = 0) -> Operation:
     site.leave_sessions(size, "#")
     writer = site.connect("writer")
@@ -196,6 +220,7 @@ class Shape:
     size: int  # N
     prepare: Callable[[Site, int], Operation]
     max_operations: int = MAX_OPERATIONS
+    acl: str = ""  # the text of an ACL file
 
 
 SHAPES = {
@@ -211,6 +236,14 @@ SHAPES = {
         partial(beside_absent, filters=("o/#", "o/+/new", "#"), topic="o/{}/new"),
     ),
     "search": Shape("`site/+/x` against N retained", 5000, search_retained),
+    "hidden": Shape("N read `dev/#` under an ACL", 30, hide_topics, acl=OWN_TOPICS),
+    "hidden-churn": Shape(
+        "The same, and one reconnects after 100 messages",
+        30,
+        partial(hide_topics, reconnects=True),
+        acl=OWN_TOPICS,
+    ),
+    "hidden-new": Shape("The same, with new topics", 30, partial(hide_topics, topics=0), acl=OWN_TOPICS),
     "queued": Shape("QoS 1 queued for N absent", 200, queue_for_absent, 200),
     "backlogs": Shape("QoS 1 for N long backlogs", 20, partial(queue_for_absent, backlog=750), 250),
     "will": Shape("A visit with a will, N others", 80, visit_with_will, 2000),
@@ -237,7 +270,17 @@ def repeat(operate: Operation, pids: list[int], max_operations: int) -> tuple[fl
     return cpu_seconds * 1e6 / count, (sum(map(written_bytes, pids)) - bytes_before) / count
 
 
+def with_acl(daemon: peers.Daemon, text: str) -> peers.Daemon:
+    path = peers.CACHE / "shape.acl"
+    path.write_text(text)
+    if daemon.settings:
+        return replace(daemon, settings=f"{daemon.settings}\nacl_file {path}")
+    return replace(daemon, env=daemon.env | {"PYBROKER_ACL_FILE": str(path)})
+
+
 def measure(daemon: peers.Daemon, shape: Shape, size: int) -> tuple[float, float]:
+    if shape.acl:
+        daemon = with_acl(daemon, shape.acl)
     broker = compare.Broker(
         daemon.title, daemon.command, daemon.settings, -1, str(peers.CACHE), True, daemon.env
     )

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 MAX_CLIENTS: Final = 20_000
 MAX_TEXT_CHARACTERS: Final = 300
 
 
-class Denial(NamedTuple):
-    """A client's latest denial."""
+@dataclass(slots=True)
+class Denial:
+    """A client's latest denial. It changes in place, because one message can be denied to hundreds."""
 
     time: float  # on the broker's clock
     topic: str
@@ -34,7 +36,17 @@ class Denials:
     def record(self, client_id: str, topic: str) -> None:
         if self._is_paused:
             return
-        self.add(client_id, Denial(self._clock(), topic[:MAX_TEXT_CHARACTERS], 1, is_current=True))
+        client_id = client_id[:MAX_TEXT_CHARACTERS]
+        topic = topic[:MAX_TEXT_CHARACTERS]
+        denial = self.by_client.get(client_id)
+        if denial is None:
+            self.add(client_id, Denial(self._clock(), topic, 1, is_current=True))
+            return
+        denial.time = self._clock()
+        denial.topic = topic
+        denial.total += 1
+        denial.is_current = True
+        self.by_client.move_to_end(client_id)
 
     def add(self, client_id: str, denial: Denial) -> None:
         """Keep the later of *denial* and the known one, with the sum of their totals."""
@@ -50,7 +62,7 @@ class Denials:
         """Note that the client may use *topic* now, or else that it has connected again."""
         denial = self.of(client_id) if self.by_client else None
         if denial and (topic is None or topic[:MAX_TEXT_CHARACTERS] == denial.topic):
-            self.by_client[client_id[:MAX_TEXT_CHARACTERS]] = denial._replace(is_current=False)
+            denial.is_current = False
 
     @contextmanager
     def paused(self) -> Iterator[None]:

@@ -61,7 +61,10 @@ class DeviceRows:
         moments = (visit.connected_at, visit.active_at, departure.left_at, departure.first_connected_at)
         times = [None if each == -inf else round(each + self.offset) for each in moments]
         found = (each.of(client_id) for each in self._denials)
-        denials = [each and [round(each.time + self.offset), *each[1:]] for each in found]
+        denials = [
+            each and [round(each.time + self.offset), each.topic, each.total, each.is_current]
+            for each in found
+        ]
         node = [departure.node or self._node_name] if self._node_name else []
         return json.dumps([*names, times, visit.received, visit.sent, *departure[2:5], denials, *node])
 

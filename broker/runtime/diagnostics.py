@@ -66,6 +66,11 @@ class LogLimiter:
         error: BaseException | None = None,
     ) -> None:
         """Log the line, or count it. The next line with the same cause reports the count."""
+        if self.admits(cause, subject):
+            self.write(level, cause, template, *args, error=error)
+
+    def admits(self, cause: Hashable, subject: Hashable) -> bool:
+        """Return True if the caller must `write` its line, and otherwise count it. This is half of `log`."""
         interval = self._intervals.get(cause)
         if interval is None:
             interval = self._intervals[cause] = _Interval()
@@ -75,8 +80,14 @@ class LogLimiter:
             interval.subjects.clear()
         if subject in interval.subjects or len(interval.subjects) >= MAX_LINES_PER_INTERVAL:
             interval.suppressed += 1
-            return
+            return False
         interval.subjects.add(subject)
+        return True
+
+    def write(
+        self, level: int, cause: Hashable, template: str, *args: object, error: BaseException | None = None
+    ) -> None:
+        interval = self._intervals[cause]
         if interval.suppressed:
             template += " (%d similar lines were suppressed)"
             args = (*args, interval.suppressed)
