@@ -143,6 +143,7 @@ class BanService(Service):
         table = self.table
         if not table.entries or table.next_expiry > self._core.store_time.now():
             return
+        yield None  # the first step must not be a coroutine that relies on its check
         table.next_expiry = inf
         for key in list(table.entries):
             if key in table.entries and table.describe(key) is None:

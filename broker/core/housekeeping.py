@@ -9,13 +9,12 @@ from collections.abc import Iterable, Iterator
 from broker.core.service import Problem, Service
 from broker.core.slices import Step
 from broker.core.state import Core
-from broker.runtime.futures import cancel_and_wait, start_task
-from broker.runtime.timing import sleep
 from broker.store.retained_rows import MAX_DELAY_SECONDS
 
 log = logging.getLogger("broker")
 
 SUSPENDED_AFTER_SECONDS = 0.5  # waking this late means that the process was not running
+READ_TURNS = 4  # of the event loop, until waiting input has been handled
 
 
 class Housekeeping(Service):
@@ -23,14 +22,14 @@ class Housekeeping(Service):
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._task: asyncio.Task[None] | None = None
+        self._next_call: asyncio.Handle | None = None
 
     async def start(self) -> None:
         if self._core.pager is not None:
             self._core.pager.start()
         interval = self._core.config.capacity.sweep_interval
         if interval:
-            self._task = start_task(self._run())
+            self._schedule()
         if interval and self._core.retained.rows is not None:
             # One sweep notices a delayed message, and another ends its delay.
             self._core.retained.rows.delay_seconds = max(0.0, MAX_DELAY_SECONDS - 2 * interval)
@@ -46,25 +45,32 @@ class Housekeeping(Service):
 
     async def stop(self) -> None:
         self._core.store_time.now()  # the last commit includes a step since the latest sweep
-        if self._task is not None:
-            await cancel_and_wait([self._task])
+        if self._next_call is not None:
+            self._next_call.cancel()
         if self._core.pager is not None:
             await self._core.pager.stop()
 
-    async def _run(self) -> None:
+    def _schedule(self) -> None:
+        """Set a timer, which costs an idle broker less than a sleeping task."""
         loop = asyncio.get_running_loop()
         interval = self._core.config.capacity.sweep_interval
-        while True:
-            slept_at = loop.time()
-            await sleep(interval)
-            if loop.time() - slept_at > interval + SUSPENDED_AFTER_SECONDS:
-                # Read the packets that arrived meanwhile, so that their senders do not time out.
-                await sleep(0)
-                await sleep(0)
-            try:
-                begin_sweep(self._core)
-            except Exception:
-                log.exception("unexpected error while looking at deadlines")
+        self._next_call = loop.call_later(interval, self._wake, loop.time() + interval)
+
+    def _wake(self, due: float) -> None:
+        # Read the packets that arrived during a suspension, so that their senders do not time out.
+        was_suspended = asyncio.get_running_loop().time() - due > SUSPENDED_AFTER_SECONDS
+        self._sweep_after(READ_TURNS if was_suspended else 0)
+
+    def _sweep_after(self, turns: int) -> None:
+        if turns:
+            self._next_call = asyncio.get_running_loop().call_soon(self._sweep_after, turns - 1)
+            return
+        try:
+            begin_sweep(self._core)
+        except Exception:
+            log.exception("unexpected error while looking at deadlines")
+        finally:
+            self._schedule()
 
 
 def begin_sweep(core: Core) -> list[asyncio.Future[None]]:
@@ -85,4 +91,4 @@ def begin_sweep(core: Core) -> list[asyncio.Future[None]]:
         core.router.retries.sweep(now),
         *(service.sweep(now) for service in core.services),
     ]
-    return [core.slicer.add(job) for job in jobs if job]
+    return [done for job in jobs if job and (done := core.slicer.add_unless_empty(job))]

@@ -58,7 +58,7 @@ class Service:
         return None
 
     def sweep(self, now: float) -> Iterable[Step]:
-        """Act on the deadlines that have passed. The result is a job for the Slicer.
+        """Act on the deadlines that have passed. The result is a job for `Slicer.add_unless_empty`.
 
         If many can be due, yield after each. Yield a coroutine for work that may wait: it holds up no other.
         """

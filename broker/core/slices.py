@@ -35,10 +35,11 @@ Step = Coroutine[Any, Any, object] | None
 class Job:
     """The remaining steps of one piece of bulk work."""
 
-    __slots__ = ("done", "error", "open_parts", "steps")
+    __slots__ = ("done", "error", "first_step", "open_parts", "steps")
 
     def __init__(self, steps: Iterable[Step]) -> None:
         self.steps = iter(steps)
+        self.first_step: Step = None  # taken from `steps` already, and not begun
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.open_parts = 1  # the iterator, and each of its coroutines that is running
         self.error: Exception | None = None
@@ -77,7 +78,27 @@ class Slicer:
 
         Errors are logged, and the future fails with the first. Cancelling it does not stop the job.
         """
-        job = Job(steps)
+        return self._begin(Job(steps))
+
+    def add_unless_empty(self, steps: Iterable[Step]) -> asyncio.Future[None] | None:
+        """Like `add`, but take the first step now, and return None if there is none.
+
+        A coroutine begins later if it is the first step, so it must not rely on a check before it.
+        """
+        iterator = iter(steps)
+        try:
+            first_step = next(iterator)
+        except StopIteration:
+            return None
+        except Exception as error:
+            job = Job(())
+            job.record_error(error)
+        else:
+            job = Job(iterator)
+            job.first_step = first_step
+        return self._begin(job)
+
+    def _begin(self, job: Job) -> asyncio.Future[None]:
         self._jobs.append(job)
         if self._next_call is None:
             self._begin_turn()
@@ -90,7 +111,10 @@ class Slicer:
     def drop_jobs(self) -> None:
         """Take no further step of the present jobs. Coroutines that have begun go on in `tasks`."""
         while self._jobs:
-            self._jobs.popleft().close_part()
+            job = self._jobs.popleft()
+            if job.first_step is not None:
+                job.first_step.close()
+            job.close_part()
         if self._next_call is not None:
             self._next_call.cancel()
             self._next_call = None
@@ -148,7 +172,7 @@ class Slicer:
 
     async def _take_step(self, job: Job) -> None:
         try:
-            work = next(job.steps)
+            work = job.first_step or next(job.steps)
         except Exception as error:
             if not isinstance(error, StopIteration):
                 job.record_error(error)
@@ -156,6 +180,7 @@ class Slicer:
             return
         if work is None:
             return
+        job.first_step = None
         job.open_parts += 1
         try:
             await work

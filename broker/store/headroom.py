@@ -22,7 +22,7 @@ from collections.abc import Iterator
 
 from broker.runtime import system
 from broker.store.budget import MAX_LIVE_DISK_BYTES, DiskSpace
-from broker.store.database import count_pages
+from broker.store.database import PageCount, count_pages
 from broker.store.files import size_of
 from broker.store.reserve import Reserve
 
@@ -47,6 +47,7 @@ class Headroom:
 
     def __init__(self, path: str, disk: DiskSpace) -> None:
         self._path = path
+        self._folder = os.path.dirname(path)
         self._disk = disk
         self.reserve = Reserve(path)
         self.size = MIN_HEADROOM_BYTES
@@ -57,6 +58,9 @@ class Headroom:
         self._unmeasured_bytes = 0
         self._may_use_last_quarter = False
         self._grace_level = 0  # the use up to which offline backlogs may grow if the volume fills now
+        self._pages = PageCount(0, 0, 0)  # as last counted
+        self._settled_space: tuple[int, int] | None = None  # of the volume, unless the reserve is changing
+        self._limits = ""  # statements that are still to be run before the next commit
 
     # ---- measuring
 
@@ -65,10 +69,21 @@ class Headroom:
 
         *incoming_bytes* are about to be written.
         """
-        pages = count_pages(db)
+        self._pages = count_pages(db)
+        self._update(incoming_bytes)
+        self.apply_limits(db)
+
+    def measure_volume(self) -> None:
+        """Like `measure`, for a database that has not changed since. Call `apply_limits` before it does."""
+        if system.volume_space(self._folder) != self._settled_space:
+            self._update(0)
+
+    def _update(self, incoming_bytes: int) -> None:
+        pages = self._pages
         file_bytes = size_of(self._path)
         wal_bytes = size_of(self._path + "-wal")
-        volume_bytes, free = system.volume_space(os.path.dirname(self._path))
+        space = system.volume_space(self._folder)
+        volume_bytes, free = space
         largest = largest_headroom(volume_bytes)
         self.size = _headroom_for(pages.total_bytes, largest)
         self.wal_limit_bytes = largest // 2
@@ -78,6 +93,7 @@ class Headroom:
         held_before = self.reserve.size
         is_complete = self.reserve.resize(_headroom_for(pages.total_bytes + incoming_bytes, largest))
         held = self.reserve.size
+        self._settled_space = space if is_complete and held == held_before else None
         # A failed allocation also reveals a quota, which the volume's figures may not show.
         free = max(0, free + held_before - held) if is_complete else 0
         spare = free + held + wal_bytes - self.growth_bytes
@@ -90,7 +106,7 @@ class Headroom:
         self.free_page_bytes = pages.free_bytes
         self.room_bytes = pages.free_bytes + growth
         most_pages = min(pages.total + growth // pages.size, (1 << 31) - 1)
-        db.executescript(
+        self._limits = (
             f"PRAGMA max_page_count = {most_pages}; PRAGMA journal_size_limit = {self.wal_limit_bytes}"
         )
 
@@ -113,10 +129,16 @@ class Headroom:
             disk.grace_bytes = max(0, min(self._grace_level - disk.used_bytes, spare_room))
         self._report_change()
 
+    def apply_limits(self, db: sqlite3.Connection) -> None:
+        if self._limits:
+            db.executescript(self._limits)
+            self._limits = ""
+
     def expect(self, db: sqlite3.Connection, size: int) -> None:
         """Prepare for a commit of about *size* bytes. Measure only if the reserve might not cover it."""
         if self._unmeasured_bytes + size > self.size // 8:
             self.measure(db, size)
+        self.apply_limits(db)
         self._unmeasured_bytes += size
 
     def count_stored(self, size: int) -> None:
@@ -182,7 +204,7 @@ class Headroom:
 
     def missing_bytes(self) -> int:
         """Return how much must be freed for a store without any headroom to work again."""
-        _, free = system.volume_space(os.path.dirname(self._path))
+        _, free = system.volume_space(self._folder)
         needed = size_of(self._path + "-wal") + MIN_HEADROOM_BYTES  # a checkpoint adds at most the WAL
         return needed - free if free < needed else needed  # otherwise a quota is the limit
 

@@ -80,6 +80,7 @@ class SqliteStore:
         self._headroom = Headroom(self.path, self.disk)
         self._surplus: vacuum.Surplus | None = None  # None if the file cannot shrink
         self._measure_at = 0.0
+        self._may_have_changed = True  # since `maintain` counted the pages
         self._shrink_at = 0.0
         self._program = program
         self._risks = risks
@@ -285,6 +286,7 @@ class SqliteStore:
 
     def write(self, batch: Batch) -> None:
         """See DurableStore. If the files were removed, recreate them before reporting success."""
+        self._may_have_changed = True
         try:
             with translate_errors(self.path):
                 if self._failures or self._needs_wal_rewrite:
@@ -441,7 +443,11 @@ class SqliteStore:
         try:
             if now >= self._measure_at:
                 self._measure_at = now + MEASURE_SECONDS
-                self._headroom.measure(self._connection)
+                if self._may_have_changed:
+                    self._headroom.measure(self._connection)
+                    self._may_have_changed = False
+                else:
+                    self._headroom.measure_volume()
                 if surplus is not None:
                     surplus.observe(self._headroom.free_page_bytes, now)
             if surplus is None or not surplus.size or self._needs_wal_rewrite:
@@ -458,6 +464,7 @@ class SqliteStore:
     def _shrink(self, surplus: vacuum.Surplus) -> None:
         """Return one step of free pages to the file system."""
         db = self._connection
+        self._may_have_changed = True
         self._set_fsync(Fsync.NEVER)
         pages = surplus.take(self._headroom.size // 8) // PAGE_BYTES
         began = time.monotonic()
@@ -537,6 +544,7 @@ class SqliteStore:
             with translate_errors(self.path):
                 if self._db is not None and not self._failures:
                     self._set_fsync(Fsync.ALWAYS)
+                    self._headroom.apply_limits(self._db)
                     self._headroom.reserve.spend_on(partial(self._record_clean_stop, self._db))
         finally:
             if self._db is not None:

@@ -311,13 +311,15 @@ class HandlerQueues:
 
     # ---- periodic work
 
-    def sweep(self, now: float) -> Iterator[Coroutine[Any, Any, None]]:
+    def sweep(self, now: float) -> Iterator[Coroutine[Any, Any, None] | None]:
         if changed := list(filter(self.dead_letters.is_outdated, self._existing)):
             yield self.dead_letters.refresh(changed)
         if now < self._due:
             return
         self._due = now + CHECK_SECONDS
         self.former.refresh()
+        if self._existing:
+            yield None  # the first step must not be a coroutine that relies on its check
         for log_name in tuple(self._existing):
             if self._membership.has_workers(log_name):
                 self._read_at[log_name] = now
