@@ -144,6 +144,7 @@ def test_tables_can_be_read_without_spark(spark, tmp_path, monkeypatch, capfd):
     assert list(names["points"]["number"]) == [121.5]
 
 
+@pytest.mark.long
 def test_the_notebook_takes_the_log_of_a_real_broker_into_sql(spark, tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(tmp_path)
     port = free_port()

@@ -25,8 +25,15 @@ def discard_garbage():
     gc.freeze()
 
 
-def pytest_collection_finish():
-    discard_garbage()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Pause the collector, because nearly all that the imports create stays alive."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        discard_garbage()
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)

@@ -30,6 +30,7 @@ class Entry:
 
 
 ENTRIES = pytest.StashKey[list[Entry]]()
+LISTED = pytest.StashKey[tuple[set[Path], set[Path]]]()  # the entries' paths, and the folders above them
 
 
 def read_entries(file):
@@ -89,6 +90,8 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     suite = config.getoption("--suite")
     config.stash[ENTRIES] = read_entries(config.rootpath / LISTS[suite]) if suite else []
+    paths = {entry.path for entry in config.stash[ENTRIES]}
+    config.stash[LISTED] = paths, {folder for path in paths for folder in path.parents}
 
 
 def pytest_runtest_call(item):
@@ -101,10 +104,11 @@ def pytest_ignore_collect(collection_path, config):
     """Import only the listed modules for the quick suite, which lacks the libraries of the others."""
     if config.getoption("--suite") != "quick":
         return None
-    for entry in config.stash[ENTRIES]:
-        if collection_path.is_relative_to(entry.path) or entry.path.is_relative_to(collection_path):
-            return None
-    return True
+    paths, folders = config.stash[LISTED]
+    is_listed = collection_path in folders or not paths.isdisjoint(
+        (collection_path, *collection_path.parents)
+    )
+    return None if is_listed else True
 
 
 def keep_only(config, items, is_kept):

@@ -1,4 +1,4 @@
-"""Run pyright and mypy on the Python examples of the manual, and on `usage.py`. `make check` calls this.
+"""Run pyright and mypy on the Python examples of the manual, and on `usage.py`. See `make check`.
 
 Both run with their default settings, as in a user's editor, except that mypy also checks functions without
 annotations. pyright comes from npm. Without npm it is skipped, which is an error under CI=true.
