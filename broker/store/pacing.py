@@ -43,6 +43,10 @@ IDLE_SECONDS = 2 * UNAWAITED_DELAY_SECONDS  # a writer that rests this long ends
 SAMPLE_SECONDS = 0.4  # clients are counted over this long
 MIN_FLEET_CLIENTS: Final = 32  # in one sample
 EAGER_STREAK: Final = 3
+TRIAL_SPEED_UP: Final = 2.0
+# How many waits a trial may fall behind that rate: at first, and at most if it follows a successful one.
+MIN_TRIAL_CREDIT = 2.0
+MAX_TRIAL_CREDIT: Final = 32.0
 
 DELIVERY_TABLES: Final = (Table.DELIVERY, Table.PART)
 PACED_TABLES: Final = frozenset({Table.MESSAGE, Table.RETAINED, Table.RUN, Table.BACKLOG, *DELIVERY_TABLES})
@@ -56,6 +60,9 @@ class Fleet:
     a client that has just connected, or that has waited EAGER_STREAK times with at most one other batch
     between. It probably sends nothing until it is answered, so a delay would lower its rate.
 
+    One program can also work through many connections in turn, which looks like a fleet. So each sample has
+    a *trial* without delays, after its first delay. The trial lasts while it doubles the rate.
+
     Clients are known by their `id`, so that none is kept alive. A reused one only ends a delay early.
     """
 
@@ -64,6 +71,13 @@ class Fleet:
         self.may_wait = False  # the open batch
         self._sample: set[int] = set()
         self._sample_started_at = float("-inf")
+        self._closed_at = float("-inf")
+        # Their quotient is the rate during the recent delays.
+        self._delayed_waits = 0.0
+        self._delayed_seconds = 0.0
+        self._is_trial_due = True
+        self._is_in_trial = False
+        self._trial_credit = 0.0
         # The streaks of the clients in the open batch, and in the two before it.
         self._open: dict[int, int] = {}
         self._last: dict[int, int] = {}
@@ -81,6 +95,8 @@ class Fleet:
             self.may_wait = False
 
     def batch_closed(self, now: float) -> None:
+        self._follow_trial(len(self._open), now - self._closed_at)
+        self._closed_at = now
         if len(self._sample) < MIN_FLEET_CLIENTS:
             self._sample.update(self._open)
         is_large = len(self._sample) >= MIN_FLEET_CLIENTS
@@ -88,12 +104,30 @@ class Fleet:
             self.is_present = is_large
             self._sample.clear()
             self._sample_started_at = now
+            self._is_in_trial = False
+            self._is_trial_due = True
         elif is_large:
             self.is_present = True
-        self.may_wait = self.is_present
+        self.may_wait = self.is_present and not self._is_in_trial
         self._second_last = self._last
         self._last = self._open
         self._open = {}
+
+    def _follow_trial(self, waits: int, seconds: float) -> None:
+        if self.may_wait:
+            seconds = min(
+                seconds, FLEET_DELAY_SECONDS + HURRIED_FLEET_DELAY_SECONDS
+            )  # without a pause before
+            self._delayed_waits = 0.75 * self._delayed_waits + waits
+            self._delayed_seconds = 0.75 * self._delayed_seconds + seconds
+            if self._is_trial_due and self._delayed_seconds:
+                self._is_trial_due = False
+                self._trial_credit = max(MIN_TRIAL_CREDIT, min(self._trial_credit, MAX_TRIAL_CREDIT))
+                self._is_in_trial = self._trial_credit > 0
+        elif self._is_in_trial:
+            expected = self._delayed_waits / self._delayed_seconds * seconds
+            self._trial_credit += waits - TRIAL_SPEED_UP * expected
+            self._is_in_trial = self._trial_credit > 0
 
 
 class CommitPacer:

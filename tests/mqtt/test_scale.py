@@ -272,13 +272,19 @@ async def test_commit_waits_briefly_for_a_subscriber_that_is_faster_than_the_dis
         assert (await subscriber.expect(Publish)).payload == b"unacknowledged"
 
 
+def keep_the_fleet(monkeypatch):
+    """Let neither a pause nor a trial without delays end a fleet's waiting."""
+    for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS"):
+        monkeypatch.setattr(pacing, constant, 3600)
+    monkeypatch.setattr(pacing, "MIN_TRIAL_CREDIT", 0.0)
+
+
 @pytest.mark.parametrize("devices", [1, pacing.MIN_FLEET_CLIENTS])
 @run_async
 async def test_occasional_publishers_share_a_commit_and_a_busy_one_does_not_wait(
     tmp_path, monkeypatch, devices
 ):
-    for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS"):
-        monkeypatch.setattr(pacing, constant, 3600)
+    keep_the_fleet(monkeypatch)
     async with Machine(tmp_path, by_hand()) as machine:
         broker = machine.broker
         await leave_session(broker, "s", "t")
@@ -309,8 +315,7 @@ async def test_occasional_publishers_share_a_commit_and_a_busy_one_does_not_wait
 @pytest.mark.parametrize("reason", ["a command for the device", "a job", "a login", "a handler"])
 @run_async
 async def test_only_pubacks_wait_for_the_long_batch_of_a_patient_fleet(tmp_path, monkeypatch, reason):
-    for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS"):
-        monkeypatch.setattr(pacing, constant, 3600)
+    keep_the_fleet(monkeypatch)
     async with Machine(tmp_path, by_hand()) as machine:
         broker = machine.broker
 
@@ -354,7 +359,8 @@ async def test_backlog_behind_a_small_window_ends_the_pause_between_wakeups(wait
 
 
 @pytest.mark.parametrize(("busiest_rate", "waits"), [(2, True), (10, True), (40, False), (500, False)])
-def test_the_rate_of_a_fleets_busiest_publisher_decides_whether_it_waits(busiest_rate, waits):
+def test_the_rate_of_a_fleets_busiest_publisher_decides_whether_it_waits(monkeypatch, busiest_rate, waits):
+    keep_the_fleet(monkeypatch)
     fleet = pacing.Fleet()
     now = next_at = 0.0
     chosen = []
@@ -381,7 +387,7 @@ def test_a_fleet_that_sends_in_bursts_stays_patient():
         pacer.batch_closed(now)
         pacer.batch_committed(now + 0.001, 0, 0)
         chosen.append(pacer.fleet.may_wait and pacer.is_sustained)
-    assert all(chosen[20:])
+    assert chosen[20:].count(False) == 18, "only the trial in each burst does not wait"
 
 
 @pytest.mark.parametrize(
@@ -391,8 +397,7 @@ def test_a_fleet_that_sends_in_bursts_stays_patient():
 async def test_a_fleets_batch_closes_without_a_commit_once_its_messages_are_delivered(
     tmp_path, monkeypatch, case
 ):
-    for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS"):
-        monkeypatch.setattr(pacing, constant, 3600)
+    keep_the_fleet(monkeypatch)
     monkeypatch.setattr(pacing, "MIN_FLEET_DELAY_SECONDS", 3600 if case == "early" else 0)
     async with Machine(tmp_path, by_hand()) as machine:
         broker = machine.broker

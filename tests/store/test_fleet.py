@@ -51,6 +51,7 @@ def fleet(request, tmp_path, monkeypatch):
     @contextlib.asynccontextmanager
     async def start(size=pacing.MIN_FLEET_CLIENTS):
         monkeypatch.setattr(pacing, "SAMPLE_SECONDS", 3600)
+        monkeypatch.setattr(pacing, "MIN_TRIAL_CREDIT", 0.0)
         async with contextlib.AsyncExitStack() as stack:
             if request.param == "store":
                 broker = (await stack.enter_async_context(Machine(tmp_path, by_hand()))).broker
@@ -155,7 +156,38 @@ def simulate(devices, rate, is_regular):
 @pytest.mark.parametrize("is_regular", [True, False])
 @pytest.mark.parametrize(
     ("devices", "rate", "most_commits"),
-    [(200, 300, 55), (2000, 3000, 70), (300, 3000, 200), (100, 4000, 450)],
+    [(200, 300, 60), (2000, 3000, 70), (300, 3000, 200), (100, 4000, 450)],
 )
 def test_commits_of_a_fleet(devices, rate, is_regular, most_commits):
     assert simulate(devices, rate, is_regular) <= most_commits
+
+
+def simulate_turns(connections, fleet_rate, reaction_seconds):
+    """Return the rate of a program that awaits each message, and takes its *connections* in turn."""
+    fleet = pacing.Fleet()
+    now = next_device_at = next_turn_at = 0.0
+    devices = turns = 0
+    while now < 10:
+        opened_at = max(now, min(next_turn_at, next_device_at if fleet_rate else next_turn_at))
+        close_at = opened_at + pacing.FLEET_DELAY_SECONDS * fleet.may_wait
+        if has_turn := next_turn_at <= close_at:
+            fleet.count_wait(-1 - turns % connections)
+            close_at = close_at if fleet.may_wait else max(opened_at, next_turn_at)
+        while fleet_rate and next_device_at <= close_at:
+            fleet.count_wait(devices % 200)
+            devices += 1
+            next_device_at += 1 / fleet_rate
+        fleet.batch_closed(close_at)
+        now = close_at + 0.001
+        if has_turn:
+            turns += 1
+            next_turn_at = now + reaction_seconds
+    return turns / 10
+
+
+@pytest.mark.parametrize("connections", [1, 3, 10, 60])
+@pytest.mark.parametrize(("fleet_rate", "reaction_seconds"), [(0, 0), (0, 0.008), (300, 0)])
+def test_a_program_that_takes_its_connections_in_turn_keeps_its_rate(
+    connections, fleet_rate, reaction_seconds
+):
+    assert simulate_turns(connections, fleet_rate, reaction_seconds) > 0.85 / (0.001 + reaction_seconds)
