@@ -10,7 +10,7 @@ import random
 import pytest
 
 from broker import MessageLog
-from broker.packet.packets import Puback, Publish, Pubrec
+from broker.packet.packets import Puback, Publish, Pubrec, Will
 from broker.store import pacing
 from tests.mqtt.fastlane.by_hand import by_hand
 from tests.support.durable import Machine
@@ -88,6 +88,15 @@ async def test_a_fleet_waits_until_a_script_connects_and_publishes(fleet):
             await device.expect(Puback)
         await site.expect_to_wait(site.devices[3])
         await site.hurry()
+
+
+@run_async
+async def test_a_script_whose_connack_needs_a_commit_does_not_wait(fleet):
+    async with fleet() as site:
+        script = Peer(site.broker)
+        await script.connect("script", will=Will("status", b"gone", 1))
+        site.send(script)
+        await script.expect(Puback)
 
 
 @run_async

@@ -376,10 +376,10 @@ def _attach_session(
         save_login_rules(core, session)
     if packet.version is Version.MQTT_5:
         connack_properties.update(_server_properties(core, client, packet, session))
+    core.journal.fleet.count_connection(id(client.output))  # before the wait for CONNACK is counted
     if core.journal.failure is None:
         client.output.cork(core.journal.require_commit(changes))
     _send_connack(client, present and packet.version is not Version.MQTT_3_1, connack_properties)
-    core.journal.fleet.count_connection(id(client.output))
     log_connected(client, present)
     if core.hooks.has_hooks:
         if present:
