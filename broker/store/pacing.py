@@ -114,10 +114,7 @@ class Fleet:
         self._open = {}
 
     def _follow_trial(self, waits: int, seconds: float) -> None:
-        if self.may_wait:
-            seconds = min(
-                seconds, FLEET_DELAY_SECONDS + HURRIED_FLEET_DELAY_SECONDS
-            )  # without a pause before
+        if self.may_wait and seconds < IDLE_SECONDS:  # a pause says nothing about the rate
             self._delayed_waits = 0.75 * self._delayed_waits + waits
             self._delayed_seconds = 0.75 * self._delayed_seconds + seconds
             if self._is_trial_due and self._delayed_seconds:

@@ -200,3 +200,17 @@ def test_a_program_that_takes_its_connections_in_turn_keeps_its_rate(
     connections, fleet_rate, reaction_seconds
 ):
     assert simulate_turns(connections, fleet_rate, reaction_seconds) > 0.85 / (0.001 + reaction_seconds)
+
+
+def test_a_pause_does_not_make_the_next_burst_look_faster():
+    """Subscribers that keep up make the batches short, so a pause would outweigh them."""
+    fleet = pacing.Fleet()
+    now = 0.0
+    delayed = []
+    for batch in range(800):
+        now += 0.003 if batch % 80 else 1
+        for device in range(9 * batch, 9 * batch + 9):
+            fleet.count_wait(device)
+        fleet.batch_closed(now)
+        delayed.append(fleet.may_wait)
+    assert delayed.count(False) < 20
