@@ -3,6 +3,7 @@
 import pytest
 
 from broker.core import read_cache
+from broker.core.grants import UNRESTRICTED
 from broker.packet.packets import Publish
 from tests.support.made import hook
 from tests.support.peer import Peer, memory_broker, run_async
@@ -67,7 +68,7 @@ async def test_a_change_of_rights_applies_to_the_next_message(monkeypatch, max_b
 
 
 @pytest.mark.parametrize(
-    "other_login", [("bob", "device", None), ("ann", "device", "rules"), ("ann", "x", None)]
+    "other_login", [("bob", "device", None), ("ann", "device", UNRESTRICTED), ("ann", "x", None)]
 )
 @pytest.mark.parametrize("is_allowed", [True, False])
 def test_an_answer_holds_for_one_login_and_one_topic(other_login, is_allowed):

@@ -180,3 +180,16 @@ def test_older_file_learns_to_shrink(
     compact(str(path))
     assert can_shrink(path)
     assert found_in(path) == rows
+
+
+def test_volume_that_fills_beside_an_idle_store_limits_its_next_commit(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sqlite, "MEASURE_SECONDS", 0.0)
+    with opened(path) as store:
+        store.maintain(is_idle=True)
+        monkeypatch.setattr(system, "volume_space", lambda folder: (40 * MIB, 0))
+        store.maintain(is_idle=True)
+        monkeypatch.setattr(store._headroom, "measure_if_tight", lambda db: None)
+        put(store, 1, message("x"))
+        assert store._connection.execute("PRAGMA max_page_count").fetchone()[0] * PAGE < 4 * MIB
