@@ -130,6 +130,7 @@ class Headroom:
         self._report_change()
 
     def apply_limits(self, db: sqlite3.Connection) -> None:
+        """Limit the growth of *db* as last measured."""
         if self._limits:
             db.executescript(self._limits)
             self._limits = ""
