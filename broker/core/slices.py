@@ -81,10 +81,13 @@ class Slicer:
         return self._begin(Job(steps))
 
     def add_unless_empty(self, steps: Iterable[Step]) -> asyncio.Future[None] | None:
-        """Like `add`, but take the first step now, and return None if there is none.
+        """Like `add`, but return None if the slicer is idle and the job has no step.
 
-        A coroutine begins later if it is the first step, so it must not rely on a check before it.
+        An idle slicer takes the first step now. If that is a coroutine, it begins later, so it must not rely
+        on a check before it.
         """
+        if self._next_call is not None:
+            return self.add(steps)  # this turn's slice belongs to the other jobs
         iterator = iter(steps)
         try:
             first_step = next(iterator)

@@ -156,6 +156,21 @@ async def test_jobs_share_the_slice_and_sweep_finishes_them():
     assert len(set(done[:100])) > 1, "a long job does not keep the others waiting"
 
 
+@run_async
+async def test_sweeps_that_begin_during_a_job_keep_to_the_slice(tmp_path):
+    async with Machine(tmp_path, Config()) as machine:
+        await expired_queued_messages(machine)
+        machine.pass_time(20)
+        sweeps = []
+        async with Most(lambda: machine.broker.stats.dropped["expired"]) as work:
+            for _ in range(5):
+                sweeps.append(asyncio.create_task(machine.broker.sweep()))
+                await turns(1)
+            await asyncio.gather(*sweeps)
+        assert machine.broker.stats.dropped["expired"] == FLEET
+        assert work.most <= STEPS
+
+
 @pytest.mark.parametrize("prepare", [lost_connections, keep_alive_timeouts, delayed_wills])
 @run_async
 async def test_wills_that_wait_in_a_hook_hold_up_no_other(tmp_path, prepare):
