@@ -56,9 +56,19 @@ def connect_each_time(port: int, retain: bool) -> float:
     return repeat(send)
 
 
+def take_turns(port: int, retain: bool, count: int) -> float:
+    with contextlib.ExitStack() as stack:
+        pool = [stack.enter_context(contextlib.closing(Client(port, f"eager-{n}"))) for n in range(count)]
+        turns = itertools.cycle(pool)
+        time.sleep(LEAD_SECONDS)
+        return repeat(lambda: next(turns).publish("eager", 1, retain=retain))
+
+
 CLIENTS: dict[str, Callable[[int, bool], float]] = {
     "waits for each PUBACK": stay_connected,
     "connects for each message": connect_each_time,
+    "takes 4 connections in turn": partial(take_turns, count=4),
+    "takes 60 connections in turn": partial(take_turns, count=60),
     "sends only ten messages": partial(stay_connected, most=10),
     "works for 10 ms between messages": partial(stay_connected, work_seconds=0.01),
     "works for 50 ms between messages": partial(stay_connected, work_seconds=0.05),

@@ -43,9 +43,11 @@ IDLE_SECONDS = 2 * UNAWAITED_DELAY_SECONDS  # a writer that rests this long ends
 SAMPLE_SECONDS = 0.4  # clients are counted over this long
 MIN_FLEET_CLIENTS: Final = 32  # in one sample
 EAGER_STREAK: Final = 3
-TRIAL_SPEED_UP: Final = 2.0
-# How many waits a trial may fall behind that rate: at first, and at most if it follows a successful one.
-MIN_TRIAL_CREDIT = 2.0
+RATE_MEMORY: Final = 0.9  # the weight that the earlier batches keep after each batch
+TRIAL_SPEED_UP: Final = 1.25  # more than a fleet's rate varies by chance
+TRIAL_EXTRA_WAITS_PER_SECOND: Final = 40  # about the rate of a program that waits for each delay
+# How many waits a trial may fall behind its goal: at first, and at most if it follows a successful one.
+MIN_TRIAL_CREDIT = 1.5
 MAX_TRIAL_CREDIT: Final = 32.0
 
 DELIVERY_TABLES: Final = (Table.DELIVERY, Table.PART)
@@ -61,7 +63,7 @@ class Fleet:
     between. It probably sends nothing until it is answered, so a delay would lower its rate.
 
     One program can also work through many connections in turn, which looks like a fleet. So each sample has
-    a *trial* without delays, after its first delay. The trial lasts while it doubles the rate.
+    a *trial* without delays, after its first delay. The trial lasts while it clearly raises the rate.
 
     Clients are known by their `id`, so that none is kept alive. A reused one only ends a delay early.
     """
@@ -72,9 +74,9 @@ class Fleet:
         self._sample: set[int] = set()
         self._sample_started_at = float("-inf")
         self._closed_at = float("-inf")
-        # Their quotient is the rate during the recent delays.
-        self._delayed_waits = 0.0
-        self._delayed_seconds = 0.0
+        # Their quotient is the recent rate outside trials.
+        self._usual_waits = 0.0
+        self._usual_seconds = 0.0
         self._is_trial_due = True
         self._is_in_trial = False
         self._trial_credit = 0.0
@@ -114,17 +116,18 @@ class Fleet:
         self._open = {}
 
     def _follow_trial(self, waits: int, seconds: float) -> None:
-        if self.may_wait and seconds < IDLE_SECONDS:  # a pause says nothing about the rate
-            self._delayed_waits = 0.75 * self._delayed_waits + waits
-            self._delayed_seconds = 0.75 * self._delayed_seconds + seconds
-            if self._is_trial_due and self._delayed_seconds:
+        if self._is_in_trial:
+            usual_rate = self._usual_waits / self._usual_seconds
+            goal_rate = TRIAL_SPEED_UP * usual_rate + TRIAL_EXTRA_WAITS_PER_SECOND
+            self._trial_credit += waits - goal_rate * seconds
+            self._is_in_trial = self._trial_credit > 0
+        elif self.is_present and 0 < seconds < IDLE_SECONDS:  # a pause says nothing about the rate
+            self._usual_waits = RATE_MEMORY * self._usual_waits + waits
+            self._usual_seconds = RATE_MEMORY * self._usual_seconds + seconds
+            if self._is_trial_due and self.may_wait:
                 self._is_trial_due = False
                 self._trial_credit = max(MIN_TRIAL_CREDIT, min(self._trial_credit, MAX_TRIAL_CREDIT))
                 self._is_in_trial = self._trial_credit > 0
-        elif self._is_in_trial:
-            expected = self._delayed_waits / self._delayed_seconds * seconds
-            self._trial_credit += waits - TRIAL_SPEED_UP * expected
-            self._is_in_trial = self._trial_credit > 0
 
 
 class CommitPacer:

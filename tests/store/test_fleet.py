@@ -195,7 +195,10 @@ def simulate_turns(connections, fleet_rate, reaction_seconds):
 
 
 @pytest.mark.parametrize("connections", [1, 3, 10, 60])
-@pytest.mark.parametrize(("fleet_rate", "reaction_seconds"), [(0, 0), (0, 0.008), (300, 0)])
+@pytest.mark.parametrize(
+    ("fleet_rate", "reaction_seconds"),
+    [(0, 0), (0, 0.008), (100, 0.005), (300, 0), (300, 0.002), (900, 0.001)],
+)
 def test_a_program_that_takes_its_connections_in_turn_keeps_its_rate(
     connections, fleet_rate, reaction_seconds
 ):
