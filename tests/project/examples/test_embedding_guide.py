@@ -98,11 +98,12 @@ def test_application(tmp_path):
         assert process.stdout.readline() == "acme pump-7 21.5\n"
 
 
-def put(port, topic, session=None):
+def put(port, topic, session=None, token=None):
+    headers = {"Cookie": f"session={session}"} if session else {}
+    if token is not None:
+        headers["Authorization"] = f"Bearer {token}"
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
-        connection.request(
-            "PUT", f"/topics/{topic}", b"on", {"Cookie": f"session={session}"} if session else {}
-        )
+        connection.request("PUT", f"/topics/{topic}", b"on", headers)
         return connection.getresponse().status
 
 
@@ -145,18 +146,22 @@ def retained(mqtt_port, auth=None):
         pytest.param("-m gunicorn --threads 8 -b 127.0.0.1:{port} app:app", marks=pytest.mark.full),
     ],
 )
-def test_flask(command, tmp_path):
+def test_flask(command, tmp_path, monkeypatch):
+    monkeypatch.setitem(ENVIRONMENT, "API_TOKEN", "secret")
     mqtt_port = free_port()
     save(FLASK, tmp_path / "app.py", mqtt_port)
     with web_server(command, tmp_path) as port:
-        assert put(port, "house/lamp") == 204
+        for token in (None, "", "wrong", "sécret"):
+            assert put(port, "house/lamp", token=token) == 401
+        assert put(port, "house/lamp", token="secret") == 204
         assert retained(mqtt_port) == b"on"
 
 
-def test_preloaded_flask_names_the_other_process(tmp_path):
+def test_preloaded_flask_names_the_other_process(tmp_path, monkeypatch):
+    monkeypatch.setitem(ENVIRONMENT, "API_TOKEN", "secret")
     save(FLASK, tmp_path / "app.py", free_port())
     with web_server("-m gunicorn --preload -b 127.0.0.1:{port} app:app", tmp_path) as port:
-        assert put(port, "house/lamp") == 500
+        assert put(port, "house/lamp", token="secret") == 500
     assert "BrokerError: the broker runs in another process" in (tmp_path / "log.txt").read_text()
 
 
