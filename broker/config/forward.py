@@ -111,7 +111,7 @@ class Forward(Section):
     message."""
     on_302: Literal["auto", "done", "retry"] = "auto"
     """What a webhook's 302 or 303 means: `done` as from Google Apps Script, or `retry` as from a login page.
-    `auto` retries only if the webhook has accepted a message since the start."""
+    `auto` retries only if the webhook has ever accepted a message."""
     headers: Mapping[str, str] = field(default_factory=Pairs, repr=False)
     """HTTP headers for the webhook or InfluxDB."""
     options: Mapping[str, Any] = field(default_factory=Document, repr=False)

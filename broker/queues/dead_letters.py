@@ -42,7 +42,7 @@ class DeadLetter:
     Attributes:
         index: Its index in the queue that it came from.
         consumer: The client, or `$share/<group>`. It is empty in a dead letter of version 0.2.0.
-        reason: `rejected`, `maximum_deliveries`, `packet_too_large` or `not_authorized`.
+        reason: `rejected`, `maximum_deliveries`, `packet_too_large`, `not_authorized` or `hook_failed`.
         timestamp: When it became a dead letter.
         message: The message as it was published, but without an expiry.
         offset: Its offset in the dead-letter queue.
