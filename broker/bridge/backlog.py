@@ -359,7 +359,8 @@ class BridgeBacklog(TopicSink):
         settings = self._context.settings
         if 0 < settings.maximum_messages <= 2 * self._count_queued(log):
             return True
-        is_disk_short = log.staged_size > CLIENT_RESERVE_BYTES and log.storage.is_short
+        spare_bytes = max(CLIENT_RESERVE_BYTES, log.live_bytes // 2)
+        is_disk_short = log.staged_size > spare_bytes and log.storage.is_short
         return is_disk_short or 2 * log.staged_size > settings.maximum_bytes
 
     def _check_room(self, outgoing: Message) -> None:
