@@ -1,6 +1,6 @@
 """Measure the rate of clients that wait for each PUBACK, alone and beside a fleet that shares its syncs.
 
-    python -m benchmarks.eager_clients [--release FOLDER] [--rounds 5]
+    python -m benchmarks.eager_clients [--release FOLDER] [--rounds 3]
 
 The messages are retained, or else go to the message log, so each PUBACK follows a sync. The brokers take
 turns. The table has the median of the messages a second.
@@ -21,9 +21,9 @@ from benchmarks.deployed import Contender, make_parser, prepare
 from benchmarks.shapes import Client
 from benchmarks.tables import markdown, short
 
-TURN_SECONDS = 1.0
+TURN_SECONDS = 3.4
 LEAD_SECONDS = 0.3  # in which the broker notices the fleet
-MEASURE_SECONDS = 0.6
+MEASURE_SECONDS = 3.0
 
 
 def repeat(send: Callable[[], object], most: int | None = None) -> float:
@@ -56,19 +56,23 @@ def connect_each_time(port: int, retain: bool) -> float:
     return repeat(send)
 
 
-def take_turns(port: int, retain: bool, count: int) -> float:
+def take_turns(port: int, retain: bool, count: int, work_seconds: float) -> float:
+    def send() -> None:
+        next(turns).publish("eager", 1, retain=retain)
+        time.sleep(work_seconds)
+
     with contextlib.ExitStack() as stack:
         pool = [stack.enter_context(contextlib.closing(Client(port, f"eager-{n}"))) for n in range(count)]
         turns = itertools.cycle(pool)
         time.sleep(LEAD_SECONDS)
-        return repeat(lambda: next(turns).publish("eager", 1, retain=retain))
+        return repeat(send)
 
 
 CLIENTS: dict[str, Callable[[int, bool], float]] = {
     "waits for each PUBACK": stay_connected,
     "connects for each message": connect_each_time,
-    "takes 4 connections in turn": partial(take_turns, count=4),
-    "takes 60 connections in turn": partial(take_turns, count=60),
+    "takes 4 connections in turn, and works for 2 ms": partial(take_turns, count=4, work_seconds=0.002),
+    "takes 60 connections in turn, and works for 4 ms": partial(take_turns, count=60, work_seconds=0.004),
     "sends only ten messages": partial(stay_connected, most=10),
     "works for 10 ms between messages": partial(stay_connected, work_seconds=0.01),
     "works for 50 ms between messages": partial(stay_connected, work_seconds=0.05),
@@ -86,7 +90,7 @@ def measure(broker: Contender, client: Callable[[int], float], has_fleet: bool) 
 def main() -> None:
     parser = make_parser(__doc__, (), devices=200)
     parser.set_defaults(rate=300, no_mosquitto=True)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     builds = prepare(options)
     rows = []
