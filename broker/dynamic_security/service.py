@@ -224,6 +224,7 @@ class DynamicSecurityService(Service):
         await core.slicer.add(self._withdraw(lambda user_name: has_new_defaults or has_changed(user_name)))
 
     def _compare(self, previous: Model) -> Callable[[str | None], bool]:
+        """Return a test of whether a user has changed. Unlike a rule for each command, it covers reloads."""
         return cache(lambda user_name: previous.state_of(user_name) != self.model.state_of(user_name))
 
     def _withdraw(self, is_affected: Callable[[str | None], bool]) -> Iterator[None]:

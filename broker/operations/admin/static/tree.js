@@ -7,7 +7,7 @@ const PAGE_LEVELS = 200;
 const MAX_LIVE_TOPICS = 3000;
 const MAX_TAIL_MESSAGES = 1000;
 const MAX_HISTORY = 100; // messages per topic
-const MIN_RELOAD_MS = 2000;
+const MIN_RELOAD_MS = 2000; // open branches are reloaded, because no live message reveals an expiry
 const RELOAD_PAUSE_FACTOR = 20; // a reload searches whole branches, so large ones are reloaded less often
 const collator = new Intl.Collator("en", { numeric: true });
 
