@@ -257,7 +257,10 @@ class Dedup(HookBase):
         self._count += 1
 
     def _forget(self, user: str | None) -> None:
-        """Evict a producer of *user* if that user has a fair share, otherwise of the user with the most."""
+        """Evict a producer of *user* if that user has a fair share, otherwise of the user with the most.
+
+        The evicted producer can restart at `n` = 0 of any batch.
+        """
         users = self._users
         mine = users.get(user, ())
         if len(mine) < self.maximum_producers // (len(users) + (user not in users)):

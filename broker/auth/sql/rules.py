@@ -1,4 +1,7 @@
-"""Turn the rows of `superuser_query` and `acl_query` into the rules of a login."""
+"""Turn the rows of `superuser_query` and `acl_query` into the rules of a login.
+
+These are the same rules as those of other logins, so routing never asks the database.
+"""
 
 from __future__ import annotations
 
