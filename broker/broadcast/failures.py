@@ -1,6 +1,9 @@
 """Decide about a message on which a follower's handler fails, by the automatic policy of handlers.
 
 A follower has one line of messages, so the only evidence against a message is a later one that succeeds.
+
+The follower reads later messages straight from the log, so its cursor does not move. It keeps the number of
+one that has succeeded only in memory, and passes it without a call once the earlier ones are dead letters.
 """
 
 from __future__ import annotations

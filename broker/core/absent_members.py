@@ -1,7 +1,8 @@
 """Passes on the shared messages of members that do not return.
 
 A member's queued messages move to the rest of its group when it disconnects. A restart disconnects all
-members at once, so that nobody can take them, and it interrupts the moves that were under way.
+members at once, so that nobody can take them, and it interrupts the moves that were under way. If such a
+move was for a member that had unsubscribed, the rest stays with it until it returns or its session ends.
 
 The messages that a member has not acknowledged wait for it, unless it is banned or its user is gone.
 """

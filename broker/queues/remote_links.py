@@ -123,6 +123,7 @@ class Server:
         while True:
             address = self._addresses[0]
             try:
+                # No size limit: a queue can hold jobs above the broker's current limits.maximum_packet_size.
                 connection = await connect(address, packet, tls=self._tls, timeout=CONNECT_TIMEOUT_SECONDS)
             except ssl.SSLCertVerificationError as error:
                 raise BrokerError(f"cannot verify {address}: {error.verify_message}") from None

@@ -1,4 +1,8 @@
-"""Read the environment variables of Consul's own command."""
+"""Read the environment variables of Consul's own command.
+
+The client certificate is for an agent with `verify_incoming_https`. CONSUL_HTTP_AUTH is USER:PASSWORD for a
+proxy with HTTP Basic authentication, and CONSUL_HTTP_SSL_VERIFY=false accepts any certificate.
+"""
 
 from __future__ import annotations
 
