@@ -394,7 +394,10 @@ class Stream:
                     return
 
     async def _has_skipped(self, subject: str, start: int, replies: list[Msg]) -> bool:
-        """Return True if a consumer has jumped over a record. Only a read of each gap can show that."""
+        """Return True if a consumer has jumped over a record. Only a read of each gap can show that.
+
+        That slows a backup or a scan of the sessions severalfold if every record follows a gap.
+        """
         is_wildcard = "*" in subject or ">" in subject
         if not is_wildcard or self.nats.server_version >= PURGE_SPARES_CONSUMERS_FROM:
             return False

@@ -1,4 +1,8 @@
-"""All logs of the cluster, as this node mirrors them."""
+"""All logs of the cluster, as this node mirrors them.
+
+A node checks that new blocks continue their log as they arrive. It checks older ones only when a reader
+fetches them together.
+"""
 
 from __future__ import annotations
 

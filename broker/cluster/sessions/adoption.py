@@ -2,7 +2,7 @@
 
 An offline session goes to a node that has room. If none has, it waits for one to join, as happens when all
 nodes restart. Its new messages are safe in the log meanwhile. After that, nodes take more, but never so
-much that they would have to refuse clients.
+much that they would have to refuse clients. While a session waits, only its own client finds it.
 """
 
 from __future__ import annotations
