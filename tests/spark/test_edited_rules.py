@@ -50,6 +50,21 @@ def test_swapped_columns_wait_for_the_users_answer(spark, tmp_path, capsys):
     assert numbers(lake, "changed", "t") == numbers(lake, "wrong", "t") == [21.5, 21.5]
 
 
+def test_redo_changes_only_what_arrived_in_its_period(spark, tmp_path, capsys):
+    lake = Lake(spark, tmp_path)
+    for quarter in range(4):
+        lake.publish(("climate", "48,21.5"), at=NOON + quarter * HOUR // 4)
+    lake.decode(csv("climate", "t", "rh"))
+    edited = csv("climate", "rh", "t")
+    lake.pipeline(edited).redo("climate", since="2026-11-27T12:15", until="2026-11-27T12:45")
+    capsys.readouterr()
+    lake.decode(edited).update_sensors()
+    assert numbers(lake, "climate", "t") == [48, 21.5, 21.5, 48]
+    notice = capsys.readouterr().err
+    assert "that arrived up to 2026-11-27 12:45 UTC" in notice
+    assert "its first new message arrived" in notice
+
+
 def test_kept_rows_take_meters_and_faults_and_their_advice_keeps_the_name(spark, tmp_path):
     lake = Lake(spark, tmp_path)
     for hour, energy in enumerate((8000.5, 8001.5, 0, 0, 8002.5)):
