@@ -44,6 +44,17 @@ def test_a_doubt_without_a_safe_rule_suggests_none(payloads):
     assert [(each["kind"], each["rule"]) for each in advice(find_doubts("t", payloads))] == [("text", "")]
 
 
+def test_a_commented_rule_includes_the_ready_one():
+    findings = [
+        Finding("text", "Text.", "a;1", {"format": "csv", "columns": ["", "t"]}),
+        Finding("quality", "A fault.", "", {"faults": {"t": [-127]}}),
+    ]
+    facts = RuleFacts("auto", AUTO, ["#"])
+    ready, commented = doubts_of("t", facts, findings, Example("", [], uses_times=False))
+    assert tomllib.loads(ready.settings)["format"] == "csv"
+    assert tomllib.loads(commented.possible) == tomllib.loads(ready.settings) | {"faults": {"t": [-127]}}
+
+
 def test_explain_names_the_paths_that_a_message_lacks(capsys):
     rules = rules_of({"rule": [{"name": "r", "filter": "#", "format": "json", "faults": {"t": [-127]}}]})
     assert explain.explain(rules, "a", b'{"probe":{"t":-127}}') == 0

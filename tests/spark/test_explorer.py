@@ -117,3 +117,11 @@ def test_a_reader_searches_chooses_zooms_and_reloads(lake, browser, width, schem
     assert ranges()[0] == ranges()[1] != whole[0]
     assert page.evaluate("document.documentElement.scrollWidth") <= width
     assert complaints == []
+
+
+def test_a_field_called_time_is_listed_unless_it_holds_times(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    lake.publish(("oven", {"time": 45, "last_seen": NOW}))
+    rule = {"name": "oven", "filter": "oven", "format": "json"}
+    report = lake.decode(rule).report(format="html")
+    assert [each["field"] for each in report["explorer"]["series"]] == ["time"]

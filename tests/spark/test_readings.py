@@ -518,3 +518,12 @@ def test_a_stream_counts_a_timed_repeat_once(spark, tmp_path):
         "untimed": 10,
         "differing": 10,
     }
+
+
+def test_three_lags_in_one_hour_are_a_backlog_and_two_are_not(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    for topic, times in {"two": ("10:00", "10:30"), "three": ("10:00", "10:30", "11:00")}.items():
+        lake.publish(*((topic, {"time": f"2026-11-27T{time}:00", "level": 1}) for time in times), at=NOON)
+    lake.decode(zone="UTC").update_sensors()
+    rows = (row for row in lake.rows("gold/readings") if row["field"] == "level")
+    assert {(row["topic"], row["time"].hour) for row in rows} == {("two", 12), ("three", 10), ("three", 11)}
