@@ -67,6 +67,20 @@ async def test_first_acl_applies_to_connected_clients_wills_and_backlogs(logins)
             assert await away.publish("other", qos=1) == 0
 
 
+@pytest.mark.parametrize(("topic", "is_published"), [("open/will", True), ("secret/will", False)])
+@run_async
+async def test_first_acl_judges_a_will_that_is_waiting(topic, is_published):
+    Path("rules").write_text("user ann\ntopic open/#\n")
+    will = Will(topic, b"gone", retain=True, properties={"will_delay_interval": 3600})
+    async with make_broker(PASSWORDS) as broker:
+        async with connected(broker, "ann", "ann-secret", client_id="away", will=will, **KEEP):
+            await broker.disconnect("away")
+        await reload(broker, PASSWORDS + ACL)
+        assert await broker.get_retained(topic) is None
+        await broker.delete_session("away")
+        assert (await broker.get_retained(topic) is not None) == is_published
+
+
 @pytest.mark.parametrize(
     ("before", "after", "credentials", "stays"),
     [

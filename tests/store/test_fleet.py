@@ -111,6 +111,19 @@ async def test_a_fleet_is_acknowledged_after_its_delay(fleet, monkeypatch):
 
 
 @run_async
+async def test_a_delay_that_was_ended_early_does_not_shorten_the_next(fleet, monkeypatch):
+    async with fleet() as site:
+        monkeypatch.setattr(pacing, "FLEET_DELAY_SECONDS", 0.2)
+        site.send(site.devices[0])
+        await site.hurry()
+        monkeypatch.setattr(pacing, "FLEET_DELAY_SECONDS", 3600)
+        site.send(site.devices[1])
+        await asyncio.sleep(0.3)
+        await site.devices[1].expect_nothing()
+        await site.hurry()
+
+
+@run_async
 async def test_a_client_that_waits_for_each_puback_is_delayed_only_twice(fleet):
     async with fleet() as site:
         client = site.devices[0]
