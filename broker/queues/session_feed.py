@@ -228,7 +228,7 @@ class SessionFeed(Feed):
     def send_one(self) -> int:
         session = self.session
         client = session.client
-        if client is None or not session.can_send or session.has_unsent() or client.is_closing:
+        if client is None or not session.can_send or session.holds_back_source() or client.is_closing:
             self._is_blocked = True
             return 0
         limits = session.context

@@ -25,13 +25,17 @@ BURST_SECONDS: Final = 15.0  # less than `limits.stall_timeout`, because the bac
 class LiveQueue:
     """The first in, first out queue of one connection. It counts toward the memory budget only."""
 
-    __slots__ = ("_behind_at", "_client_id", "_context", "_cost", "_dropped_at", "entries", "must_yield")
+    __slots__ = (
+        "_behind_at", "_client_id", "_context", "_cost", "_dropped_at", "entries", "had_jobs_first",
+        "must_yield",
+    )  # fmt: skip
 
     def __init__(self, client_id: str, context: SessionContext) -> None:
         self._client_id = client_id
         self._context = context
         self.entries: deque[tuple[int, Delivery]] = deque()  # each with its place
         self.must_yield = False  # it has filled the socket, so the backlog goes first next time
+        self.had_jobs_first = False  # when the socket last had room
         self._cost = 0
         self._behind_at = NEVER  # when the burst will have lasted too long
         self._dropped_at = -NEVER  # while it was behind

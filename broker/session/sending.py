@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING
 
 from broker.errors import ReasonCode
@@ -22,6 +23,8 @@ def send_pending(session: Session) -> None:
     """Send as much as the client can take."""
     backlog = session.backlog
     if backlog is not None and backlog.live is not None:
+        if _starts_turn_of_jobs(session, backlog.live):
+            return
         _send_live_first(session, backlog, backlog.live)
     if session.inflight.resend:
         _resend(session)
@@ -32,6 +35,18 @@ def send_pending(session: Session) -> None:
         backlog.refill()
     if session.optional.source is not None:
         session.optional.source.resume()
+
+
+def _starts_turn_of_jobs(session: Session, live: LiveQueue) -> bool:
+    """Let jobs go first at every other chance, or the live queue would always fill the socket before them."""
+    source = session.optional.source
+    if source is None or not live.entries or not session.can_send:
+        return False
+    live.had_jobs_first = not live.had_jobs_first
+    if live.had_jobs_first:
+        source.resume()  # it sends in a later callback, so all else follows that one
+        asyncio.get_running_loop().call_soon(send_pending, session)
+    return live.had_jobs_first
 
 
 def _send_live_first(session: Session, backlog: Backlog, live: LiveQueue) -> None:

@@ -105,6 +105,27 @@ async def test_reader_that_stays_too_slow_gets_recent_messages_and_all_acknowled
         assert broker.stats.dropped == {"outbound_full": sent - len(numbers_on("live", packets))}
 
 
+@pytest.mark.parametrize("size", [50_000, 5 * MB])
+@pytest.mark.parametrize("has_alarms", [False, True])
+@run_async
+async def test_reader_that_stays_too_slow_gets_its_jobs_meanwhile(size, has_alarms):
+    per_round = max(1, 2 * MB // size)
+    async with memory_broker() as broker:
+        reader = await connect(broker, "reader", "plain/#")
+        await reader.subscribe("$queue/jobs", qos=1)
+        publisher = await connect(broker, "publisher")
+        await send_all(publisher, "plain/live", range(5 * per_round), size)
+        packets = []
+        for number in range(20):
+            await send_all(publisher, "plain/live", range(2 * per_round), size)
+            await send_all(publisher, "plain/alarm", [number] * has_alarms, 10, qos=1)
+            await send_all(publisher, "$queue/jobs", [number], 10, qos=1)
+            packets += [await read(reader) for _ in range(per_round + 1 + has_alarms)]
+        jobs = numbers_on("$queue/jobs", packets)
+        assert jobs == list(range(len(jobs))) and len(jobs) >= 15
+        assert len(numbers_on("plain/live", packets)) >= 15 * per_round
+
+
 @pytest.mark.parametrize(("maximum_bytes", "most_bytes"), [(1 << 30, 45 * MB), (64 << 20, 25 * MB)])
 @run_async
 async def test_reader_that_hangs_takes_limited_memory_until_it_leaves(maximum_bytes, most_bytes):
@@ -153,3 +174,17 @@ async def test_waiting_message_is_withdrawn_with_the_permission():
         refused.add("secret")
         broker.ask_again()
         assert not numbers_on("secret", await read_until(reader, "end"))
+
+
+@run_async
+async def test_backlog_of_large_jobs_leaves_live_and_ordinary_messages_their_turns():
+    async with memory_broker() as broker:
+        reader = await connect(broker, "reader", "plain/#")
+        publisher = await connect(broker, "publisher")
+        await reader.subscribe("$queue/jobs", qos=1)
+        await send_all(publisher, "$queue/jobs", range(30), 5 * MB, qos=1)
+        await send_all(publisher, "plain/live", range(5), MB)
+        await publisher.publish("plain/end", qos=1)
+        packets = await read_until(reader, "plain/end")
+        assert numbers_on("plain/live", packets) == list(range(5))
+        assert len(numbers_on("$queue/jobs", packets)) < 15
