@@ -48,23 +48,20 @@ async def publish(broker, count, handled=(), size=0):
         await until(lambda number=number: all(each[-1:] == [number] for each in handled))
 
 
-@pytest.mark.parametrize(
-    ("service", "before", "after"),
-    [("billing", "save", "store"), ("billing", "save store", "store"), ("", "save store", "store")],
-)
+@pytest.mark.parametrize("before", ["save", "save store"])
 @run_async
-async def test_former_handler_keeps_its_backlog_and_refuses_nobody(tmp_path, service, before, after):
+async def test_former_handler_keeps_its_backlog_and_refuses_nobody(tmp_path, before):
     handled = {"store": []}
     async with make_broker(tmp_path) as broker:
-        await run_once(broker, before, service)
+        await run_once(broker, before)
         await broker.publish("cam/door", -1, qos=1)
-        async with make_worker(broker, after, service, handled):
+        async with make_worker(broker, "store", handled=handled):
             await publish(broker, 3 * LIMIT, handled.values())
             await until(lambda: "runs without that handler" in problems(broker))
             assert "save/cam/*' NEW`" in problems(broker)
     async with make_broker(tmp_path) as broker:  # also after a restart, while the service is away
         await publish(broker, LIMIT // 2)
-        async with make_worker(broker, before, service, handled):
+        async with make_worker(broker, before, handled=handled):
             await until(lambda: len(handled.get("save", ())) >= 0.9 * LIMIT)
             assert handled["save"][:30] == list(range(-1, 29))
         with pytest.raises(QuotaExceeded):  # it is wanted again
@@ -106,6 +103,18 @@ async def test_program_that_is_wholly_down_loses_nothing(tmp_path, service, othe
             with pytest.raises(QuotaExceeded):
                 await publish(broker, 3 * LIMIT, handled.values())
             async with make_worker(broker, "save", service, handled):
+                await until(lambda: handled.get("save") == list(range(LIMIT)))
+
+
+@run_async
+async def test_programs_without_a_service_may_have_a_handler_in_common(tmp_path):
+    handled = {"audit": [], "mail": []}
+    async with make_broker(tmp_path) as broker:
+        await run_once(broker, "audit save", "")
+        async with make_worker(broker, "audit mail", "", handled):
+            with pytest.raises(QuotaExceeded):
+                await publish(broker, 3 * LIMIT, handled.values())
+            async with make_worker(broker, "audit save", "", handled):
                 await until(lambda: handled.get("save") == list(range(LIMIT)))
 
 

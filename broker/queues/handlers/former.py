@@ -4,12 +4,13 @@ Each worker reports all handlers of its program. A queue of that program is *for
 is missing from such a report. It stays so, also through a restart, until it has a worker again. It is still
 fed, because the older version may come back, but it never refuses a publisher.
 
-A program is known by its `service`. Without one, it is known by the handlers that it has run together.
+A program is known by its `service`. Without one, it has no former queues: a program that has removed a
+handler looks like a second program with a handler in common, while the first is merely down.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 
 from broker.errors import QuotaExceeded
 from broker.queues.handlers.names import HANDLER_GROUP, SHARED, handler_name
@@ -65,7 +66,7 @@ class FormerQueues:
             return 0
         return log.size * min(log.count, log.newest - self.names[log_name]) // max(1, log.count)
 
-    async def review(self, log_name: str, report: WorkerReport, may_read: Callable[[str], bool]) -> None:
+    async def review(self, log_name: str, report: WorkerReport) -> None:
         """Note what a worker of this queue says about its program. Raise MqttError."""
         if not log_name.startswith(SHARED):
             return
@@ -74,7 +75,8 @@ class FormerQueues:
         if not report.queues:
             return
         keys = set(report.queues)
-        program = self._identify(log_name, report, keys, may_read)
+        has_service = report.service and handler_name(log_name).startswith(f"{report.service}.")
+        program = report.service if has_service else log_name
         if program != self._find_program(log_name):
             await self._write(log_name, PROGRAM_NOTE, program)
         for name in self._list_idle():
@@ -82,15 +84,6 @@ class FormerQueues:
             if is_missing and self._find_program(name) == program:
                 self.names[name] = self._count_settled(name)
                 await self._write(name, FORMER_NOTE, "true")
-
-    def _identify(
-        self, log_name: str, report: WorkerReport, keys: set[int], may_read: Callable[[str], bool]
-    ) -> str:
-        if report.service and handler_name(log_name).startswith(f"{report.service}."):
-            return report.service
-        own = (name for name in self._existing if queue_key(name) in keys and may_read(name))
-        known = (program for program in map(self._find_program, own) if program.startswith(SHARED))
-        return min(known, default=log_name)
 
     def _find_program(self, log_name: str) -> str:
         """Workers of version 0.16.0 report no program, but their service begins the handler's name."""

@@ -211,7 +211,7 @@ class HandlerQueues:
         Only a new queue inherits from another filter. Two such queues that have long existed together belong
         to different handlers.
         """
-        await self._review(target, report, may_read)
+        await self._review(target, report)
         imported = embedded_log_name(target)
         if self._is_cluster and imported != target and imported in self._existing and may_read(imported):
             await self._try_move(imported, [target])
@@ -219,9 +219,9 @@ class HandlerQueues:
             for source in filter(may_read, self._predecessors(target, report)):
                 await self._try_move(source, self._successors(source, target, report, may_read))
 
-    async def _review(self, log_name: str, report: WorkerReport, may_read: Callable[[str], bool]) -> None:
+    async def _review(self, log_name: str, report: WorkerReport) -> None:
         try:
-            await self.former.review(log_name, report, may_read)
+            await self.former.review(log_name, report)
         except MqttError as error:
             logger.debug("cannot note the program of %s: %s", log_name, error)  # the next sweep tries again
 
@@ -325,7 +325,7 @@ class HandlerQueues:
                 self._read_at[log_name] = now
                 for member in self._membership.members_of(log_name):
                     if member.report and member.report.queues:
-                        yield self._review(log_name, member.report, member.may_read)
+                        yield self._review(log_name, member.report)
                 yield from self._adopt_after_overlap(log_name, now)
             log = self._logs.get(log_name)
             if log is None:  # deleted since the previous step
