@@ -7,7 +7,7 @@ from queue import SimpleQueue
 import pytest
 from pydantic import BaseModel
 
-from broker import Broker
+from broker import Broker, Message
 from tests.app.support import application, device, start_application
 from tests.support.peer import run_async
 from tests.support.waiting import until
@@ -120,12 +120,14 @@ def test_parameter_is_refused_only_if_it_shares_the_name_of_a_level(topic, param
         ('payload: str = "{}"', "7"),
         ("payload: int = 0", 7),
         ("payload=None", b"7"),
+        ('payload="ON"', "ON"),
+        ('message: Message, payload="ON"', "ON"),
         ('limit: float = 30.0, payload: str = "{}"', "7"),
     ],
 )
 @run_async
 async def test_payload_may_have_a_default(parameters, expected):
-    names = {"values": []}
+    names = {"values": [], "Message": Message}
     exec(f"async def handle({parameters}): values.append(payload)", names)
     async with Broker(listen=[]) as broker:
         broker.on("t")(names["handle"])
