@@ -17,7 +17,7 @@ from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.properties import Place, convert_properties, property_block
 from broker.runtime.diagnostics import quote
 from broker.runtime.payloads import Payload, encode_payload
-from broker.runtime.placeholders import refuse_placeholder, warn_of_placeholder
+from broker.runtime.placeholders import LiteralTopic, refuse_placeholder, warn_of_placeholder
 from broker.runtime.threads import running_loop
 from broker.topic.name import check_topic_filter, split_share
 from broker.topic.subscription import Subscription
@@ -48,7 +48,9 @@ def build_message(
 ) -> Message:
     """Make a Message from the arguments of `Broker.publish`. Raise TypeError or ProtocolError."""
     check_text("topic_name", topic_name)
-    if "{" in topic_name:
+    if type(topic_name) is LiteralTopic:
+        topic_name = str(topic_name)  # readers may pass it to a serializer that refuses subclasses
+    elif "{" in topic_name:
         warn_of_placeholder(topic_name)
     if qos not in (0, 1, 2):
         raise ProtocolError(f"qos is 0, 1 or 2, not {qos!r}")

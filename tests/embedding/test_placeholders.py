@@ -228,3 +228,12 @@ async def test_admin_api_and_answers_take_braces_as_text(caplog):
         await broker.publish("ask", properties={"response_topic": LiteralTopic("{b}")})
         await until(lambda: answers.waiting_count == 2)
     assert "placeholder" not in caplog.text
+
+
+@run_async
+async def test_literal_topic_reaches_readers_as_plain_text():
+    """Serializers such as `yaml.safe_dump` refuse a subclass of str."""
+    async with Broker(listen=[]) as broker, broker.subscribe("alarm/+") as messages:
+        await broker.publish(LiteralTopic("alarm/{device}"), "on", retain=True)
+        found = [await anext(messages), *await broker.list_retained()]
+    assert [(type(each.topic_name), each.topic_name) for each in found] == [(str, "alarm/{device}")] * 2
