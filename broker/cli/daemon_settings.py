@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import contextlib
 import logging
 import os
@@ -61,6 +62,9 @@ class DaemonSettings(Service):
         """Warn about the settings in force, and record them for health checks and backups."""
         self._claim.close()
         log_warnings(self._broker, self._args.config)
+        self._record()
+
+    def _record(self) -> None:
         health.record_addresses(self._broker.addresses)
         save_last_run(self._broker._core.config, self.settings_file, self.working_folder)
 
@@ -78,7 +82,9 @@ class DaemonSettings(Service):
 
         async def finish() -> None:
             if has_changed:
-                self.announce()
+                self._record()
+                # The search for mistakes in a large ACL file takes seconds.
+                await asyncio.to_thread(log_warnings, self._broker, self._args.config)
 
         return SettingsChange(lambda: logging.getLogger().setLevel(config.log.level.upper()), finish)
 

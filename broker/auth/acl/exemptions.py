@@ -17,7 +17,7 @@ from broker.auth.acl.rules import EVERYONE, Rule, RuleSet
 from broker.core.rights import ACTIONS
 from broker.runtime.diagnostics import quote
 from broker.runtime.text_files import in_steps
-from broker.topic.match import covers, intersect_filters
+from broker.topic.match import covers, filters_overlap, intersect_filters
 
 MAX_NAMES = 100
 MAX_ADVISED_RULES = 10
@@ -72,17 +72,20 @@ def find_exemptions(
     found = {rule: Exemptions(rule, [], {}) for rule in common if rule.access == "deny"}
     # A denial that narrows a grant for anonymous clients has a purpose, even if it stops no user.
     narrowing = {
-        rule for rule in found if not rule.is_pattern and any(_find_passages(rule, None, _grants(anonymous)))
+        rule
+        for rule in found
+        if not rule.is_pattern and any(_find_passages(rule, None, _fill(_grants(anonymous), None)))
     }
     first_levels = {rule: _first_levels(rule.readings()) for rule in found}
     for user_name in in_steps(user_names) if found else ():
-        own = rule_set.rules_of(user_name)
+        own = _fill(rule_set.rules_of(user_name), user_name)
         granted_levels = _first_levels(_grants(own))
         for denial, exemptions in found.items():
             levels = first_levels[denial]
             if denial.is_pattern and levels and granted_levels and levels.isdisjoint(granted_levels):
                 continue  # this only saves time
-            passages = list(_find_passages(denial, user_name, own if denial.is_pattern else own + patterns))
+            rules = own if denial.is_pattern else own + _fill(patterns, user_name)
+            passages = list(_find_passages(denial, user_name, rules))
             accidental = [each for each in passages if not each.is_chosen]
             if accidental and denial not in narrowing:
                 exemptions.accidental[user_name] = accidental
@@ -102,11 +105,14 @@ def _grants(rules: list[Rule]) -> list[Rule]:
 
 
 def _find_passages(denial: Rule, user_name: str | None, rules: list[Rule]) -> Iterator[Passage]:
-    rules = [each for rule in rules for each in _fill(rule, user_name)]
-    denials = [rule for rule in rules if rule.access == "deny"]
-    for denied in (each.topic_filter for each in _fill(denial, user_name)):
-        within = [grant for grant in _grants(rules) if covers(denied, grant.topic_filter)]
-        for grant in _grants(rules):
+    """*rules* are filled in for the user."""
+    for denied in (each.topic_filter for each in _fill([denial], user_name)):
+        overlapping = [rule for rule in rules if filters_overlap(rule.topic_filter, denied)]
+        if not overlapping:
+            continue
+        denials = [rule for rule in overlapping if rule.access == "deny"]
+        within = [grant for grant in _grants(overlapping) if covers(denied, grant.topic_filter)]
+        for grant in _grants(overlapping):
             common = intersect_filters(grant.topic_filter, denied)
             stronger = (each for each in denials if grant.is_pattern or not each.is_pattern)
             if common and not any(covers(each.topic_filter, common) for each in stronger):
@@ -124,13 +130,15 @@ def _grant_the_same(rules: list[Rule], grant: Rule, topic_filter: str) -> bool:
     )
 
 
-def _fill(rule: Rule, user_name: str | None) -> Iterator[Rule]:
-    """Yield the readings of a rule for one user, with any ClientID."""
-    for reading in rule.readings():
-        if not rule.is_pattern:
-            yield reading
+def _fill(rules: list[Rule], user_name: str | None) -> list[Rule]:
+    """Return the readings of the rules for one user, with any ClientID."""
+    filled = []
+    for reading in (each for rule in rules for each in rule.readings()):
+        if not reading.is_pattern:
+            filled.append(reading)
         elif user_name is not None or "%u" not in reading.topic_filter:
-            yield reading._replace(topic_filter=_for_any_client_id(reading.topic_filter, user_name))
+            filled.append(reading._replace(topic_filter=_for_any_client_id(reading.topic_filter, user_name)))
+    return filled
 
 
 def _for_any_client_id(pattern: str, user_name: str | None) -> str:
