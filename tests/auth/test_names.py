@@ -152,3 +152,26 @@ async def test_login_by_key_still_refuses_a_wrong_key():
     broker.login(lambda password: password == "key")
     async with broker:
         assert [await login(broker, "any", each) for each in ("key", "wrong")] == [None, REFUSED]
+
+
+@run_async
+async def test_login_function_vouches_for_a_name_beside_a_listener_with_passwords():
+    broker = make_broker(
+        f'listen = 0\n{FILE}[[listeners]]\naddress = "127.0.0.1:0"\n{PASSWORDS}', listen=None
+    )
+    broker.login(lambda user_name, password: (user_name, password) == ("staff", "key"))
+    async with broker, connected(broker, "staff", "key") as client:
+        assert client.result == "staff"
+
+
+@run_async
+async def test_no_warning_for_a_subscription_that_the_file_grants_beside_a_token(caplog):
+    async with (
+        make_broker(FILE + TOKENS) as broker,
+        paho_client(
+            broker, "c", "", token(sub="cy", acl=[rule("allow", "all", "own")]), filters=["news"]
+        ) as client,
+    ):
+        await broker.publish("news", qos=1)
+        assert await client.received() == ["news"]
+    assert "gets no messages" not in caplog.text

@@ -42,6 +42,16 @@ def test_next_node_takes_the_place_of_a_dead_one(cluster, name, is_early):
     wait_until(lambda: states(admin) == [("a", "live"), (name, "live")], lambda: states(admin))
 
 
+def test_list_waits_for_no_killed_node_that_is_back_within_its_lease(cluster):
+    admin = Admin(cluster)
+    doomed = cluster.daemon(name="b", lease=120)
+    wait_until(lambda: states(admin) == [("a", "live"), ("b", "live")])
+    doomed.kill()
+    cluster.node(name="b")
+    wait_until(lambda: states(admin) == [("a", "live"), ("b", "live")], lambda: states(admin))
+    assert admin.get("forwards")["unreachable"] == []
+
+
 def test_dead_node_outlasts_the_restart_of_all_others(cluster):
     first = cluster.node(name="a")
     stopped = cluster.node(name="c")
