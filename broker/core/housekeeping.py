@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from broker.core.service import Problem, Service
 from broker.core.slices import Step
 from broker.core.state import Core
+from broker.runtime.timing import sleep
 from broker.store.retained_rows import MAX_DELAY_SECONDS
 
 log = logging.getLogger("broker")
@@ -47,6 +48,9 @@ class Housekeeping(Service):
         self._core.store_time.now()  # the last commit includes a step since the latest sweep
         if self._next_call is not None:
             self._next_call.cancel()
+            # Handle the acknowledgements that have arrived, so that their messages are not repeated.
+            for _ in range(READ_TURNS):
+                await sleep(0)
         if self._core.pager is not None:
             await self._core.pager.stop()
 

@@ -73,3 +73,9 @@ def test_looking_ahead_does_not_flood_a_failing_service(run_job, site):
     probes = 3600 / (30 if "webhook" in site else 4)
     assert figures["undelivered"] == 0
     assert figures["calls"] < 2.5 * (figures["good"] + probes)
+
+
+def test_stop_takes_the_acknowledgements_that_have_arrived(run_job):
+    figures = run_job("play", site=choices.parse("consumer=handler-remote topics=6 restart=stop-during"))
+    assert figures["good"] > 5
+    assert (figures["undelivered"], figures["repeats"]) == (0, 0)
