@@ -5,4 +5,4 @@ from broker.config.loading import from_table as from_table
 from broker.config.loading import load as load
 from broker.config.root import *  # this exports a new section as soon as root.py imports it
 
-VERSION = "0.16.0"
+VERSION = "0.17.0"
