@@ -202,3 +202,20 @@ async def test_stop_just_after_the_trouble_loses_nothing(tmp_path, monkeypatch, 
         await machine.stop()
         await cell.connect_reader()
         await cell.collect(0)
+
+
+@run_async
+async def test_burst_for_an_offline_session_does_not_overrun_the_headroom(tmp_path, monkeypatch, caplog):
+    volume = FakeVolume(monkeypatch)
+    async with Machine(tmp_path, config()) as machine:
+        sleeper = machine.peer()
+        await sleeper.connect("sleeper", properties=KEEP)
+        await sleeper.subscribe("t", qos=1)
+        sleeper.drop()
+        await settle(machine.broker, "sleeper")
+        await volume.resize(machine, 0)
+        await (publisher := machine.peer()).connect()
+        publisher.send(*(mqtt.Publish("t", bytes(10_000), 1, packet_id=number) for number in range(1, 101)))
+        codes = {(await publisher.expect(mqtt.Puback)).reason_code for _ in range(100)}
+        assert codes == {0, 0x97}
+        assert "could not be written" not in caplog.text
