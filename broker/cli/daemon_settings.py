@@ -59,10 +59,13 @@ class DaemonSettings(Service):
             broker._recipe = replace(broker._recipe, read_settings=self._read)
 
     def announce(self) -> None:
-        """Warn about the settings in force, and record them for health checks and backups."""
+        """Record the settings in force for health checks and backups."""
         self._claim.close()
-        log_warnings(self._broker, self._args.config)
         self._record()
+
+    def warn_in_background(self) -> asyncio.Future[None]:
+        """Warn about the settings in force. This uses a thread, because a large ACL file takes seconds."""
+        return asyncio.get_running_loop().run_in_executor(None, log_warnings, self._broker, self._args.config)
 
     def _record(self) -> None:
         health.record_addresses(self._broker.addresses)
@@ -83,8 +86,7 @@ class DaemonSettings(Service):
         async def finish() -> None:
             if has_changed:
                 self._record()
-                # The search for mistakes in a large ACL file takes seconds.
-                await asyncio.to_thread(log_warnings, self._broker, self._args.config)
+                await self.warn_in_background()
 
         return SettingsChange(lambda: logging.getLogger().setLevel(config.log.level.upper()), finish)
 

@@ -119,3 +119,46 @@ def test_children_of_a_moved_service_are_not_named_mosquitto(tmp_path):
             assert "".join(process.stdout.readline() for _ in range(3)).split() == ["python3", "mosquitto"]
         finally:
             process.terminate()
+
+
+SLOW_SEARCH = """
+import broker, sys, threading
+
+class Search(broker.HookBase):
+    '''Stands for a large ACL file. Its search for mistakes lasts until a client has published.'''
+
+    published = threading.Semaphore(0)
+
+    def on_publish(self, client, packet):
+        self.published.release()
+
+    def access_warnings(self, users):
+        print("searching", file=sys.stderr, flush=True)
+        return [f"served meanwhile: {self.published.acquire(timeout=20)}"]
+"""
+
+
+def test_clients_are_served_during_the_search_for_mistakes(tmp_path):
+    (tmp_path / "search.py").write_text(SLOW_SEARCH)
+    settings = 'listen = 0\nstore.path = ":memory:"\nhooks = ["search.py:Search"]\n'
+    (tmp_path / "b.toml").write_text(settings)
+    with daemon("-c", str(tmp_path / "b.toml")) as pybroker:
+        port = pybroker.port()
+        for is_reload in (False, True):
+            if is_reload:
+                (tmp_path / "b.toml").write_text(settings + 'log.level = "debug"')
+                pybroker.process.send_signal(signal.SIGHUP)
+            pybroker.until(pybroker.err, "searching")
+            publish.single("a", hostname="127.0.0.1", port=port, qos=1)
+            assert pybroker.until(pybroker.err, r"served meanwhile: (\w+)")[1] == "True"
+
+
+def test_stop_right_after_the_start_still_logs_the_warnings(tmp_path):
+    (tmp_path / "acl").write_text("".join(f"user {n}\ntopic a/{n}\n" for n in range(5000)) + "topic a/*\n")
+    with daemon("--listen", "0", "--set", f"acl.file={tmp_path / 'acl'}") as pybroker:
+        pybroker.port()
+        pybroker.process.terminate()
+        status, _, errors = pybroker.end()
+    assert status == 0
+    assert "line 10001: '*' in 'a/*' is taken literally" in errors
+    assert "Traceback" not in errors
