@@ -227,6 +227,25 @@ def test_a_counters_false_reading_is_no_reset_however_seldom_it_reports(readings
     assert increase(readings, "counter", None, (), [1800 * n for n in range(len(readings))]) == expected
 
 
+@pytest.mark.parametrize(
+    ("readings", "expected"),
+    [
+        ([0, 0, *[120] * 5, 0, 0, *[150] * 5, 0, 0, *[180] * 3], 450),  # batches
+        ([0, 0, *[120] * 4, 0, 0, *[120] * 4, 0, 0, 120], 360),
+        ([0, *[120] * 20, 0, 0, 0, *[125] * 20], 245),
+        ([0, 0, 500, 500, 1000, 500, 500, 500, 0], 1500),  # no spike, but a use on each side of a reset
+        ([52_000, 52_001, 0, 52_002, 52_003], 3),
+        ([*[2350] * 20, 0, 0, *[2350] * 20], 0),
+        ([460, 470, 480, 490, 0, 0, 520, 530], 70),
+        ([5000, 5001, 65_535, 5002, 5003], 3),
+        ([0, 5, 5, 5328, 5, 10], 10),
+    ],
+)
+def test_a_counters_brief_reset_counts_and_its_brief_false_reading_does_not(readings, expected):
+    for cuts in ((), range(1, len(readings))):
+        assert increase(readings, "counter", None, cuts, [60 * n for n in range(len(readings))]) == expected
+
+
 def test_a_counters_return_from_a_dip_is_no_consumption_of_the_next_day():
     readings = [603_743, 605_315, 303_343, 607_958, 609_414]
     parts = results(readings, "counter", None, [3], [1800 * n for n in range(5)])

@@ -185,7 +185,7 @@ def test_the_manual_says_where_a_doubt_stays_after_a_run_without_new_messages(la
 
 def test_a_doubtful_counter_gets_the_advice_to_use_a_total(lake):
     [doubt] = (each for each in lake.doubts if each["warning"] and each["topics"][0].startswith("counter"))
-    assert "lifetime total" in doubt["message"]
+    assert "lifetime total" in doubt["message"] and '"total" with max_per_hour' in doubt["message"]
 
 
 @pytest.mark.full
