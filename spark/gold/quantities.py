@@ -15,7 +15,7 @@ PATTERNS = (
     (TEMPERATURE, r"temp(?!t)"),
     (POWER, r"power|watts?$"),
     (AIR, r"humid|co2|pressure"),
-    (OTHER, r"volt|current|freq|level|flow|rate|price|cost|yesterday|resist|mode$|limit"),
+    (OTHER, r"volt|current|freq|level|flow|rate|price|cost|yesterday|(resistance|mode|limit)$"),
     (ENERGY, r"energy|k?wh$|kwh|consum|yield"),
     (AMOUNT, r"gas|water|rain|meter|total|volume|m3"),
 )

@@ -145,10 +145,16 @@ class Devices:
             total, step = self._total("zigbee2mqtt/heater", "energy", 0.25)
             periods = {"energy_today": n % 96 / 4, "energy_month": n / 4, "energy_mode": n // 100}
             self._send("zigbee2mqtt/heater", second, {"energy": total} | periods, increase=step)
+            total, step = self._total("workshop", "energy", 0.25)
+            others = {"energy_total": 900 + n, "resistive_kwh": n / 2, "unlimited_gas": 50 + n / 8}
+            self._send("workshop", second, {"energy": total} | others, increase=step)
         self.slack["zigbee2mqtt/idle"] = 0.01
 
     def _inverters(self):
+        watt_hours = 0
         for n, second, hour in every(15 * MINUTE):
+            watt_hours = round(140 * sunshine(hour)) + watt_hours * (hour > 0.1)
+            self._send("solar/1161/0/yieldday", second, watt_hours)
             for topic in (
                 "solar/1161/0/yieldtotal",
                 "inverter/roof/ch0/YieldTotal",

@@ -113,9 +113,15 @@ def test_consumption_lists_a_plug_once_and_no_flag_and_names_the_rest(lake):
     assert not any(name.startswith("gauges/") for name in lake.meters)
     left_out = {(row["series"], row["reason"]) for row in lake.report["left_out_meters"]["meters"]}
     plugs = {(topic, "repeat") for topic in TOPICS if topic.startswith("tele/") or "heater" in topic}
+    plugs.add(("solar/1161/0/yieldday", "repeat"))  # in Wh, beside a total in kWh
     assert left_out == plugs | {(name, "falls") for name in ("grid", "gauges/water_tank")}
     for format in ("table", "html"):
         assert "energy of grid" in " ".join(render(lake.report, format).split())
+
+
+def test_consumption_lists_other_meters_with_similar_names(lake):
+    fields = {row["field"] for row in lake.report["consumption"] if row["series"] == "workshop"}
+    assert fields == {"energy", "energy_total", "resistive_kwh", "unlimited_gas"}
 
 
 def test_no_consumption_is_negative(lake):
