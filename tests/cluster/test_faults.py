@@ -290,10 +290,7 @@ def test_backlog_larger_than_one_record_survives_a_kill(make_cluster):
             publisher.expect("PUBACK", reason_code=0)
     time.sleep(2.5)  # lets a checkpoint pass; the test must succeed without one, too
     owner.kill()
-    subscriber = source.client()
-    subscriber.send(wire.connect("away", clean_start=False, properties={"session_expiry_interval": 3600}))
-    # The node first reads the whole backlog, which takes long on a busy machine.
-    subscriber.expect("CONNACK", reason_code=0, session_present=True, timeout=WAIT_SECONDS)
+    subscriber = source.connect("away", session_present=True, **KEPT)
     subscriber.auto_ack = True
     for number in range(1, count + 1):
         assert int(receive(subscriber)) == number
