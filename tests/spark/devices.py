@@ -148,6 +148,7 @@ class Devices:
             total, step = self._total("workshop", "energy", 0.25)
             others = {"energy_total": 900 + n, "resistive_kwh": n / 2, "unlimited_gas": 50 + n / 8}
             self._send("workshop", second, {"energy": total} | others, increase=step)
+            self._send("renamed", second, {"energy" if n < 96 else "energy_total": 700 + n / 4})
         self.slack["zigbee2mqtt/idle"] = 0.01
 
     def _inverters(self):

@@ -119,9 +119,15 @@ def test_consumption_lists_a_plug_once_and_no_flag_and_names_the_rest(lake):
         assert "energy of grid" in " ".join(render(lake.report, format).split())
 
 
-def test_consumption_lists_other_meters_with_similar_names(lake):
-    fields = {row["field"] for row in lake.report["consumption"] if row["series"] == "workshop"}
-    assert fields == {"energy", "energy_total", "resistive_kwh", "unlimited_gas"}
+@pytest.mark.parametrize(
+    ("series", "fields"),
+    [
+        ("workshop", {"energy", "energy_total", "resistive_kwh", "unlimited_gas"}),
+        ("renamed", {"energy", "energy_total"}),  # they have no day in common
+    ],
+)
+def test_consumption_lists_other_meters_with_similar_names(lake, series, fields):
+    assert {row["field"] for row in lake.report["consumption"] if row["series"] == series} == fields
 
 
 def test_no_consumption_is_negative(lake):
