@@ -113,10 +113,12 @@ class RedisReader:
         task = start_task(self._run(tried))
         try:
             with suppress(TimeoutError):  # broadcasts from before `_connect` never arrive
-                await asyncio.wait_for(tried.wait(), START_WAIT_SECONDS)
+                async with asyncio.timeout(START_WAIT_SECONDS):
+                    await tried.wait()
             yield
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._busy.acquire(), self._hub.core.config.capacity.grace_time)
+                async with asyncio.timeout(self._hub.core.config.capacity.grace_time):
+                    await self._busy.acquire()
         finally:
             while not task.done():  # the library's own timeouts can swallow a cancellation
                 cancel_task(task)

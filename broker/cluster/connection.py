@@ -29,7 +29,7 @@ from broker.errors import ConfigError, QuotaExceeded
 from broker.outgoing.tls import tls_context
 from broker.runtime.diagnostics import LogLimiter
 from broker.runtime.extras import needs_extra, require_methods
-from broker.runtime.futures import fail, resolve, start_task
+from broker.runtime.futures import fail, keep_cancellation, resolve, start_task
 from broker.runtime.timing import monotonic, sleep
 from broker.transport.tls import load_chain
 
@@ -201,7 +201,8 @@ class NatsConnection:
             if self._settings.tls_certificate:
                 self._options["tls"] = _tls_context(self._settings)
             for client in sockets:
-                await client.connect([url], error_cb=on_error, **self._options)
+                with keep_cancellation():
+                    await client.connect([url], error_cb=on_error, **self._options)
             self.disconnect()
             await _subscribe(sockets.traffic, f"{self._prefix}.all.>", self._on_traffic)
             await _subscribe(sockets.control, f"{self._prefix}.cmd.{node_id}", self._on_command)
@@ -209,7 +210,8 @@ class NatsConnection:
             await _subscribe(sockets.control, f"{self._inbox}.*", self._on_reply)
             await _subscribe(sockets.bulk, f"{self._inbox}.bulk.*", self._on_reply)
             for client in sockets:  # the INFO that follows the login has then arrived
-                await client.flush(2)
+                with keep_cancellation():
+                    await client.flush(2)
             if self.lease.is_held():
                 self._sockets = sockets
                 self.url = url

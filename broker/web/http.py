@@ -108,7 +108,8 @@ class HttpCall:
             self._core.budget.reserve(unsent)
             self._reserved_bytes += unsent
             try:
-                await asyncio.wait_for(self._raw.drain(), config.limits.send_timeout)
+                async with asyncio.timeout(config.limits.send_timeout):
+                    await self._raw.drain()
             except TimeoutError:
                 raise ConnectionError("the client is not reading (limits.send_timeout)") from None
         if keep_alive:

@@ -1,14 +1,17 @@
 """A NATS server that is unreachable, unsuitable or away."""
 
+import asyncio
 import contextlib
 import re
 import sys
 
 import pytest
 
+from broker import Broker
 from tests.cluster.flood import flood
 from tests.support.effort import case
 from tests.support.nats import WAIT_SECONDS, find_server
+from tests.support.peer import run_async
 
 BUDGET_BYTES = 32 << 20
 
@@ -41,6 +44,32 @@ def test_unusable_servers_are_explained(make_cluster):
         assert_refuses_to_start(node, pattern)
         assert "hunter2" not in node.log
     assert cases[0][0].process.returncode == 1
+
+
+@pytest.mark.parametrize(
+    ("scheme", "greeting"), [("tls", b"INFO {}\r\n"), ("nats", b"INFO {}\r\n"), ("nats", b"HTTP/1.1 400\r\n")]
+)
+@run_async
+async def test_start_can_be_cancelled_at_each_moment_of_an_attempt_to_connect(cluster, scheme, greeting):
+    """`cluster.join_timeout` ends the start in the same way."""
+    accepted = asyncio.Event()
+
+    def greet(reader, writer):
+        writer.write(greeting)
+        writer.close()
+        accepted.set()
+
+    for turns in range(12):
+        async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
+            url = f"{scheme}://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            accepted.clear()
+            start = asyncio.create_task(Broker(cluster.config(servers=url, join_timeout=600)).start())
+            await accepted.wait()
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            start.cancel()
+            await asyncio.wait([start], timeout=WAIT_SECONDS)
+            assert start.cancelled(), turns
 
 
 @pytest.mark.full

@@ -108,7 +108,8 @@ class AccessRecord:
         cluster = self._cluster
         if not cluster.problem():
             with contextlib.suppress(BrokerError, TimeoutError):  # this node's copy has to do
-                await asyncio.wait_for(cluster.catch_up(), NATS_SECONDS)
+                async with asyncio.timeout(NATS_SECONDS):
+                    await cluster.catch_up()
         self._applied = cluster.shared_values(KIND)
         entries = await asyncio.to_thread(_decode, self._applied, cluster.shared_values(UNDONE_KIND))
         self.failures = []
