@@ -93,14 +93,14 @@ def goes_to_disk(session: Session, message: Message) -> bool:
     return session.uses_disk or (must_spill is not None and must_spill(session, message))
 
 
-def fits_disk(session: Session, message: Message) -> bool:
-    """Return True if the session's part of the disk may grow by *message*."""
+def fits_disk(session: Session, message: Message, ahead_bytes: int = 0) -> bool:
+    """Return True if the session's part of the disk may grow by *ahead_bytes*, and then by *message*."""
     context = session.context
     if context.cluster_limit is not None:
         return session.backlog_bytes <= _within_cluster_limit(session, session.backlog_bytes, message)
     if context.pager is not None and context.pager.must_postpone(message):
         return False
-    stored_bytes = session.backlog_bytes - session.postponed_bytes
+    stored_bytes = session.backlog_bytes - session.postponed_bytes + ahead_bytes
     added = context.overhead
     if message.record is None or not message.record.references:
         added += message.size

@@ -96,10 +96,18 @@ class RoomCheck:
     def _cannot_retain(self, message: Message) -> bool:
         if self._retained is None or not (message.payload and self._journal.refuses_unstored):
             return False
-        return not self._retained.can_store(message)
+        if self._retained.can_store(message, may_use_headroom=False):
+            return False
+        if not self._retained.can_store(message, may_use_headroom=True):
+            return True
+        # The headroom is of no use if a crash would still take the message from a reader.
+        held_bytes = self._context.shortage.held_retained_bytes
+        sessions = (session for members in self.find_readers(message) for session in members)
+        return any(self._is_owed_storage(session, message, held_bytes) for session in sessions)
 
-    def _is_owed_storage(self, session: Session, message: Message) -> bool:
-        is_stored = not (self._journal.failure or session.postponed_bytes) and fits_disk(session, message)
+    def _is_owed_storage(self, session: Session, message: Message, ahead_bytes: int = 0) -> bool:
+        is_postponed = self._journal.failure or session.postponed_bytes
+        is_stored = not is_postponed and fits_disk(session, message, ahead_bytes)
         is_full = exceeds(session, maximum_bytes(session), 1, message.size + self._context.overhead)
         return session.state_recorder is not None and not (is_stored or is_full)
 

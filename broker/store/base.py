@@ -56,8 +56,8 @@ class RetainedStore(Protocol):
     def check_quota(self, message: Message) -> None:
         """Raise QuotaExceeded if `put` would exceed a limit."""
 
-    def can_store(self, message: Message) -> bool:
-        """Return False if the disk cannot take the message now."""
+    def can_store(self, message: Message, may_use_headroom: bool) -> bool:
+        """Return False if the disk cannot take the message now. See headroom.py for the headroom."""
 
     def hasten(self, topic_name: str) -> None:
         """Write the topic's message to the durable store now, if it has been delayed."""

@@ -219,3 +219,57 @@ async def test_burst_for_an_offline_session_does_not_overrun_the_headroom(tmp_pa
         codes = {(await publisher.expect(mqtt.Puback)).reason_code for _ in range(100)}
         assert codes == {0, 0x97}
         assert "could not be written" not in caplog.text
+
+
+async def exchange(machine, publisher, packets):
+    """Return the answers to *packets*. Time passes meanwhile, so a lagging reader stalls."""
+
+    async def receive():
+        return [await publisher.recv() for _ in packets]
+
+    publisher.send(*packets)
+    receiving = asyncio.create_task(receive())
+    while not receiving.done():
+        await asyncio.wait([receiving], timeout=0.01)
+        if machine.broker._core.flow.waiting():
+            await machine.advance(10)
+    return receiving.result()
+
+
+@pytest.mark.parametrize(("size", "count", "burst"), [(SIZE, 20, 1), (SIZE, 20, 20), (20, 400, 50)])
+@pytest.mark.parametrize("qos", [1, 2])
+@run_async
+async def test_crash_loses_no_retained_message_that_took_the_headroom(
+    tmp_path, monkeypatch, qos, size, count, burst
+):
+    volume = FakeVolume(monkeypatch)
+    async with Machine(tmp_path, config()) as machine:
+        cell = Cell(machine, "lagging")
+        await cell.prepare()
+        await volume.resize(machine, 0)
+        for first in range(1, count + 1, burst):
+            numbers = range(first, first + burst)
+            packets = [mqtt.Publish(f"t/{n}", bytes(size), qos, retain=True, packet_id=n) for n in numbers]
+            answers = await exchange(machine, cell.publisher, packets)
+            accepted = [each.packet_id for each in answers if each.reason_code < 0x80]
+            cell.accepted |= {f"t/{number}" for number in accepted}
+            if qos == 2 and accepted:
+                await exchange(machine, cell.publisher, list(map(mqtt.Pubrel, accepted)))
+        assert cell.accepted
+        volume.free_bytes = None
+        await machine.kill()
+        await cell.connect_reader()
+        await cell.collect(0)
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+@run_async
+async def test_prompt_reader_leaves_the_headroom_to_retained_messages(tmp_path, monkeypatch, qos):
+    volume = FakeVolume(monkeypatch)
+    async with Machine(tmp_path, config()) as machine:
+        cell = Cell(machine, "prompt")
+        await cell.prepare()
+        await volume.resize(machine, 0)
+        for number in range(10):
+            assert await cell.publisher.publish(f"t/{number}", bytes(SIZE), qos, retain=True) == 0
+            await cell.read()
